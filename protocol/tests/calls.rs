@@ -165,26 +165,32 @@ fn a_call_can_go_past_the_waiting_ones() {
 /// Hands datagrams on to `server`, no faster than a slow network would, and its answers back.
 async fn slow_network(server: SocketAddr) -> SocketAddr {
     const BYTES_PER_MS: u64 = 2_000;
-    let front = Rc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-    let back = Rc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let back = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     back.connect(server).await.unwrap();
-    let (address, client) = (front.local_addr().unwrap(), Rc::new(Cell::new(server)));
-    let (answering, asking) = ((front.clone(), back.clone()), client.clone());
+    let address = front.local_addr().unwrap();
     spawn_local(async move {
-        let (mut datagram, mut bytes) = (vec![0; 65_536], 0);
-        while let Ok((length, from)) = front.recv_from(&mut datagram).await {
-            client.set(from);
-            bytes += length as u64;
-            tokio::time::sleep(Duration::from_millis(bytes / BYTES_PER_MS)).await;
-            bytes %= BYTES_PER_MS;
-            let _ = back.send(&datagram[..length]).await;
-        }
-    });
-    spawn_local(async move {
-        let mut datagram = vec![0; 65_536];
-        while let Ok(length) = answering.1.recv(&mut datagram).await {
-            let _ = answering.0.send_to(&datagram[..length], asking.get()).await;
-        }
+        // Not whoever sent last: probes of the server's port, a byte each, come from other sockets.
+        let client = Cell::new(server);
+        let forth = async {
+            let (mut datagram, mut bytes) = (vec![0; 65_536], 0);
+            while let Ok((length, from)) = front.recv_from(&mut datagram).await {
+                if length > 1 {
+                    client.set(from);
+                }
+                bytes += length as u64;
+                tokio::time::sleep(Duration::from_millis(bytes / BYTES_PER_MS)).await;
+                bytes %= BYTES_PER_MS;
+                let _ = back.send(&datagram[..length]).await;
+            }
+        };
+        let answers = async {
+            let mut datagram = vec![0; 65_536];
+            while let Ok(length) = back.recv(&mut datagram).await {
+                let _ = front.send_to(&datagram[..length], client.get()).await;
+            }
+        };
+        tokio::join!(forth, answers);
     });
     address
 }
