@@ -129,8 +129,10 @@ impl Mounted {
             if let Some(status) = daemon.try_wait().expect("it is ours") {
                 panic!("the daemon ended before it served: {status}");
             }
-            // A mount that does not answer yet queues this; a dead one below it errs.
-            is_mounted(&mountpoint) && std::fs::metadata(mountpoint.join(".waiting")).is_ok()
+            // A mount that does not answer yet queues this; a dead one below it errs. Not stat(2), which the
+            // kernel may answer for a dead mount from its cache.
+            is_mounted(&mountpoint)
+                && rustix::fs::statfs(&mountpoint).is_ok_and(|fs| fs.f_type == libc::FUSE_SUPER_MAGIC)
         });
     }
 }
