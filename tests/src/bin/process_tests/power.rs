@@ -103,7 +103,7 @@ fn fsynced_appends_survive(scene: &Scene) -> anyhow::Result<()> {
 /// The machines of all servers lose their power, and that of the mount does not.
 fn losses_are_told(scene: &Scene) -> anyhow::Result<()> {
     let disk = CutDisk::create(scene.dir(), DISK_BYTES)?;
-    let power = disk.power_on()?;
+    let mut power = disk.power_on()?;
     let cluster = cluster_on(&disk, scene)?;
     fs::write(cluster.boot_id(), "first")?;
     cluster.start_all()?;
@@ -114,27 +114,39 @@ fn losses_are_told(scene: &Scene) -> anyhow::Result<()> {
         file.write_all(&bytes)?;
         Ok(file)
     };
-    let synced = write("synced")?;
-    synced.sync_all()?;
-    let (lost, other) = (write("lost")?, write("other")?);
-    disk.cut(scene.seed())?;
-    cluster.kill_all_servers()?;
-    power.off(&disk)?;
-    let power = disk.power_on()?;
-    fs::write(cluster.boot_id(), "second")?;
-    cluster.start_all().context("start the cluster after the cut")?;
-    // Whoever writes on is told all the same.
-    lost.write_all_at(b"more", 0)?;
-    for (name, file) in [("lost", lost), ("other", other)] {
-        let error =
-            file.sync_all().err().with_context(|| format!("{name}: what is lost counts as synced"))?;
-        ensure!(error.raw_os_error() == Some(libc::EIO), "{name}: {error}");
+    // Stores sync by themselves now and then, so that a cut may find nothing to take.
+    for round in 0..8 {
+        let synced = write("synced")?;
+        synced.sync_all()?;
+        let (lost, other) = (write("lost")?, write("other")?);
+        disk.cut(scene.seed() + round)?;
+        cluster.kill_all_servers()?;
+        power.off(&disk)?;
+        power = disk.power_on()?;
+        fs::write(cluster.boot_id(), format!("after cut {round}"))?;
+        cluster.start_all().context("start the cluster after the cut")?;
+        // Whoever writes on is told all the same.
+        lost.write_all_at(&bytes[..4], 0)?;
+        let mut told = 0;
+        for (name, file) in [("lost", lost), ("other", other)] {
+            match file.sync_all() {
+                Ok(()) => {
+                    ensure!(fs::read(mnt.join(name))? == bytes, "{name}: what is lost counts as synced")
+                }
+                Err(error) if error.raw_os_error() == Some(libc::EIO) => told += 1,
+                Err(error) => return Err(error).context(name),
+            }
+        }
+        synced.sync_all().context("a file that had lost nothing")?;
+        ensure!(fs::read(mnt.join("synced"))? == bytes, "what was fsynced differs");
+        write("lost")?.sync_all().context("written anew")?;
+        if told == 2 {
+            drop(synced);
+            cluster.down()?;
+            return power.off(&disk);
+        }
     }
-    synced.sync_all().context("a file that had lost nothing")?;
-    ensure!(fs::read(mnt.join("synced"))? == bytes, "what was fsynced differs");
-    write("lost")?.sync_all().context("written anew")?;
-    cluster.down()?;
-    power.off(&disk)
+    anyhow::bail!("no cut took anything of both files")
 }
 
 /// Nobody syncs a copied tree before pulling the plug, but everybody unmounts.
