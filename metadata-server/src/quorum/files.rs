@@ -1,7 +1,7 @@
 //! The few file operations that the log and the record need, so that tests can lose, tear and fail them.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -96,6 +96,18 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// transactions above all.
 const ZEROS_BETWEEN_SYNCS: u64 = 1 << 20;
 
+/// Fills the first `len` bytes of a file with zeros, a little at a time. Not all are durable yet.
+pub(super) fn write_zeros(file: &mut dyn DiskFile, len: u64) -> io::Result<()> {
+    for at in (0..len).step_by(ZEROS.len()) {
+        let end = len.min(at + ZEROS.len() as u64);
+        file.write_at(at, &ZEROS[..(end - at) as usize])?;
+        if end.is_multiple_of(ZEROS_BETWEEN_SYNCS) {
+            file.sync()?;
+        }
+    }
+    Ok(())
+}
+
 impl Directory for OsDirectory {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.path)?.map(|entry| entry.map(|entry| entry.file_name()));
@@ -111,17 +123,9 @@ impl Directory for OsDirectory {
     fn create(&self, name: &str, len: u64) -> io::Result<Box<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(self.path.join(name))?;
-        let mut left = len;
-        while left > 0 {
-            let piece = left.min(ZEROS.len() as u64);
-            file.write_all(&ZEROS[..piece as usize])?;
-            left -= piece;
-            if left.is_multiple_of(ZEROS_BETWEEN_SYNCS) {
-                file.sync_data()?;
-            }
-        }
-        Ok(Box::new(OsFile(file)))
+        let mut file = OsFile(options.open(self.path.join(name))?);
+        write_zeros(&mut file, len)?;
+        Ok(Box::new(file))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

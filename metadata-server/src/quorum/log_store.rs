@@ -4,6 +4,7 @@
 //! log-0000000000000000-0000000000000004   full: ends where the header of 5 says
 //! log-0000000000000000-0000000000000005   current: batches, then zeros
 //! spare                                   zeroed and synced, becomes the next segment by a rename
+//! used-0 … used-3                         purged segments, of which spares are made
 //! mark                                    a place that the log is known to have reached durably
 //! ```
 //!
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use zab::{Entry, Zxid, mutant};
 
 use super::error::{LogDamaged, StorageError};
-use super::files::{Directory, DiskFile};
+use super::files::{Directory, DiskFile, write_zeros};
 use super::log_scan::{LogImage, scan};
 use super::segment::{BatchBuilder, BatchHeader, Position, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::slots::SlotFile;
@@ -31,6 +32,9 @@ const SPARE_UNFINISHED: &str = "spare.new";
 /// A segment made while the log waits has a name of its own, because a spare may be in the making meanwhile.
 const SPARE_SYNCHRONOUS: &str = "segment.new";
 const SPARES: [&str; 3] = [SPARE, SPARE_UNFINISHED, SPARE_SYNCHRONOUS];
+/// Purged segments wait under these names to be used again. Giving one back to the file system can take 20 ms, and
+/// commits would wait for that.
+const USED: [&str; 4] = ["used-0", "used-1", "used-2", "used-3"];
 const MARK: &str = "mark";
 const MARK_SLOT_BYTES: usize = 512;
 /// Writes that cut a torn tail are at most this long.
@@ -177,7 +181,7 @@ fn remove_garbage(directory: &dyn Directory, image: &LogImage) -> Result<(), Sto
     let names = directory.list().map_err(StorageError::io("list", "the data directory"))?;
     let is_kept = |name: &str| match segment_number(name, image.generation) {
         Some(number) => image.segments.iter().any(|header| header.number == number),
-        None => !is_segment(name) && !SPARES.contains(&name),
+        None => !is_segment(name) && !is_spare(name),
     };
     for name in names.iter().filter(|name| !is_kept(name)) {
         directory.remove(name).map_err(StorageError::io("remove", name))?;
@@ -348,7 +352,8 @@ impl LogStore {
         .map(|()| true)
     }
 
-    /// Removes whole segments that hold nothing after `upto`.
+    /// Takes whole segments out that hold nothing after `upto`. Four are kept to be used again; beyond them one is removed,
+    /// and the rest is left to the next calls.
     ///
     /// # Errors
     /// The disk failed; poisons the log.
@@ -358,7 +363,11 @@ impl LogStore {
             while log.segments.get(1).is_some_and(|next| next.prev <= upto) {
                 let Some(oldest) = log.segments.pop_front() else { break };
                 let name = segment_name(oldest.generation, oldest.number);
-                log.directory.remove(&name).map_err(StorageError::io("remove", &name))?;
+                let names = log.directory.list().map_err(StorageError::io("list", "the data directory"))?;
+                let Some(free) = USED.iter().find(|used| !names.iter().any(|name| name == *used)) else {
+                    return log.directory.remove(&name).map_err(StorageError::io("remove", &name));
+                };
+                log.directory.rename(&name, free).map_err(StorageError::io("rename", &name))?;
             }
             Ok(())
         })
@@ -513,10 +522,23 @@ fn make_segment(
 /// # Errors
 /// The disk failed. The log does not depend on it: it makes its segments itself then, and sees for itself.
 pub fn make_spare(directory: &dyn Directory, len: u64) -> std::io::Result<()> {
-    if directory.list()?.iter().any(|name| name == SPARE) {
+    let names = directory.list()?;
+    if names.iter().any(|name| name == SPARE) {
         return Ok(());
     }
-    directory.create(SPARE_UNFINISHED, len)?.sync()?;
+    let mut file = match names.iter().find(|name| USED.contains(&name.as_str())) {
+        Some(used) => {
+            directory.rename(used, SPARE_UNFINISHED)?;
+            // Or a crash would leave zeros under the name of a segment.
+            directory.sync()?;
+            let mut file = directory.open(SPARE_UNFINISHED)?;
+            let len = file.length()?;
+            write_zeros(&mut *file, len)?;
+            file
+        }
+        None => directory.create(SPARE_UNFINISHED, len)?,
+    };
+    file.sync()?;
     directory.rename(SPARE_UNFINISHED, SPARE)
 }
 
@@ -558,4 +580,9 @@ pub(super) fn segment_number(name: &str, generation: u64) -> Option<u64> {
 
 fn is_segment(name: &str) -> bool {
     name.starts_with(SEGMENT_PREFIX)
+}
+
+/// Whether a file of this name holds nothing, and is kept to become a segment.
+pub(super) fn is_spare(name: &str) -> bool {
+    SPARES.contains(&name) || USED.contains(&name)
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/lock                    held while a process uses the directory
 //! DIR/record                  zab's record and whose directory this is; see `slots`
-//! DIR/mark, log-*, spare      the log
+//! DIR/mark, log-*             the log; `spare` and `used-*` become its next segments
 //! DIR/state-ID.redb           the state; the record's snapshot says which ID is current, 0 if it has none
 //! DIR/state-ID.damaged        a state that was found damaged, until there is a whole one
 //! ```
@@ -19,7 +19,7 @@ use zab::{DataUuid, Entry, Membership, PeerId, Record, SnapshotRef, Zxid};
 
 use super::error::{LogDamaged, StorageError};
 use super::files::{Directory, OsDirectory};
-use super::log_store::{LogOptions, LogRecovery, LogStore, OpenedLog};
+use super::log_store::{LogOptions, LogRecovery, LogStore, OpenedLog, is_spare};
 use super::slots::SlotFile;
 use super::state_machine::SnapshotSource;
 use super::stream::DiskStream;
@@ -297,8 +297,12 @@ pub(crate) fn is_in_use(path: &Path) -> std::io::Result<bool> {
 
 /// Whether a file of this name is part of what a metadata server keeps.
 pub(crate) fn is_own(name: &str) -> bool {
-    let others = ["mark", "spare", "spare.new", "segment.new", "record.new", "mark.new"];
-    name == RECORD || name.starts_with("log-") || state_id(name).is_some() || others.contains(&name)
+    let others = ["mark", "record.new", "mark.new"];
+    name == RECORD
+        || name.starts_with("log-")
+        || is_spare(name)
+        || state_id(name).is_some()
+        || others.contains(&name)
 }
 
 pub(crate) fn take_lock(path: &Path) -> Result<File, StorageError> {

@@ -315,3 +315,24 @@ fn holes_and_cuts_ahead_are_refused() {
     let (mut log, _) = open(&disk, Zxid::ZERO);
     assert!(matches!(log.truncate(Zxid::new(1, 3)), Err(StorageError::TruncateAhead { .. })));
 }
+
+#[test]
+fn purged_segments_are_used_again_and_a_surplus_goes_one_at_a_time() {
+    let (disk, entries) = filled(100);
+    let (mut log, _) = open(&disk, Zxid::ZERO);
+    let files = || disk.list().expect("the disk works").len();
+    let (segments, before, start) = (log.segment_count(), files(), entries[99].zxid);
+    for removed in 1..=2 {
+        log.purge(start).expect("the disk works");
+        assert_eq!((log.segment_count(), files()), (segments - 4 - removed, before - removed));
+    }
+    let more: Vec<Entry> = (101..=125).map(|counter| entry(1, counter, 700)).collect();
+    for entry in &more {
+        make_spare(&disk, OPTIONS.segment_bytes).expect("the disk works");
+        log.append(std::slice::from_ref(entry)).expect("it follows");
+        log.commit().expect("the disk works");
+    }
+    assert_eq!(files(), before - 2, "no file was made");
+    let recovery = read_damaged(&disk.crash(&mut Dice::new(1)), start).recovery();
+    assert_eq!((recovery.entries, recovery.damage, recovery.torn), (more, None, false));
+}
