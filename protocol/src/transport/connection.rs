@@ -248,16 +248,15 @@ impl Closer {
     }
 
     fn misbehaved(&self, code: u32, why: &str) {
-        if self.quic.close_reason().is_none() {
+        if self.quic.close_reason().is_none() && self.refusals.record_misbehaved(&self.peer) {
             tracing::warn!(
                 "Closed the connection to {} at {}: {why}. It may connect again; if this repeats, compare the \
                  versions of both sides.",
                 self.peer,
                 self.quic.remote_address(),
             );
-            self.refusals.record_misbehaved();
-            self.close(code, why);
         }
+        self.close(code, why);
     }
 
     fn explain(&self, error: quinn::ConnectionError) -> Lost {

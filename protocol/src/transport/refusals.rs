@@ -1,7 +1,7 @@
 //! Telling about refused peers without letting them fill the log.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ const ADDRESSES_MAX: usize = 1024;
 pub(super) struct Refusals {
     count: AtomicU64,
     misbehaved: AtomicU64,
-    told: Mutex<BTreeMap<IpAddr, Instant>>,
+    /// By address, or by name where a certificate gave one.
+    told: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Refusals {
@@ -30,8 +31,10 @@ impl Refusals {
         self.misbehaved.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_misbehaved(&self) {
+    /// Counts one of those. Returns whether it is to be logged.
+    pub(super) fn record_misbehaved(&self, peer: &str) -> bool {
         self.misbehaved.fetch_add(1, Ordering::Relaxed);
+        self.is_news(peer, Instant::now())
     }
 
     pub(super) fn record(&self, peer: SocketAddr, why: &str) {
@@ -43,17 +46,18 @@ impl Refusals {
         }
     }
 
-    fn is_news(&self, address: IpAddr, now: Instant) -> bool {
+    fn is_news(&self, peer: impl ToString, now: Instant) -> bool {
+        let peer = peer.to_string();
         let mut told = self.told.lock().expect("nothing panics while the lock is held");
         if told.len() >= ADDRESSES_MAX {
             told.retain(|_, last| now.duration_since(*last) < QUIET);
         }
-        if told.get(&address).is_some_and(|last| now.duration_since(*last) < QUIET) {
+        if told.get(&peer).is_some_and(|last| now.duration_since(*last) < QUIET) {
             return false;
         }
-        let is_remembered = told.len() < ADDRESSES_MAX || told.contains_key(&address);
+        let is_remembered = told.len() < ADDRESSES_MAX || told.contains_key(&peer);
         if is_remembered {
-            told.insert(address, now);
+            told.insert(peer, now);
         }
         is_remembered
     }
@@ -62,6 +66,14 @@ impl Refusals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::IpAddr;
+
+    #[test]
+    fn who_misbehaves_again_is_counted_and_not_logged() {
+        let refusals = Refusals::default();
+        assert_eq!(["a", "a", "b"].map(|peer| refusals.record_misbehaved(peer)), [true, false, true]);
+        assert_eq!(refusals.misbehaved(), 3);
+    }
 
     #[test]
     fn one_sentence_per_address_and_minute_and_bounded_memory() {

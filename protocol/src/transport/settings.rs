@@ -14,6 +14,9 @@ const SEGMENTATION_MTU_MAX: u16 = 6500;
 /// QUIC's smallest datagram, where discovery starts.
 const MTU_MIN: u16 = 1200;
 
+/// Only a machine's way to itself takes larger datagrams than this, and no narrower link lies on that.
+const NETWORK_MTU_MAX: u16 = 16 << 10;
+
 /// IPv6 and UDP headers, the larger of the two families.
 const HEADERS_BYTES: u16 = 48;
 
@@ -109,6 +112,10 @@ impl TransportConfig {
             .upper_bound(upper)
             .interval(Duration::from_secs(5))
             .black_hole_cooldown(Duration::from_millis(500));
+        if upper > NETWORK_MTU_MAX {
+            // Two probes instead of eleven: their padding is parsed byte by byte, which takes milliseconds for each.
+            discovery.minimum_change(upper / 3);
+        }
         let mut cubic = quinn::congestion::CubicConfig::default();
         // A few jumbo datagrams: the default of 14 KiB holds not even one.
         cubic.initial_window(256 << 10);
