@@ -18,6 +18,7 @@ pub mod requests;
 mod room;
 mod scrub;
 pub mod session;
+mod unsettled;
 
 use crate::pg::{
     Context, Fences, GroupView, Me, Output, PgStore, Replica, RequestToken, Settings, Tick, stored_groups,
@@ -44,6 +45,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::spawn_local;
+use unsettled::Unsettled;
 
 /// How often replicas see time pass.
 const TICK: Duration = Duration::from_millis(50);
@@ -96,8 +98,7 @@ pub struct Driver {
     lease_until: Cell<Tick>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
     next_token: Cell<u64>,
-    /// Groups with transactions that are not durable yet.
-    unsettled: RefCell<BTreeMap<PgId, Ticket>>,
+    unsettled: RefCell<Unsettled>,
     seen: Cell<(u64, u64)>,
     peers: Peers,
     proposals: mpsc::Sender<Proposal>,
@@ -247,7 +248,7 @@ impl Driver {
             Ok(replica) => drop(self.groups.borrow_mut().insert(pg, replica)),
             Err(error) => return self.fail(&format!("cannot load placement group {pg}: {error}")),
         }
-        self.unsettled.borrow_mut().insert(pg, ticket);
+        self.unsettled.borrow_mut().note(pg, ticket);
         let view = self.map.borrow().as_ref().and_then(|map| view_of(map, pg, &fences_of(map)));
         if let Some(view) = view {
             self.step(pg, |replica, cx| replica.handle_view(cx, view));
@@ -342,7 +343,7 @@ impl Driver {
             outputs
         };
         if let Some(ticket) = access.submitted {
-            self.unsettled.borrow_mut().insert(pg, ticket);
+            self.unsettled.borrow_mut().note(pg, ticket);
         }
         for output in outputs {
             if self.ending.borrow().is_none() {
@@ -391,9 +392,7 @@ impl Driver {
                 driver.step(pg, |replica, cx| replica.handle_progress(cx, written, durable));
             });
         } else {
-            let mut unsettled = self.unsettled.borrow_mut();
-            let known = unsettled.entry(pg).or_insert(ticket);
-            *known = (*known).max(ticket);
+            self.unsettled.borrow_mut().note(pg, ticket);
         }
     }
 
@@ -480,8 +479,7 @@ impl Driver {
         if self.seen.replace((written, durable)) == (written, durable) {
             return;
         }
-        let concerned: Vec<PgId> = self.unsettled.borrow().keys().copied().collect();
-        self.unsettled.borrow_mut().retain(|_, ticket| ticket.0 > durable);
+        let concerned = self.unsettled.borrow_mut().advance(written, durable);
         for pg in concerned {
             self.step(pg, |replica, cx| replica.handle_progress(cx, written, durable));
         }

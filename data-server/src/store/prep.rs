@@ -140,7 +140,7 @@ impl Preparer<'_> {
         data: &Bytes,
         (truncate_seq, version): (u64, u64),
     ) -> Result<(), StoreError> {
-        let old = self.stage.object(key)?.map(|o| (*o).clone()).unwrap_or_default();
+        let old = self.stage.object(key)?.unwrap_or_default();
         let end = offset + data.len() as u64;
         let size = if data.is_empty() { old.size } else { old.size.max(end) };
         let truncate_seq = old.truncate_seq.max(truncate_seq);

@@ -56,7 +56,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use waits::Waits;
 
 /// Most sequence numbers from the oldest unanswered write to the newest: half of what the server remembers.
@@ -108,6 +108,8 @@ pub struct MetaClient {
     generation: watch::Sender<u64>,
     /// Room for another ordered request may have appeared.
     progress: Notify,
+    /// Changes wait for room here in their order, so that an answer wakes the first and not thousands.
+    turn: Mutex<()>,
     reads: Semaphore,
     events: OnceCell<Box<dyn Fn(MetaEvent)>>,
     closing: Cell<bool>,
@@ -187,6 +189,7 @@ impl MetaClient {
             attachment: watch::Sender::new(None),
             generation: watch::Sender::new(0),
             progress: Notify::new(),
+            turn: Mutex::new(()),
             reads: Semaphore::new(READS_MAX),
             events: OnceCell::new(),
             closing: Cell::new(false),
@@ -597,6 +600,18 @@ impl MetaClient {
 
     /// Waits for a session with room and takes the next sequence number.
     async fn room(&self, generation: Option<u64>) -> Result<u64, MetaFailure> {
+        let _turn = match self.turn.try_lock() {
+            Ok(turn) => turn,
+            Err(_) => {
+                // Whoever is first may wait for the next session.
+                let mut generations = self.generations();
+                let is_lost = |now: &u64| generation.is_some_and(|generation| generation != *now);
+                tokio::select! {
+                    turn = self.turn.lock() => turn,
+                    _ = generations.wait_for(is_lost) => return Err(MetaFailure::SessionLost),
+                }
+            }
+        };
         loop {
             let progress = self.progress.notified();
             tokio::pin!(progress);
