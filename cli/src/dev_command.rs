@@ -131,6 +131,7 @@ impl Servers {
                 down_out_ms: MetadataServerConfig::DOWN_OUT_MS_DEFAULT,
                 leader_lease: true,
                 space_reserve: MetadataServerConfig::SPACE_RESERVE_DEFAULT,
+                state_is_damaged: false,
             };
             let stopped = until(stopping.clone());
             self.spawn(format!("metadata-{}", server.id), move || {

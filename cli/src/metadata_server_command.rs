@@ -12,10 +12,23 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-/// In the environment: how many states turned out to be damaged since the server was started.
-const DAMAGED_STATES: &str = "ZABFS_DAMAGED_STATES";
-/// At so many the disk has to be looked at.
-const DAMAGED_STATES_MAX: u32 = 3;
+/// Starts of one kind that the server made by itself, counted in the environment.
+struct Restarts {
+    variable: &'static str,
+    /// At so many the disk has to be looked at.
+    most: u32,
+    purpose: &'static str,
+}
+
+/// Since the server was started.
+const STATES_GIVEN_UP: Restarts =
+    Restarts { variable: "ZABFS_DAMAGED_STATES", most: 3, purpose: "to get another state" };
+/// With the state that it has now.
+const STATE_KEPT: Restarts = Restarts {
+    variable: "ZABFS_DAMAGED_STATE_KEPT",
+    most: 10,
+    purpose: "to follow until the others can do without its damaged state",
+};
 
 /// Run a metadata server in the foreground until SIGTERM or SIGINT
 #[derive(Debug, Args)]
@@ -71,25 +84,33 @@ impl MetadataServerCommand {
             down_out_ms: self.down_out.saturating_mul(1000),
             leader_lease: self.leader_lease,
             space_reserve: self.space_reserve.saturating_mul(1 << 20),
+            state_is_damaged: STATE_KEPT.count() > 0,
         };
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         let server = metadata_server::server::run(config, ready, runtime::termination());
         match runtime::block_on_local(async { Ok(server.await) })? {
-            Err(ServerError::StateDamaged(why)) => start_again(&why),
+            Err(ServerError::StateDamaged(why)) => STATES_GIVEN_UP.start_again(&why),
+            Err(ServerError::StateKept(why)) => STATE_KEPT.start_again(&why),
             ended => ended.map(|()| ExitCode::SUCCESS).context("the metadata server stopped"),
         }
     }
 }
 
-/// Makes a new process of this one, which begins with another state.
-fn start_again(why: &str) -> anyhow::Result<ExitCode> {
-    let before = std::env::var(DAMAGED_STATES).ok().and_then(|count| count.parse().ok()).unwrap_or(0_u32);
-    anyhow::ensure!(before < DAMAGED_STATES_MAX, "the metadata server stopped again, check its disk: {why}");
-    tracing::warn!("the metadata server starts again, to get another state: {why}");
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().unwrap_or_else(|| "zabfs".into());
-    let mut again = Command::new("/proc/self/exe");
-    again.arg0(name).args(arguments).env(DAMAGED_STATES, (before + 1).to_string());
-    Err(again.exec()).context("cannot start the metadata server again")
+impl Restarts {
+    fn count(&self) -> u32 {
+        std::env::var(self.variable).ok().and_then(|count| count.parse().ok()).unwrap_or(0)
+    }
+
+    /// Makes a new process of this one.
+    fn start_again(&self, why: &str) -> anyhow::Result<ExitCode> {
+        anyhow::ensure!(self.count() < self.most, "the metadata server stopped again, check its disk: {why}");
+        tracing::warn!("the metadata server starts again, {}: {why}", self.purpose);
+        let mut arguments = std::env::args_os();
+        let name = arguments.next().unwrap_or_else(|| "zabfs".into());
+        let mut again = Command::new("/proc/self/exe");
+        again.arg0(name).args(arguments);
+        again.env_remove(STATE_KEPT.variable).env(self.variable, (self.count() + 1).to_string());
+        Err(again.exec()).context("cannot start the metadata server again")
+    }
 }

@@ -28,6 +28,8 @@ pub struct MetadataServerConfig {
     /// Bytes that have to be free on the disk of [`Self::dir`] for the tree to grow. What is left is for the log and for
     /// checkpoints: see [`crate::core`].
     pub space_reserve: u64,
+    /// The last run ended with [`StateKept`](crate::server::ServerError::StateKept).
+    pub state_is_damaged: bool,
 }
 
 impl MetadataServerConfig {

@@ -1,4 +1,4 @@
-//! What a server does about damage in its state that it can live with: a page that a copy needed, or that nobody reads.
+//! What a server does about damage in its state: it lets others lead, and gives the state up when they can do without it.
 
 /// How long the others have to be able to do without this server before it begins anew, in milliseconds. Times its turn: two that
 /// find damage at once are no quorum any more.
@@ -18,15 +18,16 @@ pub(crate) enum Step {
 /// What is remembered between two looks.
 #[derive(Debug)]
 pub(crate) struct Damage {
-    /// 1, 2 or 3.
+    /// From 1 on; no two voters have the same.
     turn: u64,
     safe_since: Option<u64>,
     hand_over_at: u64,
 }
 
 impl Damage {
-    pub(crate) fn new(server: u32) -> Self {
-        Self { turn: 1 + u64::from(server % 3), safe_since: None, hand_over_at: 0 }
+    /// `rank`: how many voters have a smaller number.
+    pub(crate) fn new(rank: u32) -> Self {
+        Self { turn: 1 + u64::from(rank), safe_since: None, hand_over_at: 0 }
     }
 
     /// To be asked every now and then while there is damage. `can_lose_state`: a quorum would go on without this server.
@@ -50,7 +51,7 @@ mod tests {
 
     #[test]
     fn a_leader_hands_over_before_it_begins_anew() {
-        let mut damage = Damage::new(3);
+        let mut damage = Damage::new(0);
         assert_eq!(damage.next(0, true, true), Step::HandOver);
         assert_eq!(damage.next(500, false, true), Step::Wait);
         assert_eq!(damage.next(5_500, false, true), Step::BeginAnew);
@@ -68,17 +69,17 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_successor_tries_again_later() {
-        let mut damage = Damage::new(3);
+        let mut damage = Damage::new(0);
         let tried = (0..121).filter(|second| damage.next(second * 1_000, true, false) == Step::HandOver);
         assert_eq!(tried.collect::<Vec<u64>>(), [0, 60, 120]);
     }
 
     #[test]
     fn those_who_find_damage_at_once_take_turns() {
-        let begins = |server| {
-            let mut damage = Damage::new(server);
+        let begins = |rank| {
+            let mut damage = Damage::new(rank);
             (0..).find(|second| damage.next(second * 1_000, false, true) == Step::BeginAnew)
         };
-        assert_eq!([1, 2, 3].map(begins), [Some(10), Some(15), Some(5)]);
+        assert_eq!([0, 1, 2, 3].map(begins), [Some(5), Some(10), Some(15), Some(20)]);
     }
 }

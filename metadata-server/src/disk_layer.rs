@@ -110,6 +110,11 @@ impl StateFile {
         self.is_damaged.load(Ordering::Acquire)
     }
 
+    /// An earlier process found that.
+    pub(crate) fn note_damage(&self) {
+        self.is_damaged.store(true, Ordering::Release);
+    }
+
     /// Reads some of the rows from `from` on, to see that they are whole. Returns where to go on; `None` at the end.
     pub fn examine(&self, from: Key) -> Result<Option<Key>, StoreError> {
         let mut source = RowSource { layer: self.view()?, zxid: Zxid::ZERO, next: from };

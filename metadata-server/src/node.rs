@@ -67,10 +67,6 @@ pub struct Node {
     trims: mpsc::Sender<Trim>,
     /// What finds no room there, of this leadership.
     waiting_trims: VecDeque<Trim>,
-    /// Whether the state could be had again, as of a moment ago.
-    pub can_lose_state: bool,
-    /// Rung when a checkpoint failed: [`crate::damage`] has to be asked now.
-    pub damaged: Rc<Notify>,
     backups: Backups,
     started: Instant,
     /// What [`Node::next_tick`] said last.
@@ -98,8 +94,6 @@ impl Node {
             links: BTreeMap::new(),
             trims,
             waiting_trims: VecDeque::new(),
-            can_lose_state: false,
-            damaged: Rc::new(Notify::new()),
             backups: Backups::default(),
             started: Instant::now(),
             timer: None,
@@ -235,13 +229,6 @@ impl Node {
         }
     }
 
-    /// To be noted while all is well: when the state turns out to be damaged, the others may be gone already.
-    pub(crate) fn note_whether_state_can_be_lost(&mut self) {
-        if self.quorum.role() != Role::Failed {
-            self.can_lose_state = self.quorum.can_lose_state();
-        }
-    }
-
     /// Stops the server: the disk or the log is not what it must be.
     pub(crate) fn fail(&mut self, why: String) {
         if self.fatal.is_none() {
@@ -274,8 +261,6 @@ impl StateMachine for NodeMachine {
     }
 
     fn role_changed(&mut self, role: Role) {
-        // Before the core reads what it needs to lead.
-        self.0.borrow_mut().note_whether_state_can_be_lost();
         let node = &mut *self.0.borrow_mut();
         let now = node.now();
         node.core.handle_role_changed(role, now);
@@ -291,17 +276,12 @@ impl StateMachine for NodeMachine {
 
     fn checkpoint(&mut self) -> Option<Box<dyn CheckpointJob>> {
         let node = &mut *self.0.borrow_mut();
-        // It may meet a rotten page, and then this server has no role any more that would tell.
-        node.note_whether_state_can_be_lost();
         let (writes, zxid) = node.core.checkpoint()?;
         Some(Box::new(node.file.checkpoint(writes, zxid)))
     }
 
-    /// With a rotten page, as long as the others need this server.
-    fn goes_on_without_checkpoints(&mut self) -> bool {
-        let node = self.0.borrow();
-        node.damaged.notify_one();
-        node.file.is_damaged() && !node.can_lose_state
+    fn is_damaged(&self) -> bool {
+        self.0.borrow().file.is_damaged()
     }
 
     fn checkpointed(&mut self, _zxid: Zxid) {

@@ -62,6 +62,10 @@ pub enum ServerError {
     /// The state was damaged and is set aside. Run again, the server gets another one from its peers.
     #[error("{0}")]
     StateDamaged(String),
+    /// Something had to be read from a damaged state, which is kept as the others may need this server. It is to be run again
+    /// with [`state_is_damaged`](MetadataServerConfig::state_is_damaged).
+    #[error("{0}")]
+    StateKept(String),
 }
 
 /// A server that accepts, ready to run.
@@ -83,15 +87,15 @@ pub async fn run(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    let (id, dir) = (config.id, config.dir.clone());
+    let dir = config.dir.clone();
     let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config)?;
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
-    let first_scrub = SCRUB_EVERY / 3 * (1 + id.0 % 3);
+    let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
     let tasks = [
         spawn_local(accept(node.clone(), quorum.clone(), endpoint.clone())),
         spawn_local(keep_time(node.clone())),
-        spawn_local(watch_disk(node.clone(), quorum.clone(), dir, Damage::new(id.0))),
+        spawn_local(watch_disk(node.clone(), dir)),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
     ];
@@ -108,6 +112,7 @@ pub async fn run(
             Ok(())
         }
         ended = &mut driver_task => ended.map_err(|e| ServerError::Storage(e.to_string())),
+        () = bear_damage(&node, &quorum) => Err(ServerError::StateDamaged("a part of its state is damaged".into())),
         () = stopped.notified() => {
             Err(ServerError::Storage(node.borrow().fatal.clone().unwrap_or_default()))
         }
@@ -119,15 +124,20 @@ pub async fn run(
     // Peers that are told at once need not wait for a timeout.
     let _ = tokio::time::timeout(SHUTDOWN_WAIT, endpoint.wait_idle()).await;
     let file = node.borrow().file().clone();
-    match result {
-        Err(ServerError::Storage(why)) if file.is_damaged() && node.borrow().can_lose_state => {
-            set_aside(file.path());
-            Err(ServerError::StateDamaged(why))
-        }
-        result => result,
-    }
+    let why = match result {
+        Err(ServerError::StateDamaged(why)) => why,
+        Err(ServerError::Storage(why)) if file.is_damaged() && quorum.log_is_complete() => why,
+        Err(ServerError::Storage(why)) if file.is_damaged() => return Err(ServerError::StateKept(why)),
+        result => return result,
+    };
+    set_aside(file.path());
+    Err(ServerError::StateDamaged(why))
 }
 
+/// Between two looks whether the state is damaged. Well below the two election timeouts for which a server yields.
+const DAMAGE_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long a server that starts with a damaged state waits for another candidate, in milliseconds.
+const YIELD_AT_START_MS: u64 = 3_000;
 /// Between two looks how much space the disk has.
 const DISK_LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Between the end of one reading of the whole state and the next.
@@ -184,6 +194,11 @@ impl MetadataServer {
         let peers = peers.collect();
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
         settings.zab.lease_reads = config.leader_lease;
+        // An empty state has taken the damaged one's place just now.
+        if config.state_is_damaged && core.applied_zxid() != zab::Zxid::ZERO {
+            file.note_damage();
+            settings.zab.yields_at_start_ms = YIELD_AT_START_MS;
+        }
         let (quorum, driver) = Quorum::new(settings, storage, core.applied_zxid(), endpoint.clone())
             .map_err(|e| storage_error(&e))?;
         let (trim, trims) = mpsc::channel(trims::WAITING_MAX);
@@ -244,37 +259,39 @@ async fn keep_time(node: Rc<RefCell<Node>>) {
     }
 }
 
-/// Tells the core how much is free on the disk, and looks after the state on it.
-async fn watch_disk(node: Rc<RefCell<Node>>, quorum: Quorum, dir: PathBuf, mut damage: Damage) {
-    let damaged = node.borrow().damaged.clone();
+/// Returns when the state is damaged and its turn has come to be given up.
+async fn bear_damage(node: &RefCell<Node>, quorum: &Quorum) {
+    let mut damage = None;
     loop {
-        node.borrow_mut().note_whether_state_can_be_lost();
-        if node.borrow().file().is_damaged() {
-            // What a leader has to read it may not be able to.
-            quorum.yield_leadership();
-            let can_lose_state = node.borrow().can_lose_state;
-            match damage.next(quorum.now(), quorum.is_leader(), can_lose_state) {
-                damage::Step::Wait => {}
-                damage::Step::HandOver => {
-                    let then =
-                        if quorum.hand_over() { "it lets another lead" } else { "nobody else can lead" };
-                    tracing::error!("A part of this metadata server's state is damaged, and {then}.");
-                }
-                damage::Step::BeginAnew => {
-                    return node.borrow_mut().fail("a part of its state is damaged".into());
-                }
-            }
+        tokio::time::sleep(DAMAGE_LOOK_EVERY).await;
+        if !node.borrow().file().is_damaged() {
+            damage = None;
+            continue;
         }
+        // What a leader has to read it may not be able to.
+        quorum.yield_leadership();
+        let damage = damage.get_or_insert_with(|| Damage::new(quorum.rank()));
+        match damage.next(quorum.now(), quorum.is_leader(), quorum.can_lose_state()) {
+            damage::Step::Wait => {}
+            damage::Step::HandOver => {
+                let then = if quorum.hand_over() { "it lets another lead" } else { "nobody else can lead" };
+                tracing::error!("A part of this metadata server's state is damaged, and {then}.");
+            }
+            damage::Step::BeginAnew => return,
+        }
+    }
+}
+
+/// Tells the core how much is free on the disk.
+async fn watch_disk(node: Rc<RefCell<Node>>, dir: PathBuf) {
+    loop {
         let dir = dir.clone();
         // A disk that hangs keeps nobody else waiting.
         let asked = spawn_blocking(move || rustix::fs::statvfs(&dir)).await;
         if let Ok(Ok(stat)) = asked {
             node.borrow_mut().disk(stat.f_bavail.saturating_mul(stat.f_frsize));
         }
-        tokio::select! {
-            () = tokio::time::sleep(DISK_LOOK_EVERY) => {}
-            () = damaged.notified() => {}
-        }
+        tokio::time::sleep(DISK_LOOK_EVERY).await;
     }
 }
 

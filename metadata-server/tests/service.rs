@@ -80,6 +80,7 @@ impl Cluster {
             down_out_ms: 60_000,
             leader_lease,
             space_reserve: self.reserve,
+            state_is_damaged: false,
         };
         let (ready, is_ready) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();

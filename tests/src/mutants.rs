@@ -94,6 +94,7 @@ const MUTANTS: &[Mutant] = &[
         ZAB,
         "NEWLEADER is acknowledged before history and epoch are on disk",
     ),
+    mutant("counter-of-32-bits", "26", &[Paper], "an epoch has no room for more than 2³² transactions"),
     mutant("ack-before-disk", "5", ZAB, "acks claim what is in memory"),
     mutant(
         "waiting-voters-do-not-count",

@@ -30,6 +30,8 @@ pub struct Config {
     /// A disk that completes nothing of what was asked for this long is stalled; a leader on it steps down when
     /// its followers' disks could do without it. Those say so only while they complete something in half that time.
     pub disk_stall_ms: u64,
+    /// So long after its start this peer votes for whoever has as much of the history, and not for itself.
+    pub yields_at_start_ms: u64,
     /// Followers without which there is a quorum get what so many milliseconds brought in one message; 0 sends them
     /// everything at once, like the others.
     pub spare_gather_ms: u64,
@@ -71,6 +73,7 @@ impl Config {
             lease_margin_ms: 50,
             disk_probe_ms: 1_000,
             disk_stall_ms: 2_000,
+            yields_at_start_ms: 0,
             spare_gather_ms: 10,
             deliver_at_once: 1_024,
             inflight_entries_max: 8_192,

@@ -114,7 +114,7 @@ impl Core {
             hint: None,
             membership_changed: true,
             guard_until,
-            yields_until: 0,
+            yields_until: now.saturating_add(config.yields_at_start_ms),
             config,
             record,
             log,

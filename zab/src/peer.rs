@@ -432,6 +432,11 @@ impl Peer {
         }
     }
 
+    /// A snapshot was offered that this peer has not asked for, or has already: it counts as a stale message.
+    pub fn snapshot_refused(&mut self) {
+        self.core.counters.stale += 1;
+    }
+
     /// Follower: snapshot bytes from `from` are arriving; the synchronization is alive.
     pub fn snapshot_progress(&mut self, from: PeerId, now: Tick) {
         self.observe(now);

@@ -90,7 +90,8 @@ impl<D: Disk, T> Core<D, T> {
             }
             // Only its keeper, or who writes it, knows, and the leader asks or waits for them.
             Err(ReadError::Kept { .. } | ReadError::Sealed { .. }) => return Err(MetaError::Busy),
-            Err(ReadError::Store(error)) => return Err(self.store_failed(&error)),
+            // Any other server can answer this, and the quorum may need this one.
+            Err(ReadError::Store(_)) => return Err(MetaError::Behind { revision }),
         };
         Ok(MetaReply::ReadAt { revision, answer })
     }

@@ -90,6 +90,8 @@ pub struct Driver {
     role: Role,
     /// Servers of whose nonsense the log has a line.
     told: BTreeSet<PeerId>,
+    /// The same for messages that came too late.
+    told_stale: BTreeSet<PeerId>,
     /// When the log last had a line of a standstill.
     standstill_told_at: Option<Tick>,
     network: mpsc::Receiver<NetworkEvent>,
@@ -154,6 +156,7 @@ impl Driver {
             applied,
             role: Role::Looking,
             told: BTreeSet::new(),
+            told_stale: BTreeSet::new(),
             standstill_told_at: None,
             network,
             checkpoints,
@@ -317,7 +320,7 @@ impl Driver {
         Ok(())
     }
 
-    /// A message that made no sense is counted, and told of once per server.
+    /// A message that made no sense, or came too late, is counted, and told of once per server.
     fn tell_of_nonsense(&mut self, from: PeerId, before: zab::Counters) {
         let now = self.quorum.inner.peer.borrow().counters();
         let makes_sense = (now.malformed, now.foreign) == (before.malformed, before.foreign);
@@ -325,6 +328,12 @@ impl Driver {
             tracing::warn!(
                 "Metadata server {from} sent a message that its role does not allow, or for a directory that is no \
                  member; it was ignored. More of its kind are counted: {now:?}."
+            );
+        }
+        if now.stale > before.stale && self.told_stale.insert(from) {
+            tracing::info!(
+                "Metadata server {from} sent a message of an earlier epoch or session, as happens around elections; it was \
+                 ignored. More of its kind are counted in `zabfs status`."
             );
         }
     }
@@ -496,7 +505,7 @@ impl Driver {
         }
         let zxid = match result {
             Ok(zxid) => zxid,
-            Err(error) if state.goes_on_without_checkpoints() => {
+            Err(error) if state.is_damaged() => {
                 tracing::error!(
                     "This metadata server makes no checkpoints any more: {error}. It takes changes for as long as they fit into its log."
                 );
@@ -520,7 +529,7 @@ impl Driver {
         state: &mut impl StateMachine,
     ) -> Result<(), StorageError> {
         let source = match state.snapshot_source() {
-            Err(error) if !self.checkpoints.is_given_up => return Err(StorageError::State(error)),
+            Err(error) if !state.is_damaged() => return Err(StorageError::State(error)),
             source => source.ok().filter(|source| source.zxid() >= at_least),
         };
         let connection = self.quorum.inner.network.connection(to);
@@ -571,17 +580,12 @@ impl Driver {
 
     fn receive_snapshot(&mut self, from: PeerId, reception: Reception, state: &mut impl StateMachine) {
         let id = reception.id;
-        // A leader that was deposed while it stood still may offer one, which must not end its successor's.
-        if self.role != Role::Looking || self.asked != Some(from) {
-            tracing::warn!("Refused a snapshot from metadata server {from}: this server needs none of it.");
-            return;
-        }
         let is_in_use = id == self.files.state_id || self.installing.iter().any(|(_, other)| other.id == id);
-        if is_in_use {
-            tracing::warn!(
-                "Refused a snapshot from metadata server {from}: its name {id:016x} is in use here."
-            );
-            return;
+        // A leader that was deposed while it stood still may offer one, which must not end its successor's.
+        if self.role != Role::Looking || self.asked != Some(from) || is_in_use {
+            let before = self.quorum.inner.peer.borrow().counters();
+            self.quorum.inner.peer.borrow_mut().snapshot_refused();
+            return self.tell_of_nonsense(from, before);
         }
         if let Some(before) = self.receiving.take() {
             before.task.abort();

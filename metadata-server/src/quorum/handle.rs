@@ -241,8 +241,18 @@ impl Quorum {
     /// Whether this server could get its state again if it lost it now: from its log, or from others, who are a quorum in
     /// sync without it. While one of three is being rebuilt, no other can.
     pub fn can_lose_state(&self) -> bool {
+        self.log_is_complete() || self.inner.peer.borrow().is_dispensable()
+    }
+
+    /// Whether the log goes back to the first transaction of all.
+    pub fn log_is_complete(&self) -> bool {
+        self.inner.peer.borrow().record().log_is_complete()
+    }
+
+    /// How many voters have a smaller number than this server.
+    pub fn rank(&self) -> u32 {
         let peer = self.inner.peer.borrow();
-        peer.record().log_is_complete() || peer.is_dispensable()
+        peer.record().membership.voters.range(..peer.id()).count() as u32
     }
 
     /// Whoever can shall be elected instead of this server, if there is an election within the next moments.

@@ -63,9 +63,9 @@ pub trait StateMachine {
     /// The last job succeeded: what it froze may leave memory. The log up to `zxid` may be purged from now on.
     fn checkpointed(&mut self, zxid: Zxid);
 
-    /// The last job failed. Whether this server is of more use without checkpoints than gone: its log and its memory go on as long
-    /// as they have room.
-    fn goes_on_without_checkpoints(&mut self) -> bool {
+    /// Whether a part of the state was found rotten. A checkpoint or snapshot that fails then does not end the server, which the
+    /// others may need: its log and its memory go on as long as they have room.
+    fn is_damaged(&self) -> bool {
         false
     }
 

@@ -121,7 +121,7 @@ impl StateMachine for KeyValue {
         })
     }
 
-    fn goes_on_without_checkpoints(&mut self) -> bool {
+    fn is_damaged(&self) -> bool {
         self.view().is_rotten
     }
 

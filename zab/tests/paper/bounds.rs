@@ -122,3 +122,13 @@ fn a_follower_delivers_a_turns_worth_per_millisecond() {
     assert_eq!(rig.wait(1).peer.delivered(), z(1, 4));
     assert_eq!(rig.wait(1).peer.delivered(), z(1, 5));
 }
+
+/// ZOOKEEPER-1277: a counter of 32 bits forces an election.
+#[test]
+fn an_epoch_goes_on_beyond_32_bits() {
+    let (start, next) = (z(2, u32::MAX.into()), entry(2, 1 << 32));
+    let record = Record { log_start: start, ..record(A, 2) };
+    let mut rig = Rig::starting(A, record, vec![next.clone()], start);
+    rig.follow(C, 2, next.zxid);
+    assert_eq!(rig.peer.delivered(), next.zxid);
+}

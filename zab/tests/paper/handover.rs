@@ -162,3 +162,58 @@ fn a_leader_without_a_successor_goes_on() {
     follower.follow(C, 2, Zxid::ZERO);
     assert!(!follower.peer.hand_over(follower.now), "it does not lead");
 }
+
+fn candidates(rig: &mut Rig) -> Vec<PeerId> {
+    let mut named: Vec<PeerId> =
+        rig.said_to(B).iter().filter_map(vote_of).map(|vote| vote.candidate).collect();
+    named.dedup();
+    named
+}
+
+/// C, which would win by its number, at `ms` after a start from which it yields for 3 s.
+fn yielding(ms: u64) -> Rig {
+    let config = Config { yields_at_start_ms: 3_000, ..Config::new(C) };
+    let mut rig = Rig::configured(config, record(C, 1), vec![], Zxid::ZERO);
+    for _ in 0..ms {
+        rig.wait(1).sync();
+    }
+    rig
+}
+
+/// One that ended over its damaged state would be elected and end again, for as long as the third is away.
+#[test]
+fn who_yields_from_its_start_lets_a_smaller_number_lead() {
+    assert_eq!(candidates(yielding(2_999).hear(B, vote(B, 1, Zxid::ZERO))), [B]);
+    assert_eq!(candidates(&mut yielding(2_999)), []);
+    assert_eq!(candidates(&mut yielding(3_000)), [C], "nobody else came");
+}
+
+#[test]
+fn nobody_takes_over_whose_disk_stalls() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let epoch = rig.lead();
+    for follower in [B, C] {
+        let progress = Progress { durable: Zxid::ZERO, synced: true, disk_ok: false, membership: 1 };
+        rig.hear(follower, Body::Ack { session: session(follower), epoch, round: 0, progress });
+    }
+    assert!(!rig.peer.hand_over(rig.now));
+}
+
+#[test]
+fn a_leader_delivers_everything_before_it_hands_over() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let epoch = rig.lead();
+    let last = rig.peer.propose(Bytes::new(), rig.now).expect("it leads");
+    rig.poll();
+    assert!(rig.peer.hand_over(rig.now));
+    assert_eq!(rig.hear(B, ack(B, epoch, 0, last)).peer.role(), Role::Leading { epoch });
+    assert_eq!(rig.sync().peer.why_looking(), "it hands over to another");
+}
+
+#[test]
+fn a_record_tells_where_a_lost_state_could_come_from() {
+    let whole = record(A, 1);
+    assert!(whole.log_is_complete());
+    assert!(whole.membership.directories().eq([A, B, C].map(uuid)));
+    assert!(!Record { log_start: z(1, 1), ..whole }.log_is_complete());
+}

@@ -273,3 +273,10 @@ fn a_snapshot_older_than_what_is_committed_is_refused() {
         assert_eq!(rig.peer.counters().refused_truncations, refused, "a snapshot at {zxid}");
     }
 }
+
+#[test]
+fn a_refused_snapshot_is_counted() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    rig.peer.snapshot_refused();
+    assert_eq!(rig.peer.counters(), Counters { stale: 1, ..Counters::default() });
+}

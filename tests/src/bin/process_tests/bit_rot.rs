@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("bit_rot::flipped_bytes_are_read_from_another_replica", (120, 120), flipped_bytes),
     ("bit_rot::a_metadata_leader_whose_state_rots_gets_another", (180, 180), rotten_state),
+    ("bit_rot::a_rotten_metadata_server_stays_while_it_is_needed", (240, 240), rotten_and_needed),
 ];
 
 /// Number and size of the files: enough that every server is primary of some.
@@ -53,55 +55,105 @@ fn flipped_bytes(scene: &Scene) -> anyhow::Result<()> {
 const SHORT_BYTES: usize = 2000;
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// The largest number wins elections where all know the same.
+const VICTIM: u32 = 3;
+const SET_ASIDE: &str = "is damaged and is kept as";
+
 fn rotten_state(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, mnt) = scene.mounted()?;
+    let_state_rot(&cluster, &mnt, 0..FILES)?;
+    read_until_noticed(&cluster, &scene.mount(&cluster, "fresh")?)?;
+    wait_healed(&cluster, &mnt)
+}
+
+/// Its log cannot give it the state back, and another server is away.
+fn rotten_and_needed(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let (away, victim) = (Server::metadata(1), Server::metadata(VICTIM));
+    let first_segment = cluster.layout().server(&victim.name()).join(format!("log-{0:016x}-{0:016x}", 0));
+    let filler = fs::File::create(mnt.join("filler"))?;
+    while first_segment.exists() {
+        filler.write_all_at(&[7; 16_000], 0)?;
+    }
+    // Not the first and the last, which may share a page with what a server reads to start.
+    let_state_rot(&cluster, &mnt, 10..FILES - 10)?;
+    wait_in_role(&cluster)?;
+    stop(&cluster, away)?;
+    read_until_noticed(&cluster, &scene.mount(&cluster, "fresh")?)?;
+    fs::write(mnt.join("meanwhile"), "two servers are a quorum")?;
+    ensure!(!has_logged(&cluster, SET_ASIDE), "{victim} gave its state up while it was needed");
+    cluster.start(away)?;
+    wait_healed(&cluster, &mnt)
+}
+
+/// Writes short files, and starts the victim again with a wrong byte in each of `rotten`.
+fn let_state_rot(cluster: &Cluster, mnt: &Path, rotten: Range<u64>) -> anyhow::Result<()> {
     for number in 0..FILES {
         fs::write(mnt.join(format!("s{number}")), bytes(number, SHORT_BYTES))?;
     }
-    // The largest number wins elections where all know the same.
-    let victim = Server::metadata(3);
+    let victim = Server::metadata(VICTIM);
     let dir = cluster.layout().server(&victim.name());
-    wait_until("a checkpoint", LIMIT, || match short_files(&dir).map_err(|error| error.to_string())? {
-        (_, places) if places.len() >= FILES as usize => Ok(()),
-        (_, places) => Err(format!("the state has {} of {FILES} files", places.len())),
+    wait_until("a checkpoint", LIMIT, || {
+        match short_files(&dir, 0..FILES).map_err(|error| error.to_string())? {
+            (_, places) if places.len() >= FILES as usize => Ok(()),
+            (_, places) => Err(format!("the state has {} of {FILES} files", places.len())),
+        }
     })?;
-    stop(&cluster, victim)?;
-    let (state, places) = short_files(&dir)?;
+    stop(cluster, victim)?;
+    let (state, places) = short_files(&dir, rotten)?;
     let file = OpenOptions::new().read(true).write(true).open(&state)?;
     for at in places {
         let mut byte = [0];
         file.read_exact_at(&mut byte, at)?;
         file.write_all_at(&[byte[0] ^ 0x40], at)?;
     }
-    cluster.start(victim)?;
-    let is_in_role = |status: &Status| {
-        let state = status.metadata.iter().find(|server| server.id == victim.id).ok_or("it is not listed")?;
+    cluster.start(victim)
+}
+
+fn has_logged(cluster: &Cluster, text: &str) -> bool {
+    let log = cluster.layout().log(&Server::metadata(VICTIM).name());
+    fs::read_to_string(log).is_ok_and(|log| log.contains(text))
+}
+
+fn wait_in_role(cluster: &Cluster) -> anyhow::Result<Status> {
+    cluster.wait_status("the rotten server to vote", LIMIT, |status| {
+        let state = status.metadata.iter().find(|server| server.id == VICTIM).ok_or("it is not listed")?;
         match state.role.as_str() {
             "leader" | "follower" => Ok(()),
-            other => Err(format!("{victim} is {other}")),
+            other => Err(format!("it is {other}")),
         }
-    };
-    let fresh = scene.mount(&cluster, "fresh")?;
-    let log = cluster.layout().log(&victim.name());
-    // Only the leader reads the rows of files.
-    for round in 0.. {
-        cluster.wait_status("the rotten server to be back", LIMIT, is_in_role)?;
+    })
+}
+
+/// Only the leader reads the rows of files: others are started again until the victim has led.
+fn read_until_noticed(cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
+    for _ in 0..20 {
+        wait_in_role(cluster)?;
         let leader = cluster.leader(LIMIT)?;
-        if leader != victim {
-            stop(&cluster, leader)?;
+        if leader.id != VICTIM {
+            stop(cluster, leader)?;
             cluster.start(leader)?;
         }
         for number in 0..FILES {
-            let found = fs::read(fresh.join(format!("s{number}")))?;
+            let found = fs::read(mnt.join(format!("s{number}")))?;
             ensure!(found == bytes(number, SHORT_BYTES), "file {number} differs");
         }
-        if fs::read_to_string(&log)?.contains("is damaged and is kept as") {
-            break;
+        if has_logged(cluster, "is damaged") {
+            return Ok(());
         }
-        ensure!(round < 20, "{victim} did not notice");
     }
-    cluster.wait_status("the server to vote with another state", LIMIT, is_in_role)?;
+    anyhow::bail!("the rotten server did not notice")
+}
+
+fn wait_healed(cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
+    wait_until("the state to be given up", LIMIT, || {
+        has_logged(cluster, SET_ASIDE).then_some(()).ok_or("it is kept")
+    })?;
+    wait_in_role(cluster)?;
+    let dir = cluster.layout().server(&Server::metadata(VICTIM).name());
     wait_until("the damaged state to be removed", LIMIT, || {
+        // It goes with the next checkpoint, and only changes bring one about.
+        fs::write(mnt.join("change"), "x").map_err(|error| error.to_string())?;
         let names = files_below(&dir).map_err(|error| error.to_string())?;
         let left = names.into_iter().find(|name| name.extension().is_some_and(|end| end == "damaged"));
         left.map_or(Ok(()), |name| Err(format!("{} is there", name.display())))
@@ -117,12 +169,11 @@ fn stop(cluster: &Cluster, server: Server) -> anyhow::Result<()> {
 }
 
 /// A metadata server's state, and where in it a byte of each short file is.
-fn short_files(dir: &Path) -> anyhow::Result<(PathBuf, Vec<u64>)> {
+fn short_files(dir: &Path, numbers: Range<u64>) -> anyhow::Result<(PathBuf, Vec<u64>)> {
     let is_state = |path: &PathBuf| path.extension().is_some_and(|end| end == "redb");
     let path = files_below(dir)?.into_iter().find(is_state).context("there is a state")?;
     let contents = fs::read(&path)?;
-    let starts: BTreeSet<Vec<u8>> =
-        (0..FILES).map(|number| bytes(number, SHORT_BYTES)[..16].to_vec()).collect();
+    let starts: BTreeSet<Vec<u8>> = numbers.map(|number| bytes(number, SHORT_BYTES)[..16].to_vec()).collect();
     let is_start = |at: &usize| starts.contains(&contents[*at..at + 16]);
     let places = (0..contents.len().saturating_sub(16)).filter(is_start).map(|at| at as u64 + 5).collect();
     Ok((path, places))

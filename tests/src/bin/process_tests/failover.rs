@@ -86,6 +86,8 @@ fn full_load(scene: &Scene) -> anyhow::Result<()> {
     keeps_its_leader(scene, &cluster, || {
         let said = zabfs(&cluster, &arguments, Duration::from_secs(seconds + 60))?.success()?;
         println!("{said}");
+        let lost = said.split_whitespace().last();
+        ensure!(lost == Some("0"), "sessions expired under the load: {lost:?}");
         Ok(())
     })
 }

@@ -1,20 +1,23 @@
 //! Metadata servers come, go and lose their directories while programs run: no program gets an error.
 
 use std::fs;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{Cluster, Server, Signal, Target, wait_until};
+use cluster_tests::harness::{Cluster, Options, Server, Signal, Target, wait_until};
 use cluster_tests::programs;
 
 use crate::Row;
 use crate::load::Load;
+use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("membership::a_wiped_server_is_replaced_and_votes_again", (240, 400), replaced),
     ("membership::servers_are_added_and_the_leader_removed_under_load", (300, 600), grown),
     ("membership::a_mount_survives_the_replacement_of_every_server", (400, 800), all_new),
+    ("membership::a_server_joins_a_large_namespace_under_load", (300, 900), large),
 ];
 
 /// What a change, or an election after it, may take.
@@ -141,4 +144,41 @@ fn all_new(scene: &Scene) -> anyhow::Result<()> {
     ensure!(!finished.written.is_empty(), "the load wrote something");
     let fresh = scene.mount(&cluster, "fresh")?;
     finished.written.iter().try_for_each(|file| file.verify(&fresh)).context("on a fresh mount")
+}
+
+/// A million znodes in a soak. Pauses, memory and times are printed, not judged.
+fn large(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster_with(&Options { data: 0, ..Options::default() })?;
+    let (znodes, seconds) = scene.size((100_000, 5), (1_000_000, 60));
+    let bench = format!(
+        "bench metadata --keep --rows fill,paced_set --rate 2000 --znodes {znodes} --seconds {seconds}"
+    );
+    let bench: Vec<&str> = bench.split(' ').collect();
+    thread::scope(|scope| {
+        let load = scope.spawn(|| zabfs(&cluster, &bench, 8 * LIMIT)?.success());
+        cluster.wait_status("the znodes to be made", 6 * LIMIT, |status| {
+            if status.revision >= znodes { Ok(()) } else { Err(format!("revision {}", status.revision)) }
+        })?;
+        let began = Instant::now();
+        add_voter(&cluster, 4).map_err(|error| cluster.with_logs(error))?;
+        println!("a fourth server votes after {:.1?}", began.elapsed());
+        println!("{}", load.join().map_err(|_| anyhow::anyhow!("the load panicked"))??);
+        anyhow::Ok(())
+    })?;
+    for (role, id, process, _) in cluster.processes()? {
+        let status = fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
+        let memory = status.lines().filter(|line| line.starts_with("VmHWM") || line.starts_with("VmRSS"));
+        println!("{role} {id}: {}", memory.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" "));
+    }
+    let revision = cluster.status()?.revision;
+    cluster.kill_all_servers()?;
+    let began = Instant::now();
+    // No quorum without the new one.
+    (2..=4).try_for_each(|id| cluster.start(Server::metadata(id)))?;
+    cluster.wait_status("everything to be served again", LIMIT, |status| {
+        let is_served = status.leader.is_some() && status.revision >= revision;
+        if is_served { Ok(()) } else { Err(format!("revision {} of {revision}", status.revision)) }
+    })?;
+    println!("all killed: served again {:.2?} after their start", began.elapsed());
+    Ok(())
 }
