@@ -75,5 +75,8 @@ mod tests {
         silences.note(200, 9_000, &config);
         silences.note(50, 60_000, &config);
         assert_eq!(silences.limit(&config), 400, "nothing was heard for a minute");
+        silences.note(200, 60_000, &config);
+        silences.note(50, 68_000, &config);
+        assert_eq!(silences.limit(&config), 400, "nor for exactly one period");
     }
 }

@@ -132,3 +132,13 @@ fn an_epoch_goes_on_beyond_32_bits() {
     rig.follow(C, 2, next.zxid);
     assert_eq!(rig.peer.delivered(), next.zxid);
 }
+
+#[test]
+fn who_claims_history_before_it_was_sent_any_has_to_join_again() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let epoch = rig.lead();
+    rig.hear(C, in_session(77, info(C, epoch))).take();
+    let progress = Progress { durable: z(1, 1), synced: false, disk_ok: true, membership: 1 };
+    let said = rig.hear(C, Body::Ack { session: 77, epoch, round: 0, progress }).said_to(C);
+    assert!(said.iter().any(|body| matches!(body, Body::Leave { session: 77, .. })), "{said:?}");
+}

@@ -217,3 +217,16 @@ fn a_record_tells_where_a_lost_state_could_come_from() {
     assert!(whole.membership.directories().eq([A, B, C].map(uuid)));
     assert!(!Record { log_start: z(1, 1), ..whole }.log_is_complete());
 }
+
+#[test]
+fn who_yields_no_more_stands_again() {
+    let mut rig = yielding(2_999);
+    rig.now += 1;
+    assert_eq!(candidates(rig.hear(B, vote(B, 1, Zxid::ZERO))), [C]);
+    // A vote that it gave does not go with it into the next round.
+    let mut rig = yielding(2_999);
+    rig.hear(B, vote(B, 1, Zxid::ZERO)).wait(1).take();
+    let vote = Some(Vote { current_epoch: 1, last: Zxid::ZERO, candidate: A });
+    rig.hear(A, Body::Notification { round: 5, vote, standing: Standing::Looking, membership: 1 });
+    assert_eq!(candidates(&mut rig), [C]);
+}
