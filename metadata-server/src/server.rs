@@ -194,7 +194,7 @@ impl MetadataServer {
         let peers = peers.collect();
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
         settings.zab.lease_reads = config.leader_lease;
-        // An empty state has taken the damaged one's place just now.
+        // Unless an empty state has taken the damaged one's place just now.
         if config.state_is_damaged && core.applied_zxid() != zab::Zxid::ZERO {
             file.note_damage();
             settings.zab.yields_at_start_ms = YIELD_AT_START_MS;
