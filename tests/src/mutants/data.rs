@@ -132,6 +132,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "a member gets nothing that lies behind an object that nobody can read",
     ),
+    mutant(
+        "unreadable-operations-are-filled-in",
+        "data: P3",
+        GROUPS,
+        "certain members give an object up for a write that the primary alone had, and has lost",
+    ),
     mutant("low-water-mark-ignored", "data 7.6", GROUPS, "a request below the low-water mark is executed"),
     mutant(
         "requests-forgotten-with-the-log",

@@ -47,8 +47,9 @@ impl Primary {
         self.judge_damage(g, cx, from, role, brought);
     }
 
-    /// What this copy cannot read any more can only be repaired from a member that is whole. Without one the
-    /// member that is behind leads better: what it lacks was never acknowledged, and is undone here.
+    /// Operations that a certain member lacks were never acknowledged, and may be nowhere but here. If they cannot be read,
+    /// filling it would have it give up acknowledged bytes for some that nobody has. So another member leads: it takes the
+    /// operations from whoever can read them, or has them undone.
     fn judge_damage(
         &mut self,
         g: &mut Group,
@@ -57,9 +58,8 @@ impl Primary {
         role: PeerRole,
         brought: BroughtUp,
     ) {
-        let helper = |peer: &Peer| peer.member.server != of && peer.is_whole();
-        let hopeless = brought == BroughtUp::Damaged && role == PeerRole::Certain;
-        if hopeless && !self.certain().any(helper) {
+        let stays_whole = role == PeerRole::Certain && !mutant!("unreadable-operations-are-filled-in");
+        if brought == BroughtUp::Damaged && stays_whole {
             self.phase = Phase::Broken;
             self.resign(g);
         } else if brought == BroughtUp::Damaged

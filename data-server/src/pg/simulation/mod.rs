@@ -192,8 +192,13 @@ fn soaking(seed: u64) -> Faults {
 /// * 4849515: the only certain member lacked an object, the other had lost its power but nothing else, and neither led.
 /// * 4588660, 5304495: blocks rotted on the primary, and those that had their bytes were not whole, or not yet members.
 /// * 7000523: the simulated store refused to replace a damaged object in a transaction that first deletes others.
-const LATER_SOAK_FINDINGS: [u64; 9] =
-    [2_004_714, 3_000_107, 3_008_437, 3_107_060, 4_588_660, 4_849_515, 4_945_509, 5_304_495, 7_000_523];
+/// * 8391013: the primary's disk lost a write that no member had received, and all of them gave the object up for it.
+/// * 9235815: one block rotted in both copies of a pool with two, the second time before the first was replaced; the world must
+///   not do that.
+const LATER_SOAK_FINDINGS: [u64; 11] = [
+    2_004_714, 3_000_107, 3_008_437, 3_107_060, 4_588_660, 4_849_515, 4_945_509, 5_304_495, 7_000_523,
+    8_391_013, 9_235_815,
+];
 /// Seeds of long soaks that failed once, with damage.
 ///
 /// * 160750: a primary whose own copy lacked an object's end pushed that copy over a complete one before it resigned.

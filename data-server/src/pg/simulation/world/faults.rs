@@ -263,8 +263,21 @@ impl World {
         let keys: Vec<_> = self.nodes[&server].store.objects().keys().copied().collect();
         if !keys.is_empty() {
             let key = keys[self.rng.below(keys.len() as u64) as usize];
-            self.node(server).store.damaged.insert((key, 0));
+            if self.has_another_copy(server, key) {
+                self.node(server).store.damaged.insert((key, 0));
+            }
         }
+    }
+
+    /// Whether another member has what was acknowledged of an object. One whose own copy rotted may still wait for this one.
+    fn has_another_copy(&self, server: DataServerId, key: crate::store::ObjectKey) -> bool {
+        let Some((pg, config)) = self.meta.groups.iter().find(|(pg, _)| pg.to_u64() == key.pg) else {
+            return true;
+        };
+        let own = self.nodes[&server].store.objects().get(&key);
+        let others = config.in_sync.iter().filter(|member| member.server != server);
+        let mut stores = others.map(|member| &self.nodes[&member.server].store);
+        stores.any(|store| store.objects().get(&key) == own || !store.is_incomplete([*pg].into_iter()))
     }
 
     /// All servers but one do nothing for a while.
