@@ -30,13 +30,6 @@ pub enum Suite {
     Client,
 }
 
-impl Suite {
-    /// Whether it is about the data servers or their clients: those are built on their own.
-    pub fn is_of_data(self) -> bool {
-        matches!(self, Self::Groups | Self::Chunks | Self::Client)
-    }
-}
-
 /// A known bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {

@@ -82,7 +82,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     if chosen.is_empty() {
         bail!("no mutant has such a name; --list prints them");
     }
-    let programs = build(&chosen, cli.every_suite)?;
+    let programs = build()?;
     let suites = |mutant: &Mutant| if cli.every_suite { SUITES.to_vec() } else { mutant.suites.to_vec() };
     let mut sound = BTreeSet::new();
     let mut survivors = Vec::new();
@@ -122,45 +122,21 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
 /// Programs by package and target.
 type Programs = BTreeMap<(String, String), PathBuf>;
 
-/// Builds the suites that are needed, once.
-fn build(chosen: &[&Mutant], every_suite: bool) -> anyhow::Result<Programs> {
-    let needs = |of_data: bool| {
-        every_suite || chosen.iter().flat_map(|m| m.suites).any(|suite| suite.is_of_data() == of_data)
-    };
-    let mut programs = Programs::new();
-    if needs(false) {
-        programs.extend(compile(&["build", "--bin", "sim"], METADATA)?);
-        let tests = ["sim", "paper", "model", "namespace_model", "core"];
-        let arguments = ["test", "--no-run", "--lib"].into_iter();
-        let tests: Vec<&str> = arguments.chain(tests.iter().flat_map(|test| ["--test", test])).collect();
-        programs.extend(compile(&tests, METADATA)?);
-    }
-    if needs(true) {
-        programs.extend(compile(&["test", "--no-run", "--lib"], DATA)?);
-    }
+/// Builds the suites, once.
+fn build() -> anyhow::Result<Programs> {
+    let mut programs = compile(&["build", "--bin", "sim"])?;
+    let tests = ["--test=sim", "--test=paper", "--test=model", "--test=namespace_model", "--test=core"];
+    programs.extend(compile(&[&["test", "--no-run", "--lib"], &tests[..]].concat())?);
     Ok(programs)
 }
 
-/// Packages with their switches. Always the same together, so that nothing is compiled twice.
-const METADATA: &[&str] = &[
-    "-p",
-    "zab",
-    "-p",
-    "metadata-server",
-    "-p",
-    "cluster-tests",
-    "--features",
-    "zab/mutants,protocol/mutants",
-];
-const DATA: &[&str] = &["-p", "data-server", "-p", "fs-client", "--features", "protocol/mutants"];
-
-/// Compiles packages with the switches.
-fn compile(arguments: &[&str], packages: &[&str]) -> anyhow::Result<Programs> {
+/// Compiles with the switches, and otherwise as `scripts/test` does: what depends on none of them is built already.
+fn compile(arguments: &[&str]) -> anyhow::Result<Programs> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let built = Command::new(cargo)
         .args(arguments)
-        .args(["--release", "--locked", "--message-format=json-render-diagnostics"])
-        .args(packages)
+        .args(["--workspace", "--features", "zab/mutants,protocol/mutants"])
+        .args(["--locked", "--message-format=json-render-diagnostics"])
         .stderr(Stdio::inherit())
         .output()
         .context("cargo cannot be started")?;
@@ -214,18 +190,23 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         .stderr(output.reopen()?)
         .spawn()
         .with_context(|| format!("{} cannot be started", program.display()))?;
-    let ended =
-        wait_until("the end of a suite", SUITE_LIMIT, || child.try_wait().ok().flatten().ok_or("it runs"));
-    let Ok(status) = ended else {
-        child.kill().context("it cannot be ended")?;
-        child.wait()?;
-        return Ok(Some(format!("no end within {} s", SUITE_LIMIT.as_secs())));
-    };
-    if status.success() {
-        return Ok(None);
-    }
-    let text = String::from_utf8_lossy(&std::fs::read(output.path())?).into_owned();
-    Ok(Some(symptom(&text)))
+    let said = || String::from_utf8_lossy(&std::fs::read(output.path()).unwrap_or_default()).into_owned();
+    let has_failed = wait_until("the end of a suite", SUITE_LIMIT, || match child.try_wait() {
+        Ok(Some(status)) => Ok(!status.success()),
+        // One test that notices is enough.
+        _ if said().lines().any(is_failed_test) => Ok(true),
+        _ => Err("it runs"),
+    });
+    child.kill().context("it cannot be ended")?;
+    child.wait()?;
+    Ok(match has_failed {
+        Ok(has_failed) => has_failed.then(|| symptom(&said())),
+        Err(_) => Some(format!("no end within {} s", SUITE_LIMIT.as_secs())),
+    })
+}
+
+fn is_failed_test(line: &str) -> bool {
+    line.starts_with("test ") && line.ends_with("FAILED")
 }
 
 /// The line that says what went wrong.
@@ -233,7 +214,7 @@ fn symptom(text: &str) -> String {
     let lines = || text.lines().map(str::trim);
     let seed =
         lines().find(|line| line.starts_with("seed ") && line.contains(": ") && !line.contains("digest"));
-    let failed = lines().find(|line| line.starts_with("test ") && line.ends_with("FAILED"));
+    let failed = lines().find(|line| is_failed_test(line));
     let panicked = lines().find(|line| line.contains("panicked at"));
     let line = seed.or(failed).or(panicked).unwrap_or("it ended with an error");
     line.chars().take(140).collect()
