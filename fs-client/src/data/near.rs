@@ -12,14 +12,16 @@ use protocol::crc32c::crc32c;
 use protocol::data::{IO_MAX, PLACED_BLOCK_BYTES, Placement};
 use protocol::mutant;
 use protocol::transport::is_own_address;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, fadvise};
+use rustix::io::{pread, retry_on_intr};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::{File, OpenOptions};
+use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroU64;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -32,6 +34,9 @@ const READS_MAX: usize = 8;
 const PATIENCE: Duration = Duration::from_millis(250);
 const FAILURES_MAX: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(600);
+/// The bytes begin so far behind the beginning of their buffer, which is that of a page. A buffer of malloc(3) begins 16 bytes
+/// behind one, and on AMD Zen 3 the kernel copies at a tenth of its speed to a place that lies up to 31 bytes further in its page.
+const LEAD_BYTES: usize = 128;
 
 pub(super) struct NearReads {
     threads: Arc<Semaphore>,
@@ -117,7 +122,8 @@ fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
     if total > IO_MAX as usize + PLACED_BLOCK_BYTES || skip + length > total {
         return Err(malformed());
     }
-    let mut bytes = Vec::with_capacity(total);
+    let mut bytes = Vec::with_capacity(LEAD_BYTES + total);
+    bytes.resize(LEAD_BYTES, 0);
     let mut sums = sums.chunks_exact(4);
     for part in &placement.parts {
         let (from, wanted) = (bytes.len(), bytes_of(part.blocks));
@@ -127,13 +133,10 @@ fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
         };
         // Whatever may be there by now: neither following links nor waiting for the other end of a pipe.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let mut file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         // At once: otherwise the disk is asked for 128 KiB, then for the next.
         let _ = fadvise(&file, *offset, NonZeroU64::new(wanted as u64), Advice::WillNeed);
-        file.seek(SeekFrom::Start(*offset))?;
-        if file.take(wanted as u64).read_to_end(&mut bytes)? != wanted {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
+        read_onto(&file, *offset, wanted, &mut bytes)?;
         for block in bytes[from..].chunks_exact(PLACED_BLOCK_BYTES) {
             let sum = sums.next().ok_or_else(malformed)?;
             if crc32c(block).to_le_bytes() != sum && !mutant!("near-read-not-verified") {
@@ -144,7 +147,19 @@ fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
             }
         }
     }
-    Ok(Bytes::from(bytes).slice(skip..skip + length))
+    Ok(Bytes::from(bytes).slice(LEAD_BYTES + skip..LEAD_BYTES + skip + length))
+}
+
+/// Appends so many bytes of a file.
+fn read_onto(file: &File, offset: u64, wanted: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
+    let (from, end) = (bytes.len(), bytes.len() + wanted);
+    // The last part, mostly the only one, needs no zeros before it. Any other would fill the rest of the buffer too.
+    if end == bytes.capacity() {
+        retry_on_intr(|| pread(file, spare_capacity(&mut *bytes), offset))?;
+    }
+    let done = bytes.len();
+    bytes.resize(end, 0);
+    file.read_exact_at(&mut bytes[done..], offset + (done - from) as u64)
 }
 
 #[cfg(test)]
@@ -173,6 +188,9 @@ mod tests {
         let (_, placement, sums) = placed(&dir);
         let bytes = read(&placement, &sums).expect("reads");
         assert_eq!(bytes, [vec![2; 96], vec![0; 100]].concat());
+        let parts = placement.parts.iter().rev().cloned().collect();
+        let bytes = read(&Placement { parts, ..placement }, &sums).expect("reads");
+        assert_eq!(bytes, [vec![0; 96], vec![2; 100]].concat());
     }
 
     #[test]
