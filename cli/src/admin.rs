@@ -10,9 +10,10 @@ use protocol::meta::{ClusterStatus, MetaReply, MetaRequest, MetadataServers};
 use protocol::transport::Endpoint;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tokio::task::JoinSet;
 
-/// How long one server is waited for.
-const CALL_PATIENCE: Duration = Duration::from_secs(1);
+/// Between two questions about the same change.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a leader is looked for.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -52,19 +53,24 @@ impl Admin {
         }
     }
 
-    /// Who the metadata servers are, as the one knows whose word counts: a leader. Others never say that a change is
-    /// settled.
-    pub(crate) async fn leader_members(&self) -> anyhow::Result<MetadataServers> {
-        let mut problem = anyhow!("no address of a metadata server is known");
-        for address in &self.metadata {
-            let asked = [*address];
-            match ask_leader(&self.endpoint, &asked, &MetaRequest::MetadataServers, CALL_PATIENCE).await {
-                Ok(MetaReply::MetadataServers(servers)) if servers.settled => return Ok(servers),
-                Ok(_) => problem = anyhow!("no leader says that the change is settled"),
-                Err(why) => problem = anyhow!(why),
-            }
+    /// Who the metadata servers are, once a leader says that the last change of that is settled; others never do. All are
+    /// asked at once, again and again: some may be away, and a leader with a backlog takes seconds.
+    pub(crate) async fn settled_after(&self, version: u64) -> Option<MetadataServers> {
+        let mut asking = JoinSet::new();
+        for address in self.metadata.iter().copied() {
+            let endpoint = self.endpoint.clone();
+            asking.spawn_local(async move {
+                loop {
+                    match ask_leader(&endpoint, &[address], &MetaRequest::MetadataServers, PATIENCE).await {
+                        Ok(MetaReply::MetadataServers(now)) if now.settled && now.version > version => {
+                            return now;
+                        }
+                        _ => tokio::time::sleep(LOOK_EVERY).await,
+                    }
+                }
+            });
         }
-        Err(problem)
+        asking.join_next().await?.ok()
     }
 
     /// Begins a backup.

@@ -1,6 +1,6 @@
 //! `zabfs metadata`: who the metadata servers are, and changes of that.
 
-use crate::admin::Admin;
+use crate::admin::{Admin, LOOK_EVERY};
 use crate::client_arguments::ClientArguments;
 use crate::metadata_backup_command::{BackupCommand, RestoreCommand};
 use crate::metadata_stat_command::StatCommand;
@@ -13,8 +13,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Between two looks at whether a change is done, or may be made now.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Between two lines about what is waited for.
+const TELL_EVERY: Duration = Duration::from_secs(5);
 
 /// Metadata servers: list, add, promote, remove, replace
 #[derive(Debug, Subcommand)]
@@ -74,7 +74,7 @@ pub(crate) struct ServerCommand {
     client: ClientArguments,
     /// Number of the metadata server
     id: u32,
-    /// Seconds to wait for the change at most
+    /// Seconds to wait at most until the change can be made, and again until it is on enough disks
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
 }
@@ -157,10 +157,10 @@ impl ServerCommand {
         change: MetadataChange,
         is_reached: impl Fn(&MetadataServers) -> bool,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(self.timeout);
+        let (began, patience) = (Instant::now(), Duration::from_secs(self.timeout));
         let mut admin = Admin::new(&self.client)?;
         let mut first = self.members().await?.version;
-        let mut told = String::new();
+        let mut told: Option<(String, Instant)> = None;
         loop {
             let reply = admin.ask(&MetaRequest::ChangeMetadataServers(change.clone())).await?;
             let MetaReply::MetadataServers(answer) = reply else {
@@ -177,38 +177,26 @@ impl ServerCommand {
                 break;
             }
             ensure!(refused.passing, "{}", refused.why);
-            ensure!(Instant::now() < deadline, "{}; gave up after {} s", refused.why, self.timeout);
-            if told != refused.why {
-                eprintln!("waiting: {}", refused.why);
-                told = refused.why;
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-        self.wait_until_settled(&mut admin, first, deadline).await
-    }
-
-    /// A change that is settled never needs a server again that it removed.
-    async fn wait_until_settled(
-        &self,
-        admin: &mut Admin,
-        first: u64,
-        deadline: Instant,
-    ) -> anyhow::Result<()> {
-        loop {
-            if let Ok(status) = admin.leader_members().await {
-                admin.learn(&status);
-                if status.settled && status.version > first {
-                    return Ok(());
-                }
-            }
             ensure!(
-                Instant::now() < deadline,
-                "the change was made, but is not on the disks of enough servers after {} s; keep all of them running \
-                 and look again with 'zabfs metadata list'",
+                began.elapsed() < patience,
+                "{}; gave up after {} s (--timeout)",
+                refused.why,
                 self.timeout
             );
+            if told.as_ref().is_none_or(|(why, at)| *why != refused.why && at.elapsed() >= TELL_EVERY) {
+                eprintln!("waiting: {}", refused.why);
+                told = Some((refused.why, Instant::now()));
+            }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+        // A change that is settled never needs a server again that it removed.
+        ensure!(
+            matches!(tokio::time::timeout(patience, admin.settled_after(first)).await, Ok(Some(_))),
+            "the change was made, but after {} s no leader says that it is on the disks of enough servers; keep all of them \
+             running and look again with 'zabfs metadata list'",
+            self.timeout
+        );
+        Ok(())
     }
 }
 

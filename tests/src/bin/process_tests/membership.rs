@@ -160,10 +160,10 @@ fn large(scene: &Scene) -> anyhow::Result<()> {
             if status.revision >= znodes { Ok(()) } else { Err(format!("revision {}", status.revision)) }
         })?;
         let began = Instant::now();
-        add_voter(&cluster, 4).map_err(|error| cluster.with_logs(error))?;
-        println!("a fourth server votes after {:.1?}", began.elapsed());
+        let added = add_voter(&cluster, 4);
+        println!("adding a fourth voter took {:.1?}", began.elapsed());
         println!("{}", load.join().map_err(|_| anyhow::anyhow!("the load panicked"))??);
-        anyhow::Ok(())
+        added
     })?;
     for (role, id, process, _) in cluster.processes()? {
         let status = fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
