@@ -170,7 +170,8 @@ pub struct ScrubRecord {
     pub found: u64,
     /// How many of them were replaced by right ones.
     pub repaired: u64,
-    /// Objects of the last scrub whose copies differ without anything telling which is right.
+    /// Objects of which no copy is known to be right: they differ without a majority, or all are damaged. Only a deep scrub
+    /// lowers it.
     pub undecided: u64,
 }
 

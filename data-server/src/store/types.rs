@@ -31,7 +31,7 @@ pub struct ObjectKey {
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (pool, pg) = (self.pg >> 32, self.pg & 0xffff_ffff);
-        write!(f, "object {}.{} of placement group {pool}.{pg}", self.inode, self.chunk)
+        write!(f, "object {:x}.{:08x} of placement group {pool}.{pg:x}", self.inode, self.chunk)
     }
 }
 

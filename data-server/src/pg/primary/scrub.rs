@@ -364,7 +364,8 @@ impl Primary {
             if run.deep {
                 record.last_deep = cx.unix_s;
             }
-            record.undecided = run.undecided;
+            // A light scrub reads no blocks, so it does not see what the last deep one found in them.
+            record.undecided = if run.deep { run.undecided } else { run.undecided.max(record.undecided) };
             record.run = None;
             self.scrub.refused.clear();
             self.scrub.dirty = true;
@@ -433,7 +434,7 @@ impl Primary {
                     object.inode.0,
                     object.chunk
                 );
-                self.scrub.replace.remove(&(server, object));
+                self.scrub.replace.retain(|(_, other)| *other != object);
                 if let Some(run) = &mut g.copy.scrub.run {
                     run.undecided += 1;
                 }

@@ -150,8 +150,14 @@ fn a_scrub_ends_where_no_copy_is_whole() {
             world.store(id).damaged.insert((key(KNOWN.start), 0));
         }
         scrub_and_wait(&mut world, seed);
-        let record = world.scrub_record().expect("there is a primary");
-        assert!(record.undecided > 0, "seed {seed}: {record:?}");
+        let undecided = |world: &World| world.scrub_record().expect("there is a primary").undecided;
+        assert_eq!(undecided(&world), 1, "seed {seed}");
+        world.start_scrub(false);
+        assert!(world.run_until(130_000, World::is_scrubbed), "seed {seed}");
+        assert_eq!(undecided(&world), 1, "seed {seed}: a light scrub sees no damage, and forgets none");
+        world.ids().into_iter().for_each(|id| world.store(id).damaged.clear());
+        scrub_and_wait(&mut world, seed);
+        assert_eq!(undecided(&world), 0, "seed {seed}");
     }
 }
 

@@ -165,9 +165,13 @@ impl World {
 
     /// Begins a deep scrub, if there is a primary.
     pub(in crate::pg::simulation) fn scrub(&mut self) {
+        self.start_scrub(true);
+    }
+
+    pub(in crate::pg::simulation) fn start_scrub(&mut self, deep: bool) {
         if let Some(primary) = self.meta.config().primary {
             self.with(primary, PG, |replica, cx| {
-                replica.handle_scrub_start(cx, true);
+                replica.handle_scrub_start(cx, deep);
             });
         }
     }
