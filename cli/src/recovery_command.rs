@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Between two looks.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// A data server that runs reports twice in this time.
+const REPORTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Recovery after servers came or went
 #[derive(Debug, Subcommand)]
@@ -37,17 +39,23 @@ impl RecoveryCommand {
         let Self::Wait(wait) = self;
         runtime::block_on_local(async {
             let admin = Admin::new(&wait.client)?;
-            let deadline = wait.timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-            let mut progress = Progress::new();
+            let (began, mut progress) = (Instant::now(), Progress::new());
             loop {
+                let waited = began.elapsed();
                 let status = admin.status().await?;
-                if is_whole(&status) {
+                let unheard = unheard(&status, waited);
+                if is_whole(&status) && unheard.is_empty() {
                     progress.end("every server is there, and every placement group is active and clean");
                     return Ok(ExitCode::SUCCESS);
                 }
-                progress.show(status.recovering, &left(&status));
-                if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                    progress.end(&format!("not whole within the timeout: {}", left(&status)));
+                if is_whole(&status) && waited < REPORTS_WITHIN {
+                    tokio::time::sleep(LOOK_EVERY).await;
+                    continue;
+                }
+                let left = if is_whole(&status) { unheard.join(", ") } else { left(&status) };
+                progress.show(status.recovering, &left);
+                if wait.timeout.is_some_and(|seconds| began.elapsed().as_secs() >= seconds) {
+                    progress.end(&format!("not whole within the timeout: {left}"));
                     return Ok(ExitCode::FAILURE);
                 }
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -64,6 +72,14 @@ fn is_whole(status: &ClusterStatus) -> bool {
         && !status.groups.is_empty()
         && status.groups.iter().all(clean)
         && away(status).is_empty()
+}
+
+/// Data servers that count as up, and have not reported lately or since the waiting began: one that was killed a moment ago
+/// does until its session ends.
+fn unheard(status: &ClusterStatus, waited: Duration) -> Vec<String> {
+    let is_recent = |ms: u64| Duration::from_millis(ms) < waited.min(REPORTS_WITHIN);
+    let silent = status.data.iter().filter(|server| server.up && !server.silent_ms.is_some_and(is_recent));
+    silent.map(|server| format!("data server {} is silent", server.id)).collect()
 }
 
 /// Servers that are waited for: not data servers that were taken out.

@@ -76,7 +76,12 @@ pub async fn run(
     let store_config = StoreConfig { capacity_bytes: config.capacity_bytes, ..StoreConfig::default() }
         .with_memory(config.store_memory_bytes);
     allow_many_files();
-    let store = Arc::new(Store::open(&config.dir, store_config)?);
+    let store = Store::open(&config.dir, store_config);
+    if let Err(error @ (StoreError::Damaged(_) | StoreError::Failed(_))) = &store {
+        let _ =
+            tokio::time::timeout(LEAVE_WAIT, session::excuse(&endpoint, &config, error.to_string())).await;
+    }
+    let store = Arc::new(store?);
     let boot_id = boot_id(&config)?;
     let clean = nothing_lost(&store, &boot_id)?;
     let me = Me {
@@ -102,6 +107,7 @@ pub async fn run(
         spawn_local(accept(driver.clone(), endpoint.clone())),
         spawn_local(driver.clone().follow_store()),
         spawn_local(driver.clone().tick()),
+        spawn_local(driver.clone().recover()),
     ];
     let mut session = spawn_local(session::keep(driver.clone(), session, proposals, registered));
     let result = tokio::select! {

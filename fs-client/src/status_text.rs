@@ -87,7 +87,7 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
     if scrub.found > 0 || scrub.undecided > 0 {
         writeln!(
             text,
-            "  scrubs found {} wrong copies and replaced {}; {} objects differ and nothing tells which copy is right",
+            "  scrubs found {} wrong copies and replaced {}; {} objects have no copy that is known to be right",
             scrub.found, scrub.repaired, scrub.undecided
         )?;
     }
@@ -240,6 +240,7 @@ mod tests {
                 primaries: 0,
                 corrupt_blocks: 2,
                 refused: 3,
+                silent_ms: None,
                 failure: None,
             }],
             groups: vec![("active+clean".to_owned(), 32)],
@@ -281,7 +282,7 @@ mod tests {
         let expected = [
             "no metadata server leads",
             "data server 1 is down",
-            "copies of 1 objects differ",
+            "1 objects have no copy that is known to be right",
             "data server 1 is nearly full",
         ];
         assert_eq!(problems, expected);
@@ -297,7 +298,7 @@ mod tests {
             "   32 active+clean",
             "  balance: fullest 1.312, emptiest 1.000 of the share by weight, deviation 0.040, 3 overrides, automatic on\n",
             "5 objects still to copy",
-            "scrubs found 4 wrong copies and replaced 3; 1 objects differ",
+            "scrubs found 4 wrong copies and replaced 3; 1 objects have no copy",
             "data server 1 copies 5 objects (20.0 MiB) of 2 groups: 5.0 MiB/s, 1 objects/s, about 1 min 5 s left",
             "512.0 MiB free of 1.0 GiB, 7 inodes",
             "refused by metadata server 2 since it started",

@@ -151,8 +151,8 @@ pub enum MetaRequest {
     /// What scrubs did and found in each group, as the primaries say → [`MetaReply::Scrubs`]
     ScrubStatus,
     /// The data server that this connection speaks for ends, and serves and acknowledges nothing any more:
-    /// its session ends at once, so that others take its groups over without waiting for it. Certificates of role
-    /// data only.
+    /// its session ends at once, so that others take its groups over without waiting for it. Without a session: why a
+    /// server that is down does not start. Certificates of role data only.
     LeaveDataServer {
         /// Why it cannot go on, in a sentence for people; what exceeds [`FAILURE_BYTES_MAX`] is cut. `None`: it was stopped in
         /// good order.

@@ -38,9 +38,14 @@ impl Admission {
             Ok(()) => self.check_ticket(peer, request),
             Err(why) => Err(DataError::Refused(why.to_owned())),
         };
-        let Err(error @ (DataError::Refused(_) | DataError::WrongTicket(_))) = &refusal else {
-            return refusal;
-        };
+        refusal.inspect_err(|error| self.note(peer, error))
+    }
+
+    /// Counts a refusal if it is the peer's fault, and logs the first of each peer.
+    pub(super) fn note(&self, peer: &PeerIdentity, error: &DataError) {
+        if !matches!(error, DataError::Refused(_) | DataError::WrongTicket(_) | DataError::Malformed(_)) {
+            return;
+        }
         self.refused.set(self.refused.get() + 1);
         let mut told = self.told.borrow_mut();
         if told.len() >= TOLD_MAX {
@@ -49,7 +54,6 @@ impl Admission {
         if told.insert(peer.fingerprint) {
             tracing::warn!("refused a request of {peer}: {error}; what follows is counted");
         }
-        refusal
     }
 
     fn check_ticket(&self, peer: &PeerIdentity, request: &DataRequest) -> Result<(), DataError> {

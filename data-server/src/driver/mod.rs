@@ -8,7 +8,8 @@
 //! | [`session`] | the cluster map, the lease |
 //! | [`requests`] | requests of clients and of the metadata leader |
 //! | [`Driver::follow_store`] | how far the store has written and synced |
-//! | [`Driver::tick`] | time, credit for recovery |
+//! | [`Driver::tick`] | time, credit for scrubs |
+//! | [`Driver::recover`] | credit for recovery |
 
 mod admission;
 mod disk_watch;
@@ -33,13 +34,14 @@ use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
 use protocol::meta::{DataServerReport, PgReport};
-use protocol::replication::{PeerMessage, Position};
+use protocol::replication::{PeerMessage, Position, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
 use room::WriteRoom;
 pub use scrub::ScrubIntervals;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -51,10 +53,6 @@ use unsettled::Unsettled;
 const TICK: Duration = Duration::from_millis(50);
 /// Changes of configurations on their way to the metadata leader; a replica asks again later for more.
 const PROPOSALS_MAX: usize = 1024;
-/// Bytes of recovery per second while clients are quiet …
-const RECOVERY_IDLE_BYTES: i64 = 200 << 20;
-/// … and while they are not.
-const RECOVERY_BUSY_BYTES: i64 = 24 << 20;
 
 /// A disk that was asked for something and completed nothing for so many milliseconds has failed.
 const DISK_STALL_MS: u64 = 10_000;
@@ -108,7 +106,8 @@ pub struct Driver {
     admission: Admission,
     /// Objects and bytes copied to other members since the start.
     copied: Cell<(u64, u64)>,
-    foreground: Cell<u64>,
+    /// When a client asked for something last, here or through another primary.
+    last_request: Cell<Tick>,
     /// How often groups are scrubbed.
     pub scrub_every: Cell<ScrubIntervals>,
     /// For writes in service.
@@ -158,7 +157,7 @@ impl Driver {
             corrupt_blocks: Cell::new(0),
             admission: Admission::default(),
             copied: Cell::new((0, 0)),
-            foreground: Cell::new(0),
+            last_request: Cell::default(),
             scrub_every: Cell::default(),
             write_room: WriteRoom::default(),
             ending: RefCell::default(),
@@ -188,7 +187,7 @@ impl Driver {
             groups,
             copied_objects: self.copied.get().0,
             copied_bytes: self.copied.get().1,
-            refused: self.admission.refused(),
+            refused: self.admission.refused() + self.peers.refused(),
         }
     }
 
@@ -276,7 +275,7 @@ impl Driver {
         self.next_token.set(token.0 + 1);
         let (answer, answered) = oneshot::channel();
         self.waiting.borrow_mut().insert(token, answer);
-        self.foreground.set(self.foreground.get() + 1);
+        self.last_request.set(now());
         if !self.step(pg, |replica, cx| replica.handle_request(cx, token, body, payload)) {
             // The receiver says "dropped", which its owner turns into "not the primary".
             self.waiting.borrow_mut().remove(&token);
@@ -288,6 +287,9 @@ impl Driver {
     pub fn message(self: &Rc<Self>, from: DataServerId, pg: PgId, message: PeerMessage, payload: Bytes) {
         if self.map.borrow().as_ref().is_some_and(|map| map.removed_pools.contains(&pg.pool)) {
             return;
+        }
+        if let PeerMessage::Stream { body: StreamBody::Append { .. }, .. } = message {
+            self.last_request.set(now());
         }
         self.ensure(pg);
         if !payload.is_empty() && !self.has_room_for(pg) {
@@ -494,7 +496,7 @@ impl Driver {
             for pg in self.group_ids() {
                 self.step(pg, |replica, cx| replica.handle_tick(cx));
             }
-            self.share_credit();
+            self.scrub_on(self.is_busy());
             self.watch_disk();
         }
     }
@@ -594,6 +596,10 @@ impl PgStore for Access<'_> {
 
     fn fits(&mut self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError> {
         self.store.fits(key, offset, bytes)
+    }
+
+    fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
+        self.store.stored(key, bytes)
     }
 
     fn progress(&self) -> Progress {

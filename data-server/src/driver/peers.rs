@@ -96,6 +96,12 @@ impl Peers {
         Self { endpoint, links: RefCell::default() }
     }
 
+    /// Connections that were refused, or closed for what came over them: of any peer, as all share one endpoint.
+    pub fn refused(&self) -> u64 {
+        let stats = self.endpoint.stats();
+        stats.refused + stats.misbehaved
+    }
+
     /// Sends a message, or drops it if there is no link.
     pub fn send(&self, to: DataServerId, pg: PgId, message: PeerMessage, payload: Bytes) {
         let links = self.links.borrow();

@@ -1,25 +1,69 @@
-//! Which groups are filled now: those with the fewest complete copies first, a few at a time.
+//! Which groups are filled now, and how fast: those with the fewest complete copies first, a few at a time.
+//!
+//! A client's request waits for the piece that is being copied when it arrives, here and on the receiver. So beside clients the
+//! pieces are small, and between two of them the server rests several times as long as the last one took.
 
-use super::{Driver, RECOVERY_BUSY_BYTES, RECOVERY_IDLE_BYTES, TICK};
+use super::{Driver, TICK, now};
 use protocol::PgId;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
 
 /// Groups that this server fills at once: more would only share the same credit, and end later.
 const FILLED_AT_ONCE: usize = 4;
+/// Bytes per [`TICK`] while clients are quiet: 200 MiB/s.
+const QUIET_BYTES: i64 = 10 << 20;
+/// They are when none has asked for anything for so many milliseconds.
+const QUIET_MS: u64 = 250;
+/// Bytes at a time while they are not.
+const BUSY_BYTES: i64 = 64 << 10;
+/// The rest after that, in multiples of the time it took …
+const RESTS: u32 = 16;
+/// … but so that it comes to 16 MiB/s at most, and to about one at least.
+const REST_MIN: Duration = Duration::from_millis(4);
+const REST_MAX: Duration = TICK;
 
 impl Driver {
-    /// Recovery gets what foreground work leaves.
-    pub(super) fn share_credit(self: &Rc<Self>) {
-        let busy = self.foreground.replace(0) > 0;
-        let per_second = if busy { RECOVERY_BUSY_BYTES } else { RECOVERY_IDLE_BYTES };
-        let wishes =
-            self.groups.borrow().iter().filter_map(|(pg, r)| Some((r.fill_urgency()?, *pg))).collect();
-        let filled = most_endangered(wishes);
-        self.scrub_on(busy || !filled.is_empty());
-        let share = per_second / (1000 / TICK.as_millis() as i64) / (filled.len().max(1) as i64);
-        for pg in filled {
-            self.step(pg, |replica, cx| replica.handle_credit(cx, share));
+    /// Gives recovery what foreground work leaves, as long as the server lives.
+    pub async fn recover(self: Rc<Self>) {
+        loop {
+            let filled = self.filled_next();
+            if filled.is_empty() {
+                sleep(TICK).await;
+            }
+            for pg in &filled {
+                let (is_busy, began) = (self.has_clients(), Instant::now());
+                let credit = if is_busy { BUSY_BYTES } else { QUIET_BYTES / filled.len() as i64 };
+                self.step(*pg, |replica, cx| replica.handle_credit(cx, credit));
+                // Sending it, and whatever waits to be served, is part of what it takes.
+                tokio::task::yield_now().await;
+                sleep(rest(is_busy, began.elapsed(), filled.len())).await;
+            }
         }
+    }
+
+    /// Whether there is something more urgent than scrubs.
+    pub(super) fn is_busy(&self) -> bool {
+        self.has_clients() || !self.filled_next().is_empty()
+    }
+
+    fn has_clients(&self) -> bool {
+        now().since(self.last_request.get()) < QUIET_MS
+    }
+
+    fn filled_next(&self) -> Vec<PgId> {
+        most_endangered(
+            self.groups.borrow().iter().filter_map(|(pg, r)| Some((r.fill_urgency()?, *pg))).collect(),
+        )
+    }
+}
+
+/// How long to wait after the turn of one of so many groups.
+fn rest(is_busy: bool, took: Duration, groups: usize) -> Duration {
+    if is_busy {
+        (took * RESTS).clamp(REST_MIN, REST_MAX)
+    } else {
+        (TICK / groups as u32).saturating_sub(took)
     }
 }
 
@@ -33,6 +77,13 @@ fn most_endangered(mut wishes: Vec<(usize, PgId)>) -> Vec<PgId> {
 mod tests {
     use super::*;
     use protocol::PoolId;
+
+    #[test]
+    fn the_busier_the_server_the_longer_recovery_rests_but_it_never_ends() {
+        let rests = [0, 1, 2, 1000].map(|took| rest(true, Duration::from_millis(took), 2).as_millis());
+        assert_eq!(rests, [4, 16, 32, 50]);
+        assert_eq!(rest(false, Duration::from_millis(20), 2), Duration::from_millis(5));
+    }
 
     #[test]
     fn groups_with_the_fewest_complete_copies_come_first() {

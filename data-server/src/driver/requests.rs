@@ -27,7 +27,15 @@ impl Driver {
         request: DataRequest,
         payload: Bytes,
     ) -> (DataResponse, Bytes) {
-        if let Err(error) = self.admission.admit(peer, &request).and_then(|()| check(&request, &payload)) {
+        if let Err(error) = self.admission.admit(peer, &request) {
+            return (Err(error), Bytes::new());
+        }
+        let (response, bytes) = self.serve(request, payload).await;
+        (response.inspect_err(|error| self.admission.note(peer, error)), bytes)
+    }
+
+    async fn serve(self: &Rc<Self>, request: DataRequest, payload: Bytes) -> (DataResponse, Bytes) {
+        if let Err(error) = check(&request, &payload) {
             return (Err(error), Bytes::new());
         }
         if let DataRequest::Sync { pgs, written } = request {

@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// Between two rounds through all metadata servers.
 const RETRY: Duration = Duration::from_millis(100);
@@ -272,6 +273,21 @@ async fn leave(driver: &Rc<Driver>, rpc: &Rpc) -> Ended {
         Ok(Err(error)) => error.into(),
         Err(ended) => ended,
     }
+}
+
+/// Tells the metadata leader why this server does not start, for `zabfs status`. All servers are told at once, as some may
+/// not answer.
+pub async fn excuse(endpoint: &Endpoint, config: &DataServerConfig, why: String) {
+    let mut telling = JoinSet::new();
+    for address in config.metadata.iter().copied() {
+        let (endpoint, why) = (endpoint.clone(), Some(why.clone()));
+        telling.spawn_local(async move {
+            let connection = endpoint.connect(address, Expect::role(Role::Metadata)).await.ok()?;
+            let rpc = Rpc::new(&connection, channel_kind::META);
+            call(&rpc, &MetaRequest::LeaveDataServer { why }).await.ok()
+        });
+    }
+    telling.join_all().await;
 }
 
 /// Whether a leader with the first map belongs to a life of the cluster that ended before the second: a restore raises

@@ -1,5 +1,6 @@
 //! What the core and its driver say to each other.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -162,6 +163,8 @@ pub trait PgStore {
     fn digest(&mut self, key: ObjectKey) -> Result<Option<Digest>, StoreError>;
     /// Whether an object should hold these bytes from `offset`, the beginning of a block, on, by its checksums.
     fn fits(&mut self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError>;
+    /// The parts of a range of an object's bytes that are no holes, in order.
+    fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError>;
     /// How far the store has come.
     fn progress(&self) -> Progress;
     /// Whether ordinary writes are refused for lack of space.

@@ -1,6 +1,7 @@
 //! [`Store`]: what the rest of the server holds, and the threads behind it.
 
 use std::{
+    ops::Range,
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     thread::{self, JoinHandle},
@@ -236,6 +237,11 @@ impl Store {
     /// on the disk. False if there is no such object.
     pub fn fits(&self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError> {
         self.core.fits(key, offset, bytes)
+    }
+
+    /// The parts of a range of an object's bytes that are no holes, in order. Zeros that were written are none.
+    pub fn stored(&self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
+        self.core.stored(key, bytes)
     }
 
     /// Reads all blocks of an object (for scrub), at most 1 MiB at a time.

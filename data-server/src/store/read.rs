@@ -2,7 +2,11 @@
 //! where the bytes are, to somebody who gets there.
 
 use protocol::crc32c::crc32c;
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, Range},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use protocol::data::{PLACED_BLOCK_BYTES, PLACED_PARTS_MAX, PlacedPart, Placement};
@@ -79,6 +83,21 @@ impl Core {
     pub(super) fn fits(&self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError> {
         let snapshot = self.snapshot(key, 0, 0)?;
         Ok(snapshot.is_some_and(|snapshot| snapshot.object.fits((offset / BLOCK) as u32, bytes)))
+    }
+
+    pub(super) fn stored(&self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
+        let Some(Snapshot { object, .. }) = self.snapshot(key, 0, 0)? else { return Ok(Vec::new()) };
+        let (first, last) = block_range(bytes.start.into(), bytes.end.into());
+        let within = |block: u32| (block * BLOCK_BYTES as u32).max(bytes.start).min(bytes.end);
+        let mut parts: Vec<Range<u32>> = Vec::new();
+        for extent in object.mapped(first, last) {
+            let part = within(extent.block)..within(extent.block + extent.run.len);
+            match parts.last_mut() {
+                Some(before) if before.end == part.start => before.end = part.end,
+                _ => parts.push(part),
+            }
+        }
+        Ok(parts)
     }
 
     /// Reads every stored block.

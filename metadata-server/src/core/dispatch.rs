@@ -101,6 +101,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let session = self.session(client)?;
                 self.confirm(Step::DataHeartbeat { session, report })
             }
+            MetaRequest::LeaveDataServer { why: Some(why) } if self.session(client).is_err() => {
+                let server = self.data_server(client);
+                tracing::warn!("data server {server} stays away: {why}");
+                self.change(|prep| prep.note_failure(server, &why, |info| !info.up), done)
+            }
             MetaRequest::LeaveDataServer { why } => {
                 let (session, server) = (self.session(client)?, self.data_server(client));
                 match &why {

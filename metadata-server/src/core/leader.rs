@@ -215,6 +215,11 @@ impl LeaderMemory {
         self.reports.insert(server, report);
     }
 
+    /// Milliseconds since a data server's last report.
+    pub fn silence(&self, now: u64, server: DataServerId) -> Option<u64> {
+        self.rates.get(&server)?.0.back().map(|(at, ..)| now.saturating_sub(*at))
+    }
+
     /// What is still to be copied, by the primaries that copy it, as in [`Self::recovering`].
     pub fn recovery(&self, map: &ClusterMap) -> Vec<RecoveryStatus> {
         let of = |(server, report): (&DataServerId, &DataServerReport)| {

@@ -51,6 +51,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                         primaries: map.pgs.values().filter(primary).count() as u32,
                         corrupt_blocks: report.map_or(0, |r| r.corrupt_blocks),
                         refused: report.map_or(0, |r| r.refused),
+                        silent_ms: core.leader.silence(self.now.ms, *id),
                         failure: info.failure.clone(),
                     }
                 })

@@ -490,6 +490,38 @@ mod tests {
         assert!(world.map.pgs.values().all(|c| c.in_sync.len() == 3));
     }
 
+    /// The least is what the one server holds: everything else could stay where it is.
+    #[test]
+    fn adding_or_losing_one_of_six_servers_copies_what_crush_moves_and_no_more() {
+        let replicas = |world: &World| -> BTreeSet<(PgId, DataServerId)> {
+            let groups = world.map.pgs.iter();
+            groups.flat_map(|(pg, c)| c.in_sync.iter().map(|member| (*pg, member.server))).collect()
+        };
+        let copies_until_rest = |world: &mut World| {
+            let (before, mut copies) = (replicas(world), 0);
+            while world.step() > 0 {
+                copies += world.map.pgs.values().map(|config| config.learners.len()).sum::<usize>();
+                world.activate();
+                world.promote();
+            }
+            assert_eq!(copies, replicas(world).difference(&before).count(), "none is made in vain");
+            copies
+        };
+        let held = |world: &World, id| replicas(world).iter().filter(|(_, server)| server.0 == id).count();
+        let (mut world, six) = (World::new(5), World::new(6));
+        world.pool().pg_num = 1024;
+        world.settle();
+        (world.map.data_servers, world.crush) = (six.map.data_servers, six.crush);
+        let added = copies_until_rest(&mut world);
+        println!("a sixth server: {added} copies, it holds {}", held(&world, 6));
+        let least = held(&world, 3);
+        world.down(3);
+        world.map.data_servers.get_mut(&DataServerId(3)).expect("known").reweight = 0;
+        let lost = copies_until_rest(&mut world);
+        println!("one of six lost: {lost} copies, it held {least}");
+        assert!(lost * 10 <= least * 11, "{lost} copies for {least} that were lost");
+    }
+
     #[test]
     fn if_all_are_uncertain_the_longest_history_wins_once_everybody_is_back() {
         let mut world = World::new(3);

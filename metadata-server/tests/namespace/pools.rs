@@ -454,6 +454,23 @@ fn said_again(cluster: &Cluster, server: DataServerId, incarnation: u64) -> Data
     }
 }
 
+#[test]
+fn a_start_with_a_little_less_free_space_moves_no_data() {
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    let (server, session) = (DataServerId(1), SessionId(990));
+    let mut crush_after = |incarnation, gib: u64| {
+        let said =
+            DataServerRegistration { capacity: gib << 30, ..said_again(&cluster, server, incarnation) };
+        cluster
+            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+            .expect("it starts");
+        cluster.world.leader.machine.map().crush.clone()
+    };
+    let first = crush_after(70, 500);
+    assert_eq!(crush_after(71, 470), first);
+    assert_ne!(crush_after(72, 440), first, "small steps add up");
+}
+
 /// A data server's process ends.
 fn leave(cluster: &mut Cluster, server: DataServerId) {
     let incarnation = cluster.world.leader.machine.map().data_servers[&server].incarnation;

@@ -75,8 +75,10 @@ pub struct DataServerStatus {
     pub primaries: u32,
     /// Corrupt blocks found.
     pub corrupt_blocks: u64,
-    /// Requests refused since its start: wrong tickets, and what certificates do not allow.
+    /// Requests and connections refused since its start: wrong tickets, what certificates do not allow, what is malformed.
     pub refused: u64,
+    /// Milliseconds since its last report; `None` if the answering server has got none.
+    pub silent_ms: Option<u64>,
     /// Why it left, as it said itself; `None` while it is up, and if it was only silent.
     pub failure: Option<String>,
 }
@@ -152,7 +154,7 @@ impl ClusterStatus {
         let unclean = self.groups.iter().filter(|(state, _)| state != "active+clean");
         problems.extend(unclean.map(|(state, count)| format!("{count} placement groups are {state}")));
         if self.scrub.undecided > 0 {
-            problems.push(format!("copies of {} objects differ", self.scrub.undecided));
+            problems.push(format!("{} objects have no copy that is known to be right", self.scrub.undecided));
         }
         problems.extend(self.warnings.iter().cloned());
         problems

@@ -5,12 +5,16 @@ use protocol::crc32c::crc32c;
 use protocol::replication::{Cursor, GroupObject, Push, StreamBody, Unit};
 use protocol::{DataServerId, InodeId, mutant};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::peer::{CurrentObject, FillProgress, Peer, Stage};
 use super::{Phase, Primary};
 use crate::pg::group::Group;
 use crate::pg::types::{Context, Output};
-use crate::store::{BLOCK_BYTES, StoreError};
+use crate::store::{BLOCK_BYTES, ObjectKey, Piece, StoreError};
+
+/// Pieces are as long as the credit, in these units: with little of it no client waits behind a long one.
+const PIECE_UNIT_BYTES: u32 = 64 << 10;
 
 /// What one step brought.
 enum Step {
@@ -45,7 +49,9 @@ impl Primary {
                 && peer.fill.is_some()
                 && peer.in_flight_bytes < g.settings.fill_window_bytes
             {
-                match step(g, cx, peer, &hopeless) {
+                let allowed = if urgent { u32::MAX } else { self.credit.try_into().unwrap_or(u32::MAX) };
+                let allowed = (allowed / PIECE_UNIT_BYTES).max(1) * PIECE_UNIT_BYTES;
+                match step(g, cx, peer, &hopeless, allowed.min(g.settings.fill_piece_bytes)) {
                     Ok(Step::Sent(_)) if urgent => {}
                     Ok(Step::Sent(bytes)) => self.credit -= bytes.max(BLOCK_BYTES) as i64,
                     Ok(Step::Complete) => complete(g, peer),
@@ -109,6 +115,7 @@ fn step(
     cx: &mut Context<'_>,
     peer: &mut Peer,
     hopeless: &BTreeSet<GroupObject>,
+    bytes_max: u32,
 ) -> Result<Step, StoreError> {
     let Some(fill) = &mut peer.fill else { return Ok(Step::Complete) };
     if fill.current.is_none() {
@@ -138,7 +145,7 @@ fn step(
             },
         }
     }
-    send_piece(g, cx, peer)
+    send_piece(g, cx, peer, bytes_max)
 }
 
 fn next_behind_cursor(
@@ -179,7 +186,12 @@ fn send_inode(
 
 /// Sends the next piece of the current object as it is now. Operations that come between the pieces reach the
 /// member too, so that all pieces together are the object as it is when the last one is sent.
-fn send_piece(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> Result<Step, StoreError> {
+fn send_piece(
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    peer: &mut Peer,
+    bytes_max: u32,
+) -> Result<Step, StoreError> {
     let Some(fill) = &mut peer.fill else { return Ok(Step::Complete) };
     let Some(current) = fill.current else { return Ok(Step::Sent(0)) };
     let object = current.object;
@@ -191,12 +203,10 @@ fn send_piece(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> Result<St
         }
     };
     let size = info.map_or(0, |info| info.size as u32);
-    let length = size.saturating_sub(current.offset).min(g.settings.fill_piece_bytes);
-    let key = g.copy.key(object);
-    let data = match length {
-        0 => Bytes::new(),
-        _ => match cx.store.read(key, u64::from(current.offset), length as usize) {
-            Ok(piece) => piece.map_or(Bytes::new(), |piece| piece.data),
+    let length = size.saturating_sub(current.offset).min(bytes_max);
+    let (segments, payload) =
+        match without_holes(cx, g.copy.key(object), current.offset..current.offset + length) {
+            Ok(read) => read,
             Err(error) => {
                 fill.put_back();
                 if !matches!(error, StoreError::Corrupt { .. }) {
@@ -205,12 +215,10 @@ fn send_piece(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> Result<St
                 g.note("filling a member", error);
                 return Ok(Step::Damaged { object, offset: current.offset, length });
             }
-        },
-    };
+        };
     let end = current.offset + length;
     let last = (end >= size).then_some(info.map(|_| size));
     let first = current.offset == 0;
-    let (segments, payload) = without_zeros(current.offset, &data);
     let push = Push {
         object,
         clear_after: (first && current.advances_cursor).then_some(fill.cursor),
@@ -237,36 +245,22 @@ fn send_piece(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> Result<St
     Ok(Step::Sent(bytes))
 }
 
-/// Leaves out blocks of zeros, so that holes stay holes.
-fn without_zeros(offset: u32, data: &Bytes) -> (Vec<(u32, u32)>, Bytes) {
-    let mut segments: Vec<(u32, u32)> = Vec::new();
-    let mut payload = Vec::with_capacity(data.len());
-    for (index, block) in data.chunks(BLOCK_BYTES).enumerate() {
-        if block.iter().all(|byte| *byte == 0) {
-            continue;
-        }
-        let at = offset + (index * BLOCK_BYTES) as u32;
-        match segments.last_mut() {
-            Some((start, length)) if *start + *length == at => *length += block.len() as u32,
-            _ => segments.push((at, block.len() as u32)),
-        }
-        payload.extend_from_slice(block);
-    }
-    (segments, Bytes::from(payload))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn zeros_are_left_out_by_whole_blocks() {
-        let mut data = vec![0; 4 * BLOCK_BYTES + 10];
-        data[BLOCK_BYTES + 5] = 1;
-        data[2 * BLOCK_BYTES] = 2;
-        data[4 * BLOCK_BYTES + 9] = 3;
-        let (segments, payload) = without_zeros(8192, &Bytes::from(data));
-        assert_eq!(segments, [(8192 + 4096, 8192), (8192 + 4 * 4096, 10)]);
-        assert_eq!(payload.len(), 8202);
-    }
+/// Offsets and lengths of what is stored in a range, and those bytes. Holes stay holes and zeros stay zeros, so that every
+/// copy takes the space that its file is known to take.
+fn without_holes(
+    cx: &mut Context<'_>,
+    key: ObjectKey,
+    range: Range<u32>,
+) -> Result<(Vec<(u32, u32)>, Bytes), StoreError> {
+    let piece = if range.is_empty() { None } else { cx.store.read(key, range.start.into(), range.len())? };
+    let Some(Piece { data, .. }) = piece else { return Ok(Default::default()) };
+    let parts = cx.store.stored(key, range.clone())?;
+    let of = |part: &Range<u32>| {
+        data.slice((part.start - range.start) as usize..(part.end - range.start) as usize)
+    };
+    let payload = match &parts[..] {
+        [part] => of(part),
+        _ => parts.iter().map(of).collect::<Vec<_>>().concat().into(),
+    };
+    Ok((parts.iter().map(|part| (part.start, part.end - part.start)).collect(), payload))
 }

@@ -3,16 +3,21 @@
 use protocol::crc32c::crc32c;
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use protocol::data::{DataError, DataReply};
-use protocol::replication::{Cursor, Fill, GroupObject, LogEntry, LogOp, Position, TableImage, Unit};
-use protocol::{DataServerId, InodeId};
+use protocol::replication::{
+    Cursor, Fill, GroupObject, LogEntry, LogOp, Position, StreamBody, TableImage, Unit,
+};
+use protocol::{DataServerId, InodeId, StoreUuid};
 
 use super::reads::{ANY, INODE, world};
 use super::store::{SimStore, Spoil};
 use super::world::{PG, World};
 use super::{check, seeds, settle};
 use crate::pg::copy::{How, LocalCopy};
+use crate::pg::member::{MemberRole, outline};
 use crate::pg::types::{Context, Tick};
+use crate::pg::{Me, Replica, Settings};
 use crate::store::{BLOCK_BYTES, ObjectKey};
 
 const KEY: ObjectKey = ObjectKey { pg: PG.to_u64(), inode: INODE, chunk: 0 };
@@ -44,6 +49,25 @@ fn a_fill_that_follows_an_unwritten_end_acknowledges_nothing_new() {
     assert_eq!(copy.reached().written, 1, "that it was complete is not written");
     copy.advance(2, 0);
     assert_eq!(copy.reached().written, 3);
+}
+
+/// The primary meant to push the whole object, and forgets that when the link breaks.
+#[test]
+fn a_member_remembers_an_object_whose_operation_came_without_its_bytes() {
+    let mut store = SimStore::default();
+    let me = Me { server: DataServerId(2), store: StoreUuid(2), incarnation: 1 };
+    let mut group = Replica::load(PG, me, Settings::default(), &mut store).expect("an empty store").group;
+    let mut cx = Context { now: Tick(0), unix_s: 0, lease_until: Tick(0), store: &mut store };
+    let (mut member, primary, empty) = (MemberRole::default(), DataServerId(1), Position::default());
+    member.handle_hello(&mut group, &cx, primary, 1, &outline(empty, empty, &[]));
+    let object = GroupObject { inode: InodeId(INODE), chunk: 0 };
+    let op = LogOp::Write { object, cut: None, truncate_seq: 0, offset: 0, length: 8 };
+    let entry = LogEntry { position: position(1), request: None, op, allocated: 0 };
+    let append = StreamBody::Append { entry, apply: false, crc: 0 };
+    member.handle_stream(&mut group, &mut cx, primary, (1, 1), append, Bytes::new());
+    let restarted = LocalCopy::load(PG, &mut store).expect("it loads");
+    assert_eq!(restarted.head(), position(1));
+    assert_eq!(restarted.fill.map(|fill| fill.missing), Some(vec![Unit::Object(object)]));
 }
 
 /// What a server answers for the known object, if all its bytes are the same.

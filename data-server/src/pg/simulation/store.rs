@@ -2,6 +2,7 @@
 
 use protocol::crc32c::crc32c;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -392,6 +393,13 @@ impl PgStore for SimStore {
             Digest { info: info(object), content }
         };
         Ok(self.now.objects.get(&key).map(digest))
+    }
+
+    /// Zeros are holes here.
+    fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
+        let Some(object) = self.now.objects.get(&key) else { return Ok(Vec::new()) };
+        let is_hole = object.data[bytes.start as usize..bytes.end as usize].iter().all(|byte| *byte == 0);
+        Ok((!is_hole).then_some(bytes).into_iter().collect())
     }
 
     fn progress(&self) -> Progress {

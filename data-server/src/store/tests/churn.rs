@@ -63,3 +63,14 @@ fn the_full_ratio_changes_while_the_store_is_open() {
     assert!(matches!(put(21), Err(StoreError::Full { .. })));
     submit(&store, vec![Op::Delete { key: key(7, 20, 0) }]).unwrap();
 }
+
+#[test]
+fn zeros_that_were_written_are_stored_and_holes_are_not() {
+    let store = open(&SimDisk::new(1), small_config()).unwrap();
+    let object = key(7, 1, 0);
+    for block in [2, 5, 1] {
+        submit(&store, vec![write(object, block * 4096, &[0; 4096], 1)]).unwrap();
+    }
+    assert_eq!(store.stored(object, 0..6 * 4096).unwrap(), [4096..3 * 4096, 5 * 4096..6 * 4096]);
+    assert_eq!(store.stored(object, 5000..21_000).unwrap(), [5000..3 * 4096, 5 * 4096..21_000]);
+}

@@ -87,7 +87,7 @@ impl Prep<'_> {
             session,
             store: said.store,
             incarnation: said.incarnation,
-            crush_weight: crush_weight(said.capacity),
+            crush_weight: weight_at_start(old.as_ref().map(|old| old.crush_weight), said.capacity),
             reweight,
             failure: None,
         };
@@ -139,10 +139,17 @@ impl Prep<'_> {
     pub fn leave(&mut self, server: DataServerId, session: SessionId, why: Option<&str>) -> Result<()> {
         self.end_session(session, false)?;
         // Whether one that was stopped lost anything it says itself when it comes back.
-        if let Some(why) = why
-            && let Some(mut info) = self.load::<DataServerInfo>(&key::map_server(server))?
-            && info.session == session
-        {
+        why.map_or(Ok(()), |why| self.note_failure(server, why, |info| info.session == session))
+    }
+
+    /// Keeps why a server cannot work until it registers again, unless another start of it than the one that `is_meant` has.
+    pub fn note_failure(
+        &mut self,
+        server: DataServerId,
+        why: &str,
+        is_meant: impl FnOnce(&DataServerInfo) -> bool,
+    ) -> Result<()> {
+        if let Some(mut info) = self.load::<DataServerInfo>(&key::map_server(server))?.filter(is_meant) {
             info.failure = Some(why[..why.floor_char_boundary(FAILURE_BYTES_MAX)].to_owned());
             self.draft.put(key::map_server(server), encode(&info));
         }
@@ -341,6 +348,12 @@ impl Prep<'_> {
 fn crush_weight(capacity: u64) -> u32 {
     let weight = (u128::from(capacity) * u128::from(WEIGHT_ONE)) >> 40;
     (weight as u64).clamp(u64::from(WEIGHT_ONE) / 1000, u64::from(WEIGHT_ONE) * 100) as u32
+}
+
+/// A capacity that is what the file system has free differs from start to start. Up to a tenth that moves no data.
+fn weight_at_start(old: Option<u32>, capacity: u64) -> u32 {
+    let new = crush_weight(capacity);
+    old.filter(|old| old.abs_diff(new) <= old / 10).unwrap_or(new)
 }
 
 /// Updates a server's place after its start. `true` if the configuration changed.

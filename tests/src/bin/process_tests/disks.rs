@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{Cluster, CutDisk, Options, Power, Server, Status, wait_until};
+use cluster_tests::harness::{Cluster, CutDisk, Options, Power, Server, Signal, Status, Target, wait_until};
 
 use crate::Row;
 use crate::load::Load;
@@ -13,6 +13,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("disks::a_data_server_whose_disk_fails_leaves_at_once", (120, 300), fails),
     ("disks::a_data_server_whose_disk_stops_answering_leaves", (150, 300), stalls),
+    ("disks::a_data_server_whose_store_does_not_open_says_why", (120, 300), does_not_open),
 ];
 
 /// The server whose disk it is.
@@ -42,6 +43,21 @@ fn wait_left(cluster: &Cluster) -> anyhow::Result<String> {
     };
     let status = cluster.wait_status("the data server to say why it left", LIMIT, left)?;
     status.data_server(VICTIM).and_then(|victim| victim.failure.clone()).context("it was there a moment ago")
+}
+
+fn wait_down(cluster: &Cluster) -> anyhow::Result<Status> {
+    cluster.wait_status("the data server to be down", LIMIT, |status| match status.data_server(VICTIM) {
+        Some(victim) if victim.up => Err("it is up".to_owned()),
+        _ => Ok(()),
+    })
+}
+
+fn wait_ended(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_until("its process to end", LIMIT, || match cluster.is_running(Server::data(VICTIM)) {
+        Ok(false) => Ok(()),
+        other => Err(format!("running: {other:?}")),
+    })?;
+    Ok(())
 }
 
 fn is_whole(status: &Status) -> Result<(), String> {
@@ -78,13 +94,7 @@ fn stalls(scene: &Scene) -> anyhow::Result<()> {
     load.wait_for_files(10, LIMIT)?;
     load.take_stall();
     power.stall()?;
-    let left =
-        cluster.wait_status("the data server with the stalled disk to be down", LIMIT, |status| match status
-            .data_server(VICTIM)
-        {
-            Some(victim) if victim.up => Err("it is up".to_owned()),
-            _ => Ok(()),
-        });
+    let left = wait_down(&cluster);
     let went_on = load.wait_for_progress(LIMIT);
     // In every outcome, or nothing of it can be ended.
     power.go_on()?;
@@ -95,14 +105,25 @@ fn stalls(scene: &Scene) -> anyhow::Result<()> {
     // One that was stuck as a whole, and so could not even leave, goes on by itself.
     if let Some(why) = failure {
         println!("it said: {why}");
-        wait_until("its process to end", LIMIT, || match cluster.is_running(Server::data(VICTIM)) {
-            Ok(false) => Ok(()),
-            other => Err(format!("running: {other:?}")),
-        })?;
+        wait_ended(&cluster)?;
         cluster.start(Server::data(VICTIM))?;
     }
     cluster.wait_status("the data server to be back with everything", LIMIT, is_whole)?;
     load.finish()?.verify()?;
     cluster.down()?;
     power.off(&disk)
+}
+
+fn does_not_open(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let victim = Server::data(VICTIM);
+    fs::write(mnt.join("file"), vec![7; 1 << 20])?;
+    cluster.kill(&Target::Server(victim), Signal::TERM)?;
+    wait_ended(&cluster)?;
+    wait_down(&cluster)?;
+    fs::remove_file(cluster.layout().server(&victim.name()).join("store/extents.00000"))?;
+    let started = cluster.start(victim);
+    let why = wait_left(&cluster).with_context(|| format!("the start said {started:?}"))?;
+    ensure!(why.contains("extent"), "it says: {why}");
+    Ok(())
 }

@@ -1,8 +1,10 @@
 //! Servers come, go, and come back with nothing: the data follows.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, Options, Server, Settings, Signal, Status, Target, wait_until};
@@ -17,6 +19,8 @@ pub(crate) const TESTS: &[Row] = &[
     ("recovery::a_data_server_that_was_away_catches_up", (180, 300), away_and_back),
     ("recovery::a_lost_data_server_is_replaced_by_the_others", (300, 600), lost_for_good),
     ("recovery::groups_go_on_when_two_of_three_stores_are_declared_lost", (240, 400), declared_lost),
+    ("recovery::a_replaced_disk_is_waited_for_and_gets_zeros_and_holes", (180, 300), replaced_disk),
+    ("recovery::clients_are_served_while_one_of_six_is_replaced", (240, 600), beside_clients),
     ("recovery::a_wiped_metadata_server_comes_back_by_snapshot", (180, 300), wiped_metadata),
     ("recovery::a_metadata_server_that_was_away_catches_up", (180, 300), metadata_away),
 ];
@@ -139,6 +143,73 @@ fn lost_for_good(scene: &Scene) -> anyhow::Result<()> {
     let fresh = scene.mount(&cluster, "fresh")?;
     verify_files(&fresh, "before", 40)?;
     verify_files(&fresh, "during", 20)
+}
+
+fn replaced_disk(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let file = fs::File::create(mnt.join("image"))?;
+    (0..64).try_for_each(|number| file.write_all_at(&vec![0; 100_000], number << 20))?;
+    file.sync_all()?;
+    drop(file);
+    let server = Server::data(2);
+    kill(&cluster, server)?;
+    let waited = zabfs(&cluster, &["recovery", "wait", "--timeout", "1"], HEAL_LIMIT)?.success();
+    ensure!(waited.is_err(), "one that was killed a moment ago is taken to be there: {waited:?}");
+    fs::remove_dir_all(cluster.layout().server(&server.name()).join("store"))?;
+    cluster.start(server)?;
+    zabfs(&cluster, &["recovery", "wait"], HEAL_LIMIT)?.success()?;
+    cluster.wait_status("all copies to take the same space", HEAL_LIMIT, |status| {
+        let used: Vec<u64> = status.data.iter().map(|server| server.used).collect();
+        is_healed(status)?;
+        if used == [used[0]; 3] { Ok(()) } else { Err(format!("they take {used:?} bytes")) }
+    })?;
+    zabfs(&cluster, &["fsck"], HEAL_LIMIT)?.success().map(drop)
+}
+
+/// Prints how long small reads and writes take before and during a recovery.
+fn beside_clients(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster_with(&Options { data: 6, ..Options::default() })?;
+    let mnt = scene.mount(&cluster, "mnt")?;
+    let wait = || zabfs(&cluster, &["recovery", "wait"], 3 * HEAL_LIMIT)?.success();
+    wait()?;
+    let (mib, seconds) = scene.size((32, 1), (1024, 8));
+    let file = fs::File::create_new(mnt.join("file"))?;
+    let piece = bytes(1, 1 << 20);
+    (0..mib).try_for_each(|number| file.write_all_at(&piece, number << 20))?;
+    file.sync_all()?;
+    let began = Instant::now();
+    println!("before: {}", latencies(&file, &piece, || began.elapsed().as_secs() >= seconds)?);
+    let held = cluster.status()?.data_server(6).map_or(0, |server| server.used);
+    zabfs(&cluster, &["data", "out", "6"], HEAL_LIMIT)?.success()?;
+    let began = Instant::now();
+    thread::scope(|scope| {
+        let waiting = scope.spawn(wait);
+        println!("during: {}", latencies(&file, &piece, || waiting.is_finished())?);
+        waiting.join().map_err(|_| anyhow::anyhow!("the waiting panicked"))?
+    })?;
+    println!("{} MiB were copied in {:.1?}", held >> 20, began.elapsed());
+    Ok(())
+}
+
+/// Reads and writes scattered blocks of a file that repeats `piece`, one at a time, and says how long that takes.
+fn latencies(file: &fs::File, piece: &[u8], is_done: impl Fn() -> bool) -> anyhow::Result<String> {
+    let (mut reads, mut writes, mut block) = (Vec::new(), Vec::new(), [0; 4096]);
+    let size = file.metadata()?.len();
+    while reads.is_empty() || !is_done() {
+        let offset = reads.len() as u64 * 100_003 * 4096 % size;
+        let began = Instant::now();
+        file.read_exact_at(&mut block, offset)?;
+        reads.push(began.elapsed());
+        ensure!(piece[offset as usize % piece.len()..].starts_with(&block), "wrong bytes at {offset}");
+        let began = Instant::now();
+        file.write_all_at(&block, offset)?;
+        writes.push(began.elapsed());
+    }
+    let [reads, writes] = [reads, writes].map(|mut times| {
+        times.sort_unstable();
+        format!("p50 {:.2?} p99 {:.2?}", times[times.len() / 2], times[times.len() * 99 / 100])
+    });
+    Ok(format!("reads {reads}, writes {writes}"))
 }
 
 fn declare(cluster: &Cluster, id: &str, sure: bool) -> anyhow::Result<String> {
