@@ -62,3 +62,17 @@ fn worlds_keep_every_promise_and_recover() {
     assert!(total.grants > 0 && total.ended > 0 && total.installs > 0, "{total:?}");
     assert!(decided.linearizable > decided.undecided, "{decided:?}");
 }
+
+fn live_with_contents(seed: u64) -> Report {
+    // The length of `sim`'s default.
+    sim::run_with_contents(seed, 108_000, TraceMode::Off)
+        .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --data --seed {seed}"))
+}
+
+#[test]
+fn worlds_with_contents_lose_nothing_and_become_whole() {
+    let reports: Vec<Report> = (0..20).map(live_with_contents).collect();
+    let calls: u64 = reports.iter().map(|report| report.counts.data_calls).sum();
+    assert!(calls > 20_000, "data servers answered only {calls} calls");
+    assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
+}

@@ -502,12 +502,13 @@ impl Driver {
     }
 }
 
-fn fences_of(map: &ClusterMap) -> Rc<Fences> {
+/// What a map says about fenced sessions.
+pub fn fences_of(map: &ClusterMap) -> Rc<Fences> {
     Rc::new(Fences::new(map.blocked.clone(), map.generation.sessions_from, BLOCKED_MAX))
 }
 
 /// What a map says about a group, if it knows it.
-fn view_of(map: &ClusterMap, pg: PgId, fences: &Rc<Fences>) -> Option<GroupView> {
+pub fn view_of(map: &ClusterMap, pg: PgId, fences: &Rc<Fences>) -> Option<GroupView> {
     let pool = map.pools.get(&pg.pool)?;
     Some(GroupView {
         config: map.pgs.get(&pg)?.clone(),

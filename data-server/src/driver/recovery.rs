@@ -1,7 +1,8 @@
 //! Which groups are filled now, and how fast: those with the fewest complete copies first, a few at a time.
 //!
 //! A client's request waits for the piece that is being copied when it arrives, here and on the receiver. So beside clients the
-//! pieces are small, and between two of them the server rests several times as long as the last one took.
+//! pieces are small, and between two of them the server rests several times as long as the last one took. A group that is
+//! down to its last copy does not wait for clients.
 
 use super::{Driver, TICK, now};
 use protocol::PgId;
@@ -18,7 +19,7 @@ const QUIET_MS: u64 = 250;
 /// Bytes at a time while they are not.
 const BUSY_BYTES: i64 = 64 << 10;
 /// The rest after that, in multiples of the time it took …
-const RESTS: u32 = 16;
+const RESTS: u32 = 32;
 /// … but so that it comes to 16 MiB/s at most, and to about one at least.
 const REST_MIN: Duration = Duration::from_millis(4);
 const REST_MAX: Duration = TICK;
@@ -31,8 +32,8 @@ impl Driver {
             if filled.is_empty() {
                 sleep(TICK).await;
             }
-            for pg in &filled {
-                let (is_busy, began) = (self.has_clients(), Instant::now());
+            for (copies, pg) in &filled {
+                let (is_busy, began) = (*copies > 1 && self.has_clients(), Instant::now());
                 let credit = if is_busy { BUSY_BYTES } else { QUIET_BYTES / filled.len() as i64 };
                 self.step(*pg, |replica, cx| replica.handle_credit(cx, credit));
                 // Sending it, and whatever waits to be served, is part of what it takes.
@@ -51,7 +52,7 @@ impl Driver {
         now().since(self.last_request.get()) < QUIET_MS
     }
 
-    fn filled_next(&self) -> Vec<PgId> {
+    fn filled_next(&self) -> Vec<(usize, PgId)> {
         most_endangered(
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((r.fill_urgency()?, *pg))).collect(),
         )
@@ -68,9 +69,10 @@ fn rest(is_busy: bool, took: Duration, groups: usize) -> Duration {
 }
 
 /// The groups to fill next, of (complete copies, group).
-fn most_endangered(mut wishes: Vec<(usize, PgId)>) -> Vec<PgId> {
+fn most_endangered(mut wishes: Vec<(usize, PgId)>) -> Vec<(usize, PgId)> {
     wishes.sort_unstable();
-    wishes.into_iter().take(FILLED_AT_ONCE).map(|(_, pg)| pg).collect()
+    wishes.truncate(FILLED_AT_ONCE);
+    wishes
 }
 
 #[cfg(test)]
@@ -81,7 +83,7 @@ mod tests {
     #[test]
     fn the_busier_the_server_the_longer_recovery_rests_but_it_never_ends() {
         let rests = [0, 1, 2, 1000].map(|took| rest(true, Duration::from_millis(took), 2).as_millis());
-        assert_eq!(rests, [4, 16, 32, 50]);
+        assert_eq!(rests, [4, 32, 50, 50]);
         assert_eq!(rest(false, Duration::from_millis(20), 2), Duration::from_millis(5));
     }
 
@@ -89,6 +91,6 @@ mod tests {
     fn groups_with_the_fewest_complete_copies_come_first() {
         let pg = |seed| PgId { pool: PoolId(1), seed };
         let wishes = vec![(3, pg(0)), (2, pg(1)), (1, pg(9)), (2, pg(4)), (2, pg(3)), (1, pg(5))];
-        assert_eq!(most_endangered(wishes), [pg(5), pg(9), pg(1), pg(3)]);
+        assert_eq!(most_endangered(wishes), [(1, pg(5)), (1, pg(9)), (2, pg(1)), (2, pg(3))]);
     }
 }

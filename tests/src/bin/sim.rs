@@ -4,6 +4,7 @@
 //! sim --seed 42                    one world, two simulated minutes at least
 //! sim --seed 42 --hours 5          the same for longer
 //! sim --seeds 0..1000              many
+//! sim --seeds 0..1000 --data       with real data servers and their clients
 //! sim --seed 42 --trace            every line of what happens
 //! ```
 
@@ -30,6 +31,12 @@ struct Cli {
     /// No new world begins after so many seconds of real time
     #[arg(long, value_name = "SECONDS")]
     stop_after: Option<u64>,
+    /// With data servers that hold contents, and clients that read, write and sync them
+    #[arg(long)]
+    data: bool,
+    /// Go on with the next world after a failure
+    #[arg(long)]
+    keep_going: bool,
     /// Print what happens
     #[arg(long)]
     trace: bool,
@@ -63,11 +70,12 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let (mut total, mut decided, mut simulated_ms, mut worlds) =
         (Counts::default(), Decided::default(), 0, 0);
     let mut is_good = true;
+    let live = if cli.data { sim::run_with_contents } else { sim::run };
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
         }
-        match sim::run(seed, (cli.hours * 3_600_000.0) as u64, mode) {
+        match live(seed, (cli.hours * 3_600_000.0) as u64, mode) {
             Ok(report) => {
                 if is_one {
                     println!("seed {seed}: digest {:016x}", report.digest);
@@ -82,11 +90,14 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
             Err(failure) => {
                 println!("{failure}");
                 println!(
-                    "again: cargo run --release -p cluster-tests --bin sim -- --seed {seed} --hours {}",
-                    cli.hours
+                    "again: cargo run --release -p cluster-tests --bin sim -- --seed {seed} --hours {}{}",
+                    cli.hours,
+                    if cli.data { " --data" } else { "" }
                 );
                 is_good = false;
-                break;
+                if !cli.keep_going {
+                    break;
+                }
             }
         }
     }
@@ -141,5 +152,8 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         decided.undecided,
         decided.calls
     );
+    if total.data_calls > 0 {
+        println!("{} reads, writes and syncs of blocks", total.data_calls);
+    }
     println!("{} pairs of message and phase", total.coverage.pairs());
 }

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push, WriteOp};
 use protocol::{InodeId, SessionId};
 use zab::PeerId;
 
+use super::contents::{BlockClient, ChunkServer, Parcel};
 use super::data_server::DataServer;
 use super::oracle::Oracle;
 use super::program::{Ask, Locks, Outcome, Private, Registers, Scene};
@@ -19,6 +21,8 @@ pub(crate) enum Wish {
     Connect(PeerId),
     Send(u64, MetaRequest),
     Disconnect,
+    /// To another actor.
+    Post(u32, Box<Parcel>, Bytes),
 }
 
 /// What an actor sees of the world.
@@ -38,6 +42,9 @@ pub(crate) enum Actor {
     Client(Box<Client>),
     Data(Box<DataServer>),
     Reader(Box<Reader>),
+    /// In the place of `Data` where there are contents.
+    Chunks(Box<ChunkServer>),
+    Blocks(Box<BlockClient>),
 }
 
 impl Actor {
@@ -45,6 +52,11 @@ impl Actor {
         match self {
             Actor::Client(client) => client.tick(stage),
             Actor::Data(server) => server.tick(stage),
+            Actor::Chunks(server) => server.tick(stage),
+            Actor::Blocks(client) => {
+                client.tick(stage);
+                Ok(())
+            }
             Actor::Reader(reader) => {
                 reader.tick(stage);
                 Ok(())
@@ -62,6 +74,11 @@ impl Actor {
             Actor::Client(client) => client.answered(call, response, stage),
             Actor::Data(server) => server.answered(call, response, stage),
             Actor::Reader(reader) => reader.answered(call, response, stage),
+            Actor::Chunks(server) => server.answered(call, response, stage),
+            Actor::Blocks(client) => {
+                client.answered(call, response, stage);
+                Ok(())
+            }
         }
     }
 
@@ -73,6 +90,11 @@ impl Actor {
                 Ok(())
             }
             Actor::Reader(_) => Ok(()),
+            Actor::Chunks(server) => server.pushed(push, stage),
+            Actor::Blocks(client) => {
+                client.pushed(push);
+                Ok(())
+            }
         }
     }
 
@@ -82,6 +104,8 @@ impl Actor {
             Actor::Client(client) => client.link.lost(stage),
             Actor::Data(server) => server.link.lost(stage),
             Actor::Reader(reader) => reader.lost(stage),
+            Actor::Chunks(server) => server.link.lost(stage),
+            Actor::Blocks(client) => client.link.lost(stage),
         }
     }
 
@@ -91,6 +115,8 @@ impl Actor {
             Actor::Client(client) => client.wakes_at(),
             Actor::Data(server) => server.wakes_at(),
             Actor::Reader(reader) => reader.wakes_at(),
+            Actor::Chunks(server) => server.wakes_at(),
+            Actor::Blocks(client) => client.wakes_at(),
         }
     }
 }

@@ -150,14 +150,21 @@ impl World {
     }
 
     fn ask_for_change(&mut self, leader: PeerId, change: MetadataChange) -> Result<(), String> {
+        self.ask_as_administrator(leader, MetaRequest::ChangeMetadataServers(change))
+    }
+
+    pub(crate) fn ask_as_administrator(
+        &mut self,
+        leader: PeerId,
+        request: MetaRequest,
+    ) -> Result<(), String> {
         self.administrators += 1;
         let connection = ADMINISTRATORS + self.administrators;
-        self.log(|| format!("an administrator asks {leader} for {change:?}"));
+        self.log(|| format!("an administrator asks {leader} for {request:?}"));
         let admin = Arc::new(PeerIdentity { role: CertificateRole::Admin, ..identity(0) });
         self.step(leader, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
             core.handle_connected(connection, admin, SocketAddr::from(([127, 0, 0, 1], 41_000)));
-            let request = MetaRequest::ChangeMetadataServers(change);
             core.handle_request(connection, (connection, 0), request, &mut quorum, moment.now);
             core.handle_disconnected(connection);
         })

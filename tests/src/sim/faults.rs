@@ -13,6 +13,7 @@ use protocol::{EntryName, InodeId, Layout, SessionId};
 use zab::{Config, PeerId, Role};
 
 use super::actor::Actor;
+use super::contents::Losses;
 use super::linear::RegisterOp;
 use super::network::Weather;
 use super::program::REGISTERS;
@@ -44,6 +45,8 @@ pub(crate) struct Shape {
     pub(crate) fault_every_ms: u64,
     /// Administrators change who the servers are.
     pub(crate) is_changing: bool,
+    /// Data servers hold contents, and lose this.
+    pub(crate) losses: Option<Losses>,
 }
 
 /// The world that a seed stands for.
@@ -99,6 +102,20 @@ pub(crate) fn shape(seed: u64) -> Shape {
         chaos_ms: rng.between(20_000, 120_000),
         fault_every_ms: rng.pick(&[500, 2_000, 6_000]),
         is_changing: rng.chance(500),
+        losses: None,
+    }
+}
+
+/// The same with data servers that hold contents. Other clients leave the time to theirs.
+pub(crate) fn shape_with_contents(seed: u64) -> Shape {
+    let mut rng = Rng::new(seed ^ 0x000d_a7a0);
+    Shape {
+        clients: 1,
+        think_ms: 800,
+        fault_every_ms: rng.pick(&[1_000, 3_000, 6_000]),
+        data_servers: rng.between(3, 5) as u32,
+        losses: Some(rng.pick(&[Losses::OneBadMachine, Losses::PowerEverywhere])),
+        ..shape(seed)
     }
 }
 
@@ -116,6 +133,9 @@ impl World {
             let end = self.time + self.shape.chaos_ms;
             self.run_until(end)?;
             self.heal();
+            if self.shape.losses.is_some() {
+                self.demand_whole_groups()?;
+            }
             self.demand_liveness()?;
             self.begin_round()?;
             if self.time >= simulated_ms {
@@ -132,6 +152,11 @@ impl World {
         self.counts.faults += 1;
         let wait = self.rng.between(1, 2 * self.shape.fault_every_ms);
         self.schedule_in(wait, Happening::Fault);
+        if let Some(losses) = self.shape.losses
+            && self.rng.chance(750)
+        {
+            return self.data_fault(losses);
+        }
         let ids = self.ids();
         let victim = match self.leader() {
             // Leaders are where it hurts.
@@ -274,7 +299,7 @@ impl World {
             .values()
             .filter_map(|actor| match actor {
                 Actor::Client(client) => Some((client.id, client.timeout_ms())),
-                Actor::Data(_) | Actor::Reader(_) => None,
+                _ => None,
             })
             .collect();
         let (actor, timeout_ms) = self.rng.pick(&clients);
@@ -530,7 +555,7 @@ impl World {
             });
             let clients = self.actors.values().filter_map(|actor| match actor {
                 Actor::Client(client) => Some(client.describe()),
-                Actor::Data(_) | Actor::Reader(_) => None,
+                _ => None,
             });
             let lines: Vec<String> = servers.chain(clients).collect();
             return Err(format!("{what} within {HEALING_MS} ms after healing:\n  {}", lines.join("\n  ")));
@@ -572,6 +597,8 @@ impl World {
         let idle = self.actors.values().all(|actor| match actor {
             Actor::Client(client) => client.is_idle() && client.is_attached(),
             Actor::Data(server) => server.is_attached(),
+            Actor::Chunks(server) => server.is_attached(),
+            Actor::Blocks(client) => client.is_idle(),
             Actor::Reader(_) => true,
         });
         let Some(leader) = self.leader().filter(|_| idle && self.is_in_role()) else {
@@ -604,7 +631,7 @@ impl World {
         let clients = || {
             self.actors.values().filter_map(|actor| match actor {
                 Actor::Client(client) => Some(client),
-                Actor::Data(_) | Actor::Reader(_) => None,
+                _ => None,
             })
         };
         let pins: BTreeSet<Key> = clients().filter_map(|c| c.pinned()).map(|(i, s)| key::pin(i, s)).collect();

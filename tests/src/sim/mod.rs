@@ -8,6 +8,7 @@
 //! | `world`, `drive` | the event loop; a server's driver |
 //! | `server`, `disk`, `network` | what runs, where it writes, how it talks |
 //! | `actor`, `program`, `times`, `data_server`, `reader` | clients, what they do, data servers, who reads from followers |
+//! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
 //! | `admin` | changes of who the servers are |
 //! | `faults` | kinds of worlds, what goes wrong, healing and the demand for liveness |
 //! | `oracle`, `linear` | what clients were told, judged |
@@ -16,6 +17,7 @@
 
 mod actor;
 mod admin;
+mod contents;
 mod coverage;
 mod data_server;
 mod disk;
@@ -71,6 +73,8 @@ pub struct Counts {
     pub deferred: u64,
     /// Looks that were answered from memory.
     pub remembered: u64,
+    /// Reads, writes and syncs that data servers answered.
+    pub data_calls: u64,
     /// Messages by the receiver's phase.
     pub coverage: Coverage,
 }
@@ -94,6 +98,7 @@ impl Counts {
             &mut self.ended,
             &mut self.deferred,
             &mut self.remembered,
+            &mut self.data_calls,
         ];
         let theirs = [
             other.steps,
@@ -111,6 +116,7 @@ impl Counts {
             other.ended,
             other.deferred,
             other.remembered,
+            other.data_calls,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         self.coverage.add(&other.coverage);
@@ -158,15 +164,32 @@ impl std::fmt::Display for Failure {
 /// # Errors
 /// Something that must not be, with the end of its trace.
 pub fn run(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
-    let shape = faults::shape(seed);
+    live(seed, &faults::shape(seed), simulated_ms, mode)
+}
+
+/// As [`run`], with data servers that hold contents, and clients that read, write and sync them.
+///
+/// # Errors
+/// Something that must not be, with the end of its trace.
+pub fn run_with_contents(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape_with_contents(seed), simulated_ms, mode)
+}
+
+fn live(
+    seed: u64,
+    shape: &faults::Shape,
+    simulated_ms: u64,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
     let described = format!("{shape:?}");
-    let mut world = World::new(seed, shape, Trace::new(mode));
+    let mut world = World::new(seed, shape.clone(), Trace::new(mode));
     let result = world.live(simulated_ms);
     world.counts.answers = world.oracle.answers;
     world.counts.grants = world.oracle.grants;
     world.counts.ended = world.oracle.expired;
     world.counts.deferred = world.oracle.deferred;
     world.counts.remembered = world.oracle.remembered;
+    world.counts.data_calls = world.oracle.ledger.calls;
     match result {
         Ok(()) => Ok(Report {
             digest: world.digest,
@@ -174,7 +197,7 @@ pub fn run(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<
             counts: world.counts,
             decided: world.oracle.decided,
         }),
-        Err(_) if mode == TraceMode::Off => run(seed, simulated_ms, TraceMode::Keep),
+        Err(_) if mode == TraceMode::Off => live(seed, shape, simulated_ms, TraceMode::Keep),
         Err(what) => {
             let what = format!("after {} ms: {what}", world.time);
             Err(Box::new(Failure { seed, what, shape: described, trace: world.trace.into_lines() }))

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use protocol::{InodeId, SessionId, Timestamp};
 
+use super::contents::Ledger;
 use super::linear::{self, Call, Lock, LockOp, Register, RegisterOp, Verdict};
 
 /// Steps of one search for an order.
@@ -65,6 +66,7 @@ pub(crate) struct Oracle {
     ends: BTreeMap<InodeId, Ends>,
     /// There are data servers, who know where files end.
     pub(crate) has_data_servers: bool,
+    pub(crate) ledger: Ledger,
     pub(crate) decided: Decided,
     pub(crate) deferred: u64,
     /// Looks that were answered from memory.

@@ -241,7 +241,7 @@ impl Server {
             id: MetadataServerId(id.0),
             cluster: ClusterId(*b"simulatedcluster"),
             voters,
-            pool_size: 2,
+            pool_size: if shape.losses.is_some() { 3 } else { 2 },
             down_out_ms: 30_000,
             space_reserve: 0,
             tickets: TicketSecret([id.0 as u8; 32]),

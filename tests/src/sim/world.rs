@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use metadata_server::core::{Trim, TrimFailed};
 use metadata_server::state::layers::Writes;
 use protocol::data::{DataReply, DataRequest};
@@ -16,6 +17,7 @@ use zab::{DataUuid, Membership, PeerId, Record, Zxid};
 use super::Counts;
 use super::actor::{Actor, Client, Stage, Wish};
 use super::admin::address;
+use super::contents::{self, Parcel, Ways};
 use super::data_server::DataServer;
 use super::faults::Shape;
 use super::network::{Network, Packet};
@@ -35,6 +37,12 @@ const READER: u32 = 900;
 /// Something that happens to a server, to an actor, or to the world.
 pub(crate) enum Happening {
     Packet(Packet),
+    Parcel {
+        from: u32,
+        to: u32,
+        parcel: Box<Parcel>,
+        payload: Bytes,
+    },
     Synced {
         server: PeerId,
         incarnation: u64,
@@ -160,6 +168,7 @@ pub(crate) struct World {
     pub(crate) links: BTreeMap<u32, u64>,
     wakes: BTreeMap<u32, u64>,
     pub(crate) network: Network,
+    pub(crate) ways: Ways,
     pub(crate) checker: Checker,
     pub(crate) oracle: Oracle,
     pub(crate) trace: Trace,
@@ -196,9 +205,13 @@ impl World {
             let client = Client::new(id, rate, timeout_ms, patience_ms, shape.think_ms);
             actors.insert(id, Actor::Client(Box::new(client)));
         }
-        for id in 1..=shape.data_servers {
-            let rate = rng.between(990, 1010);
-            actors.insert(DATA_SERVERS + id, Actor::Data(Box::new(DataServer::new(id, rate))));
+        if shape.losses.is_some() {
+            actors.extend(contents::actors(shape.data_servers, rng.pick(&[10, 100]), &mut rng));
+        } else {
+            for id in 1..=shape.data_servers {
+                let rate = rng.between(990, 1010);
+                actors.insert(DATA_SERVERS + id, Actor::Data(Box::new(DataServer::new(id, rate))));
+            }
         }
         if seed.is_multiple_of(3) {
             actors.insert(READER, Actor::Reader(Box::new(Reader::new())));
@@ -212,6 +225,7 @@ impl World {
             links: BTreeMap::new(),
             oracle: Oracle::new(shape.data_servers > 0),
             shape,
+            ways: Ways::default(),
             checker: Checker::new(),
             trace,
             counts: Counts::default(),
@@ -305,8 +319,13 @@ impl World {
             self.server(id).inbox.push_back(happening);
             return Ok(());
         }
+        if let Some(until) = self.held_until(&happening) {
+            self.schedule(until, happening);
+            return Ok(());
+        }
         match happening {
             Happening::Packet(packet) => self.receive(packet),
+            Happening::Parcel { from, to, parcel, payload } => self.hand_in(from, to, *parcel, payload),
             Happening::Synced { server, incarnation, count } => self.synced(server, incarnation, count),
             Happening::Tick { server, incarnation } => self.tick(server, incarnation),
             Happening::SnapshotArrives { from, incarnation, to, session, id, image } => {
@@ -387,7 +406,7 @@ impl World {
         self.with_actor(actor, act)
     }
 
-    fn with_actor(
+    pub(crate) fn with_actor(
         &mut self,
         id: u32,
         act: impl FnOnce(&mut Actor, &mut Stage<'_>) -> Result<(), String>,
@@ -429,6 +448,7 @@ impl World {
                     None => self.break_connection(connection),
                 }
             }
+            Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
                 if let Some(connection) = self.links.remove(&actor) {
                     // What it sent is on its way; the server learns of it after that.

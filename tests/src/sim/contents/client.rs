@@ -1,0 +1,200 @@
+//! A client that reads, writes and syncs blocks, one call at a time, at whom its map names as primary. It goes on while it
+//! reaches no metadata server, however long: that its session has ended is for data servers to notice.
+
+use bytes::Bytes;
+use protocol::crc32c::crc32c;
+use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext};
+use protocol::map::ClusterMap;
+use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push};
+use protocol::replication::Position;
+use protocol::split::Extent;
+use protocol::{MapEpoch, RequestId, SessionId};
+
+use super::Parcel;
+use super::ledger::{Block, OBJECTS, WRITERS};
+use crate::sim::actor::{Link, Stage, Wish};
+use crate::sim::world::DATA_SERVERS;
+
+const TIMEOUT_MS: u32 = 4_000;
+/// A data server that is silent for so long is asked again, or its successor.
+const PATIENCE_MS: u64 = 300;
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Read { least: u64 },
+    Write { number: u64 },
+    Sync { number: u64, written: Position },
+}
+
+/// See the module.
+pub(crate) struct BlockClient {
+    id: u32,
+    think_ms: u64,
+    pub(crate) link: Link,
+    nonce: u128,
+    session: Option<SessionId>,
+    fence: MapEpoch,
+    heartbeat_at: u64,
+    map: ClusterMap,
+    call: Option<(Block, Call)>,
+    /// Number of the call, the same in each attempt.
+    sequence: u64,
+    send_at: u64,
+}
+
+impl BlockClient {
+    pub(super) fn new(id: u32, think_ms: u64) -> Self {
+        Self {
+            id,
+            think_ms,
+            link: Link::new(2_500),
+            nonce: 1,
+            session: None,
+            fence: MapEpoch(0),
+            heartbeat_at: u64::MAX,
+            map: ClusterMap::default(),
+            call: None,
+            sequence: 0,
+            send_at: 0,
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.call.is_none() && self.link.is_up && self.session.is_some()
+    }
+
+    pub(crate) fn wakes_at(&self) -> u64 {
+        let waits_until = self.link.gives_up_at().unwrap_or(self.heartbeat_at);
+        self.send_at.min(if self.link.is_up { waits_until } else { self.link.retry_at })
+    }
+
+    pub(crate) fn tick(&mut self, stage: &mut Stage<'_>) {
+        self.keep_session(stage);
+        if self.send_at > stage.time {
+            return;
+        }
+        self.send_at = stage.time + PATIENCE_MS;
+        let Some(session) = self.session else { return };
+        // A call is given up now and then, as other groups may serve.
+        if stage.is_busy_time && (self.call.is_none() || stage.rng.chance(150)) {
+            self.begin_call(stage);
+        }
+        let attempt = self.attempt(session);
+        stage.wishes.extend(attempt);
+    }
+
+    fn begin_call(&mut self, stage: &mut Stage<'_>) {
+        let object = stage.rng.below(OBJECTS.into()) as u32;
+        self.sequence += 1;
+        self.call = Some(if stage.rng.chance(500) {
+            let block = Block { object, writer: self.id };
+            (block, Call::Write { number: stage.oracle.ledger.next_number(block) })
+        } else {
+            let block = Block { object, writer: stage.rng.below(WRITERS.into()) as u32 };
+            (block, Call::Read { least: stage.oracle.ledger.least(block) })
+        });
+    }
+
+    fn attempt(&self, session: SessionId) -> Option<Wish> {
+        let (block, call) = self.call?;
+        let (object, (offset, length)) = (block.object_id(), block.place());
+        let (pg, config) = self.map.locate(object)?;
+        let (pg_num, fence, sequence) = (config.pg_num, self.fence, self.sequence);
+        let context =
+            ObjectContext { object, pg_num, truncations: Vec::new(), fence, ticket: Default::default() };
+        let mut payload = Bytes::new();
+        let request = match call {
+            Call::Read { .. } => {
+                DataRequest::Read { context, offset, length, floor: None, near: false, lease: false }
+            }
+            Call::Write { number } => {
+                payload = block.filled_with(number);
+                let request = RequestId { session, sequence, low_water: sequence };
+                DataRequest::Write { request, context, offset, crc: crc32c(&payload) }
+            }
+            Call::Sync { written, .. } => {
+                DataRequest::Sync { pgs: vec![Extent { pg, pg_num }], written: vec![vec![written]] }
+            }
+        };
+        let parcel = Box::new(Parcel::Request { call: sequence, pg, request });
+        Some(Wish::Post(DATA_SERVERS + config.primary?.0, parcel, payload))
+    }
+
+    /// A data server has answered.
+    pub(super) fn replied(
+        &mut self,
+        sequence: u64,
+        response: DataResponse,
+        bytes: &[u8],
+        stage: &mut Stage<'_>,
+    ) -> Result<(), String> {
+        let Some((block, call)) = self.call.take_if(|_| sequence == self.sequence) else { return Ok(()) };
+        self.send_at = stage.time + stage.rng.between(1, self.think_ms);
+        let ledger = &mut stage.oracle.ledger;
+        match (call, response) {
+            (Call::Read { least }, Ok(DataReply::Data { .. })) => ledger.found(block, least, bytes)?,
+            (Call::Write { number }, Ok(DataReply::Written { written, .. })) => {
+                ledger.written(block, number);
+                self.sequence += 1;
+                self.call = stage.rng.chance(500).then_some((block, Call::Sync { number, written }));
+            }
+            (Call::Sync { number, .. }, Ok(DataReply::Synced)) => ledger.synced(block, number),
+            (Call::Sync { .. }, Err(DataError::LostWrites)) if ledger.trusts_only_syncs => {}
+            (_, Err(DataError::Fenced)) => self.expired(stage),
+            (_, Err(DataError::NotPrimary { .. } | DataError::Unavailable(_) | DataError::Overloaded)) => {
+                self.call = Some((block, call));
+            }
+            (_, other) => return Err(format!("{call:?} of {block:?} was answered {other:?}")),
+        }
+        Ok(())
+    }
+
+    // ---- the session ----------------------------------------------------------------------------------------------
+
+    fn keep_session(&mut self, stage: &mut Stage<'_>) {
+        if self.link.gives_up_at().is_some_and(|at| at <= stage.time) {
+            self.link.drop_connection(stage);
+        }
+        let nonce = self.nonce;
+        if !self.link.is_up && self.link.retry_at <= stage.time {
+            self.link.connect(stage);
+            let open = MetaRequest::OpenSession { nonce, timeout_ms: TIMEOUT_MS, info: Default::default() };
+            let attach = |session| MetaRequest::Attach { session, nonce, open: Vec::new() };
+            self.link.send(self.session.map_or(open, attach), stage);
+        } else if self.link.is_up && self.link.waiting.is_empty() && self.heartbeat_at <= stage.time {
+            self.link.send(MetaRequest::Heartbeat { low_water: 1 }, stage);
+        }
+    }
+
+    pub(crate) fn answered(&mut self, call: u64, response: MetaResponse, stage: &mut Stage<'_>) {
+        if self.link.waiting.remove(&call).is_none() {
+            return;
+        }
+        match response {
+            Ok(MetaReply::Session { session, fence, .. }) => {
+                (self.session, self.fence) = (Some(session), self.fence.max(fence));
+                self.heartbeat_at = stage.time + u64::from(TIMEOUT_MS) / 4;
+                self.link.send(MetaRequest::SubscribeMap { known: self.map.epoch }, stage);
+            }
+            Ok(MetaReply::Map(map)) => self.map = map,
+            Ok(_) => {}
+            Err(MetaError::NotLeader { leader }) => self.link.not_leader(leader.map(|(id, _)| id.0), stage),
+            Err(MetaError::SessionExpired) => self.expired(stage),
+            Err(_) => self.link.drop_connection(stage),
+        }
+    }
+
+    pub(crate) fn pushed(&mut self, push: &Push) {
+        if let Push::Map(delta) = push {
+            // A gap is closed after the next heartbeat.
+            let _ = self.map.apply(delta.clone());
+        }
+    }
+
+    /// What it had sent may still arrive.
+    fn expired(&mut self, stage: &mut Stage<'_>) {
+        (self.session, self.call) = (None, None);
+        self.nonce += 1;
+        self.link.drop_connection(stage);
+    }
+}

@@ -1,0 +1,251 @@
+//! What goes wrong with data servers while the metadata cluster has faults of its own, what administrators do meanwhile,
+//! and what is demanded after the healing.
+
+use std::io::ErrorKind;
+
+use data_server::store::ObjectKey;
+use metadata_server::state::planner;
+use protocol::map::{ClusterMap, Member, PgConfig};
+use protocol::meta::{BalanceOrder, MetaRequest, PoolChange, PoolSettings};
+use protocol::{DataServerId, PgId};
+
+use super::groups::Groups;
+use super::ledger::Block;
+use super::server::End;
+use super::{CLIENTS, ChunkServer, Losses};
+use crate::sim::actor::{Actor, Stage};
+use crate::sim::world::{DATA_SERVERS, World};
+
+/// See [`Losses::OneBadMachine`].
+const BAD: u32 = 1;
+const GROUPS_MAX: u32 = 70;
+/// Simulated time in which a healed cluster must have all its copies.
+const HEALING_MS: u64 = 240_000;
+
+impl World {
+    pub(crate) fn data_fault(&mut self, losses: Losses) -> Result<(), String> {
+        let servers = self.shape.data_servers;
+        let id = self.rng.between(1, servers.into()) as u32;
+        let longest = self.rng.pick(&[300, 3_000, 12_000]);
+        let until = self.time + self.rng.between(1, longest);
+        match (self.rng.below(100), losses) {
+            (0..12, _) => self.end_data_server(id, End::Killed),
+            (12..18, _) => self.end_data_server(id, End::Stopped),
+            (18..20, _) => (1..=servers).try_for_each(|id| self.end_data_server(id, End::Killed)),
+            (20..30, _) => {
+                self.log(|| format!("data server {id} stands still until {until}"));
+                self.ways.paused_until.insert(DATA_SERVERS + id, until);
+                Ok(())
+            }
+            (30..42, _) => {
+                self.block_ways(until);
+                Ok(())
+            }
+            (42..48, _) => self.with_data_server(id, "has a disk that stalls", |server, _| {
+                server.stalled_until = until;
+                Ok(())
+            }),
+            (48..53, _) => self.scrub(id),
+            (53..72, _) => self.administer_data(DataServerId(id)),
+            (72..80, Losses::OneBadMachine) => self.end_data_server(BAD, End::PowerLost),
+            (80..83, Losses::OneBadMachine) => self.end_data_server(BAD, End::DiskReplaced),
+            (_, Losses::OneBadMachine) => self.with_data_server(BAD, "has a bad disk", |server, stage| {
+                spoil(server, stage);
+                Ok(())
+            }),
+            (kind, Losses::PowerEverywhere) => {
+                self.oracle.ledger.trusts_only_syncs = true;
+                let mut cut = if kind < 80 { 1..=servers } else { id..=id };
+                cut.try_for_each(|id| self.end_data_server(id, End::PowerLost))
+            }
+        }
+    }
+
+    fn with_data_server(
+        &mut self,
+        id: u32,
+        what: &str,
+        act: impl FnOnce(&mut ChunkServer, &mut Stage<'_>) -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.log(|| format!("data server {id} {what}"));
+        self.with_actor(DATA_SERVERS + id, |actor, stage| match actor {
+            Actor::Chunks(server) => act(server, stage),
+            _ => Err(format!("there is no data server {id}")),
+        })
+    }
+
+    fn end_data_server(&mut self, id: u32, how: End) -> Result<(), String> {
+        self.with_data_server(id, &format!("ends: {how:?}"), |server, stage| {
+            server.end(how, stage);
+            Ok(())
+        })
+    }
+
+    fn scrub(&mut self, id: u32) -> Result<(), String> {
+        self.with_data_server(id, "scrubs", |server, stage| server.drive(stage, Groups::scrub))
+    }
+
+    /// Some of them, each in one direction.
+    fn block_ways(&mut self, until: u64) {
+        let actors: Vec<u32> = self.actors.range(CLIENTS..).map(|(actor, _)| *actor).collect();
+        for way in actors.iter().flat_map(|from| actors.iter().map(|to| (*from, *to))) {
+            if self.rng.chance(200) {
+                self.ways.blocked_until.insert(way, until);
+            }
+        }
+    }
+
+    fn administer_data(&mut self, server: DataServerId) -> Result<(), String> {
+        let pool = self.leaders_map().and_then(|map| map.pools.values().next().cloned());
+        let (Some(leader), Some(pool)) = (self.leader(), pool) else { return Ok(()) };
+        let nonce = u128::from(self.rng.next());
+        let set = |settings| MetaRequest::ChangePool {
+            nonce,
+            change: PoolChange::Set { name: pool.name, settings },
+        };
+        let request = match self.rng.below(8) {
+            0..4 => MetaRequest::SetIn { server, in_cluster: self.rng.chance(600) },
+            4..6 => {
+                let size = Some(self.rng.between(2, self.shape.data_servers.into()) as u32);
+                set(PoolSettings { size, min_size: Some(2), ..PoolSettings::default() })
+            }
+            6 => {
+                let pg_num = Some(GROUPS_MAX.min(pool.pg_num + self.rng.between(1, 24) as u32));
+                set(PoolSettings { pg_num, ..PoolSettings::default() })
+            }
+            _ => MetaRequest::Balance { nonce, order: BalanceOrder::Auto(true) },
+        };
+        self.ask_as_administrator(leader, request)
+    }
+
+    // ---- healing --------------------------------------------------------------------------------------------------
+
+    /// Every call is answered and every group becomes whole; after a deep scrub all copies are equal, and right.
+    pub(crate) fn demand_whole_groups(&mut self) -> Result<(), String> {
+        // A disk that was about to lie or fail does not any more.
+        self.end_data_server(BAD, End::Killed)?;
+        self.is_busy_time = false;
+        let end = self.time + HEALING_MS;
+        loop {
+            self.run_until(self.time + 1_000)?;
+            let unrest = match self.unrest_of_groups() {
+                Some(what) => what,
+                None => match self.compare_copies()? {
+                    None => return Ok(()),
+                    Some(damage) => {
+                        (1..=self.shape.data_servers).try_for_each(|id| self.scrub(id))?;
+                        damage
+                    }
+                },
+            };
+            if self.time >= end {
+                return Err(format!("{HEALING_MS} ms after healing {unrest}"));
+            }
+            self.mend_data_servers()?;
+        }
+    }
+
+    /// What `docs/OPERATIONS.md` leaves to administrators: taking servers in again, and giving up a disk that groups wait for.
+    fn mend_data_servers(&mut self) -> Result<(), String> {
+        let (nonce, server) = (u128::from(self.rng.next()), DataServerId(BAD));
+        let (Some(leader), Some(map)) = (self.leader(), self.leaders_map()) else { return Ok(()) };
+        let is_replaced = |member: &Member| {
+            let (info, me) =
+                (&map.data_servers[&member.server], self.groups_of(server).map(|groups| groups.me));
+            let is_back =
+                info.up && me.is_some_and(|me| (me.store, me.incarnation) == (info.store, info.incarnation));
+            is_back && member.store != info.store
+        };
+        let request = match map.data_servers.iter().find(|(_, info)| info.reweight == 0) {
+            Some((&server, _)) => MetaRequest::SetIn { server, in_cluster: true },
+            None if map.pgs.values().flat_map(|config| &config.in_sync).any(is_replaced) => {
+                MetaRequest::DeclareLost { nonce, server }
+            }
+            None => return Ok(()),
+        };
+        self.ask_as_administrator(leader, request)
+    }
+
+    /// What is not as it is in the end.
+    fn unrest_of_groups(&self) -> Option<String> {
+        let Some(map) = self.leaders_map() else { return Some("there is no leader".to_owned()) };
+        let is_whole = |pg: &PgId, config: &PgConfig| {
+            let position = |member: &Member| {
+                let groups = self.groups_of(member.server).filter(|groups| groups.me.is(member))?;
+                let replica = groups.replicas.get(pg).filter(|_| !member.uncertain)?;
+                (replica.is_complete() && !replica.is_scrubbing()).then(|| replica.position())
+            };
+            let positions: Option<Vec<_>> = config.in_sync.iter().map(position).collect();
+            let is_divided = config.pg_num >= map.pools[&pg.pool].pg_num;
+            let is_even = positions.is_some_and(|all| all.iter().all(|position| *position == all[0]));
+            config.activated && config.learners.is_empty() && is_divided && is_even
+        };
+        if let Some((pg, config)) = map.pgs.iter().find(|(pg, config)| !is_whole(pg, config)) {
+            let described = map.data_servers.keys().filter_map(|id| {
+                Some(format!("\n  {id}: {}", self.groups_of(*id)?.replicas.get(pg)?.describe()))
+            });
+            return Some(format!("group {pg} is not whole: {config:?}{}", described.collect::<String>()));
+        }
+        let states = planner::states(map);
+        if states.keys().ne(["active+clean"]) {
+            return Some(format!("groups are {states:?}"));
+        }
+        let waits =
+            self.actors.values().any(|actor| matches!(actor, Actor::Blocks(client) if !client.is_idle()));
+        waits.then(|| "a client waits".to_owned())
+    }
+
+    /// Looks into the stores. Returns damage that no scrub has repaired yet.
+    fn compare_copies(&mut self) -> Result<Option<String>, String> {
+        for block in Block::all() {
+            let (object, (offset, length)) = (block.object_id(), block.place());
+            let (pg, config) =
+                self.leaders_map().and_then(|map| map.locate(object)).ok_or("a group is missing")?;
+            let key = ObjectKey { pg: pg.to_u64(), inode: object.inode.0, chunk: object.chunk };
+            let mut copies = Vec::new();
+            for groups in config.in_sync.iter().filter_map(|member| self.groups_of(member.server)) {
+                match groups.store.read(key, offset.into(), length as usize) {
+                    Ok(piece) => {
+                        copies.push(piece.map(|piece| (piece.data, piece.info.size)).unwrap_or_default())
+                    }
+                    Err(error) => return Ok(Some(format!("data server {} says: {error}", groups.me.server))),
+                }
+            }
+            if copies.iter().any(|copy| *copy != copies[0]) {
+                return Err(format!("the copies of {block:?} in group {pg} differ"));
+            }
+            let ledger = &mut self.oracle.ledger;
+            ledger
+                .found(block, ledger.least(block), &copies[0].0)
+                .map_err(|what| format!("in group {pg} {what}"))?;
+        }
+        Ok(None)
+    }
+
+    fn leaders_map(&self) -> Option<&ClusterMap> {
+        Some(self.servers[&self.leader()?].running.as_ref()?.core.machine().map())
+    }
+
+    fn groups_of(&self, server: DataServerId) -> Option<&Groups> {
+        match self.actors.get(&(DATA_SERVERS + server.0))? {
+            Actor::Chunks(server) => server.groups.as_ref(),
+            _ => None,
+        }
+    }
+}
+
+/// The disk will fail soon, lose a write or put it elsewhere; or bits of it flip.
+fn spoil(server: &mut ChunkServer, stage: &mut Stage<'_>) {
+    const FILE: &str = "extents.00000";
+    let (disk, rng) = (&server.disk, &mut *stage.rng);
+    let bytes = disk.live(FILE).len() as u64;
+    match rng.below(4) {
+        _ if server.groups.is_none() || bytes == 0 => {}
+        0 => {
+            disk.fail_from(disk.calls() + rng.below(40), ErrorKind::Other);
+            server.is_failing = true;
+        }
+        1 => disk.lie("extents", rng.below(4), rng.pick(&[None, Some(32 << 10)])),
+        _ => (0..20).for_each(|_| disk.flip(FILE, rng.below(bytes) as usize, 1)),
+    }
+}

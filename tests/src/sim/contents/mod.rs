@@ -1,0 +1,111 @@
+//! File contents in the simulation of whole clusters: the real replicas on the real chunk store, configured by the real
+//! planner through the real quorum.
+//!
+//! | file | what |
+//! |---|---|
+//! | `groups` | one start of a data server: its store and its replicas |
+//! | `server` | its machine, and its session with the metadata cluster |
+//! | `client`, `ledger` | who reads, writes and syncs blocks; what may be found in them |
+//! | `faults` | what goes wrong, what administrators do meanwhile, and what is demanded afterwards |
+
+mod client;
+mod faults;
+mod groups;
+mod ledger;
+mod server;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use protocol::PgId;
+use protocol::data::{DataRequest, DataResponse};
+use protocol::replication::PeerMessage;
+
+use super::actor::Actor;
+use super::world::{DATA_SERVERS, Happening, World};
+use crate::simulation::rng::Rng;
+pub(crate) use client::BlockClient;
+pub(crate) use ledger::Ledger;
+pub(crate) use server::ChunkServer;
+
+/// The first number of block clients among the actors.
+const CLIENTS: u32 = 800;
+
+/// What is taken from data servers in a world, and so what has to survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Losses {
+    /// One of them, always the same, has a disk that lies, rots, fails and is replaced, and loses its power. Whatever was
+    /// acknowledged or read stays.
+    OneBadMachine,
+    /// Any of them lose their power at any time. What was synced stays.
+    PowerEverywhere,
+}
+
+/// What data servers and their clients send each other.
+#[derive(Debug)]
+pub(crate) enum Parcel {
+    Peer { pg: PgId, message: PeerMessage },
+    Request { call: u64, pg: PgId, request: DataRequest },
+    Reply { call: u64, response: DataResponse },
+}
+
+/// The ways between them, by sender and receiver: first in, first out, and lossy.
+#[derive(Default)]
+pub(crate) struct Ways {
+    busy_until: BTreeMap<(u32, u32), u64>,
+    blocked_until: BTreeMap<(u32, u32), u64>,
+    /// By actor.
+    paused_until: BTreeMap<u32, u64>,
+}
+
+/// So many data servers, and their clients.
+pub(crate) fn actors(servers: u32, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
+    let server = |id| (DATA_SERVERS + id, Actor::Chunks(Box::new(ChunkServer::new(id, rng))));
+    let client = |id| (CLIENTS + id, Actor::Blocks(Box::new(BlockClient::new(id, think_ms))));
+    (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).collect()
+}
+
+impl World {
+    pub(crate) fn post(&mut self, from: u32, to: u32, parcel: Box<Parcel>, payload: Bytes) {
+        let is_blocked = self.ways.blocked_until.get(&(from, to)).is_some_and(|until| *until > self.time);
+        if is_blocked || self.rng.chance(self.network.weather.loss) {
+            return self.log(|| format!("lost from {from} to {to}: {parcel:?}"));
+        }
+        let earliest = self.time + self.rng.between(1, self.network.weather.delay_max_ms);
+        let busy_until = self.ways.busy_until.entry((from, to)).or_default();
+        *busy_until = earliest.max(*busy_until);
+        let at = *busy_until;
+        self.schedule(at, Happening::Parcel { from, to, parcel, payload });
+    }
+
+    pub(crate) fn hand_in(
+        &mut self,
+        from: u32,
+        to: u32,
+        parcel: Parcel,
+        payload: Bytes,
+    ) -> Result<(), String> {
+        self.mix(self.time << 32 | u64::from(to) << 20 | payload.len() as u64);
+        self.log(|| format!("from {from} to {to}: {parcel:?}"));
+        self.with_actor(to, |actor, stage| match (actor, parcel) {
+            (Actor::Chunks(server), parcel) => server.receive(from, parcel, payload, stage),
+            (Actor::Blocks(client), Parcel::Reply { call, response }) => {
+                client.replied(call, response, &payload, stage)
+            }
+            (_, parcel) => Err(format!("actor {to} was sent {parcel:?}")),
+        })
+    }
+
+    /// Until when the data server stands still that something would happen to.
+    pub(crate) fn held_until(&self, happening: &Happening) -> Option<u64> {
+        let actor = match happening {
+            _ if self.ways.paused_until.is_empty() => return None,
+            Happening::Parcel { to: actor, .. } | Happening::Actor { actor } => *actor,
+            Happening::Response { connection, .. } | Happening::Pushed { connection, .. } => {
+                self.network.connections.get(connection)?.actor
+            }
+            _ => return None,
+        };
+        self.ways.paused_until.get(&actor).copied().filter(|until| *until > self.time)
+    }
+}
