@@ -10,6 +10,8 @@ mod data;
 pub enum Suite {
     /// Whole metadata clusters, simulated.
     Sim,
+    /// The same with data servers that hold contents.
+    Contents,
     /// zab alone, simulated.
     ZabSim,
     /// zab, one rule per test.

@@ -21,6 +21,8 @@ use cluster_tests::mutants::{Mutant, Suite, all};
 
 /// Worlds of whole clusters.
 const SIM_SEEDS: &str = "500000..500080";
+/// Those with contents.
+const CONTENTS_SEEDS: &str = "0..20";
 /// Worlds of zab alone.
 const ZAB_RUNS: &str = "3000";
 /// Worlds whose steps are compared with the model's.
@@ -42,7 +44,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 10] = [
+const SUITES: [Suite; 11] = [
     Suite::Paper,
     Suite::Core,
     Suite::Units,
@@ -53,6 +55,7 @@ const SUITES: [Suite; 10] = [
     Suite::Client,
     Suite::Chunks,
     Suite::Groups,
+    Suite::Contents,
 ];
 /// Worlds of a placement group, for its main test.
 const GROUP_SEEDS: &str = "1200";
@@ -161,6 +164,7 @@ fn compile(arguments: &[&str]) -> anyhow::Result<Programs> {
 fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option<String>> {
     let (package, target, arguments): (_, _, &[&str]) = match suite {
         Suite::Sim => ("tests", "bin sim", &["--seeds", SIM_SEEDS]),
+        Suite::Contents => ("tests", "bin sim", &["--data", "--seeds", CONTENTS_SEEDS]),
         Suite::ZabSim => ("zab", "test sim", &["seeds"]),
         Suite::Paper => ("zab", "test paper", &[]),
         Suite::Model => ("zab", "test model", &["what_real"]),

@@ -3,7 +3,7 @@
 //!
 //! "7.3" is the rule of that number of how groups are replicated (`docs/DATA.md`).
 
-use super::Suite::{Chunks, Client, Groups, Namespace, Units};
+use super::Suite::{Chunks, Client, Contents, Groups, Namespace, Units};
 use super::{Mutant, Suite, mutant};
 
 const GROUPS: &[Suite] = &[Groups];
@@ -16,7 +16,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "ack-before-all-members",
         "data: ack",
-        GROUPS,
+        &[Contents, Groups],
         "a write is acknowledged before every certain member has it",
     ),
     mutant(
@@ -29,11 +29,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "sync-answered-before-disk",
         "data: P2",
-        GROUPS,
+        &[Contents, Groups],
         "an fsync is answered before the disk of the primary said so",
     ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),
-    mutant("sync-covers-nothing", "data: P2", GROUPS, "an fsync does not cover what was acknowledged before"),
+    mutant(
+        "sync-covers-nothing",
+        "data: P2",
+        &[Contents, Groups],
+        "an fsync does not cover what was acknowledged before",
+    ),
     mutant(
         "read-sees-what-may-be-lost",
         "data 7.5",
@@ -372,7 +377,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "a scrub decides a tie although a replica is missing",
     ),
-    mutant("fsync-without-journal", "data: store", CHUNKS, "a sync leaves the journal out"),
+    mutant("fsync-without-journal", "data: store", &[Contents, Chunks], "a sync leaves the journal out"),
     mutant("fsync-without-contents", "data: store", CHUNKS, "a sync leaves the extents out"),
     mutant("failed-data-fsync-ignored", "data: store", CHUNKS, "a failed sync counts as done"),
     mutant("written-before-the-write", "data: store", CHUNKS, "a transaction counts as written before it is"),
@@ -433,7 +438,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "a record is replayed whose contents did not reach the disk",
     ),
     mutant("unclean-stop-forgotten", "data 7.1", CHUNKS, "an unclean stop is not noticed"),
-    mutant("read-not-verified", "data: checksums", CHUNKS, "a read is not compared with its checksum"),
+    mutant(
+        "read-not-verified",
+        "data: checksums",
+        &[Contents, Chunks],
+        "a read is not compared with its checksum",
+    ),
     mutant(
         "merge-not-verified",
         "data: checksums",
@@ -614,7 +624,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "dropped-member-returns-in-sync",
         "data 7.2",
-        UNITS,
+        &[Contents, Units],
         "a server that comes back is in sync at once",
     ),
     mutant(
@@ -626,7 +636,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "unclean-stop-leaves-no-doubt",
         "data 7.1",
-        UNITS,
+        &[Contents, Units],
         "an unclean stop does not make a member uncertain",
     ),
     mutant(
@@ -639,7 +649,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "wiped-store-keeps-its-place",
         "data 7.1",
-        UNITS,
+        &[Contents, Units],
         "another store of the same server takes its place",
     ),
     mutant(
