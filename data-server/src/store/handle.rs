@@ -103,8 +103,8 @@ impl Store {
         self.was_clean
     }
 
-    /// Whether a write or a sync failed in an earlier opening, and nobody [was told](Self::forget_failure) since: the system may
-    /// have dropped what it was to write, although it has run on.
+    /// Whether a write or a sync of an earlier opening failed or did not reach the disk, and nobody
+    /// [was told](Self::forget_failure) since: the system may have dropped what it was to write, although it has run on.
     pub fn had_failed(&self) -> bool {
         self.had_failed
     }

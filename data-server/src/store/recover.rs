@@ -49,7 +49,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, config: StoreConfig) -> Result<Opened, 
         )));
     }
     let mut superblock = load_or_create(&**disk, &config)?;
-    let Superblock { clean: was_clean, failed: had_failed, .. } = superblock.current;
+    let was_clean = superblock.current.clean;
     let core = recover(disk, config, &mut superblock).inspect_err(|error| {
         // Linux tells of what it could not write once. The next opening would find less, and nothing wrong with it.
         if !was_clean
@@ -59,6 +59,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, config: StoreConfig) -> Result<Opened, 
             tracing::error!("that the chunk store failed could not be noted in its directory: {error}");
         }
     })?;
+    let had_failed = superblock.current.failed;
     Ok(Opened { core, superblock, was_clean, had_failed })
 }
 
@@ -78,6 +79,8 @@ fn recover(
     let recovered = files.replay(&superblock.current)?;
     superblock.update(|s| {
         s.incarnation += 1;
+        // Also after a mere kill, if the disk has lost or spoilt contents: what was cut may have been acknowledged.
+        s.failed |= recovered.was_cut && !mutant!("cut-journal-passes-for-whole");
         s.clean &= mutant!("unclean-stop-forgotten");
     })?;
     let current = &superblock.current;
@@ -135,6 +138,8 @@ struct Recovered {
     layer: Layer,
     last_seq: u64,
     last_segment: u64,
+    /// Whole records were left out, as the contents of the first of them are not on the disk.
+    was_cut: bool,
     /// Parts of the journal that may be in memory only although they are read.
     unsynced_journal: Vec<JournalWrite>,
     /// Blocks likewise.
@@ -184,6 +189,7 @@ impl Files {
             records.push((frame.seq, record::decode(frame.seq, &frame.body)?));
         }
         let (len, unsynced_blocks) = self.trustworthy(&records, durable);
+        let was_cut = len < records.len();
         if !mutant!("record-without-its-contents") {
             records.truncate(len);
         }
@@ -201,7 +207,7 @@ impl Files {
             }
             layer.absorb(stage);
         }
-        Ok(Recovered { layer, last_seq, last_segment, unsynced_journal, unsynced_blocks })
+        Ok(Recovered { layer, last_seq, last_segment, was_cut, unsynced_journal, unsynced_blocks })
     }
 
     /// Length of the prefix whose large contents reached the disk, and those of their blocks that no sync is known to have
@@ -247,7 +253,7 @@ impl Files {
         disk: &dyn Disk,
         config: &StoreConfig,
     ) -> Result<Start, StoreError> {
-        let Recovered { layer, last_seq, last_segment, unsynced_journal, unsynced_blocks } = recovered;
+        let Recovered { layer, last_seq, last_segment, unsynced_journal, unsynced_blocks, .. } = recovered;
         // After a sync that failed Linux takes the pages for clean, and the next one succeeds without having written them.
         for write in &unsynced_journal {
             self.journal_file

@@ -520,6 +520,7 @@ fn requests_are_judged_by_certificate_truncation_and_number() {
         let write = DataRequest::Write { request, context: reader.context(object(31, 0)), offset: 0, crc };
         let (refused, _) = reader.ask(&world.stub, object(31, 0).pg(PG_NUM), write, payload).await;
         assert!(matches!(refused, Err(DataError::Refused(_))), "{refused:?}");
+        until("two certificates, a ticket and a checksum are counted", || world.stub.refused() >= 4).await;
         for id in 1..=3 {
             world.stop(DataServerId(id), Stop::Clean).await;
         }

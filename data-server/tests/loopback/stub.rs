@@ -35,6 +35,7 @@ struct State {
     map: ClusterMap,
     pushes: Vec<mpsc::UnboundedSender<()>>,
     corrupt_blocks: BTreeMap<DataServerId, u64>,
+    refused: BTreeMap<DataServerId, u64>,
     clean: BTreeMap<DataServerId, bool>,
     /// Groups that the server said it holds at its last start.
     held: BTreeMap<DataServerId, usize>,
@@ -67,6 +68,11 @@ impl Stub {
 
     pub(crate) fn corrupt_blocks(&self, server: DataServerId) -> u64 {
         self.state.borrow().corrupt_blocks.get(&server).copied().unwrap_or(0)
+    }
+
+    /// By all servers together.
+    pub(crate) fn refused(&self) -> u64 {
+        self.state.borrow().refused.values().sum()
     }
 
     /// What the server said at its last start.
@@ -284,6 +290,7 @@ fn answer(
         MetaRequest::DataHeartbeat(report) => {
             let mut state = state.borrow_mut();
             state.corrupt_blocks.insert(server, report.corrupt_blocks);
+            state.refused.insert(server, report.refused);
             state.session(server)
         }
         MetaRequest::ProposePg { pg, version, change } => state.borrow_mut().propose(pg, version, &change),

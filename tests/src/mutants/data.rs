@@ -143,6 +143,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "certain members give an object up for a write that the primary alone had, and has lost",
     ),
+    mutant(
+        "split-waits-for-a-filled-member",
+        "data: split",
+        GROUPS,
+        "a split waits for a member that will never execute it",
+    ),
+    mutant(
+        "cut-journal-passes-for-whole",
+        "data 7.1",
+        CHUNKS,
+        "a store that left acknowledged writes out says that it lost none",
+    ),
     mutant("low-water-mark-ignored", "data 7.6", GROUPS, "a request below the low-water mark is executed"),
     mutant(
         "requests-forgotten-with-the-log",

@@ -54,6 +54,8 @@ pub(super) struct Scrub {
     pull: Option<Pull>,
     /// Who could not read an object that is right there and wrong here.
     refused: BTreeSet<(DataServerId, GroupObject)>,
+    /// Objects of the range that were counted as damaged everywhere.
+    lost: BTreeSet<GroupObject>,
     last_id: u64,
     credit: i64,
     kept_at: Tick,
@@ -112,6 +114,7 @@ impl Primary {
         if !goes_on {
             g.copy.scrub.run = Some(ScrubRun { deep, cursor: Cursor::Start, objects: 0, undecided: 0 });
             self.scrub.range = None;
+            self.scrub.lost.clear();
             self.scrub.dirty = true;
         }
     }
@@ -356,6 +359,7 @@ impl Primary {
         let Some(run) = &mut record.run else { return };
         run.objects += range.mine.keys().filter(|object| Cursor::At(**object) <= range.upto).count() as u64;
         run.cursor = range.upto;
+        self.scrub.lost.clear();
         self.scrub.dirty |= cx.now.since(self.scrub.kept_at) >= KEEP_EVERY_MS;
         debug_assert!(range.upto > range.after, "every range brings a scrub forward");
         if range.upto == Cursor::End {
@@ -436,7 +440,7 @@ impl Primary {
                 );
                 self.scrub.replace.retain(|(_, other)| *other != object);
                 if let Some(run) = &mut g.copy.scrub.run {
-                    run.undecided += 1;
+                    run.undecided += u64::from(self.scrub.lost.insert(object));
                 }
                 return;
             }

@@ -17,7 +17,7 @@ use protocol::DataServerId;
 use protocol::data::DataRequest;
 use protocol::map::PgChange;
 use protocol::replication::{LogEntry, LogOp, Position};
-use protocol::split;
+use protocol::{mutant, split};
 
 use super::peer::{Peer, PeerRole, Stage};
 use super::{Phase, Primary};
@@ -114,7 +114,7 @@ impl Primary {
         self.propose(g, cx);
     }
 
-    /// The proposal, once all certain members hold the child durably.
+    /// The proposal, once all certain members hold the split durably.
     pub(super) fn wanted_split(&self, g: &Group) -> Option<PgChange> {
         let pg_num = split::step(g.config().pg_num, g.copy.pg_num);
         let head = g.copy.head();
@@ -122,15 +122,18 @@ impl Primary {
             // Where the child went since, its servers say when they register.
             return Some(PgChange::Split { pg_num, holders: Vec::new() });
         }
-        let durable = |peer: &&Peer| {
-            peer.is_whole() && peer.split_at == g.copy.split_at && peer.durable >= head.sequence
+        // One whose disk had lost operations before the split was filled across it. It gets the child as an uncertain member.
+        let has_child = |peer: &&Peer| peer.split_at == g.copy.split_at;
+        let is_through = |peer: &Peer| {
+            let is_awaited = !has_child(&peer) && mutant!("split-waits-for-a-filled-member");
+            peer.is_whole() && peer.durable >= head.sequence && !is_awaited
         };
-        let mut certain = self.peers.values().filter(|peer| peer.role == PeerRole::Certain);
-        if g.copy.reached().durable < head.sequence || !certain.clone().all(|peer| durable(&peer)) {
+        let certain = self.peers.values().filter(|peer| peer.role == PeerRole::Certain);
+        if g.copy.reached().durable < head.sequence || !certain.clone().all(is_through) {
             return None;
         }
-        let me = std::iter::once(g.me.server);
-        let holders: Vec<DataServerId> = me.chain(certain.by_ref().map(|peer| peer.member.server)).collect();
+        let others = certain.filter(has_child).map(|peer| peer.member.server);
+        let holders: Vec<DataServerId> = std::iter::once(g.me.server).chain(others).collect();
         Some(PgChange::Split { pg_num, holders })
     }
 }

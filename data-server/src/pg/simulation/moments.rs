@@ -106,6 +106,26 @@ fn a_primary_whose_disk_is_slow_keeps_its_members() {
     }
 }
 
+/// It lacks more than the split, so it is filled, and never executes it.
+#[test]
+fn a_split_goes_on_without_a_certain_member_that_has_lost_what_came_before() {
+    for seed in seeds(20) {
+        let (mut world, primary, [member, _]) = world(seed);
+        world.write_known(INODE, 8);
+        world.run_until(100, |_| false);
+        world.silence(primary, member, 200);
+        world.grow(1);
+        world.run_until(200, |_| false);
+        world.lose_unnoticed(member);
+        assert!(
+            world.run_until(20_000, |world| world.meta.groups.len() == 2),
+            "seed {seed}\n{}",
+            world.describe()
+        );
+        settle(&mut world, seed);
+    }
+}
+
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// What a read that waited for a repair was told: whether these are the bytes.

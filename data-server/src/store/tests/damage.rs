@@ -478,6 +478,24 @@ fn a_failed_sync_is_remembered() {
     assert!(open(&image.process_killed(), small_config()).unwrap().had_failed());
 }
 
+/// The process was only killed, so its server would say that nothing is lost.
+#[test]
+fn a_journal_that_is_cut_for_lack_of_contents_is_a_failure() {
+    for is_lost in [false, true] {
+        let disk = SimDisk::new(1);
+        let store = open(&disk, small_config()).unwrap();
+        if is_lost {
+            disk.lie("extents", 0, None);
+        }
+        submit(&store, vec![write(K, 0, &pattern(32 << 10, 1), 1)]).unwrap();
+        store.step_write();
+        let image = disk.process_killed();
+        let store = open(&image, small_config()).unwrap();
+        assert_eq!((store.info(K).unwrap().is_none(), store.had_failed()), (is_lost, is_lost));
+        assert_eq!(open(&image.process_killed(), small_config()).unwrap().had_failed(), is_lost);
+    }
+}
+
 /// A disk that says "written" and did not, or wrote elsewhere: nobody is given wrong bytes.
 #[test]
 fn a_lost_or_misdirected_write_is_never_read() {

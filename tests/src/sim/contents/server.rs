@@ -95,9 +95,10 @@ impl ChunkServer {
         self.tick_at = stage.time + TICK_MS;
         if self.groups.is_none() {
             let opened = Groups::open(self.id, &self.disk);
-            self.groups =
-                Some(opened.map_err(|error| format!("data server {} does not start: {error}", self.id))?);
-            self.is_clean = !self.has_lost;
+            let groups =
+                opened.map_err(|error| format!("data server {} does not start: {error}", self.id))?;
+            self.is_clean = !self.has_lost && !groups.store.had_failed();
+            self.groups = Some(groups);
         }
         if self.checkpoint_at.max(self.stalled_until) <= stage.time {
             self.checkpoint_at = stage.time + stage.rng.between(1, 10_000);
@@ -207,6 +208,7 @@ impl ChunkServer {
                 self.heartbeat_at = stage.time + timeout_ms / 5;
                 self.promised = Some((map_epoch, Tick(sent_at * self.rate / 1000 + timeout_ms * 9 / 10)));
                 stage.oracle.confirmed(session, sent_at + timeout_ms * 1000 / self.rate)?;
+                return self.drive(stage, |groups| groups.store.forget_failure());
             }
             Ok(MetaReply::Map(map)) if map.epoch >= groups.map.epoch => {
                 groups.map = map;

@@ -280,6 +280,12 @@ impl World {
         stores.any(|store| store.objects().get(&key) == own || !store.is_incomplete([*pg].into_iter()))
     }
 
+    /// The process is killed, and its disk has lost the end of the journal without anybody noticing.
+    pub(in crate::pg::simulation) fn lose_unnoticed(&mut self, server: DataServerId) {
+        self.stop(server, false, Some(20));
+        self.node(server).store.crash(0);
+    }
+
     /// All servers but one do nothing for a while.
     pub(in crate::pg::simulation) fn hold_up_others(&mut self, server: DataServerId, for_ms: u64) {
         let until = self.now + for_ms;
