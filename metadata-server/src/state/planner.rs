@@ -514,6 +514,7 @@ mod tests {
         (world.map.data_servers, world.crush) = (six.map.data_servers, six.crush);
         let added = copies_until_rest(&mut world);
         println!("a sixth server: {added} copies, it holds {}", held(&world, 6));
+        assert!(added * 10 <= held(&world, 6) * 11);
         let least = held(&world, 3);
         world.down(3);
         world.map.data_servers.get_mut(&DataServerId(3)).expect("known").reweight = 0;

@@ -29,7 +29,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "sync-answered-before-disk",
         "data: P2",
-        &[Contents, Groups],
+        GROUPS,
         "an fsync is answered before the disk of the primary said so",
     ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),
@@ -648,7 +648,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "unclean-stop-leaves-no-doubt",
         "data 7.1",
-        &[Contents, Units],
+        UNITS,
         "an unclean stop does not make a member uncertain",
     ),
     mutant(
@@ -661,7 +661,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "wiped-store-keeps-its-place",
         "data 7.1",
-        &[Contents, Units],
+        UNITS,
         "another store of the same server takes its place",
     ),
     mutant(
