@@ -54,7 +54,8 @@ impl Admin {
     }
 
     /// Who the metadata servers are, once a leader says that the last change of that is settled; others never do. All are
-    /// asked at once, again and again: some may be away, and a leader with a backlog takes seconds.
+    /// asked at once, again and again: some may be away, and a leader with a backlog takes seconds. Without end: the
+    /// caller bounds the wait.
     pub(crate) async fn settled_after(&self, version: u64) -> Option<MetadataServers> {
         let mut asking = JoinSet::new();
         for address in self.metadata.iter().copied() {
