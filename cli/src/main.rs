@@ -72,7 +72,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Placement maps and mappings, offline
+    /// Placement maps: test and change them offline, get and set a cluster's
     #[command(subcommand)]
     Crush(CrushCommand),
     /// Make a new cluster's certificate authority and certificates

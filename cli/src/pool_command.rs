@@ -4,10 +4,9 @@ use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use fs_client::status_text::{bytes, pool_text};
-use protocol::map::FailureDomain;
-use protocol::meta::{MetaReply, MetaRequest, PoolChange, PoolSettings, PoolStatus};
+use protocol::meta::{MetaReply, MetaRequest, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN};
 use std::io::Read as _;
 use std::process::ExitCode;
 
@@ -20,7 +19,7 @@ pub(crate) enum PoolCommand {
     Show(ShowCommand),
     /// Make a pool; directories choose it with 'setfattr -n zabfs.pool -v POOL DIR'
     Create(CreateCommand),
-    /// Change settings of a pool while it is in use: size, min_size, inline_limit, failure_domain, class
+    /// Change settings of a pool while it is in use: size, min_size, pg_num, rule, failure_domain, class, chunk_size, inline_limit
     Set(SetCommand),
     /// Remove a pool that no file and no directory names
     Remove(RemoveCommand),
@@ -48,16 +47,6 @@ pub(crate) struct ShowCommand {
     json: bool,
 }
 
-/// What two replicas must not share.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Domain {
-    /// A host
-    Host,
-    /// A data server
-    #[value(alias = "osd")]
-    Server,
-}
-
 /// Make a pool
 #[derive(Debug, Args)]
 pub(crate) struct CreateCommand {
@@ -74,13 +63,16 @@ pub(crate) struct CreateCommand {
     /// Placement groups; a power of two. The number can be raised later [default: 32]
     #[arg(long)]
     pg_num: Option<u32>,
-    /// What two replicas must not share [default: host]
+    /// A rule of the cluster's CRUSH map, see 'zabfs crush get' [default: as the default pool]
+    #[arg(long, conflicts_with_all = ["failure_domain", "class"])]
+    rule: Option<String>,
+    /// What two replicas must not share: host, server, or another type that the CRUSH map has a rule for
     #[arg(long)]
-    failure_domain: Option<Domain>,
-    /// Take only devices of this class, see 'zabfs data class' [default: all devices]
+    failure_domain: Option<String>,
+    /// Take only devices of this class, see 'zabfs data class'
     #[arg(long)]
     class: Option<String>,
-    /// Bytes per chunk, for good; a power of two, K and M may follow [default: 4M]
+    /// Bytes per chunk; a power of two, K and M may follow [default: 4M]
     #[arg(long, value_parser = parse_bytes)]
     chunk_size: Option<u32>,
     /// Largest file that stays in the namespace, in bytes, K and M may follow [default: 16K]
@@ -119,9 +111,12 @@ impl PoolCommand {
                 Self::Create(create) => create.run().await?,
                 Self::Set(set) => {
                     let settings = parse_settings(&set.settings)?;
-                    let change = PoolChange::Set { name: set.name.clone(), settings };
-                    order(&set.client, change).await?;
-                    println!("pool {} is changed; groups move one safe step at a time", set.name);
+                    let effect = match settings.chunk_size {
+                        Some(_) => "files that exist keep the size of their chunks",
+                        None => "groups move one safe step at a time",
+                    };
+                    order(&set.client, PoolChange::Set { name: set.name.clone(), settings }).await?;
+                    println!("pool {} is changed; {effect}", set.name);
                 }
                 Self::Remove(remove) => {
                     order(&remove.client, PoolChange::Remove { name: remove.name.clone() }).await?;
@@ -189,6 +184,7 @@ impl ShowCommand {
             0 => println!("pg_num          {}", pool.pg_num),
             more => println!("pg_num          {} ({more} of them are still to be split off)", pool.pg_num),
         }
+        println!("rule            {}", pool.rule);
         println!("failure_domain  {}", pool.failure_domain);
         println!("class           {}", pool.class.as_deref().unwrap_or("none"));
         println!("chunk_size      {}", bytes(pool.chunk_size.into()));
@@ -210,8 +206,9 @@ impl CreateCommand {
             size: self.size,
             min_size: self.min_size,
             pg_num: self.pg_num,
-            failure_domain: self.failure_domain.map(FailureDomain::from),
-            class: self.class.map(Some),
+            rule: self.rule,
+            failure_domain: self.failure_domain.as_deref().map(domain),
+            class: self.class.as_deref().map(class),
             chunk_size: self.chunk_size,
             inline_limit: self.inline_limit,
         };
@@ -224,13 +221,13 @@ impl CreateCommand {
     }
 }
 
-impl From<Domain> for FailureDomain {
-    fn from(domain: Domain) -> Self {
-        match domain {
-            Domain::Host => Self::Host,
-            Domain::Server => Self::Server,
-        }
-    }
+fn class(name: &str) -> Option<String> {
+    (name != "none").then(|| name.to_owned())
+}
+
+/// The device's type has Ceph's name in CRUSH maps.
+fn domain(name: &str) -> String {
+    if name == "osd" { SERVER_DOMAIN } else { name }.to_owned()
 }
 
 /// Reads 'NAME VALUE' pairs or 'NAME=VALUE's.
@@ -252,15 +249,12 @@ fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
             "pg_num" => settings.pg_num = Some(number()?),
             "chunk_size" => settings.chunk_size = Some(size()?),
             "inline_limit" => settings.inline_limit = Some(size()?),
-            "class" => settings.class = Some((value != "none").then(|| value.to_owned())),
-            "failure_domain" => {
-                let domain = Domain::from_str(value, true);
-                settings.failure_domain = Some(
-                    domain.map_err(|_| anyhow!("failure_domain is host or server, not '{value}'"))?.into(),
-                );
-            }
+            "class" => settings.class = Some(class(value)),
+            "failure_domain" => settings.failure_domain = Some(domain(value)),
+            "rule" => settings.rule = Some(value.to_owned()),
             _ => bail!(
-                "there is no setting '{name}'; there are size, min_size, pg_num, inline_limit, failure_domain, class"
+                "there is no setting '{name}'; there are size, min_size, pg_num, rule, failure_domain, class, chunk_size, \
+                 inline_limit"
             ),
         }
     }
@@ -294,9 +288,9 @@ mod tests {
         assert_eq!(parse_settings(&words("size 2 min_size 1")).expect("pairs"), expected);
         assert_eq!(parse_settings(&words("size=2 min_size=1")).expect("equals signs"), expected);
         let other = parse_settings(&words("failure_domain osd class none inline_limit 8K")).expect("others");
-        assert_eq!(other.failure_domain, Some(FailureDomain::Server));
+        assert_eq!(other.failure_domain.as_deref(), Some(SERVER_DOMAIN));
         assert_eq!((other.class, other.inline_limit), (Some(None), Some(8192)));
-        for wrong in ["size", "size x", "colour red", "failure_domain rack", "inline_limit 5G"] {
+        for wrong in ["size", "size x", "colour red", "inline_limit 5G"] {
             assert!(parse_settings(&words(wrong)).is_err(), "{wrong}");
         }
     }

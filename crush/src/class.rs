@@ -17,8 +17,7 @@ impl CrushMap {
 
     /// Reserves the id of a bucket's copy for a class, as `id -N class C` in the text format does.
     pub fn reserve_shadow_id(&mut self, bucket: i32, class: &str, id: i32) -> Result<(), MapError> {
-        let taken = self.buckets.contains_key(&id) || self.reserved_shadow_ids().contains(&id);
-        if id >= 0 || taken {
+        if id >= 0 || self.is_taken(id) {
             return Err(MapError::BadBucketId(id));
         }
         let class = self.class_number(class)?;
@@ -80,14 +79,15 @@ impl CrushMap {
         Ok(id)
     }
 
-    fn reserved_shadow_ids(&self) -> BTreeSet<i32> {
-        self.shadow_ids.values().flat_map(|ids| ids.values().copied()).collect()
+    /// By a bucket, or reserved for a copy.
+    fn is_taken(&self, id: i32) -> bool {
+        self.buckets.contains_key(&id)
+            || self.shadow_ids.values().flat_map(|ids| ids.values()).any(|other| *other == id)
     }
 
     /// The greatest id at most `next_id` that is neither a bucket nor reserved.
     fn unused_id(&self, next_id: &mut i32) -> i32 {
-        let reserved = self.reserved_shadow_ids();
-        while self.buckets.contains_key(next_id) || reserved.contains(next_id) {
+        while self.is_taken(*next_id) {
             *next_id -= 1;
         }
         *next_id

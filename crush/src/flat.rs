@@ -170,8 +170,8 @@ fn devices_by_host(hosts: &[(String, Vec<(i32, u32)>)]) -> BTreeMap<String, BTre
     by_host
 }
 
-/// A name the text format allows that is no device's and not the root's.
-fn host_name(host: &str) -> String {
+/// For a machine's bucket: a name that the text format allows, and that is no device's and not the root's.
+pub fn host_name(host: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let name: String = host.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
     if name.is_empty() || name == "default" || name.starts_with("osd.") {

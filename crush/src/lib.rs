@@ -22,6 +22,7 @@ mod bucket;
 mod choose;
 mod class;
 pub mod compare;
+mod describe;
 mod edit;
 mod flat;
 pub mod hash;
@@ -39,8 +40,9 @@ mod tunables;
 
 pub use binary::BinaryError;
 pub use bucket::{Algorithm, Bucket};
+pub use describe::Spread;
 pub use edit::{DEVICE_WEIGHT_MAX, Draft, EditError, NewRule};
-pub use flat::{CLASSES_MAX, flat_hosts, flat_map, flat_rule};
+pub use flat::{CLASSES_MAX, flat_hosts, flat_map, flat_rule, host_name};
 pub use ln::crush_ln;
 pub use map::{ChooseArg, CrushMap, DEVICE_ID_MAX, Device, LEVELS_MAX, MapError, NewBucket};
 pub use mapper::{Scratch, is_out};

@@ -7,6 +7,7 @@ use crate::driver::{Driver, Ending, WRITES_BYTES_MAX};
 use crate::pg::{Me, Settings};
 use crate::store::{Op, Store, StoreConfig, StoreError, Transaction};
 use crate::unread::{self, Unread};
+use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
 use protocol::identity::{Identity, Role, Roles};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
@@ -14,6 +15,7 @@ use protocol::transport::{Connection, Endpoint, TransportConfig, is_own_address}
 use protocol::{DataServerId, StoreUuid, channel_kind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +79,7 @@ pub async fn run(
         .with_memory(config.store_memory_bytes);
     allow_many_files();
     let store = Store::open(&config.dir, store_config);
-    if let Err(error @ (StoreError::Damaged(_) | StoreError::Failed(_))) = &store {
+    if let Err(error) = &store {
         let _ =
             tokio::time::timeout(LEAVE_WAIT, session::excuse(&endpoint, &config, error.to_string())).await;
     }
@@ -92,6 +94,7 @@ pub async fn run(
     let settings = Settings { grace_ms: u64::from(config.session_timeout_ms) + 1_000, ..Settings::default() };
     let (driver, proposals) = Driver::load(me, settings, store.clone(), Peers::new(endpoint.clone()))?;
     driver.scrub_every.set(config.scrub_every);
+    driver.file_system.set(file_system(&config, &boot_id)?);
     let session = Session { config, clean, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
     let registered = move || {
@@ -165,6 +168,13 @@ fn boot_id(config: &DataServerConfig) -> Result<Vec<u8>, ServerError> {
     std::fs::read(&config.boot_id).map_err(|error| {
         ServerError::Config(format!("cannot read the boot id from {}: {error}", config.boot_id.display()))
     })
+}
+
+/// Equal for the servers of one machine whose directories are in one file system.
+fn file_system(config: &DataServerConfig, boot_id: &[u8]) -> Result<u64, ServerError> {
+    let directory = std::fs::metadata(&config.dir)
+        .map_err(|error| ServerError::Config(format!("cannot look at {}: {error}", config.dir.display())))?;
+    Ok(u64::from(crc32c(boot_id)) << 32 ^ directory.dev())
 }
 
 /// Whether everything that was written before the last registered start's end is still there: the stop was clean,

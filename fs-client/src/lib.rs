@@ -13,6 +13,7 @@
 //! Everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
 
 mod backoff;
+mod buffer;
 pub mod data;
 pub mod fs;
 pub mod fuse;

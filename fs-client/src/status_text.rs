@@ -61,6 +61,9 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
         if server.refused > 0 {
             write!(text, ", {} requests refused (its log says why)", server.refused)?;
         }
+        if server.outdated > 0 {
+            write!(text, ", {} requests came by outdated maps", server.outdated)?;
+        }
         writeln!(text)?;
         if let Some(why) = &server.failure {
             writeln!(text, "      it stopped by itself: {why}")?;
@@ -240,6 +243,7 @@ mod tests {
                 primaries: 0,
                 corrupt_blocks: 2,
                 refused: 3,
+                outdated: 0,
                 silent_ms: None,
                 failure: None,
             }],
@@ -260,6 +264,7 @@ mod tests {
             pools: vec![PoolStatus {
                 id: PoolId(2),
                 name: "fast".to_owned(),
+                failure_domain: "host".to_owned(),
                 size: 2,
                 min_size: 1,
                 class: Some("ssd".to_owned()),

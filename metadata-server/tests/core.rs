@@ -451,7 +451,14 @@ fn who_has_nothing_open_keeps_none_of_many_deleted_files() {
 #[test]
 fn objects_that_nobody_can_cut_now_are_passed_by_a_few_at_a_time() {
     const FILES: u64 = 10_000;
-    let purge = Purge { pool: PoolId(99), chunks_high: 1, strays: false, truncations: vec![], deleted: true };
+    let purge = Purge {
+        pool: PoolId(99),
+        chunks_high: 1,
+        strays: false,
+        truncations: vec![],
+        deleted: true,
+        chunk_size: 0,
+    };
     let purge = Bytes::from(postcard::to_stdvec(&purge).expect("encodes"));
     let mut rig = Rig::with((0..FILES).map(|id| (key::purge(InodeId(1_000 + id)), purge.clone())).collect());
     let mut turns = 0;

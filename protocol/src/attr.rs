@@ -138,6 +138,8 @@ pub struct FileView {
     pub data_revision: u64,
     /// The pool that the file's chunks are in.
     pub pool: PoolId,
+    /// Bytes per chunk, which never changes: the pool's when the file was made.
+    pub chunk_size: u32,
     /// Where the bytes are.
     pub layout: Layout,
     /// The truncations to carry in data operations, oldest first, sizes rising.

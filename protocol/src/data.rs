@@ -26,6 +26,8 @@ pub struct ObjectContext {
     /// The number of groups under which the sender found the object's group: a group that is at another one refuses, as
     /// what the sender does next (a sync) would miss the group that has the object by now.
     pub pg_num: u32,
+    /// Bytes per chunk of its file, at most [`CHUNK_SIZE_MAX`](crate::map::CHUNK_SIZE_MAX).
+    pub chunk_size: u32,
     /// The inode's truncations, oldest first: an object with a `truncate_seq` below an entry's is cut to the
     /// least such size before use. Sizes are file offsets.
     pub truncations: Vec<Truncation>,

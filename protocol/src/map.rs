@@ -8,11 +8,12 @@ use crate::replication::Position;
 use crate::split::Extent;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::SocketAddr;
 
 /// Default chunk size in bytes.
 pub const CHUNK_SIZE_DEFAULT: u32 = 4 << 20;
+/// Largest chunk size in bytes: what a chunk store keeps as one object.
+pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
 /// Default limit in bytes up to which a file stays inside its znode.
 pub const INLINE_LIMIT_DEFAULT: u32 = 16 << 10;
 /// Restoring a backup raises every number that must not repeat by at least this.
@@ -121,29 +122,19 @@ pub struct Pool {
     pub pg_num: u32,
     /// Rule number in the CRUSH map; says the failure domain and the device class.
     pub rule: u32,
-    /// Bytes per chunk.
+    /// Bytes per chunk of files that are made from now on. A file keeps its own.
     pub chunk_size: u32,
     /// Largest file in bytes that stays in its znode.
     pub inline_limit: u32,
+    /// The chunk size before it was changed first, if it was.
+    #[serde(deserialize_with = "or_default")]
+    pub first_chunk_size: Option<u32>,
 }
 
-/// What a copy must not share with another one of the same group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum FailureDomain {
-    /// The machine, as data servers name it.
-    #[default]
-    Host,
-    /// Nothing but the data server.
-    Server,
-}
-
-impl fmt::Display for FailureDomain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Host => "host",
-            Self::Server => "server",
-        })
+impl Pool {
+    /// Bytes per chunk of a file whose record says `recorded`. Records from before chunk sizes could change say 0.
+    pub fn chunk_size_of(&self, recorded: u32) -> u32 {
+        if recorded > 0 { recorded } else { self.first_chunk_size.unwrap_or(self.chunk_size) }
     }
 }
 
@@ -453,6 +444,7 @@ mod tests {
             rule: 0,
             chunk_size: 1,
             inline_limit: 0,
+            first_chunk_size: None,
         };
         map.pools.insert(pool, settings);
         let config = |pg_num| PgConfig { pg_num, ..PgConfig::default() };

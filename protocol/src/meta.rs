@@ -33,7 +33,9 @@ pub use error::MetaError;
 pub use fsck::{FSCK_NAMES_MAX, FSCK_ROWS_MAX, FsckAnswer, FsckFile, FsckMend, FsckProblem, FsckRequest};
 pub use lost::LossReport;
 pub use members::{MetadataChange, MetadataChangeRefused, MetadataMember, MetadataServers};
-pub use pool::{POOL_XATTR, PoolChange, PoolSettings, PoolStatus};
+pub use pool::{
+    CRUSH_BYTES_MAX, CrushChange, POOL_XATTR, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN,
+};
 pub use read::ReadOp;
 pub use status::{
     ClusterStatus, DataServerStatus, FullRatios, MetadataServerStatus, RecoveryStatus, Refusals,
@@ -206,6 +208,16 @@ pub enum MetaRequest {
         nonce: u128,
         /// What to do.
         order: BalanceOrder,
+    },
+    /// The CRUSH map to make another one from → [`MetaReply::Crush`]. Administrators only.
+    GetCrush,
+    /// Groups are placed by this map from now on → [`MetaReply::CrushSet`]. Refused if it lacks a data server or the rule of a
+    /// pool, or has fewer places for a group than there are now. Administrators only.
+    SetCrush {
+        /// In crushtool's text format, [`CRUSH_BYTES_MAX`] at most.
+        text: String,
+        /// Nothing is changed.
+        dry_run: bool,
     },
 }
 
@@ -733,6 +745,10 @@ pub enum MetaReply {
         /// Map epoch that data operations have to carry from now on: sessions that had the hold and expired are fenced by it.
         fence: MapEpoch,
     },
+    /// Answer to [`MetaRequest::GetCrush`], in crushtool's text format. Servers that are out have their weights in it.
+    Crush(String),
+    /// Answer to [`MetaRequest::SetCrush`].
+    CrushSet(CrushChange),
 }
 
 impl MetaReply {
@@ -827,6 +843,21 @@ pub struct DataServerReport {
     pub copied_bytes: u64,
     /// Requests that it refused since its start: wrong tickets, and what certificates do not allow.
     pub refused: u64,
+    /// Requests that it refused since its start because it is not the primary that their senders' maps name.
+    pub outdated: u64,
+    /// What its file system has room for.
+    pub disk: Option<DiskRoom>,
+}
+
+/// What a data server's file system has room for, whatever its capacity is said to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskRoom {
+    /// Equal for servers that share one.
+    pub file_system: u64,
+    /// Bytes that are free in the server's own files.
+    pub spare: u64,
+    /// Bytes by which the files of all servers there can grow, together.
+    pub growth: u64,
 }
 
 /// What a primary knows about its group.

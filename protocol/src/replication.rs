@@ -435,6 +435,8 @@ pub enum PeerMessage {
         /// Sequence of the object's last change and crc32c of the payload, or `None` if the member has no
         /// valid bytes either.
         found: Option<(u64, u32)>,
+        /// The ranges of the object among those bytes that are no holes.
+        stored: Vec<std::ops::Range<u32>>,
     },
     /// The member's copy of an object is damaged; operations on it wait until it was pushed.
     NeedObject {

@@ -80,5 +80,6 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
     let reports: Vec<Report> = (0..20).map(live_with_contents).collect();
     let calls: u64 = reports.iter().map(|report| report.counts.data_calls).sum();
     assert!(calls > 20_000, "data servers answered only {calls} calls");
+    assert!(reports.iter().any(|report| report.counts.member_reads > 0), "only primaries answered reads");
     assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
 }

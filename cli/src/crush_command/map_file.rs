@@ -41,16 +41,20 @@ impl Target {
         }
     }
 
-    /// As text, after checking that the text means this map: weights that the text format cannot express
-    /// would otherwise change silently.
     pub(super) fn write_text(&self, map: &CrushMap) -> anyhow::Result<()> {
-        let text = map.to_text();
-        let again = CrushMap::parse_text(&text).context("the changed map does not fit the text format")?;
-        if !again.buckets().eq(map.buckets()) {
-            bail!("the changed map has weights that the text format cannot express; use rounder weights");
-        }
-        self.write(text.as_bytes())
+        self.write(exact_text(map)?.as_bytes())
     }
+}
+
+/// As text, after checking that the text means this map: weights that the text format cannot express would otherwise change
+/// silently.
+pub(super) fn exact_text(map: &CrushMap) -> anyhow::Result<String> {
+    let text = map.to_text();
+    let again = CrushMap::parse_text(&text).context("the map does not fit the text format")?;
+    if !again.buckets().eq(map.buckets()) {
+        bail!("the map has weights that the text format cannot express; use rounder weights");
+    }
+    Ok(text)
 }
 
 /// Reads either form.

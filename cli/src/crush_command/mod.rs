@@ -1,7 +1,9 @@
-//! `zabfs crush`: maps and mappings offline, for comparing with `crushtool`, for changing and trying out a map.
+//! `zabfs crush`: maps and mappings offline, for comparing with `crushtool`, for changing and trying out a map; and the map
+//! of a cluster.
 
 mod balance;
 mod bench;
+mod cluster;
 mod compare;
 mod edit;
 mod map_file;
@@ -11,6 +13,7 @@ use anyhow::{Context, bail};
 use balance::BalanceArgs;
 use bench::BenchArgs;
 use clap::Subcommand;
+use cluster::{GetArgs, SetArgs};
 use compare::CompareArgs;
 use crush::{CrushMap, ITEM_NONE, Scratch, WEIGHT_ONE};
 use edit::{AddArgs, MoveArgs, RemoveArgs, ReweightArgs, RuleCommand};
@@ -53,6 +56,10 @@ pub(crate) enum CrushCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Print a running cluster's map, to be changed with the commands here or an editor
+    Get(GetArgs),
+    /// Give a running cluster this map: its data moves to where the map wants it
+    Set(SetArgs),
     /// Print the hierarchy with weights
     Tree(TreeArgs),
     /// Add a device or a bucket at a location: `add osd.7 1.5 host=a`, `add r2 rack root=default`
@@ -153,6 +160,8 @@ impl CrushCommand {
             CrushCommand::Decompile { file, target } => {
                 target.write(read_map(&file)?.to_text().as_bytes())?
             }
+            CrushCommand::Get(args) => args.run()?,
+            CrushCommand::Set(args) => args.write(out)?,
             CrushCommand::Tree(args) => args.write(out)?,
             CrushCommand::Add(args) => args.run()?,
             CrushCommand::Move(args) => args.run()?,

@@ -104,6 +104,15 @@ impl Draft {
         Ok(())
     }
 
+    /// Gives a device a class, or none.
+    pub fn set_class(&mut self, name: &str, class: Option<&str>) -> Result<(), EditError> {
+        let id = self.known_item(name)?;
+        let class = class.map(|class| self.class_number(class)).transpose()?;
+        self.devices.get_mut(&id).ok_or_else(|| EditError::NoSuchItem(name.to_owned()))?.class = class;
+        self.items_changed = true;
+        Ok(())
+    }
+
     /// Makes every bucket weigh what its items weigh, from the devices up.
     pub fn reweight_all(&mut self) {
         let mut holders: Vec<i32> = Vec::new();

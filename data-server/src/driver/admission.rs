@@ -117,7 +117,7 @@ mod tests {
 
     fn context(inode: u64, ticket: Ticket) -> ObjectContext {
         let object = ObjectId { pool: PoolId(1), inode: InodeId(inode), chunk: 0 };
-        ObjectContext { object, pg_num: 1, truncations: vec![], fence: MapEpoch(0), ticket }
+        ObjectContext { object, pg_num: 1, chunk_size: 4096, truncations: vec![], fence: MapEpoch(0), ticket }
     }
 
     fn read(inode: u64, ticket: Ticket) -> DataRequest {

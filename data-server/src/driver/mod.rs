@@ -12,6 +12,7 @@
 //! | [`Driver::recover`] | credit for recovery |
 
 mod admission;
+mod cold;
 mod disk_watch;
 pub mod peers;
 mod recovery;
@@ -33,7 +34,7 @@ use disk_watch::DiskWatch;
 use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
-use protocol::meta::{DataServerReport, PgReport};
+use protocol::meta::{DataServerReport, DiskRoom, PgReport};
 use protocol::replication::{PeerMessage, Position, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
@@ -45,7 +46,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::spawn_local;
 use unsettled::Unsettled;
 
@@ -112,6 +113,12 @@ pub struct Driver {
     pub scrub_every: Cell<ScrubIntervals>,
     /// For writes in service.
     write_room: WriteRoom,
+    /// For reads that wait for the disk.
+    cold_reads: Arc<Semaphore>,
+    /// See [`DiskRoom::file_system`].
+    pub file_system: Cell<u64>,
+    /// Requests refused since the start, as their maps were outdated.
+    outdated: Cell<u64>,
     /// Why this server ends, once it does. From then on no replica does or says anything, so that others may take over at once.
     pub ending: RefCell<Option<Ending>>,
     /// Rung when it failed.
@@ -160,6 +167,9 @@ impl Driver {
             last_request: Cell::default(),
             scrub_every: Cell::default(),
             write_room: WriteRoom::default(),
+            cold_reads: Arc::new(Semaphore::new(cold::READS_MAX)),
+            file_system: Cell::default(),
+            outdated: Cell::default(),
             ending: RefCell::default(),
             failed: Notify::new(),
             leaving: Notify::new(),
@@ -179,7 +189,10 @@ impl Driver {
         let space = self.store.space();
         let groups: Vec<(PgId, PgReport)> =
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((*pg, r.report()?))).collect();
+        let (spare, growth) = self.store.room_on_disk();
         DataServerReport {
+            disk: Some(DiskRoom { file_system: self.file_system.get(), spare, growth }),
+            outdated: self.outdated.get(),
             capacity: space.capacity,
             // One that cannot grow, since others use the disk, has nothing left to offer.
             used: if self.store.is_full() { space.used.max(space.full_at) } else { space.used },
@@ -435,6 +448,7 @@ impl Driver {
 
     /// Whether the disk still completes what it is asked for.
     fn watch_disk(&self) {
+        self.store.look_at_disk();
         let Progress { written, durable, .. } = self.store.progress().borrow().clone();
         let look = |watch: &Cell<DiskWatch>, owes, progress| {
             let mut seen = watch.get();
@@ -516,7 +530,6 @@ pub fn view_of(map: &ClusterMap, pg: PgId, fences: &Rc<Fences>) -> Option<GroupV
         fences: fences.clone(),
         size: pool.size as usize,
         min_size: pool.min_size as usize,
-        chunk_size: pool.chunk_size,
         pg_num: pool.pg_num,
         restored_at: map.generation.revision,
     })

@@ -19,7 +19,7 @@ const QUIET_MS: u64 = 250;
 /// Bytes at a time while they are not.
 const BUSY_BYTES: i64 = 64 << 10;
 /// The rest after that, in multiples of the time it took …
-const RESTS: u32 = 16;
+const RESTS: u32 = 24;
 /// … but so that it comes to 16 MiB/s at most, and to about one at least.
 const REST_MIN: Duration = Duration::from_millis(4);
 const REST_MAX: Duration = TICK;
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn the_busier_the_server_the_longer_recovery_rests_but_it_never_ends() {
         let rests = [0, 1, 2, 1000].map(|took| rest(true, Duration::from_millis(took), 2).as_millis());
-        assert_eq!(rests, [4, 16, 32, 50]);
+        assert_eq!(rests, [4, 24, 48, 50]);
         assert_eq!(rest(false, Duration::from_millis(20), 2), Duration::from_millis(5));
     }
 

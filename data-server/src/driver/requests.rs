@@ -8,9 +8,10 @@ use protocol::data::{
     DataError, DataReply, DataRequest, DataResponse, IO_MAX, LIST_MAX, ListedObject, ObjectContext,
 };
 use protocol::identity::PeerIdentity;
+use protocol::map::CHUNK_SIZE_MAX;
 use protocol::replication::Position;
 use protocol::split::Extent;
-use protocol::{InodeId, PgId, PoolId};
+use protocol::{InodeId, PgId};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,7 +31,12 @@ impl Driver {
         if let Err(error) = self.admission.admit(peer, &request) {
             return (Err(error), Bytes::new());
         }
+        // Who asks another member than the primary knows that.
+        let is_for_primary = !matches!(request, DataRequest::Read { floor: Some(_), .. });
         let (response, bytes) = self.serve(request, payload).await;
+        if is_for_primary && matches!(response, Err(DataError::NotPrimary { .. })) {
+            self.outdated.set(self.outdated.get() + 1);
+        }
         (response.inspect_err(|error| self.admission.note(peer, error)), bytes)
     }
 
@@ -57,6 +63,7 @@ impl Driver {
             Ok(pg) => pg,
             Err(error) => return (Err(error), Bytes::new()),
         };
+        self.warm_up(pg, &request).await;
         let bytes = payload.len();
         if !self.write_room.take(pg, bytes) {
             return (Err(DataError::Overloaded), Bytes::new());
@@ -162,24 +169,14 @@ impl Driver {
         let Some(map) = map.as_ref() else {
             return Err(DataError::Unavailable("this data server has no cluster map yet".into()));
         };
-        let pool = |id: PoolId| {
-            map.pools.get(&id).ok_or_else(|| DataError::Malformed(format!("there is no pool {id}")))
-        };
         match request {
-            DataRequest::Read { context, offset, length, .. } => {
-                let pool = pool(context.object.pool)?;
-                check_range(*offset, *length, pool.chunk_size)?;
-                Ok(context.object.pg(context.pg_num))
-            }
-            DataRequest::Zero { context, offset, length, .. } => {
-                let pool = pool(context.object.pool)?;
-                check_end(*offset, *length, pool.chunk_size)?;
-                Ok(context.object.pg(context.pg_num))
-            }
-            DataRequest::Write { context, .. } | DataRequest::Measure { context } => {
-                pool(context.object.pool)?;
-                Ok(context.object.pg(context.pg_num))
-            }
+            DataRequest::Read { context, .. }
+            | DataRequest::Zero { context, .. }
+            | DataRequest::Write { context, .. }
+            | DataRequest::Measure { context } => match context.object.pool {
+                pool if map.pools.contains_key(&pool) => Ok(context.object.pg(context.pg_num)),
+                pool => Err(DataError::Malformed(format!("there is no pool {pool}"))),
+            },
             DataRequest::TrimInode { pg, .. } => Ok(*pg),
             DataRequest::List { pg, .. } => Ok(*pg),
             DataRequest::Sync { .. } | DataRequest::Scrub { .. } => {
@@ -189,39 +186,31 @@ impl Driver {
     }
 }
 
-/// What can be refused without knowing the map.
+/// What can be refused without knowing the map. The store compares the checksum of a write.
 fn check(request: &DataRequest, payload: &Bytes) -> Result<(), DataError> {
-    let context: Option<&ObjectContext> = match request {
-        DataRequest::Read { context, .. }
-        | DataRequest::Zero { context, .. }
-        | DataRequest::Measure { context } => Some(context),
-        // The store compares the checksum.
-        DataRequest::Write { context, .. } => {
-            if payload.is_empty() || payload.len() > IO_MAX as usize {
-                return Err(DataError::Malformed(format!("a write of {} bytes", payload.len())));
-            }
-            Some(context)
+    let malformed = |what: String| Err(DataError::Malformed(what));
+    let (context, offset, length) = match request {
+        DataRequest::Read { length, .. } if *length > IO_MAX => {
+            return malformed(format!("a read of {length} bytes, more than {IO_MAX}"));
         }
-        _ => None,
+        DataRequest::Write { .. } if payload.is_empty() || payload.len() > IO_MAX as usize => {
+            return malformed(format!("a write of {} bytes", payload.len()));
+        }
+        DataRequest::Read { context, offset, length, .. }
+        | DataRequest::Zero { context, offset, length, .. } => (context, *offset, *length),
+        DataRequest::Write { context, offset, .. } => (context, *offset, payload.len() as u32),
+        DataRequest::Measure { context } => (context, 0, 0),
+        _ => return Ok(()),
     };
-    match context {
-        Some(context) if context.truncations.len() > 4 * protocol::attr::TRUNCATIONS_MAX => {
-            Err(DataError::Malformed(format!("{} truncations", context.truncations.len())))
-        }
-        _ => Ok(()),
+    let ObjectContext { chunk_size, truncations, .. } = context;
+    if !(1..=CHUNK_SIZE_MAX).contains(chunk_size) {
+        return malformed(format!("chunks of {chunk_size} bytes; 1 to {CHUNK_SIZE_MAX} are possible"));
     }
-}
-
-fn check_range(offset: u32, length: u32, chunk_size: u32) -> Result<(), DataError> {
-    if length > IO_MAX {
-        return Err(DataError::Malformed(format!("a read of {length} bytes, more than {IO_MAX}")));
+    if truncations.len() > 4 * protocol::attr::TRUNCATIONS_MAX {
+        return malformed(format!("{} truncations", truncations.len()));
     }
-    check_end(offset, length, chunk_size)
-}
-
-fn check_end(offset: u32, length: u32, chunk_size: u32) -> Result<(), DataError> {
     match offset.checked_add(length) {
-        Some(end) if end <= chunk_size => Ok(()),
-        _ => Err(DataError::Malformed(format!("{length} bytes at {offset} reach beyond a chunk"))),
+        Some(end) if end <= *chunk_size => Ok(()),
+        _ => malformed(format!("{length} bytes at {offset} reach beyond a chunk")),
     }
 }

@@ -525,15 +525,18 @@ impl MemberRole {
     ) {
         let Some(link) = &self.link else { return };
         let (to, version, number) = (link.primary, g.version(), link.number);
-        let (found, payload) = match cx.store.read(g.copy.key(object), u64::from(offset), length as usize) {
-            Ok(Some(piece)) => (Some((piece.info.version, piece.crc)), piece.data),
-            Ok(None) => (None, Bytes::new()),
-            Err(error) => {
-                g.note("reading for another server's repair", error);
-                (None, Bytes::new())
-            }
+        let key = g.copy.key(object);
+        let mut read = || -> Result<_, StoreError> {
+            let Some(piece) = cx.store.read(key, offset.into(), length as usize)? else { return Ok(None) };
+            let stored = cx.store.stored(key, offset..offset + piece.data.len() as u32)?;
+            Ok(Some((Some((piece.info.version, piece.crc)), stored, piece.data)))
         };
-        g.send(to, PeerMessage::Blocks { version, link: number, id, found }, payload);
+        let read = read().unwrap_or_else(|error| {
+            g.note("reading for another server's repair", error);
+            None
+        });
+        let (found, stored, payload) = read.unwrap_or_default();
+        g.send(to, PeerMessage::Blocks { version, link: number, id, found, stored }, payload);
     }
 }
 

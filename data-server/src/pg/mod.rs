@@ -327,8 +327,12 @@ impl Replica {
     /// How many complete copies there are, if there is something to fill and no credit for it: the fewer, the
     /// more urgent.
     pub fn fill_urgency(&self) -> Option<usize> {
-        let lacks = matches!(&self.role, Role::Primary(primary) if primary.lacks_credit());
-        lacks.then(|| self.certain_members())
+        self.whole_copies().filter(|_| matches!(&self.role, Role::Primary(primary) if primary.lacks_credit()))
+    }
+
+    /// Complete copies that the primary reaches, if this is the primary.
+    fn whole_copies(&self) -> Option<usize> {
+        if let Role::Primary(primary) = &self.role { Some(primary.whole_copies()) } else { None }
     }
 
     /// Begins a scrub of the group, if this server is its primary. True if it is.
@@ -397,7 +401,7 @@ impl Replica {
                 if config.version > self.group.version() {
                     self.group.view.config = config;
                     self.adopt(cx);
-                } else if config.version < self.group.version() {
+                } else if config.version < self.group.version() && !mutant!("older-configuration-is-obeyed") {
                     return self.refuse(from, link);
                 }
                 let leads = self.group.config().primary == Some(from);
@@ -410,7 +414,7 @@ impl Replica {
                 }
             }
             PeerMessage::Stream { version, link, index, committed, body } => {
-                let current = version == self.group.version();
+                let current = version == self.group.version() || mutant!("older-configuration-is-obeyed");
                 match &mut self.role {
                     Role::Member(member) if current => {
                         let group = &mut self.group;

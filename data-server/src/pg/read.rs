@@ -76,7 +76,7 @@ fn extent(g: &Group, cx: &mut Context<'_>, context: &ObjectContext) -> Result<(u
     if info.truncate_seq >= newest {
         return Ok((info.size, info.version));
     }
-    let cut = truncation::cut(&context.truncations, info.truncate_seq, object.chunk, g.view.chunk_size);
+    let cut = truncation::cut(&context.truncations, info.truncate_seq, object.chunk, context.chunk_size);
     Ok((info.size.min(cut.map_or(u64::MAX, u64::from)), info.version))
 }
 
@@ -122,10 +122,9 @@ impl MemberRole {
         let certain = me.is_some_and(|me| !me.uncertain || mutant!("uncertain-member-answers-reads"));
         let lives = cx.leased() || mutant!("member-outlives-its-session");
         let active = config.activated || mutant!("member-answers-in-an-inactive-configuration");
-        let whole = g.copy.fill.is_none() && !self.lacks_objects();
+        let whole =
+            (g.copy.fill.is_none() && !self.lacks_objects()) || mutant!("incomplete-member-answers-reads");
         let knows = g.view.epoch >= floor.known || mutant!("member-ignores-the-known-revision");
-        // Of a group that it is new in it may have heard from the primary alone: then it cannot tell where chunks end.
-        let has_seen_pool = g.view.chunk_size > 0;
         let reaches = g.version() >= floor.at.version && g.copy.head().sequence >= floor.at.sequence;
         let reaches = reaches || mutant!("member-ignores-the-carried-sequence");
         let undivided = g.copy.pg_num == config.pg_num && !names_other_extent(g, body);
@@ -134,7 +133,6 @@ impl MemberRole {
             && active
             && whole
             && knows
-            && has_seen_pool
             && reaches
             && undivided
             && !g.stalled

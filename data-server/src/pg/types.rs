@@ -109,8 +109,6 @@ pub struct GroupView {
     pub size: usize,
     /// Least replicas with which the group serves writes.
     pub min_size: usize,
-    /// Bytes per chunk.
-    pub chunk_size: u32,
     /// Wanted number of groups: the group is split when its configuration is at fewer.
     pub pg_num: u32,
     /// Operations that were ordered under older configurations are from before a restored backup.
@@ -125,7 +123,6 @@ impl Default for GroupView {
             fences: Rc::default(),
             size: usize::MAX,
             min_size: usize::MAX,
-            chunk_size: 0,
             pg_num: 0,
             restored_at: 0,
         }

@@ -16,7 +16,7 @@ use super::{
     alloc::Allocator,
     config::StoreConfig,
     contents::{Contents, InFlight},
-    disk::DiskFile,
+    disk::{DiskFile, GONE},
     extents::{ExtentFiles, locked},
     index::{Base, CheckpointRecord, Index},
     journal::{Journal, JournalFull, JournalWrite, LastPage},
@@ -33,6 +33,9 @@ const TRANSACTION_BYTES_MAX: usize = 128 << 20;
 /// Free bytes that a store which cannot grow keeps for operations that its groups have ordered, a quarter of it at most: more than
 /// the writes that one primary serves at once.
 const ORDERED_BYTES: u64 = 160 << 20;
+
+/// Bad sectors are repaired from other copies. A disk that refuses so many reads, and none between them, has failed.
+pub(super) const REFUSED_READS_MAX: u32 = 1024;
 
 /// Bytes on their way to the files.
 #[derive(Debug)]
@@ -66,6 +69,8 @@ pub(super) struct State {
     pub(super) checkpoint_wanted: bool,
     /// A transaction was told `Busy` for lack of free blocks.
     space_blocked: bool,
+    /// Threads that wait for [`Core::changed`]: telling nobody is a system call, too.
+    watchers: usize,
     failed: Option<String>,
     pub(super) stopping: bool,
 }
@@ -199,6 +204,7 @@ impl Core {
             full_ratio: config.full_ratio,
             checkpoint_wanted: false,
             space_blocked: false,
+            watchers: 0,
             failed: None,
             stopping: false,
         };
@@ -263,9 +269,8 @@ impl Core {
     pub(super) fn is_full(&self) -> bool {
         let space = self.space();
         let left = space.preallocated.saturating_sub(space.used + space.releasing);
-        let is_stuck = || !self.extents.can_grow().unwrap_or(true);
-        let kept = ORDERED_BYTES.min(space.preallocated / 4);
-        space.used >= space.full_at || !self.index.has_space() || (left < kept && is_stuck())
+        let is_stuck = || !self.extents.could_grow_at(left);
+        space.used >= space.full_at || !self.index.has_space() || (left < kept_bytes(&space) && is_stuck())
     }
 
     /// Orders a transaction and makes it visible. With `write_now`, one that fits the journal is also written to it by
@@ -385,6 +390,18 @@ impl Core {
         }
     }
 
+    /// Fails the store if its disk is no use although no write has failed.
+    pub(super) fn look_at_disk(&self) {
+        let why = if self.journal_file.is_gone() {
+            GONE.to_owned()
+        } else if self.extents.refused_reads() >= REFUSED_READS_MAX {
+            format!("the disk has refused {REFUSED_READS_MAX} reads in a row")
+        } else {
+            return;
+        };
+        self.fail_locked(&mut self.state(), why);
+    }
+
     pub(super) fn is_owed(&self) -> bool {
         let state = self.state();
         state.writing || !state.queue.is_empty() || state.wants_sync()
@@ -481,7 +498,7 @@ impl Core {
     /// Makes everything up to `seq` durable, on this thread.
     pub(super) fn sync_to(&self, seq: u64) -> Result<(), StoreError> {
         loop {
-            let state = self.state();
+            let mut state = self.state();
             state.check()?;
             if state.durable >= seq {
                 return Ok(());
@@ -490,7 +507,8 @@ impl Core {
                 drop(state);
                 self.sync_step()?;
             } else if state.writing {
-                drop(self.changed.wait(state).unwrap_or_else(PoisonError::into_inner));
+                state.watchers += 1;
+                self.changed.wait(state).unwrap_or_else(PoisonError::into_inner).watchers -= 1;
             } else {
                 drop(state);
                 self.write_step();
@@ -569,7 +587,9 @@ impl Core {
     }
 
     fn publish(&self, state: &State) {
-        self.changed.notify_all();
+        if state.watchers > 0 {
+            self.changed.notify_all();
+        }
         let now = Progress { written: state.written, durable: state.durable, failed: state.failed.clone() };
         self.progress.send_if_modified(|progress| {
             let modified = *progress != now;
@@ -578,6 +598,11 @@ impl Core {
         });
         self.room.send_replace(());
     }
+}
+
+/// See [`ORDERED_BYTES`].
+pub(super) fn kept_bytes(space: &Space) -> u64 {
+    ORDERED_BYTES.min(space.preallocated / 4)
 }
 
 /// Contents that rode in the journal go to their blocks. They are durable in the journal by now, so a power failure

@@ -4,11 +4,11 @@
 use std::{
     fmt,
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Read},
+    io::{self, IoSliceMut, Read},
     num::NonZeroU64,
     os::{
         fd::AsRawFd,
-        unix::fs::{FileExt, OpenOptionsExt},
+        unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,8 +17,11 @@ use std::{
 use rustix::{
     buffer::spare_capacity,
     fs::{Advice, FallocateFlags},
-    io::Errno,
+    io::{Errno, ReadWriteFlags, preadv2},
 };
+
+/// See [`DiskFile::is_gone`].
+pub(super) const GONE: &str = "files of the store were removed while it was in use";
 
 /// A directory of named files.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
@@ -52,7 +55,12 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     fn allocate(&self, len: u64) -> io::Result<()>;
     /// Reserves the blocks of holes up to `end`, also behind the end of the file, whose length stays.
     fn reserve(&self, end: u64) -> io::Result<()>;
+    /// Fails for a file that [is gone](Self::is_gone): nothing in it survives this process.
     fn sync(&self) -> io::Result<()>;
+    /// Whether somebody has removed it.
+    fn is_gone(&self) -> bool {
+        false
+    }
     /// Has what is read from now on come from the disk. After a sync that failed the system reads out what was written as if
     /// it were there, and goes on to do so for later processes.
     fn forget_cached(&self) -> io::Result<()>;
@@ -61,6 +69,14 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     fn start_writeback(&self, _offset: u64, _len: u64) {}
     /// A hint: this range will be read soon.
     fn will_need(&self, _offset: u64, _len: u64) {}
+    /// A hint: what is not [said to be needed](Self::will_need) is not to be read ahead.
+    fn read_nothing_ahead(&self) {}
+    /// A hint: this range will not be read soon, and what the disk has of it need not stay in memory.
+    fn wont_need(&self, _offset: u64, _len: u64) {}
+    /// Whether it is known that reading this byte would wait for the disk.
+    fn is_cold(&self, _offset: u64) -> bool {
+        false
+    }
 }
 
 fn read_over_zeros<F: DiskFile + ?Sized>(
@@ -198,7 +214,12 @@ impl DiskFile for OsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.0.sync_data()?;
+        if self.is_gone() { Err(io::Error::new(io::ErrorKind::NotFound, GONE)) } else { Ok(()) }
+    }
+
+    fn is_gone(&self) -> bool {
+        self.0.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 
     fn forget_cached(&self) -> io::Result<()> {
@@ -218,5 +239,18 @@ impl DiskFile for OsFile {
     fn will_need(&self, offset: u64, len: u64) {
         // Only a hint: nothing is lost where it is refused.
         let _ = rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::WillNeed);
+    }
+
+    fn read_nothing_ahead(&self) {
+        let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::Random);
+    }
+
+    fn wont_need(&self, offset: u64, len: u64) {
+        let _ = rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed);
+    }
+
+    fn is_cold(&self, offset: u64) -> bool {
+        preadv2(&self.0, &mut [IoSliceMut::new(&mut [0])], offset, ReadWriteFlags::NOWAIT)
+            == Err(Errno::AGAIN)
     }
 }

@@ -1,9 +1,12 @@
 //! The extent files: one space of physical blocks, cut into preallocated files.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -16,6 +19,9 @@ use super::{
 
 /// The disk is told to begin writing when this many neighbouring bytes have gathered.
 const WRITEBACK_BYTES: u64 = 1 << 20;
+/// Large contents leave the page cache when so many more have been written. Who writes a long file then uses the same pages again
+/// and again: they take nothing from what is being read, and fresh ones cost a virtual machine four times as much.
+const CACHED_BYTES: u64 = 32 << 20;
 /// Bytes of one system call. A larger one has the kernel look for as much memory in one piece for its page cache, and that
 /// is what a virtual machine has given back to its host: the first touch of it takes five times as long as the copy.
 const WRITE_BYTES_MAX: usize = 128 << 10;
@@ -40,6 +46,11 @@ pub(super) struct ExtentFiles {
     unsynced: Mutex<Unsynced>,
     /// Written last, and not handed to the disk yet.
     behind: Mutex<Behind>,
+    /// Handed to it, and still in the page cache.
+    cached: Mutex<Cached>,
+    /// Reads that the disk refused since the last one that it did not.
+    refused_reads: AtomicU32,
+    could_grow_at: Mutex<Option<u64>>,
 }
 
 /// A range of bytes of the whole space.
@@ -47,6 +58,26 @@ pub(super) struct ExtentFiles {
 struct Behind {
     at: u64,
     len: u64,
+}
+
+/// The latest ranges, [`CACHED_BYTES`] at most.
+#[derive(Debug, Default)]
+struct Cached {
+    ranges: VecDeque<Behind>,
+    bytes: u64,
+}
+
+impl Cached {
+    /// Adds one; returns those that give way.
+    fn add(&mut self, range: Behind) -> impl Iterator<Item = Behind> {
+        self.ranges.extend((range.len > 0).then_some(range));
+        self.bytes += range.len;
+        std::iter::from_fn(|| {
+            let oldest = self.ranges.pop_front_if(|_| self.bytes > CACHED_BYTES)?;
+            self.bytes -= oldest.len;
+            Some(oldest)
+        })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -65,6 +96,9 @@ impl ExtentFiles {
             files: RwLock::default(),
             unsynced: Mutex::default(),
             behind: Mutex::default(),
+            cached: Mutex::default(),
+            refused_reads: AtomicU32::new(0),
+            could_grow_at: Mutex::default(),
         };
         let failed = |error: io::Error| StoreError::io("open the extent files", &error);
         while let Some(file) = this.disk.open(&file_name(this.count()), false).map_err(failed)? {
@@ -94,14 +128,25 @@ impl ExtentFiles {
     /// [Makes](Self::make_file) one more file for new contents, if enough is left for the index then.
     pub(super) fn grow(&self) -> io::Result<()> {
         // Not left to the allocation: one that fails takes all free space for a moment.
-        if !self.can_grow()? {
+        if self.growth()? == 0 {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "what is free is left to the index"));
         }
         self.make_file()
     }
 
-    pub(super) fn can_grow(&self) -> io::Result<bool> {
-        Ok(self.disk.free_bytes()? >= self.file_bytes + INDEX_RESERVE_BYTES)
+    /// Whether another file could be made, with so many bytes left in those there are. While these stay the same nothing is
+    /// taken, and a yes holds until the next look at the [growth](Self::growth): every overwrite asks, several times.
+    pub(super) fn could_grow_at(&self, left: u64) -> bool {
+        let is_known = *locked(&self.could_grow_at) == Some(left);
+        let can_grow = is_known || self.growth().map_or(true, |bytes| bytes > 0);
+        *locked(&self.could_grow_at) = can_grow.then_some(left);
+        can_grow
+    }
+
+    /// Bytes of all the files that could be made.
+    pub(super) fn growth(&self) -> io::Result<u64> {
+        *locked(&self.could_grow_at) = None;
+        Ok(self.disk.free_bytes()?.saturating_sub(INDEX_RESERVE_BYTES) / self.file_bytes * self.file_bytes)
     }
 
     /// Preallocates one more file, or takes no space at all. Durable with the next [`sync`](Self::sync), like what is written into it.
@@ -116,6 +161,8 @@ impl ExtentFiles {
     }
 
     fn add(&self, file: Arc<dyn DiskFile>) {
+        // Neighbours here are mostly of other objects, and whoever reads would wait while the kernel makes room for them.
+        file.read_nothing_ahead();
         let number = self.count();
         self.write_files().push(file);
         // Noted when it is there: a sync that takes the note looks for the file.
@@ -131,7 +178,7 @@ impl ExtentFiles {
         while !rest.is_empty() {
             let (number, offset, len) = self.locate(at, rest.len());
             let (piece, after) = rest.split_at_mut(len);
-            self.file(number)?.read_at(offset, piece)?;
+            self.counted(self.file(number)?.read_at(offset, piece))?;
             at += len as u64;
             rest = after;
         }
@@ -145,10 +192,21 @@ impl ExtentFiles {
         let end = at + u64::from(blocks) * BLOCK_BYTES as u64;
         while at < end {
             let (number, offset, len) = self.locate(at, (end - at) as usize);
-            self.file(number)?.read_onto(offset, len, out)?;
+            self.counted(self.file(number)?.read_onto(offset, len, out))?;
             at += len as u64;
         }
         Ok(())
+    }
+
+    fn counted(&self, read: io::Result<()>) -> io::Result<()> {
+        let refused = if read.is_ok() { 0 } else { self.refused_reads().saturating_add(1) };
+        self.refused_reads.store(refused, Ordering::Relaxed);
+        read
+    }
+
+    /// How many in a row the disk has refused.
+    pub(super) fn refused_reads(&self) -> u32 {
+        self.refused_reads.load(Ordering::Relaxed)
     }
 
     /// Writes `data` (whole blocks) from the physical block `start` on; [`sync`](Self::sync) makes it durable.
@@ -240,8 +298,11 @@ impl ExtentFiles {
         }
     }
 
-    fn start_writeback(&self, Behind { at, len }: Behind) {
-        self.hint(at, len, |file, offset, len| file.start_writeback(offset, len));
+    fn start_writeback(&self, range: Behind) {
+        self.hint(range.at, range.len, |file, offset, len| file.start_writeback(offset, len));
+        for Behind { at, len } in locked(&self.cached).add(range) {
+            self.hint(at, len, |file, offset, len| file.wont_need(offset, len));
+        }
     }
 
     /// Where other processes find these blocks; `None` if they cannot.
@@ -261,6 +322,15 @@ impl ExtentFiles {
     pub(super) fn will_need(&self, start: u64, blocks: u32) {
         let (at, len) = (start * BLOCK_BYTES as u64, u64::from(blocks) * BLOCK_BYTES as u64);
         self.hint(at, len, |file, offset, len| file.will_need(offset, len));
+    }
+
+    /// Whether reading these blocks would wait for the disk, as far as the first and the last tell.
+    pub(super) fn are_cold(&self, start: u64, blocks: u32) -> bool {
+        let is_cold = |block: u64| {
+            let (number, offset, _) = self.locate(block * BLOCK_BYTES as u64, 1);
+            self.file(number).is_ok_and(|file| file.is_cold(offset))
+        };
+        is_cold(start) || (blocks > 1 && is_cold(start + u64::from(blocks) - 1))
     }
 
     fn hint(&self, mut at: u64, len: u64, give: impl Fn(&dyn DiskFile, u64, u64)) {
@@ -302,4 +372,19 @@ impl ExtentFiles {
 /// Name of an extent file.
 fn file_name(number: usize) -> String {
     format!("extents.{number:05}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_contents_stay_in_the_page_cache() {
+        let mut cached = Cached::default();
+        let mut add = |at, len| cached.add(Behind { at, len }).map(|range| range.at).collect::<Vec<_>>();
+        let quarter = CACHED_BYTES / 4;
+        assert!((0..4).all(|at| add(at, quarter).is_empty()));
+        assert_eq!(add(4, 2 * quarter), [0, 1]);
+        assert_eq!(add(5, 0), [0; 0]);
+    }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{
     config::StoreConfig,
-    core::Core,
+    core::{Core, kept_bytes},
     disk::{Disk, OsDisk},
     extents::locked,
     index,
@@ -163,6 +163,11 @@ impl Store {
         self.core.request_durable(ticket.0);
     }
 
+    /// To be called now and then: the store [fails](Self::progress) if its files are gone, or nothing can be read.
+    pub fn look_at_disk(&self) {
+        self.core.look_at_disk();
+    }
+
     /// Whether the disk was asked for something that it has not completed: a write, or a sync.
     pub fn is_owed(&self) -> bool {
         self.core.is_owed()
@@ -190,6 +195,13 @@ impl Store {
     /// `Corrupt` names the first block that does not match its checksum; no byte of the piece is returned then.
     pub fn read(&self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Piece>, StoreError> {
         self.core.read(key, offset, len)
+    }
+
+    /// If [`read`](Self::read) would wait for the disk: what does that waiting in its place, on another thread.
+    pub fn cold(&self, key: ObjectKey, offset: u64, len: u64) -> Option<impl FnOnce() + Send + use<>> {
+        let runs = self.core.cold_runs(key, offset, len).ok().filter(|runs| !runs.is_empty())?;
+        let core = Arc::clone(&self.core);
+        Some(move || core.warm(&runs))
     }
 
     /// Where a range of an object, or what it has of it, lies on the disk: for processes of this machine that read it
@@ -260,6 +272,15 @@ impl Store {
     /// Whether ordinary transactions that need space are to be refused.
     pub fn is_full(&self) -> bool {
         self.core.is_full()
+    }
+
+    /// Bytes that are free in its files for ordinary transactions, and bytes by which its file system lets these grow.
+    pub fn room_on_disk(&self) -> (u64, u64) {
+        let space = self.core.space();
+        (
+            space.preallocated.saturating_sub(space.used + kept_bytes(&space)),
+            self.core.extents.growth().unwrap_or_default(),
+        )
     }
 
     /// Space used and free.

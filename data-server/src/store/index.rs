@@ -8,7 +8,7 @@ use std::{
     io,
     ops::Bound,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     disk::Disk,
+    extents::locked,
     index_file::IndexFile,
     layer::Layer,
     object::{Object, Run},
@@ -121,7 +122,7 @@ impl Index {
         let txn = self.database.begin_read().map_err(|e| fail(e.into()))?;
         let objects = txn.open_table(OBJECTS).map_err(|e| fail(e.into()))?;
         let meta = txn.open_table(META).map_err(|e| fail(e.into()))?;
-        Ok(Arc::new(Base { objects, meta }))
+        Ok(Arc::new(Base { objects, meta, last: Mutex::default() }))
     }
 
     /// Calls `mark` for the allocated runs.
@@ -280,6 +281,8 @@ fn commit_bitmap(txn: &WriteTransaction, allocated: &[Run], freed: &[Run]) -> Re
 pub(super) struct Base {
     objects: ReadOnlyTable<&'static [u8], &'static [u8]>,
     meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    /// One request looks at its object several times.
+    last: Mutex<Option<(ObjectKey, Option<Arc<Object>>)>>,
 }
 
 impl std::fmt::Debug for Base {
@@ -290,9 +293,14 @@ impl std::fmt::Debug for Base {
 
 impl Base {
     pub(super) fn object(&self, key: ObjectKey) -> Result<Option<Arc<Object>>, StoreError> {
+        if let Some((_, object)) = locked(&self.last).as_ref().filter(|(last, _)| *last == key) {
+            return Ok(object.clone());
+        }
         let bytes =
             self.objects.get(&key_bytes(key)[..]).map_err(|e| StoreError::index("read an object", e))?;
-        bytes.map(|bytes| Object::decode(key, bytes.value()).map(Arc::new)).transpose()
+        let object = bytes.map(|bytes| Object::decode(key, bytes.value()).map(Arc::new)).transpose()?;
+        *locked(&self.last) = Some((key, object.clone()));
+        Ok(object)
     }
 
     pub(super) fn meta(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {

@@ -52,6 +52,7 @@ impl LastPage {
         if pages.is_empty() && start < offset {
             return JournalWrite { offset, bytes };
         }
+        pages.reserve_exact(bytes.len() + BLOCK_BYTES);
         pages.extend_from_slice(&bytes);
         let whole = pages.len() - pages.len() % BLOCK_BYTES;
         *self = Self { start: start + whole as u64, written: pages[whole..].to_vec() };
@@ -190,6 +191,8 @@ pub(super) struct Scan {
     pub(super) frames: Vec<Frame>,
     /// Frames up to this sequence are known to have been durable.
     pub(super) durable: u64,
+    /// A frame behind them was begun, and is not whole or does not follow. It may have been whole once.
+    pub(super) is_torn: bool,
     /// The segment in which the frames end.
     pub(super) last_segment: u64,
     /// The segments with frames that may be in memory only, up to where those end.
@@ -213,8 +216,13 @@ pub(super) fn scan(
     segments: u64,
     from: ScanFrom,
 ) -> Result<Scan, StoreError> {
-    let mut scan =
-        Scan { frames: Vec::new(), durable: from.seq, last_segment: from.segment, unsynced: Vec::new() };
+    let mut scan = Scan {
+        frames: Vec::new(),
+        durable: from.seq,
+        is_torn: false,
+        last_segment: from.segment,
+        unsynced: Vec::new(),
+    };
     let mut expected = from.seq + 1;
     // With the last sequence in each.
     let mut written = Vec::new();
@@ -241,19 +249,21 @@ pub(super) fn scan(
     let unsynced = written.into_iter().filter(|(last, _)| *last > scan.durable);
     scan.unsynced = unsynced.map(|(_, write)| write).collect();
     if !mutant!("damaged-frame-is-a-torn-tail") {
-        refuse_damage(file, segment_bytes, segments, &from, expected)?;
+        scan.is_torn = refuse_damage(file, segment_bytes, segments, &from, expected)?;
     }
     Ok(scan)
 }
 
-/// Looks for anything of this writer which says that the missing frame `expected` had been durable.
+/// Looks for anything of this writer which says that the missing frame `expected` had been durable. Returns whether
+/// anything says that it had been begun.
 fn refuse_damage(
     file: &dyn DiskFile,
     segment_bytes: u64,
     segments: u64,
     from: &ScanFrom,
     expected: u64,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
+    let mut is_torn = false;
     let damaged = || {
         StoreError::Damaged(format!(
             "transaction {expected} was on stable storage and is gone from the journal: rebuild this server from its peers"
@@ -271,9 +281,10 @@ fn refuse_damage(
             }) {
                 return Err(damaged());
             }
+            is_torn |= header_at(&bytes, at, from).is_some_and(|header| le_u64(header, 8) >= expected);
         }
     }
-    Ok(())
+    Ok(is_torn)
 }
 
 fn read_segment(file: &dyn DiskFile, segment_bytes: u64, place: u64) -> Result<Bytes, StoreError> {
@@ -292,13 +303,16 @@ fn segment_header(bytes: &[u8], from: &ScanFrom, segment: u64) -> Option<(u64, u
     valid.then(|| (le_u64(header, 24), le_u64(header, 32)))
 }
 
-/// The valid frame at `at`, its durable mark and its padded length.
-fn frame_at(bytes: &Bytes, at: usize, from: &ScanFrom) -> Option<(Frame, u64, usize)> {
+/// What looks like the header of a frame of this writer.
+fn header_at<'a>(bytes: &'a [u8], at: usize, from: &ScanFrom) -> Option<&'a [u8]> {
     let header = bytes.get(at..at + FRAME_HEADER_BYTES)?;
     let is_old = le_u64(header, 24) != from.writer && !mutant!("frames-of-the-dead-replayed");
-    if le_u32(header, 0) != FRAME_MAGIC || is_old {
-        return None;
-    }
+    (le_u32(header, 0) == FRAME_MAGIC && !is_old).then_some(header)
+}
+
+/// The valid frame at `at`, its durable mark and its padded length.
+fn frame_at(bytes: &Bytes, at: usize, from: &ScanFrom) -> Option<(Frame, u64, usize)> {
+    let header = header_at(bytes, at, from)?;
     let len = le_u32(header, 4) as usize;
     let body_at = at + FRAME_HEADER_BYTES;
     let body = bytes.get(body_at..body_at.checked_add(len)?)?;
@@ -381,7 +395,7 @@ mod tests {
         let scan = scan(&*file, SEGMENT, 4, FROM).expect("scans");
         assert_eq!(scan.frames.iter().map(|f| f.seq).collect::<Vec<_>>(), (1..=25).collect::<Vec<_>>());
         assert!(scan.frames.iter().all(|f| f.body[..] == [f.seq as u8; 5000]));
-        assert_eq!(scan.last_segment, 7);
+        assert_eq!((scan.last_segment, scan.is_torn), (7, false));
     }
 
     #[test]
@@ -389,7 +403,15 @@ mod tests {
         let (file, places) = journal(20, |seq| if seq > 10 { 9 } else { 0 });
         file.write_at(places[14] + 3000, &[0; 512]).expect("writes");
         let scan = scan(&*file, SEGMENT, 4, FROM).expect("scans");
-        assert_eq!((scan.frames.len(), scan.durable), (14, 9));
+        assert_eq!((scan.frames.len(), scan.durable, scan.is_torn), (14, 9, true));
+    }
+
+    #[test]
+    fn rot_in_the_last_frame_does_not_pass_for_the_end() {
+        let (file, places) = journal(20, |_| 0);
+        file.write_at(places[19] + 3000, &[0]).expect("writes");
+        let scan = scan(&*file, SEGMENT, 4, FROM).expect("scans");
+        assert_eq!((scan.frames.len(), scan.is_torn), (19, true));
     }
 
     #[test]

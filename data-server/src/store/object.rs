@@ -2,7 +2,7 @@
 
 use super::{
     superblock::{le_u32, le_u64},
-    types::{BLOCK_BYTES, ObjectInfo, ObjectKey, StoreError},
+    types::{BLOCK_BYTES, OBJECT_BYTES_MAX, ObjectInfo, ObjectKey, StoreError},
 };
 use protocol::crc32c::crc32c;
 
@@ -263,8 +263,12 @@ impl Object {
             let at = HEADER_BYTES + index * 16;
             let run = Run { start: le_u64(bytes, at + 8), len: le_u32(bytes, at + 4) };
             let extent = Extent { block: le_u32(bytes, at), run };
-            object.crcs.resize(extent.block as usize, 0);
             let crc_end = crc_at + run.len as usize * 4;
+            let end = (u64::from(extent.block) + u64::from(run.len)) * BLOCK_BYTES as u64;
+            if crc_end > body || (extent.block as usize) < object.crcs.len() || end > OBJECT_BYTES_MAX {
+                return Err(damaged());
+            }
+            object.crcs.resize(extent.block as usize, 0);
             object.crcs.extend(bytes[crc_at..crc_end].chunks_exact(4).map(|raw| le_u32(raw, 0)));
             crc_at = crc_end;
             object.extents.push(extent);

@@ -17,7 +17,7 @@ use super::{
     core::Core,
     extents::ExtentFiles,
     layer::{Found, Layered},
-    object::{Extent, Object},
+    object::{Extent, Object, Run},
     prep::group_end,
     types::{BLOCK_BYTES, Digest, ObjectInfo, ObjectKey, Piece, Placed, StoreError},
 };
@@ -32,9 +32,10 @@ const VERIFY_BLOCKS: u32 = 256;
 /// elsewhere; three looks with the same result are no accident.
 const LOOKS: usize = 3;
 /// Reads of at least this many bytes are taken for parts of a sequence …
-const SEQUENCE_BYTES_MIN: u64 = 256 << 10;
-/// … and the disk is told to read this many bytes behind them.
-const AHEAD_BYTES: u64 = 2 << 20;
+const SEQUENCE_BYTES_MIN: u64 = 64 << 10;
+/// … and the disk is told to read so many more of them, and so many bytes at most.
+const AHEAD_READS: u64 = 4;
+const AHEAD_BYTES_MAX: u64 = 2 << 20;
 
 /// An object as it was at one moment, with those of its blocks that were in memory.
 struct Snapshot {
@@ -69,6 +70,26 @@ impl Core {
     ) -> Result<Option<Placed>, StoreError> {
         let Some(snapshot) = self.snapshot(key, offset, len as u64)? else { return Ok(None) };
         Ok(snapshot.place(&self.extents, offset, len as u64))
+    }
+
+    /// The blocks of a range that would have to come from the disk.
+    pub(super) fn cold_runs(&self, key: ObjectKey, offset: u64, len: u64) -> Result<Vec<Run>, StoreError> {
+        let Some(Snapshot { object, in_memory }) = self.snapshot(key, offset, len)? else {
+            return Ok(Vec::new());
+        };
+        let (first, last) = block_range(offset, offset.saturating_add(len));
+        let is_recent = |run: &Run| in_memory.range(run.start..run.end()).count() == run.len as usize;
+        let runs = object.mapped(first, last).map(|extent| extent.run);
+        Ok(runs.filter(|run| !is_recent(run) && self.extents.are_cold(run.start, run.len)).collect())
+    }
+
+    /// Waits until the disk has brought the last block of each run, and so nearly all.
+    pub(super) fn warm(&self, runs: &[Run]) {
+        runs.iter().for_each(|run| self.extents.will_need(run.start, run.len));
+        for run in runs {
+            // Whoever reads it is told what is wrong.
+            let _ = self.extents.read(run.end() - 1, &mut [0; BLOCK_BYTES]);
+        }
     }
 
     pub(super) fn info(&self, key: ObjectKey) -> Result<Option<ObjectInfo>, StoreError> {
@@ -239,10 +260,10 @@ impl Snapshot {
         if len < SEQUENCE_BYTES_MIN {
             return;
         }
-        let end = offset.saturating_add(len);
+        let (end, ahead) = (offset.saturating_add(len), len.saturating_mul(AHEAD_READS).min(AHEAD_BYTES_MAX));
         // At the beginning all of it, then what came into reach with this read.
-        let from = if offset == 0 { end } else { end.saturating_add(AHEAD_BYTES - len.min(AHEAD_BYTES)) };
-        let (first, last) = block_range(from, end.saturating_add(AHEAD_BYTES).min(self.object.size));
+        let from = if offset == 0 { end } else { end.saturating_add(ahead - len.min(ahead)) };
+        let (first, last) = block_range(from, end.saturating_add(ahead).min(self.object.size));
         for extent in self.object.mapped(first, last) {
             extents.will_need(extent.run.start, extent.run.len);
         }

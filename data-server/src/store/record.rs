@@ -90,7 +90,9 @@ pub(super) fn cooked((pg, inode, chunk): RawKey) -> ObjectKey {
 }
 
 pub(super) fn encode(changes: &[Change]) -> Result<Vec<u8>, StoreError> {
-    postcard::to_stdvec(changes)
+    let bytes =
+        |change: &Change| if let Change::Blocks(blocks) = change { blocks.data.len() + 128 } else { 128 };
+    postcard::to_extend(changes, Vec::with_capacity(changes.iter().map(bytes).sum()))
         .map_err(|e| StoreError::Invalid(format!("the transaction cannot be encoded: {e}")))
 }
 

@@ -138,7 +138,7 @@ struct Recovered {
     layer: Layer,
     last_seq: u64,
     last_segment: u64,
-    /// Whole records were left out, as the contents of the first of them are not on the disk.
+    /// Records were left out, as the first of them, or its contents, are not on the disk as they were written.
     was_cut: bool,
     /// Parts of the journal that may be in memory only although they are read.
     unsynced_journal: Vec<JournalWrite>,
@@ -182,14 +182,14 @@ impl Files {
         let CheckpointRecord { uuid, seq, writer, segment } = self.record;
         let from = ScanFrom { uuid, writer, segment, seq };
         let segments = u64::from(superblock.journal_segments);
-        let Scan { frames, durable, last_segment, unsynced: unsynced_journal } =
+        let Scan { frames, durable, is_torn, last_segment, unsynced: unsynced_journal } =
             journal::scan(&*self.journal_file, superblock.journal_segment_bytes, segments, from)?;
         let mut records = Vec::with_capacity(frames.len());
         for frame in frames {
             records.push((frame.seq, record::decode(frame.seq, &frame.body)?));
         }
         let (len, unsynced_blocks) = self.trustworthy(&records, durable);
-        let was_cut = len < records.len();
+        let was_cut = is_torn || len < records.len();
         if !mutant!("record-without-its-contents") {
             records.truncate(len);
         }

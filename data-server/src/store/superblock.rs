@@ -5,6 +5,7 @@
 //! refused instead of being overwritten.
 
 use protocol::crc32c::crc32c;
+use protocol::mutant;
 use std::{io, sync::Arc};
 
 use super::{
@@ -48,12 +49,13 @@ pub(super) struct SuperblockFile {
 }
 
 impl SuperblockFile {
-    /// Reads the newest valid slot; `None` when the file is missing or nothing was ever completed in it.
+    /// Reads the newest valid slot; `None` when the file is missing or nothing was ever completed in it. Beside a damaged
+    /// slot, which may have been the newer one, the worst is assumed that this could have said.
     pub(super) fn load(disk: &dyn Disk) -> Result<Option<Self>, StoreError> {
         let failed = |error: io::Error| StoreError::io("read the superblock", &error);
         let Some(file) = disk.open(FILE_NAME, false).map_err(failed)? else { return Ok(None) };
         let len = file.len().map_err(failed)?;
-        let mut newest: Option<Superblock> = None;
+        let mut valid = Vec::new();
         for slot in 0..2 {
             let mut bytes = [0; RECORD_BYTES];
             let at = slot * SLOT_BYTES as u64;
@@ -61,13 +63,17 @@ impl SuperblockFile {
                 continue;
             }
             file.read_at(at, &mut bytes).map_err(failed)?;
-            if let Some(found) = decode(&bytes)?
-                && newest.as_ref().is_none_or(|n| n.generation < found.generation)
-            {
-                newest = Some(found);
-            }
+            valid.extend(decode(&bytes)?);
         }
-        Ok(newest.map(|current| Self { file, current }))
+        let is_alone = valid.len() == 1;
+        let Some(mut current) = valid.into_iter().max_by_key(|found| found.generation) else {
+            return Ok(None);
+        };
+        if is_alone && !current.creating && !mutant!("older-superblock-is-believed") {
+            (current.clean, current.failed) = (false, true);
+            current.incarnation += 1;
+        }
+        Ok(Some(Self { file, current }))
     }
 
     /// Starts a new store; durable when this returns.
@@ -135,9 +141,9 @@ fn encode(superblock: &Superblock) -> [u8; RECORD_BYTES] {
     bytes
 }
 
-/// `None` for a slot that was never completed.
+/// `None` for a slot that was never completed, or is damaged.
 fn decode(bytes: &[u8; RECORD_BYTES]) -> Result<Option<Superblock>, StoreError> {
-    if bytes[..8] != MAGIC {
+    if bytes[..8] != MAGIC || le_u32(bytes, 72) != crc32c(&bytes[..72]) {
         return Ok(None);
     }
     let format = le_u32(bytes, 8);
@@ -145,9 +151,6 @@ fn decode(bytes: &[u8; RECORD_BYTES]) -> Result<Option<Superblock>, StoreError> 
         return Err(StoreError::Refused(format!(
             "its format is version {format}, this program knows up to {FORMAT}: start the newer program"
         )));
-    }
-    if le_u32(bytes, 72) != crc32c(&bytes[..72]) {
-        return Ok(None);
     }
     let flags = le_u32(bytes, 12);
     let mut uuid = [0; 16];
@@ -192,7 +195,24 @@ mod tests {
         let slot = (file.current.generation + 1) % 2;
         file.file.write_at(slot * SLOT_BYTES as u64 + 20, &[0xff; 40]).expect("writes");
         let loaded = SuperblockFile::load(&disk).expect("loads").expect("is there");
-        assert_eq!(loaded.current, file.current);
+        assert_eq!(
+            (loaded.current.uuid, loaded.current.generation),
+            (file.current.uuid, file.current.generation)
+        );
+    }
+
+    #[test]
+    fn rot_in_the_newer_slot_hides_no_start() {
+        for byte in 0..RECORD_BYTES {
+            let disk = SimDisk::new(1);
+            let mut file = SuperblockFile::create(&disk, &StoreConfig::default()).expect("is made");
+            file.update(|s| (s.creating, s.incarnation) = (false, 7)).expect("writes");
+            file.update(|s| (s.clean, s.incarnation) = (false, 8)).expect("writes");
+            disk.flip(FILE_NAME, (file.current.generation % 2) as usize * SLOT_BYTES + byte, 2);
+            let Superblock { clean, failed, incarnation, .. } =
+                SuperblockFile::load(&disk).expect("loads").expect("is there").current;
+            assert_eq!((clean, failed, incarnation), (false, true, 8), "byte {byte}");
+        }
     }
 
     #[test]
@@ -200,7 +220,11 @@ mod tests {
         let disk = SimDisk::new(1);
         let file = SuperblockFile::create(&disk, &StoreConfig::default()).expect("is made");
         let slot = file.current.generation % 2;
-        file.file.write_at(slot * SLOT_BYTES as u64 + 8, &99u32.to_le_bytes()).expect("writes");
+        let mut bytes = encode(&file.current);
+        bytes[8] = 99;
+        let crc = crc32c(&bytes[..72]);
+        bytes[72..].copy_from_slice(&crc.to_le_bytes());
+        file.file.write_at(slot * SLOT_BYTES as u64, &bytes).expect("writes");
         let error = SuperblockFile::load(&disk).unwrap_err();
         assert!(error.to_string().contains("version 99"), "{error}");
     }

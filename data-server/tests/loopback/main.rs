@@ -252,7 +252,14 @@ impl Client {
 /// With a ticket, as the metadata leader gives it to a client that sees the file.
 fn context(client: &Endpoint, object: ObjectId) -> ObjectContext {
     let ticket = TicketKey::new(stub::TICKETS).ticket(&client.me().fingerprint, object.inode);
-    ObjectContext { object, pg_num: PG_NUM, truncations: Vec::new(), fence: MapEpoch(0), ticket }
+    ObjectContext {
+        object,
+        pg_num: PG_NUM,
+        chunk_size: CHUNK,
+        truncations: Vec::new(),
+        fence: MapEpoch(0),
+        ticket,
+    }
 }
 
 fn object(inode: u64, chunk: u32) -> ObjectId {
@@ -521,6 +528,23 @@ fn requests_are_judged_by_certificate_truncation_and_number() {
         let (refused, _) = reader.ask(&world.stub, object(31, 0).pg(PG_NUM), write, payload).await;
         assert!(matches!(refused, Err(DataError::Refused(_))), "{refused:?}");
         until("two certificates, a ticket and a checksum are counted", || world.stub.refused() >= 4).await;
+
+        let read = |context| DataRequest::Read {
+            context,
+            offset: 0,
+            length: 1,
+            floor: None,
+            near: false,
+            lease: false,
+        };
+        let huge = read(ObjectContext { chunk_size: u32::MAX, ..world.client.context(target) });
+        let (refused, _) = world.client.ask(&world.stub, pg, huge, Bytes::new()).await;
+        assert!(matches!(refused, Err(DataError::Malformed(_))), "{refused:?}");
+        let before = world.stub.outdated();
+        let of_before = read(ObjectContext { pg_num: 2 * PG_NUM, ..world.client.context(target) });
+        let refused = world.client.once(&world.stub, pg, &of_before, Bytes::new()).await;
+        assert!(matches!(refused, Some((Err(DataError::NotPrimary { .. }), _))), "{refused:?}");
+        until("a request by another map is counted", || world.stub.outdated() > before).await;
         for id in 1..=3 {
             world.stop(DataServerId(id), Stop::Clean).await;
         }

@@ -36,6 +36,7 @@ struct State {
     pushes: Vec<mpsc::UnboundedSender<()>>,
     corrupt_blocks: BTreeMap<DataServerId, u64>,
     refused: BTreeMap<DataServerId, u64>,
+    outdated: BTreeMap<DataServerId, u64>,
     clean: BTreeMap<DataServerId, bool>,
     /// Groups that the server said it holds at its last start.
     held: BTreeMap<DataServerId, usize>,
@@ -54,6 +55,7 @@ impl Stub {
             rule: 0,
             chunk_size: CHUNK,
             inline_limit: 0,
+            first_chunk_size: None,
         };
         state.map.pools.insert(POOL, pool);
         let state = Rc::new(RefCell::new(state));
@@ -73,6 +75,11 @@ impl Stub {
     /// By all servers together.
     pub(crate) fn refused(&self) -> u64 {
         self.state.borrow().refused.values().sum()
+    }
+
+    /// The same of requests that came by outdated maps.
+    pub(crate) fn outdated(&self) -> u64 {
+        self.state.borrow().outdated.values().sum()
     }
 
     /// What the server said at its last start.
@@ -291,6 +298,7 @@ fn answer(
             let mut state = state.borrow_mut();
             state.corrupt_blocks.insert(server, report.corrupt_blocks);
             state.refused.insert(server, report.refused);
+            state.outdated.insert(server, report.outdated);
             state.session(server)
         }
         MetaRequest::ProposePg { pg, version, change } => state.borrow_mut().propose(pg, version, &change),

@@ -298,6 +298,7 @@ mod tests {
             rule: 0,
             chunk_size: 4096,
             inline_limit: 0,
+            first_chunk_size: None,
         };
         map.pools.insert(PoolId(1), pool);
         for (seed, primary) in primaries.iter().enumerate() {

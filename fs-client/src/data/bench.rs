@@ -167,10 +167,9 @@ async fn measure(
     view: &FileView,
     plan: Plan,
 ) -> Result<Vec<Row>, BenchError> {
-    let pool = data.pool(view.pool).await;
     let bench = Rc::new(Bench {
         data: data.clone(),
-        file: ChunkedFile { pool: view.pool, inode: view.attr.inode, chunk_size: pool.chunk_size },
+        file: data.chunked(view).await,
         basis: Basis::new(meta.generation(), view),
         plan,
         bytes: Bytes::from(vec![0x5a; LARGE as usize]),

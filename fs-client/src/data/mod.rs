@@ -21,7 +21,7 @@ mod servers;
 mod window;
 
 pub use error::DataFailure;
-pub use plan::{ChunkedFile, Piece, PoolShape};
+pub use plan::{ChunkedFile, Piece, Shape};
 pub use reading::{ReadBytes, ReadCounts, Source, Stamp};
 
 use crate::map_holder::MapHolder;
@@ -124,13 +124,20 @@ pub struct Basis {
     /// The file's truncations, of the view at hand.
     pub truncations: Vec<Truncation>,
     /// Of the same view.
+    pub chunk_size: u32,
+    /// Of the same view.
     pub ticket: Ticket,
 }
 
 impl Basis {
     /// Of what is done under `view`.
     pub fn new(generation: u64, view: &FileView) -> Self {
-        Self { generation, truncations: view.truncations.clone(), ticket: view.ticket }
+        Self {
+            generation,
+            truncations: view.truncations.clone(),
+            chunk_size: view.chunk_size,
+            ticket: view.ticket,
+        }
     }
 }
 
@@ -169,21 +176,31 @@ impl DataClient {
         self.map.current()
     }
 
-    /// A pool of the map; waits for a map that has it.
-    pub async fn pool(&self, pool: PoolId) -> PoolShape {
-        let known = || self.map.current().pools.get(&pool).map(PoolShape::from);
-        if let Some(shape) = known() {
-            return shape;
+    /// Longest file of a pool that stays in its znode, in bytes; waits for a map that has it.
+    pub async fn inline_limit(&self, pool: PoolId) -> u32 {
+        let known = || self.map.current().pools.get(&pool).map(|pool| pool.inline_limit);
+        if let Some(limit) = known() {
+            return limit;
         }
         let mut changes = self.map.changes();
         loop {
             changes.mark_unchanged();
-            if let Some(shape) = known() {
-                return shape;
+            if let Some(limit) = known() {
+                return limit;
             }
             // The sender lives in `self.map`.
             let _ = changes.changed().await;
         }
+    }
+
+    /// Of a file, once the map has its pool.
+    pub async fn shape(&self, view: &FileView) -> Shape {
+        Shape { inline_limit: self.inline_limit(view.pool).await, chunk_size: view.chunk_size.max(1) }
+    }
+
+    /// Where the chunks of a file are, once the map has its pool.
+    pub async fn chunked(&self, view: &FileView) -> ChunkedFile {
+        ChunkedFile { pool: view.pool, inode: view.attr.inode, chunk_size: self.shape(view).await.chunk_size }
     }
 
     /// Writes one piece. Returns the change of allocated bytes.
@@ -395,6 +412,7 @@ impl DataClient {
         ObjectContext {
             object,
             pg_num,
+            chunk_size: basis.chunk_size,
             truncations: basis.truncations.clone(),
             fence: if mutant!("fence-not-shown") { MapEpoch(0) } else { self.meta.fence() },
             ticket: basis.ticket,

@@ -4,21 +4,24 @@
 //! Every block has to match the checksum that the server gave for it, so what was overwritten meanwhile, or is not that
 //! server's file at all, is not taken for the bytes. Whatever fails is asked for again, as bytes this time.
 //!
+//! Bytes that are read for the first time go from the disk to the reader's buffer past the page cache, which takes a fifth of
+//! the processor's time and displaces nothing. Only their first page is left there; who finds it reads through the cache.
+//!
 //! Bounds: [`READS_MAX`] files are read at once, and none is waited for longer than [`PATIENCE`]. After [`FAILURES_MAX`]
 //! failures in a row (this process may not open the files, say) nothing is read like this for [`PAUSE`].
 
+use crate::buffer::{Buffer, Buffers};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{IO_MAX, PLACED_BLOCK_BYTES, Placement};
 use protocol::mutant;
 use protocol::transport::is_own_address;
-use rustix::buffer::spare_capacity;
-use rustix::fs::{Advice, fadvise};
-use rustix::io::{pread, retry_on_intr};
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, IoSliceMut};
 use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -34,12 +37,13 @@ const READS_MAX: usize = 8;
 const PATIENCE: Duration = Duration::from_millis(250);
 const FAILURES_MAX: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(600);
-/// The bytes begin so far behind the beginning of their buffer, which is that of a page. A buffer of malloc(3) begins 16 bytes
+/// Buffers begin so far before a page: with a sector, as disks want it, but not with the page. A buffer of malloc(3) begins 16 bytes
 /// behind one, and on AMD Zen 3 the kernel copies at a tenth of its speed to a place that lies up to 31 bytes further in its page.
-const LEAD_BYTES: usize = 128;
+const LEAD_BYTES: usize = 2048;
 
 pub(super) struct NearReads {
     threads: Arc<Semaphore>,
+    buffers: Buffers,
     trust: Cell<Trust>,
     /// Whether data servers' addresses are this machine's: an entry for each that a map ever had.
     pub(super) own: RefCell<BTreeMap<IpAddr, bool>>,
@@ -64,7 +68,12 @@ impl Trust {
 
 impl Default for NearReads {
     fn default() -> Self {
-        Self { threads: Arc::new(Semaphore::new(READS_MAX)), trust: Cell::default(), own: RefCell::default() }
+        Self {
+            threads: Arc::new(Semaphore::new(READS_MAX)),
+            buffers: Buffers::before_a_page(LEAD_BYTES).in_huge_pages(),
+            trust: Cell::default(),
+            own: RefCell::default(),
+        }
     }
 }
 
@@ -81,11 +90,11 @@ impl NearReads {
 
     /// The bytes; `None` if they have to be asked for.
     pub(super) async fn read(&self, now: Duration, placement: Placement, sums: Bytes) -> Option<Bytes> {
-        let threads = self.threads.clone();
+        let (threads, buffers) = (self.threads.clone(), self.buffers.clone());
         let reading = async {
             let thread = threads.acquire_owned().await.map_err(io::Error::other)?;
             let read = spawn_blocking(move || {
-                let bytes = read(&placement, &sums);
+                let bytes = read(&buffers, &placement, &sums);
                 drop(thread);
                 bytes
             });
@@ -114,7 +123,7 @@ impl NearReads {
 }
 
 /// Reads and compares. `sums` as in [`Placement`].
-fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
+fn read(buffers: &Buffers, placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "it says something impossible");
     let bytes_of = |blocks: u32| blocks as usize * PLACED_BLOCK_BYTES;
     let (skip, length) = (placement.skip as usize, placement.length as usize);
@@ -122,22 +131,17 @@ fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
     if total > IO_MAX as usize + PLACED_BLOCK_BYTES || skip + length > total {
         return Err(malformed());
     }
-    let mut bytes = Vec::with_capacity(LEAD_BYTES + total);
-    bytes.resize(LEAD_BYTES, 0);
+    let (mut buffer, mut from) = (buffers.take(), 0);
     let mut sums = sums.chunks_exact(4);
     for part in &placement.parts {
-        let (from, wanted) = (bytes.len(), bytes_of(part.blocks));
+        let bytes = &mut buffer.space()[from..from + bytes_of(part.blocks)];
+        from += bytes.len();
         let Some((path, offset)) = &part.at else {
-            bytes.resize(from + wanted, 0);
+            bytes.fill(0);
             continue;
         };
-        // Whatever may be there by now: neither following links nor waiting for the other end of a pipe.
-        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-        // At once: otherwise the disk is asked for 128 KiB, then for the next.
-        let _ = fadvise(&file, *offset, NonZeroU64::new(wanted as u64), Advice::WillNeed);
-        read_onto(&file, *offset, wanted, &mut bytes)?;
-        for block in bytes[from..].chunks_exact(PLACED_BLOCK_BYTES) {
+        read_part(path, *offset, bytes)?;
+        for block in bytes.chunks_exact(PLACED_BLOCK_BYTES) {
             let sum = sums.next().ok_or_else(malformed)?;
             if crc32c(block).to_le_bytes() != sum && !mutant!("near-read-not-verified") {
                 return Err(io::Error::new(
@@ -147,19 +151,28 @@ fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
             }
         }
     }
-    Ok(Bytes::from(bytes).slice(LEAD_BYTES + skip..LEAD_BYTES + skip + length))
+    let copied = |buffer: Buffer| Bytes::copy_from_slice(buffer.received(total));
+    Ok(buffers.lend(buffer, total).unwrap_or_else(copied).slice(skip..skip + length))
 }
 
-/// Appends so many bytes of a file.
-fn read_onto(file: &File, offset: u64, wanted: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
-    let (from, end) = (bytes.len(), bytes.len() + wanted);
-    // The last part, mostly the only one, needs no zeros before it. Any other would fill the rest of the buffer too.
-    if end == bytes.capacity() {
-        retry_on_intr(|| pread(file, spare_capacity(&mut *bytes), offset))?;
+/// Fills `bytes` from a file. Hints that are refused only make it slower.
+fn read_part(path: &str, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+    // Whatever may be there by now: neither following links nor waiting for the other end of a pipe.
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let will_need = |bytes: usize| fadvise(&file, offset, NonZeroU64::new(bytes as u64), Advice::WillNeed);
+    // The kernel is to read nothing ahead of the look at the first byte.
+    let _ = fadvise(&file, 0, None, Advice::Random);
+    let first = preadv2(&file, &mut [IoSliceMut::new(&mut [0])], offset, ReadWriteFlags::NOWAIT);
+    if first == Err(Errno::AGAIN) && fcntl_setfl(&file, OFlags::DIRECT).is_ok() {
+        let _ = will_need(1);
+        match file.read_exact_at(bytes, offset) {
+            // This disk wants buffers aligned further.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => fcntl_setfl(&file, OFlags::empty())?,
+            read => return read,
+        }
     }
-    let done = bytes.len();
-    bytes.resize(end, 0);
-    file.read_exact_at(&mut bytes[done..], offset + (done - from) as u64)
+    let _ = will_need(bytes.len());
+    file.read_exact_at(bytes, offset)
 }
 
 #[cfg(test)]
@@ -168,6 +181,10 @@ mod tests {
     use protocol::data::PlacedPart;
 
     const BLOCK: usize = PLACED_BLOCK_BYTES;
+
+    fn read(placement: &Placement, sums: &[u8]) -> io::Result<Bytes> {
+        super::read(&NearReads::default().buffers, placement, sums)
+    }
 
     /// A file of three blocks of 1, 2 and 3, and where the second and a hole behind it are.
     fn placed(dir: &tempfile::TempDir) -> (String, Placement, Vec<u8>) {
@@ -191,6 +208,18 @@ mod tests {
         let parts = placement.parts.iter().rev().cloned().collect();
         let bytes = read(&Placement { parts, ..placement }, &sums).expect("reads");
         assert_eq!(bytes, [vec![0; 96], vec![2; 100]].concat());
+    }
+
+    #[test]
+    fn bytes_that_are_not_in_the_page_cache_are_the_same() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, placement, sums) = placed(&dir);
+        let file = std::fs::File::open(path).expect("opens");
+        file.sync_all().expect("syncs");
+        fadvise(&file, 0, None, Advice::DontNeed).expect("is a file");
+        for _ in 0..2 {
+            assert_eq!(read(&placement, &sums).expect("reads"), [vec![2; 96], vec![0; 100]].concat());
+        }
     }
 
     #[test]

@@ -1,22 +1,15 @@
 //! Which objects a range of a file lies in. Pure.
 
 use protocol::attr::FILE_SIZE_MAX;
-use protocol::map::Pool;
 use protocol::{InodeId, ObjectId, PoolId};
 
-/// What of a pool decides where bytes go.
+/// What decides where the bytes of a file go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PoolShape {
+pub struct Shape {
     /// Longest file in its znode, in bytes.
     pub inline_limit: u32,
     /// Bytes per chunk, not 0.
     pub chunk_size: u32,
-}
-
-impl From<&Pool> for PoolShape {
-    fn from(pool: &Pool) -> Self {
-        Self { inline_limit: pool.inline_limit, chunk_size: pool.chunk_size.max(1) }
-    }
 }
 
 /// Where a file's chunks are.

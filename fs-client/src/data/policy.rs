@@ -170,7 +170,8 @@ impl ReadPolicy {
         (standing.at, standing.overtaken, standing.slow_until) = (now, 0, Duration::ZERO);
         standing.slow_for = Duration::ZERO;
         let latency = &mut standing.latency[class_of(bytes)];
-        *latency = Some(latency.map_or(took, |before| (before * 7 + took) / 8));
+        // One late answer is no reason to turn to another server, which has none of the file in its cache.
+        *latency = Some(latency.map_or(took, |before| (before * 7 + took.min(before * 3)) / 8));
     }
 
     /// One that was asked first was overtaken by the one that was asked after it.

@@ -134,6 +134,7 @@ fn map_of(addresses: &[SocketAddr], epoch: u64, primary: u32) -> ClusterMap {
         rule: 0,
         chunk_size: 4096,
         inline_limit: 0,
+        first_chunk_size: None,
     };
     map.pools.insert(PoolId(1), pool);
     for seed in 0..4 {
@@ -272,7 +273,7 @@ fn piece() -> Piece {
 }
 
 fn basis() -> Basis {
-    Basis { generation: 0, truncations: vec![], ticket: Ticket::default() }
+    Basis { generation: 0, truncations: vec![], chunk_size: 4096, ticket: Ticket::default() }
 }
 
 /// What a read of [`piece`] brings.

@@ -185,7 +185,7 @@ impl ZabFs {
 
     async fn zero_chunks(self: &Rc<Self>, view: &FileView, job: &mut Job) -> Result<(), DataFailure> {
         let basis = Basis::new(job.generation, view);
-        let file = self.chunked(view).await;
+        let file = self.data.chunked(view).await;
         let (mut position, end) = (job.range.offset, job.range.offset + job.range.length);
         let mut zeroing = JoinSet::new();
         let mut result = Ok(());

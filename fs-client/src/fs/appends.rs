@@ -113,7 +113,7 @@ impl ZabFs {
         view.layout == Layout::Chunks
             && start == view.attr.size
             && !job.takes_privileges(node)
-            && is_one_operation(start, job.range.length, self.data.pool(view.pool).await)
+            && is_one_operation(start, job.range.length, self.data.shape(view).await)
     }
 
     /// Whether an append up to `end` needs no commit. Under the exclusive gate.

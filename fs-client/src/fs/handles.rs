@@ -85,6 +85,7 @@ impl FileHandle {
         match self.lost.get() {
             Lost::Nothing => Ok(()),
             Lost::Writes => Err(Errno::EIO),
+            Lost::Locks if mutant!("writes-go-on-without-their-lock") => Ok(()),
             Lost::Locks | Lost::File => Err(Errno::ESTALE),
         }
     }

@@ -17,7 +17,7 @@ use super::node::Node;
 use super::write_plan::shows_several;
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
-use crate::data::{Basis, ChunkedFile, DataFailure, Piece, ReadBytes, Source};
+use crate::data::{Basis, DataFailure, Piece, ReadBytes, Source};
 use crate::fuse::Reply;
 use crate::os;
 use bytes::Bytes;
@@ -199,7 +199,7 @@ impl ZabFs {
     }
 
     async fn shows_several(&self, view: &FileView, offset: u64, size: u32) -> bool {
-        shows_several(view, offset, size.into(), self.data.pool(view.pool).await)
+        shows_several(view, offset, size.into(), self.data.shape(view).await)
     }
 
     /// Whether nobody else can have changed the size or layout: this session has the hold, and has surely not
@@ -261,7 +261,7 @@ impl ZabFs {
                 Ok(Fetched { parts, member: None })
             }
             Layout::Chunks => {
-                let file = self.chunked(view).await;
+                let file = self.data.chunked(view).await;
                 let pieces = file
                     .pieces(offset, length, IO_MAX)
                     .map_err(|error| DataFailure::Rejected(error.to_string()))?;
@@ -273,7 +273,7 @@ impl ZabFs {
     /// Has the data servers send what somebody who reads in sequence will ask for next.
     async fn read_ahead(&self, node: &Node, read: (u64, u32), run: u64) {
         if let Some(view) = node.view().filter(|view| view.layout == Layout::Chunks) {
-            let file = self.chunked(&view).await;
+            let file = self.data.chunked(&view).await;
             let lease = node.writers.get() == 0 && self.meta.trusts_clocks();
             self.data.read_ahead(&self.basis(&view), &file, read, run, view.attr.size, lease);
         }
@@ -298,12 +298,6 @@ impl ZabFs {
             pad(&mut parts, length, u64::from(piece.length));
         }
         Ok(Fetched { parts, member })
-    }
-
-    /// Where the chunks of a file are.
-    pub(super) async fn chunked(&self, view: &FileView) -> ChunkedFile {
-        let pool = self.data.pool(view.pool).await;
-        ChunkedFile { pool: view.pool, inode: view.attr.inode, chunk_size: pool.chunk_size }
     }
 }
 

@@ -145,7 +145,7 @@ impl ZabFs {
         if view.layout != Layout::Chunks {
             return Ok(());
         }
-        let file = self.chunked(&view).await;
+        let file = self.data.chunked(&view).await;
         let groups = self.data.groups_of(&file, 0..view.attr.size);
         // Before it: what is written meanwhile is not covered.
         let was_unsynced = self.unsynced.borrow_mut().remove(&node.inode);
@@ -168,7 +168,7 @@ impl ZabFs {
         if !node.sync_habit.note_write() || node.sync_habit.is_ahead.replace(true) {
             return;
         }
-        let groups = self.data.groups_of(&self.chunked(view).await, written);
+        let groups = self.data.groups_of(&self.data.chunked(view).await, written);
         let (fs, node) = (self.clone(), self.nodes.get(node.inode));
         tokio::task::spawn_local(async move {
             if let Err(failure) = fs.data.sync(generation, groups).await {

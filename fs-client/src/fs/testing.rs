@@ -43,6 +43,7 @@ pub(crate) fn chunk_view(inode: u64, size: u64, data_revision: u64) -> FileView 
         attr: attr(inode, size),
         data_revision,
         pool: PoolId(1),
+        chunk_size: 4096,
         layout: Layout::Chunks,
         truncations: vec![],
         sealed_at: 0,

@@ -15,7 +15,7 @@ use super::node::Node;
 use super::write_plan::{Range, Way, way};
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
-use crate::data::{Basis, ChunkedFile, DataFailure, Piece, PoolShape};
+use crate::data::{Basis, ChunkedFile, DataFailure, Piece, Shape};
 use crate::fuse::Reply;
 use crate::fuse::operation::Write;
 use crate::meta::MetaFailure;
@@ -160,7 +160,7 @@ impl ZabFs {
         }
         // Small writes one after the other: the leader refuses what does not fit into the znode any more.
         if let Some((pool, size)) = node.last_inline()
-            && range.end(size) <= u64::from(self.data.pool(pool).await.inline_limit)
+            && range.end(size) <= u64::from(self.data.inline_limit(pool).await)
         {
             return Ok(Way::Inline);
         }
@@ -169,7 +169,7 @@ impl ZabFs {
     }
 
     async fn way(&self, view: &FileView, range: Range) -> Way {
-        way(view, range, self.data.pool(view.pool).await)
+        way(view, range, self.data.shape(view).await)
     }
 
     async fn write_inline(self: &Rc<Self>, node: &Node, job: &Job) -> Result<Round, Errno> {
@@ -263,7 +263,7 @@ impl ZabFs {
             }
             let start = job.range.start(&view);
             let end = start.checked_add(job.range.length).ok_or(Errno::EFBIG)?;
-            if end > self.chunked(&view).await.size_max() {
+            if end > self.data.chunked(&view).await.size_max() {
                 return Err(Errno::EFBIG);
             }
             if self.is_append(node, &view, start, job).await && self.may_append(node, &view, end).await {
@@ -378,7 +378,7 @@ impl ZabFs {
         mut data: Bytes,
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
-        let chunk_size = u64::from(self.data.pool(view.pool).await.chunk_size);
+        let chunk_size = u64::from(self.data.shape(view).await.chunk_size);
         let end = start + data.len() as u64;
         let border = ((end - 1) / chunk_size * chunk_size).max(start);
         let last = data.split_off((border - start) as usize);
@@ -400,7 +400,7 @@ impl ZabFs {
     ) -> (i64, Result<(), DataFailure>) {
         self.note_unsynced(view.attr.inode);
         let basis = Basis::new(generation, view);
-        let file = self.chunked(view).await;
+        let file = self.data.chunked(view).await;
         let pieces = match file.pieces(offset, data.len() as u64, IO_MAX) {
             Ok(pieces) => pieces,
             Err(error) => return (0, Err(DataFailure::Rejected(error.to_string()))),
@@ -528,8 +528,8 @@ pub(super) fn pieces_of(file: &ChunkedFile, offset: u64, length: u64) -> Result<
 }
 
 /// Whether a write is one data operation.
-pub(super) fn is_one_operation(start: u64, length: u64, pool: PoolShape) -> bool {
-    let chunk_size = u64::from(pool.chunk_size);
+pub(super) fn is_one_operation(start: u64, length: u64, shape: Shape) -> bool {
+    let chunk_size = u64::from(shape.chunk_size);
     length <= u64::from(IO_MAX) && start / chunk_size == (start + length - 1) / chunk_size
 }
 

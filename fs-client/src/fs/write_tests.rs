@@ -27,7 +27,7 @@ fn a_write_waits_for_every_chunk() {
         }
         // Its answer comes after those to the writes.
         let object = protocol::ObjectId { pool: protocol::PoolId(1), inode: InodeId(INODE), chunk: 0 };
-        let basis = Basis { generation: 0, truncations: vec![], ticket: Ticket::default() };
+        let basis = Basis { generation: 0, truncations: vec![], chunk_size: 4096, ticket: Ticket::default() };
         setup
             .client
             .read(&basis, Piece { object, offset: 0, length: 8, at: 0 }, Source::Primary)
@@ -38,6 +38,17 @@ fn a_write_waits_for_every_chunk() {
         setup.world.borrow_mut().held_writes = None;
         setup.world.borrow().released.notify_waiters();
         assert_eq!(writing.await.expect("no panic"), (3 * 4096, Ok(())));
+    });
+}
+
+#[test]
+fn a_file_whose_lock_went_with_the_session_is_not_changed() {
+    run(async {
+        let fs = file_system(&setup().await);
+        let file = FileHandle::new(1, fs.nodes.get(InodeId(INODE)), libc::O_RDWR as u32);
+        file.flocked.set(true);
+        file.lose_session();
+        assert_eq!((file.check_change(), file.check_read()), (Err(Errno::ESTALE), Ok(())));
     });
 }
 

@@ -20,7 +20,6 @@
 //! - RELEASE and writeback of mapped pages are never cut short by a signal.
 
 use super::abi::opcode;
-use super::buffer::{Buffer, Buffers, LEND_SIZE_MIN};
 use super::encode::{Encoded, encode, error};
 use super::fatal::{self, Exit, Verdict};
 use super::mount::Mount;
@@ -30,6 +29,7 @@ use super::parse::{self, Request, expects_reply};
 use super::reply::{Opened, Reply};
 use super::waiting::{Finished, Pending, Signalled, Suspect, Waiting};
 use super::{Filesystem, Interrupt};
+use crate::buffer::{Buffer, Buffers};
 use bytes::Bytes;
 use protocol::Errno;
 use std::fs::File;
@@ -44,6 +44,9 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tracing::Instrument;
 
+/// WRITEs from this size on lend their buffer, in which their data begins with a page; smaller ones are copied out of it, so
+/// that a small piece that is kept for long never pins a large buffer.
+const LEND_SIZE_MIN: usize = 128 << 10;
 /// How often callers and timeouts are looked at while anything is unanswered.
 const PATROL_EVERY: Duration = Duration::from_millis(100);
 /// Most callers looked at per patrol (some 20 µs each).
@@ -111,7 +114,7 @@ impl<F: Filesystem> Dispatcher<F> {
         Ok(Self {
             device: Rc::new(register(mount.device()?)?),
             shared: Rc::new(shared),
-            buffers: Buffers::default(),
+            buffers: Buffers::before_a_page(parse::WRITE_HEAD_SIZE),
             buffer: None,
             setxattr_ext: mount.granted().setxattr_ext(),
             timeout,
@@ -143,7 +146,10 @@ impl<F: Filesystem> Dispatcher<F> {
             };
             if let Some(mut readable) = readable {
                 match self.read_batch()? {
-                    Batch::More => readable.retain_ready(),
+                    Batch::More => {
+                        readable.retain_ready();
+                        tokio::task::yield_now().await;
+                    }
                     Batch::Drained => readable.clear_ready(),
                     Batch::Ended(ended) => return Ok(ended),
                 }
@@ -153,7 +159,6 @@ impl<F: Filesystem> Dispatcher<F> {
                 self.next_patrol = now + PATROL_EVERY;
                 self.patrol(now);
             }
-            tokio::task::yield_now().await;
         }
     }
 

@@ -6,7 +6,7 @@
 //! requests, one after the other.
 
 use super::abi::{IO_PAGES_MAX, IO_SIZE_MAX};
-use super::buffer::RECEIVE_SIZE;
+use crate::buffer::BUFFER_BYTES;
 use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -87,7 +87,7 @@ const MAX_PAGES_AT: usize = 16 + 28;
 /// Answers the kernel's INIT, which mount(2) queued on `device` (blocking).
 pub(super) fn negotiate(mut device: &File) -> io::Result<Granted> {
     let (ours, theirs) = UnixDatagram::pair()?;
-    let mut message = vec![0; RECEIVE_SIZE];
+    let mut message = vec![0; BUFFER_BYTES];
     let length = device.read(&mut message)?;
     ours.send(&message[..length])?;
     // Whatever else `fuser` might want to read ends in an error instead of waiting for ever.

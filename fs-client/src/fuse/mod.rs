@@ -12,7 +12,6 @@
 //! | [`parse`], [`encode`] | bytes to [`Operation`], [`Reply`] to bytes; pure |
 //! | [`interrupt`], [`fatal`] | who wants to stop waiting, and who must |
 //! | [`dispatch`], [`waiting`] | the loop: one thread, any number of requests in flight; which those are |
-//! | [`buffer`] | receive buffers: data of a WRITE is not copied |
 //! | [`notify`] | invalidations; blocking, for threads that serve no requests |
 //! | [`mount`], [`mountinfo`], [`init`] | mount(2), dead mounts, read-ahead, capabilities |
 //!
@@ -27,7 +26,6 @@ use std::future::Future;
 use std::rc::Rc;
 
 pub mod abi;
-pub mod buffer;
 pub mod dispatch;
 pub mod encode;
 pub mod fatal;

@@ -11,6 +11,7 @@ use crush::CrushMap;
 use protocol::meta::{
     BALANCE_MOVES_MAX, BalanceOrder, BalanceReport, BalanceStatus, MetaError, MetaReply, Shares,
 };
+use std::borrow::Cow;
 
 /// How often the leader looks whether it should balance by itself, in milliseconds.
 pub(super) const BALANCE_INTERVAL_MS: u64 = 5_000;
@@ -101,15 +102,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
 impl<D: Disk, T> Core<D, T> {
     /// What moves, as the committed map is.
     fn proposal(&self, moves_max: usize) -> Proposal {
-        let map = self.machine.map();
-        match self.planner.crush(&map.crush) {
-            Some(crush) => propose(map, crush, moves_max),
-            // Before the planner's first look at this map, which is the next tick's.
-            None => match CrushMap::parse_text(&map.crush) {
-                Ok(crush) => propose(map, &crush, moves_max),
-                Err(_) => Proposal::default(),
-            },
-        }
+        propose(self.machine.map(), &self.crush(), moves_max)
+    }
+
+    /// The committed CRUSH map; one without devices before there is any.
+    pub(super) fn crush(&self) -> Cow<'_, CrushMap> {
+        let text = &self.machine.map().crush;
+        // Before the planner's first look at this map, which is the next tick's.
+        let parse = || CrushMap::parse_text(text).ok().filter(|_| !text.is_empty());
+        let parsed = || Cow::Owned(parse().unwrap_or_else(|| crush::flat_hosts(&[])));
+        self.planner.crush(text).map_or_else(parsed, Cow::Borrowed)
     }
 
     fn balances_itself(&self) -> bool {

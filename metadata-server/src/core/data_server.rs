@@ -13,6 +13,9 @@ use protocol::{DataServerId, SessionId};
 
 /// Bounds of a data server's session timeout in milliseconds.
 const TIMEOUT_MS: std::ops::RangeInclusive<u32> = 1_000..=60_000;
+/// What is said of a server that has lost all it had.
+pub(super) const EMPTIED: &str = "is back with another store: what it held is copied to it anew. If its disk is only not mounted, stop it, \
+                                  mount the disk and start it";
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn register(&mut self, said: Box<DataServerRegistration>) -> Flow {
@@ -34,6 +37,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             said.incarnation,
             if said.clean { "nothing lost" } else { "after an unclean stop" }
         );
+        if self.core.machine.map().data_servers.get(&server).is_some_and(|info| info.store != said.store) {
+            tracing::warn!("data server {server} {EMPTIED}");
+            self.core.leader.emptied.insert(server, self.now.ms);
+        }
         let new = NewSession {
             nonce: said.store.0 ^ u128::from(said.incarnation),
             timeout_ms: said.timeout_ms.clamp(*TIMEOUT_MS.start(), *TIMEOUT_MS.end()),

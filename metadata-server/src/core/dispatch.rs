@@ -148,6 +148,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.change(|prep| prep.declare_lost(nonce, server), declared)
             }
             MetaRequest::Balance { nonce, order } => self.balance(nonce, order),
+            MetaRequest::GetCrush => {
+                self.change(|prep| prep.crush_text(), |text| Step::Say(Ok(MetaReply::Crush(text))))
+            }
+            MetaRequest::SetCrush { text, dry_run } => {
+                if !dry_run {
+                    tracing::info!("an administrator sets a CRUSH map of {} bytes", text.len());
+                }
+                let set = |change| Step::Say(Ok(MetaReply::CrushSet(change)));
+                self.change(|prep| prep.set_crush(&text, dry_run), set)
+            }
             MetaRequest::Sync => self.confirm(Step::Synced),
             MetaRequest::Backup => self.confirm(Step::Backup),
             MetaRequest::Status
@@ -199,7 +209,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::ChangeMetadataServers(_) if peer.role != Role::Admin => {
                 refuse("only administrators change who the metadata servers are")
             }
-            MetaRequest::Balance { .. } if peer.role != Role::Admin => {
+            MetaRequest::Balance { .. } | MetaRequest::GetCrush | MetaRequest::SetCrush { .. }
+                if peer.role != Role::Admin =>
+            {
                 refuse("only administrators move placement groups")
             }
             MetaRequest::Fsck(_) if peer.role != Role::Admin => {

@@ -6,7 +6,7 @@ use super::leases::Leases;
 use crate::state::planner::Positions;
 use crate::state::record::{Session, SessionKind};
 use protocol::map::{ClusterMap, DataServerInfo};
-use protocol::meta::{DataServerReport, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
+use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
 use protocol::replication::Position;
 use protocol::{DataServerId, PgId, PoolId, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -86,6 +86,8 @@ pub struct LeaderMemory {
     pub positions: Positions,
     /// Data servers that hold data of another life of the cluster.
     pub strangers: BTreeSet<DataServerId>,
+    /// Data servers that came back with another store in this leadership, and when.
+    pub emptied: BTreeMap<DataServerId, u64>,
     /// Since when data servers are down.
     pub down_since: BTreeMap<DataServerId, u64>,
     /// What clients may remember.
@@ -273,9 +275,21 @@ impl LeaderMemory {
         sum
     }
 
+    /// Bytes that the running servers on one file system use, and those that they could.
+    pub fn shared_room(&self, map: &ClusterMap, disk: DiskRoom) -> (u64, u64) {
+        let running =
+            self.reports.iter().filter(|(id, _)| map.data_servers.get(id).is_some_and(|info| info.up));
+        let sharing = running.filter_map(|(_, report)| {
+            Some((report.used, report.disk.filter(|own| own.file_system == disk.file_system)?))
+        });
+        sharing.fold((0, disk.growth), |(all, room), (used, own)| {
+            (used.saturating_add(all), room.saturating_add(used).saturating_add(own.spare))
+        })
+    }
+
     /// Space of a pool, replicas counted once: what is in it, and what can be written until the first of the data servers
     /// that hold it is full. Each server's share is that of the pool's groups which are on it, so that the one that fills
-    /// up first decides. `None` while none of them has reported.
+    /// up first decides; or the file system that does, with all servers on it. `None` while none of them has reported.
     pub fn space(&self, map: &ClusterMap, pool: PoolId, full: FullRatios) -> Option<Space> {
         let (mut groups, mut on) = (0u64, BTreeMap::<DataServerId, u64>::new());
         for (_, config) in map.pgs.iter().filter(|(pg, _)| pg.pool == pool) {
@@ -284,12 +298,21 @@ impl LeaderMemory {
                 *on.entry(member.server).or_default() += 1;
             }
         }
-        let free = |(server, count): (&DataServerId, &u64)| {
-            let report = self.reports.get(server).filter(|report| report.capacity > 0)?;
-            let left = u128::from(full.full_at(report.capacity).saturating_sub(report.used));
-            Some((left * u128::from(groups) / u128::from(*count)) as u64)
-        };
-        let free = on.iter().filter_map(free).min()?;
+        // Bytes left, and how many groups share them.
+        let (mut servers, mut file_systems) = (Vec::new(), BTreeMap::<u64, (u64, u64)>::new());
+        for (server, count) in on {
+            let Some(report) = self.reports.get(&server).filter(|report| report.capacity > 0) else {
+                continue;
+            };
+            servers.push((full.full_at(report.capacity).saturating_sub(report.used), count));
+            if let Some(disk) = report.disk {
+                let (left, sharing) = file_systems.entry(disk.file_system).or_insert((disk.growth, 0));
+                (*left, *sharing) = (left.saturating_add(disk.spare), *sharing + count);
+            }
+        }
+        let free =
+            |(left, count): (u64, u64)| (u128::from(left) * u128::from(groups) / u128::from(count)) as u64;
+        let free = servers.into_iter().chain(file_systems.into_values()).map(free).min()?;
         let stored: u64 = self
             .led_groups(map)
             .filter(|(_, pg, _)| pg.pool == pool)
@@ -435,6 +458,15 @@ mod tests {
         assert_eq!(report(2, 1000, 100, 0).free, 700, "what 2 has left suffices for twice as much");
         assert_eq!(report(3, 300, 100, 0).free, 340, "170 left, for half of what is written");
         assert_eq!(report(3, 300, 290, 0).free, 0, "full");
+        let mut free_on = |file_systems: [u64; 3]| {
+            for (report, file_system) in memory.reports.values_mut().zip(file_systems) {
+                let disk = Some(DiskRoom { file_system, spare: 20, growth: 400 });
+                (report.capacity, report.used, report.disk) = (1000, 0, disk);
+            }
+            memory.space(&map, PoolId(1), full).map(|space| space.free)
+        };
+        assert_eq!(free_on([1, 2, 3]), Some(420), "others have filled the disks");
+        assert_eq!(free_on([7, 7, 7]), Some(230), "both copies are on one disk");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use super::flow::Asker;
 use super::{Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
+use crate::state::prep::data::chunk_size;
 use crate::state::prep::{Prep, load};
 use crate::state::record::{Inode, Purge};
 use protocol::data::{DataReply, DataRequest, ObjectContext};
@@ -235,7 +236,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let floor = purge.truncations.last().map_or(0, |t| t.seq);
         let request = |Extent { pg, pg_num }: Extent| {
             let (server, address) = self.address(pg)?;
-            let (truncations, chunk_size) = (purge.truncations.clone(), pool.chunk_size);
+            let (truncations, chunk_size) = (purge.truncations.clone(), pool.chunk_size_of(purge.chunk_size));
             Ok((
                 server,
                 address,
@@ -276,6 +277,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let fence: Option<MapEpoch> =
             load(&state, &key::system("fence")).map_err(|error| error.to_string())?;
         let map = self.core.machine.map();
+        let chunk_size = chunk_size(&state, &inode).map_err(|error| error.to_string())?;
         let request = |chunk| {
             let object = ObjectId { pool: inode.pool, inode: id, chunk };
             let (pg, config) = map.locate(object).ok_or("its pool has no groups")?;
@@ -284,13 +286,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 ticket: Ticket::default(),
                 object,
                 pg_num: config.pg_num,
+                chunk_size,
                 truncations: inode.truncations.clone(),
                 fence: fence.unwrap_or_default(),
             };
             Ok((server, address, DataRequest::Measure { context }))
         };
-        let chunk_size = u64::from(map.pools.get(&inode.pool).ok_or("its pool is gone")?.chunk_size);
-        let chunk = |byte: u64| u32::try_from(byte / chunk_size).unwrap_or(u32::MAX);
+        let chunk = |byte: u64| u32::try_from(byte / u64::from(chunk_size)).unwrap_or(u32::MAX);
         // Behind a chunk that is lost the file has no end that anybody knows.
         let is_there = |chunk: &u32| {
             let found = map.locate(ObjectId { pool: inode.pool, inode: id, chunk: *chunk });
@@ -331,10 +333,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Where the bytes of a file end that was measured from the chunk of its committed size on.
     fn end_in(&self, id: InodeId, replies: &[DataReply]) -> Result<u64, TrimFailed> {
         let failed = |why: String| TrimFailed { silent: None, why };
-        let inode = load::<Inode>(&self.core.machine.committed(), &key::inode(id));
+        let state = self.core.machine.committed();
+        let inode = load::<Inode>(&state, &key::inode(id));
         let Some(inode) = inode.map_err(|error| failed(error.to_string()))? else { return Ok(0) };
-        let pool = self.core.machine.map().pools.get(&inode.pool);
-        let chunk_size = u64::from(pool.ok_or_else(|| failed("its pool is gone".to_owned()))?.chunk_size);
+        let chunk_size = u64::from(chunk_size(&state, &inode).map_err(|error| failed(error.to_string()))?);
         let mut end = 0;
         for (chunk, reply) in (inode.attr.size / chunk_size..).zip(replies) {
             match reply {

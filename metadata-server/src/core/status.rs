@@ -1,18 +1,24 @@
 //! The cluster as one server sees it.
 
+use super::data_server::EMPTIED;
 use super::{Turn, room};
 use crate::state::layers::Disk;
-use crate::state::prep::pool::{class_names, parse_rule};
+use crate::state::prep::pool::{failure_domain, rule_name};
 use crate::state::prep::{DEFAULT_POOL, load};
 use crate::state::record::{Inode, SessionKind};
 use crate::state::{key, planner};
+use crush::CrushMap;
+use protocol::map::Pool;
 use protocol::meta::{
     ClusterStatus, DataServerReport, DataServerStatus, FullRatios, MetadataMember, MetadataServerStatus,
-    PoolStatus, Refusals, SessionStatus, Space,
+    PoolStatus, Refusals, SERVER_DOMAIN, SessionStatus, Space,
 };
 use protocol::{DataServerId, InodeId, MetadataServerId, PoolId, Revision};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
+/// That a server came back empty is said while it is being filled, for an hour at most.
+const EMPTIED_SAID_MS: u64 = 3_600_000;
 
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Everything from the leader; from others what they know themselves.
@@ -21,7 +27,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let map = core.machine.map();
         let progress = core.machine.progress();
         let reports = &core.leader.reports;
-        let ratios = self.full_ratios();
+        let (ratios, crush) = (self.full_ratios(), core.crush());
         let mut space = self.space_of(DEFAULT_POOL);
         space.inodes = core.machine.inodes();
         ClusterStatus {
@@ -44,13 +50,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
                         address: info.address,
                         up: info.up,
                         in_cluster: info.reweight > 0,
-                        class: load(&core.machine.committed(), &key::map_class(*id)).ok().flatten(),
+                        class: crush.device_class(id.0 as i32).map(str::to_owned),
                         capacity: report.map_or(0, |r| r.capacity),
                         used: report.map_or(0, |r| r.used),
                         groups: map.pgs.values().filter(member).count() as u32,
                         primaries: map.pgs.values().filter(primary).count() as u32,
                         corrupt_blocks: report.map_or(0, |r| r.corrupt_blocks),
                         refused: report.map_or(0, |r| r.refused),
+                        outdated: report.map_or(0, |r| r.outdated),
                         silent_ms: core.leader.silence(self.now.ms, *id),
                         failure: info.failure.clone(),
                     }
@@ -62,10 +69,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             sessions: self.client_sessions(),
             recovery: core.leader.recovery(map),
             scrub: core.leader.scrub_summary(map),
-            pools: self.pools(),
+            pools: self.pools(&crush),
             refusals: Refusals { requests: core.refused.get(), ..self.quorum.refusals() },
             full_ratios: ratios,
-            warnings: [self.space_warnings(ratios), self.vote_warnings()].concat(),
+            warnings: [self.space_warnings(ratios), self.placement_warnings(&crush), self.vote_warnings()]
+                .concat(),
             balance: self.balance_status(),
         }
     }
@@ -111,8 +119,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let warning = |(id, report): (&DataServerId, &DataServerReport)| {
             let is_up = map.data_servers.get(id).is_some_and(|server| server.up);
             let percent = report.used as f64 * 100.0 / report.capacity.max(1) as f64;
-            if !is_up || report.capacity == 0 || report.used < ratios.nearfull_at(report.capacity) {
+            if !is_up || report.capacity == 0 {
                 return None;
+            }
+            if report.used < ratios.nearfull_at(report.capacity) {
+                let (used, room) = self.core.leader.shared_room(map, report.disk?);
+                return (used > 0 && used >= ratios.nearfull_at(room)).then(|| {
+                    let percent = used as f64 * 100.0 / room as f64;
+                    format!("data server {id} is nearly full ({percent:.1} % of what its file system has room for); delete files or add data servers")
+                });
             }
             Some(if report.used >= ratios.full_at(report.capacity) {
                 format!(
@@ -129,12 +144,43 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.core.leader.reports.iter().filter_map(warning).chain(own).collect()
     }
 
-    fn pools(&self) -> Vec<PoolStatus> {
+    fn placement_warnings(&self, crush: &CrushMap) -> Vec<String> {
+        let (map, in_reach) = (self.core.machine.map(), crush.devices_in_reach());
+        let servers = map
+            .data_servers
+            .iter()
+            .filter(|(id, info)| info.reweight > 0 && !in_reach.contains(&(id.0 as i32)));
+        let strays = servers.map(|(id, info)| {
+            format!(
+                "data server {id} on host {} gets no data, as no rule of the CRUSH map reaches it: 'zabfs crush get', \
+                 'zabfs crush move' and 'zabfs crush set' give it a place",
+                crush::host_name(&info.host)
+            )
+        });
+        let pools = map.pools.values().filter(|pool| crush.rule(pool.rule).is_none());
+        let unplaced = pools.map(|Pool { name, .. }| {
+            format!("no data server is left of the class that pool '{name}' takes: give one that class, or the pool another")
+        });
+        let is_filled = |id: &&DataServerId| {
+            map.pgs.values().any(|config| config.learners.iter().any(|m| m.server == **id))
+        };
+        let emptied = self
+            .core
+            .leader
+            .emptied
+            .iter()
+            .filter(|(_, at)| self.now.ms.saturating_sub(**at) < EMPTIED_SAID_MS);
+        let emptied =
+            emptied.map(|(id, _)| id).filter(is_filled).map(|id| format!("data server {id} {EMPTIED}"));
+        strays.chain(unplaced).chain(emptied).collect()
+    }
+
+    fn pools(&self, crush: &CrushMap) -> Vec<PoolStatus> {
         let (map, state) = (self.core.machine.map(), self.core.machine.committed());
-        let (classes, ratios) = (class_names(&state).unwrap_or_default(), self.full_ratios());
+        let ratios = self.full_ratios();
         let mut pools: BTreeMap<PoolId, PoolStatus> = BTreeMap::new();
         for (id, pool) in &map.pools {
-            let (failure_domain, class) = parse_rule(pool.rule);
+            let spread = crush.spread(pool.rule);
             let inodes: Option<u64> = load(&state, &key::pool_inodes(*id)).ok().flatten();
             let status = PoolStatus {
                 id: *id,
@@ -143,8 +189,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 size: pool.size,
                 min_size: pool.min_size,
                 pg_num: pool.pg_num,
-                failure_domain,
-                class: class.and_then(|class| classes.get(class).cloned()),
+                rule: rule_name(crush, pool.rule),
+                failure_domain: spread.map_or(SERVER_DOMAIN, failure_domain).to_owned(),
+                class: spread.and_then(|spread| spread.class).map(str::to_owned),
                 chunk_size: pool.chunk_size,
                 inline_limit: pool.inline_limit,
                 groups: planner::states_of(map, *id).into_iter().collect(),

@@ -84,6 +84,7 @@ pub(super) struct Facts {
     pub(super) is: u16,
     pub(super) nlink: u32,
     pub(super) pool: u32,
+    pub(super) chunk_size: u32,
     pub(super) chunks_high: u32,
     pub(super) size: u64,
     pub(super) allocated: u64,
@@ -141,6 +142,7 @@ impl Facts {
         self.kind = attr.kind as u8;
         self.nlink = attr.nlink;
         self.pool = inode.pool.0;
+        self.chunk_size = inode.chunk_size;
         self.chunks_high = inode.chunks_high;
         self.size = attr.size;
         self.allocated = inode.allocated;
@@ -230,8 +232,8 @@ impl Facts {
         say(self.has(TWO_TRUNCATIONS) && !is_swept, Suspicion::Truncations);
         let inline = u64::from(self.inline);
         say(inline > 0 && (is_chunked || inline > self.size), Suspicion::Inline);
-        let chunk_size =
-            u64::from(pools.get(&PoolId(self.pool)).map_or(CHUNK_SIZE_DEFAULT, |p| p.chunk_size)).max(1);
+        let chunk_size = pools.get(&PoolId(self.pool)).map(|pool| pool.chunk_size_of(self.chunk_size));
+        let chunk_size = u64::from(chunk_size.unwrap_or(CHUNK_SIZE_DEFAULT)).max(1);
         let chunks = self.size.div_ceil(chunk_size);
         say(is_chunked && u64::from(self.chunks_high) < chunks, Suspicion::ChunkBound);
         say(self.has(MISPLACED) || self.has(OTHER_POOL), Suspicion::Objects);

@@ -28,7 +28,7 @@ pub fn compare(
             continue;
         }
         (count, bytes) = (count + 1, bytes + object.allocated);
-        let end = u64::from(object.chunk) * u64::from(settings.chunk_size) + object.size;
+        let end = u64::from(object.chunk) * u64::from(settings.chunk_size_of(file.chunk_size)) + object.size;
         // An object without bytes shows nothing wherever it is, as long as the file is in chunks.
         beyond += u64::from(end > file.size && object.size > 0);
     }

@@ -40,6 +40,7 @@ fn pool() -> Pool {
         rule: 0,
         chunk_size: CHUNK as u32,
         inline_limit: 16_384,
+        first_chunk_size: None,
     }
 }
 
@@ -91,6 +92,7 @@ impl Rows {
             btime: zero,
         };
         self.put(&Inode {
+            chunk_size: 0,
             attr,
             parent,
             allocated: 0,
@@ -459,6 +461,7 @@ fn a_files_layout_is_made_right() {
             strays: false,
             truncations: vec![Truncation { seq: 9, size: 0 }],
             deleted: true,
+            chunk_size: 0,
         };
         rows.0.insert(key::purge(BIG), encode(&purge));
     };

@@ -7,7 +7,7 @@
 use super::planner;
 use crush::balance::{Domains, Fullness, Request};
 use crush::{CrushMap, Scratch};
-use protocol::map::{ClusterMap, Overrides, Pool, WEIGHT_ONE};
+use protocol::map::{ClusterMap, DataServerInfo, Overrides, Pool, WEIGHT_ONE};
 use protocol::meta::{PoolBalance, ReplicaMove, Shares};
 use protocol::{DataServerId, PgId, PoolId};
 
@@ -70,16 +70,29 @@ impl<'a> Targets<'a> {
         let pg = PgId { pool: self.id, seed };
         let x = crush::pps(self.id.0, seed, self.pool.pg_num);
         let (rule, size) = (self.pool.rule, self.pool.size as usize);
-        self.crush.do_rule(rule, x, size, self.weights, &mut self.scratch, &mut self.devices);
+        self.crush.do_rule_in_pool(
+            self.id.0.into(),
+            rule,
+            x,
+            size,
+            self.weights,
+            &mut self.scratch,
+            &mut self.devices,
+        );
         let update = self.map.overrides.get(&pg).and_then(|overrides| {
             let pairs = devices_of(overrides);
             let in_force = self.domains.as_ref().map(|domains| domains.place(&mut self.devices, &pairs));
             let to = servers_of(&in_force.unwrap_or_default());
             (to != *overrides).then(|| OverrideUpdate { pg, based_on: overrides.clone(), to })
         });
-        let known = |id: &DataServerId| self.map.data_servers.contains_key(id);
-        let servers = self.devices.iter().filter_map(|d| u32::try_from(*d).ok().map(DataServerId));
-        (servers.filter(known).collect(), update)
+        let mut servers = Vec::with_capacity(size);
+        for id in self.devices.iter().filter_map(|device| u32::try_from(*device).ok().map(DataServerId)) {
+            // An administrator's rule may name a device twice, or take one that is out without choosing it.
+            if self.weights.get(id.0 as usize).is_some_and(|weight| *weight > 0) && !servers.contains(&id) {
+                servers.push(id);
+            }
+        }
+        (servers, update)
     }
 }
 
@@ -170,10 +183,17 @@ pub fn worst<'a>(pools: impl IntoIterator<Item = &'a PoolBalance>) -> Shares {
 
 /// Reweight by device id, 0 for ids that do not exist.
 pub(super) fn weights(map: &ClusterMap) -> Vec<u32> {
-    let len = map.data_servers.keys().next_back().map_or(0, |id| id.0 as usize + 1);
-    let mut weights = vec![0; len];
-    for (id, info) in &map.data_servers {
-        weights[id.0 as usize] = info.reweight.min(WEIGHT_ONE);
+    weights_of(map.data_servers.iter())
+}
+
+/// The same of servers in the order of their numbers.
+pub(super) fn weights_of<'a>(
+    servers: impl Iterator<Item = (&'a DataServerId, &'a DataServerInfo)>,
+) -> Vec<u32> {
+    let mut weights = Vec::new();
+    for (id, info) in servers {
+        weights.resize(id.0 as usize, 0);
+        weights.push(info.reweight.min(WEIGHT_ONE));
     }
     weights
 }

@@ -296,7 +296,10 @@ impl Examination<'_> {
         }
         if inode.chunked {
             let pool = find::<Pool>(self.view, &key::map_pool(inode.pool))?.value();
-            let counted = chunks(inode.attr.size, pool.map_or(CHUNK_SIZE_DEFAULT, |pool| pool.chunk_size));
+            let counted = chunks(
+                inode.attr.size,
+                pool.map_or(CHUNK_SIZE_DEFAULT, |pool| pool.chunk_size_of(inode.chunk_size)),
+            );
             if inode.chunks_high < counted {
                 self.say(FsckProblem::ChunkBound { found: inode.chunks_high, counted });
             }

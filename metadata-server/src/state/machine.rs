@@ -4,7 +4,7 @@ use super::key::{self, Key};
 use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
 use super::prep::{Prep, PrepError, load};
-use super::record::{Counters, FORMAT_VERSION, Progress, encode};
+use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::txn::Txn;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
@@ -74,7 +74,7 @@ pub enum ApplyError {
 }
 
 impl<D: Disk> Machine<D> {
-    /// The state that `disk` holds. Refuses any format but this version's: no release wrote an older one.
+    /// The state that `disk` holds. Refuses formats that this version does not read.
     pub fn open(disk: D) -> Result<Self, StoreError> {
         let layers = Layers::new(disk);
         let state = layers.committed();
@@ -84,7 +84,7 @@ impl<D: Disk> Machine<D> {
                 "it has format {format} and this version reads formats up to {FORMAT_VERSION}: install a newer zabfs"
             )));
         }
-        if format < FORMAT_VERSION {
+        if format < FORMAT_VERSION_OLDEST {
             return Err(StoreError(format!(
                 "it has format {format}, which only versions before the first release wrote and this one does not read: \
                  copy the files with the version that wrote it into a new cluster"

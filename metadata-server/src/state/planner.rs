@@ -370,6 +370,7 @@ mod tests {
                 rule: 0,
                 chunk_size: 1,
                 inline_limit: 1,
+                first_chunk_size: None,
             };
             map.pools.insert(PoolId(1), pool);
             let hosts: Vec<_> =

@@ -7,8 +7,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use zab::mutant;
 
 /// Version of everything in this file and in [`super::key`]. A server refuses a newer one. 2: the system table may have a
-/// generation, which one that knows version 1 would not heed.
-pub const FORMAT_VERSION: u32 = 2;
+/// generation, which one that knows version 1 would not heed. 3: files may have another chunk size than their pool, and the
+/// CRUSH map may be an administrator's.
+pub const FORMAT_VERSION: u32 = 3;
+/// The oldest that is read. A state has the newest from the first transaction on that needs it.
+pub const FORMAT_VERSION_OLDEST: u32 = 2;
 
 /// An inode (= znode).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +61,9 @@ pub struct Inode {
     /// `deferred_by` may have appended bytes up to here; see [`Self::open_end`].
     #[serde(deserialize_with = "or_default")]
     pub reach: u64,
+    /// Of a file, in bytes: see [`Pool::chunk_size_of`](protocol::map::Pool::chunk_size_of).
+    #[serde(deserialize_with = "or_default")]
+    pub chunk_size: u32,
 }
 
 /// Rows end before this field if they were written when there was none.
@@ -155,6 +161,9 @@ pub struct Purge {
     pub truncations: Vec<Truncation>,
     /// The inode itself is gone.
     pub deleted: bool,
+    /// As in [`Inode`].
+    #[serde(deserialize_with = "or_default")]
+    pub chunk_size: u32,
 }
 
 /// Numbers that are handed out or counted.
@@ -242,6 +251,7 @@ mod tests {
             sealed_by: None,
             sealed_at: 0,
             reach: 0,
+            chunk_size: 0,
         }
     }
 
@@ -260,11 +270,11 @@ mod tests {
     fn inodes_that_were_written_before_they_had_the_last_fields_are_read() {
         let inode = file(7);
         let bytes = encode(&inode);
-        for missing in 1..=3 {
+        for missing in 1..=4 {
             let old = &bytes[..bytes.len() - missing];
             assert_eq!(postcard::from_bytes::<Inode>(old), Ok(inode.clone()));
         }
-        assert!(postcard::from_bytes::<Inode>(&bytes[..bytes.len() - 4]).is_err(), "that is damaged");
+        assert!(postcard::from_bytes::<Inode>(&bytes[..bytes.len() - 5]).is_err(), "that is damaged");
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod listing;
 mod locks;
 pub(crate) mod model;
 pub(crate) mod objects;
+mod placement;
 mod pools;
 pub(crate) mod runs;
 mod truncation;

@@ -7,7 +7,7 @@ use metadata_server::state::balance::{OVERRIDES_MAX, OverrideUpdate};
 use metadata_server::state::key;
 use metadata_server::state::prep::{NewSession, PgUpdate, Prep, PrepError, Registration};
 use metadata_server::state::record::SessionKind;
-use protocol::map::{FailureDomain, Member, PgChange, PgConfig, Pool};
+use protocol::map::{Member, PgChange, PgConfig, Pool};
 use protocol::meta::{
     DataServerRegistration, LossReport, MetaError, MetaReply, NewNode, POOL_XATTR, PoolChange, PoolSettings,
     ReadOp, SetAttr, WriteOp, XattrMode,
@@ -15,37 +15,39 @@ use protocol::meta::{
 use protocol::{DataServerId, EntryName, Errno, FileKind, InodeId, PgId, PoolId, SessionId, StoreUuid};
 
 /// Administrators and data servers beside the clients of a [`World`].
-struct Cluster {
-    world: World,
+pub(super) struct Cluster {
+    pub(super) world: World,
     session: SessionId,
     nonce: u128,
 }
 
 impl Cluster {
     /// Data servers by host.
-    fn new(hosts: &[&str]) -> Self {
+    pub(super) fn new(hosts: &[&str]) -> Self {
         let mut world = World::new();
         let session = world.open_session();
         let mut cluster = Cluster { world, session, nonce: 1 };
-        for (id, host) in (1..).zip(hosts) {
-            let said = DataServerRegistration {
-                store: StoreUuid(u128::from(id)),
-                incarnation: 1,
-                clean: true,
-                address: "127.0.0.1:1".parse().expect("an address"),
-                host: (*host).into(),
-                capacity: 1 << 40,
-                timeout_ms: 1000,
-                positions: vec![],
-            };
-            let server = DataServerId(id);
-            let registration = Registration { server, session: SessionId(u64::from(id) + 900), said: &said };
-            cluster.decide(|prep| prep.register(&registration)).expect("it registers");
-        }
+        (1..).zip(hosts).for_each(|(id, host)| cluster.register(id, host));
         cluster
     }
 
-    fn decide<T>(
+    pub(super) fn register(&mut self, id: u32, host: &str) {
+        let said = DataServerRegistration {
+            store: StoreUuid(u128::from(id)),
+            incarnation: 1,
+            clean: true,
+            address: "127.0.0.1:1".parse().expect("an address"),
+            host: host.into(),
+            capacity: 1 << 40,
+            timeout_ms: 1000,
+            positions: vec![],
+        };
+        let server = DataServerId(id);
+        let registration = Registration { server, session: SessionId(u64::from(id) + 900), said: &said };
+        self.decide(|prep| prep.register(&registration)).expect("it registers");
+    }
+
+    pub(super) fn decide<T>(
         &mut self,
         decide: impl FnOnce(&mut Prep<'_>) -> Result<T, PrepError>,
     ) -> Result<T, MetaError> {
@@ -66,7 +68,7 @@ impl Cluster {
         self.change(PoolChange::Create { name: name.into(), settings })
     }
 
-    fn set(&mut self, name: &str, settings: PoolSettings) -> Result<Vec<String>, MetaError> {
+    pub(super) fn set(&mut self, name: &str, settings: PoolSettings) -> Result<Vec<String>, MetaError> {
         self.change(PoolChange::Set { name: name.into(), settings })
     }
 
@@ -74,11 +76,11 @@ impl Cluster {
         self.change(PoolChange::Remove { name: name.into() })
     }
 
-    fn class(&mut self, server: u32, class: Option<&str>) -> Result<(), MetaError> {
+    pub(super) fn class(&mut self, server: u32, class: Option<&str>) -> Result<(), MetaError> {
         self.decide(|prep| prep.set_class(DataServerId(server), class))
     }
 
-    fn pool(&self, name: &str) -> (PoolId, Pool) {
+    pub(super) fn pool(&self, name: &str) -> (PoolId, Pool) {
         let pools = &self.world.leader.machine.map().pools;
         let (id, pool) = pools.iter().find(|(_, pool)| pool.name == name).expect("the pool exists");
         (*id, pool.clone())
@@ -117,12 +119,12 @@ fn entry(name: &str) -> EntryName {
     EntryName::new(name).expect("a legal name")
 }
 
-fn sizes(size: u32, min_size: u32) -> PoolSettings {
+pub(super) fn sizes(size: u32, min_size: u32) -> PoolSettings {
     PoolSettings { size: Some(size), min_size: Some(min_size), ..PoolSettings::default() }
 }
 
 /// What the refusal says.
-fn why<T: std::fmt::Debug>(result: Result<T, MetaError>) -> String {
+pub(super) fn why<T: std::fmt::Debug>(result: Result<T, MetaError>) -> String {
     match result {
         Err(MetaError::Refused(why)) => why,
         other => panic!("this is no refusal: {other:?}"),
@@ -183,8 +185,6 @@ fn what_is_fixed_is_refused_and_what_is_unwise_is_said() {
     let groups = |pg_num| one(PoolSettings { pg_num: Some(pg_num), ..PoolSettings::default() });
     assert!(why(cluster.set("data", groups(31))).contains("never merged"));
     assert!(why(cluster.set("data", groups(4097))).contains("1 to 4096"));
-    let chunk = one(PoolSettings { chunk_size: Some(1 << 20), ..PoolSettings::default() });
-    assert!(why(cluster.set("data", chunk)).contains("fixed"));
     assert!(why(cluster.set("nothing", sizes(2, 1))).contains("no pool"));
     assert!(
         why(cluster.set("data", PoolSettings { size: Some(1), ..PoolSettings::default() }))
@@ -198,9 +198,23 @@ fn what_is_fixed_is_refused_and_what_is_unwise_is_said() {
     // Two servers on one host are two failure domains only if servers are what counts.
     let mut cluster = Cluster::new(&["a", "a", "b"]);
     assert!(cluster.set("data", sizes(3, 2)).expect("it may")[0].contains("2 hosts are in"));
-    let server = PoolSettings { failure_domain: Some(FailureDomain::Server), ..PoolSettings::default() };
+    let server = PoolSettings { failure_domain: Some("server".into()), ..PoolSettings::default() };
     assert_eq!(cluster.set("data", server), Ok(vec![]));
     assert_eq!(cluster.pool("data").1.rule, 1);
+}
+
+#[test]
+fn a_file_keeps_the_chunk_size_that_its_pool_had_when_it_was_made() {
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    let mut files = vec![cluster.make(InodeId::ROOT, "first", FileKind::File)];
+    for chunk_size in [1 << 20, 64 << 10] {
+        let settings = PoolSettings { chunk_size: Some(chunk_size), ..PoolSettings::default() };
+        assert_eq!(cluster.set("data", settings), Ok(vec![]));
+        files.push(cluster.make(InodeId::ROOT, &chunk_size.to_string(), FileKind::File));
+    }
+    let sizes: Vec<u32> = files.iter().map(|file| cluster.world.view(*file).chunk_size).collect();
+    assert_eq!(sizes, [4 << 20, 1 << 20, 64 << 10]);
+    assert_eq!(cluster.pool("data").1.chunk_size_of(0), 4 << 20, "of a file whose record names none");
 }
 
 #[test]
@@ -472,7 +486,7 @@ fn a_start_with_a_little_less_free_space_moves_no_data() {
 }
 
 /// A data server's process ends.
-fn leave(cluster: &mut Cluster, server: DataServerId) {
+pub(super) fn leave(cluster: &mut Cluster, server: DataServerId) {
     let incarnation = cluster.world.leader.machine.map().data_servers[&server].incarnation;
     let said = said_again(cluster, server, incarnation);
     let new = NewSession {

@@ -62,6 +62,8 @@ pub enum FsckMend {
 pub struct FsckFile {
     /// The pool of its chunks.
     pub pool: PoolId,
+    /// As its record says: see [`Pool::chunk_size_of`](crate::map::Pool::chunk_size_of).
+    pub chunk_size: u32,
     /// Its bytes are in chunks.
     pub chunked: bool,
     /// Bytes.

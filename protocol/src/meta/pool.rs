@@ -1,12 +1,25 @@
 //! Pools as administrators see and change them.
 
 use crate::id::PoolId;
-use crate::map::FailureDomain;
 use serde::{Deserialize, Serialize};
 
 /// Extended attribute that names the pool: of a directory the one that new files below it get, of a file the one
 /// that its chunks are in. Not listed, so that tools that copy attributes do not copy it.
 pub const POOL_XATTR: &[u8] = b"zabfs.pool";
+
+/// The failure domain of rules that keep replicas on different data servers, and no further apart.
+pub const SERVER_DOMAIN: &str = "server";
+/// Longest CRUSH map that a cluster takes, as text, in bytes: about 10,000 data servers.
+pub const CRUSH_BYTES_MAX: usize = 512 << 10;
+
+/// What another CRUSH map means for the pools.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CrushChange {
+    /// Replicas of all placement groups.
+    pub replicas: u32,
+    /// Those of them that CRUSH wants on other servers than before.
+    pub moving: u32,
+}
 
 /// What is to become of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,11 +54,13 @@ pub struct PoolSettings {
     pub min_size: Option<u32>,
     /// Number of placement groups.
     pub pg_num: Option<u32>,
-    /// What two replicas must not share.
-    pub failure_domain: Option<FailureDomain>,
+    /// A rule of the CRUSH map, by name or number. Without it the next two choose one.
+    pub rule: Option<String>,
+    /// What two replicas must not share: a type of bucket, or [`SERVER_DOMAIN`].
+    pub failure_domain: Option<String>,
     /// Only devices of this class; `Some(None)` for all devices.
     pub class: Option<Option<String>>,
-    /// Bytes per chunk.
+    /// Bytes per chunk of files that are made from now on.
     pub chunk_size: Option<u32>,
     /// Largest file in bytes that stays in its znode.
     pub inline_limit: Option<u32>,
@@ -66,11 +81,13 @@ pub struct PoolStatus {
     pub min_size: u32,
     /// Number of placement groups, those included that do not exist before others are split.
     pub pg_num: u32,
-    /// What two replicas must not share.
-    pub failure_domain: FailureDomain,
+    /// Its rule in the CRUSH map: the name, or the number of one without a name.
+    pub rule: String,
+    /// What two replicas must not share by that rule: a type of bucket, or [`SERVER_DOMAIN`].
+    pub failure_domain: String,
     /// Only devices of this class.
     pub class: Option<String>,
-    /// Bytes per chunk.
+    /// Bytes per chunk of files that are made from now on.
     pub chunk_size: u32,
     /// Largest file in bytes that stays in its znode.
     pub inline_limit: u32,

@@ -77,6 +77,8 @@ pub struct DataServerStatus {
     pub corrupt_blocks: u64,
     /// Requests and connections refused since its start: wrong tickets, what certificates do not allow, what is malformed.
     pub refused: u64,
+    /// Requests refused since its start because their senders' maps were outdated. Some are normal when groups change.
+    pub outdated: u64,
     /// Milliseconds since its last report; `None` if the answering server has got none.
     pub silent_ms: Option<u64>,
     /// Why it left, as it said itself; `None` while it is up, and if it was only silent.
@@ -95,6 +97,9 @@ pub struct SessionStatus {
     /// Milliseconds until it expires if nothing is heard.
     pub expires_in_ms: u64,
 }
+
+/// Data servers report every second. One that has not for so long is missed, although its session lives.
+const SILENCE_MS_MAX: u64 = 4_000;
 
 /// State of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +156,10 @@ impl ClusterStatus {
             Some(_) => {}
         }
         problems.extend(self.away(|_| true));
+        problems.extend(self.data.iter().filter(|server| server.up).filter_map(|server| {
+            let silent_ms = server.silent_ms.filter(|ms| *ms > SILENCE_MS_MAX)?;
+            Some(format!("data server {} has not reported for {} s", server.id, silent_ms / 1000))
+        }));
         let unclean = self.groups.iter().filter(|(state, _)| state != "active+clean");
         problems.extend(unclean.map(|(state, count)| format!("{count} placement groups are {state}")));
         if self.scrub.undecided > 0 {

@@ -153,7 +153,10 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         decided.calls
     );
     if total.data_calls > 0 {
-        println!("{} reads, writes and syncs of blocks", total.data_calls);
+        println!(
+            "{} reads, writes and syncs of blocks; members answered {} reads",
+            total.data_calls, total.member_reads
+        );
     }
     println!("{} pairs of message and phase", total.coverage.pairs());
 }

@@ -94,6 +94,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "a member answers reads after its session has ended",
     ),
     mutant(
+        "incomplete-member-answers-reads",
+        "data 7.5",
+        GROUPS,
+        "a member answers reads while it lacks objects",
+    ),
+    mutant(
+        "older-configuration-is-obeyed",
+        "data 7.5",
+        GROUPS,
+        "a member obeys a primary of an older configuration",
+    ),
+    mutant(
         "uncertain-member-answers-reads",
         "data 7.1",
         GROUPS,
@@ -535,6 +547,30 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: ⚠ fenced client",
         CLIENT,
         "operations of a lost session are sent under the next one",
+    ),
+    mutant(
+        "spill-over-an-abandoned-one",
+        "data: ⚠ spill",
+        NAMESPACE,
+        "a spill does not cut what an earlier one left in objects",
+    ),
+    mutant(
+        "extension-without-a-mark",
+        "data: ⚠ extension",
+        CLIENT,
+        "bytes past the size go to data servers without the hold",
+    ),
+    mutant(
+        "writes-go-on-without-their-lock",
+        "data: ⚠ fenced client",
+        CLIENT,
+        "a file whose lock was lost can be changed",
+    ),
+    mutant(
+        "older-superblock-is-believed",
+        "data 7.1",
+        CHUNKS,
+        "rot in the newer superblock hides an unclean stop",
     ),
     mutant(
         "fenced-client-goes-on",

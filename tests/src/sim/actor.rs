@@ -75,10 +75,7 @@ impl Actor {
             Actor::Data(server) => server.answered(call, response, stage),
             Actor::Reader(reader) => reader.answered(call, response, stage),
             Actor::Chunks(server) => server.answered(call, response, stage),
-            Actor::Blocks(client) => {
-                client.answered(call, response, stage);
-                Ok(())
-            }
+            Actor::Blocks(client) => client.answered(call, response, stage),
         }
     }
 

@@ -75,6 +75,8 @@ pub struct Counts {
     pub remembered: u64,
     /// Reads, writes and syncs that data servers answered.
     pub data_calls: u64,
+    /// Reads among them that others than primaries answered.
+    pub member_reads: u64,
     /// Messages by the receiver's phase.
     pub coverage: Coverage,
 }
@@ -99,6 +101,7 @@ impl Counts {
             &mut self.deferred,
             &mut self.remembered,
             &mut self.data_calls,
+            &mut self.member_reads,
         ];
         let theirs = [
             other.steps,
@@ -117,6 +120,7 @@ impl Counts {
             other.deferred,
             other.remembered,
             other.data_calls,
+            other.member_reads,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         self.coverage.add(&other.coverage);
@@ -190,6 +194,7 @@ fn live(
     world.counts.deferred = world.oracle.deferred;
     world.counts.remembered = world.oracle.remembered;
     world.counts.data_calls = world.oracle.ledger.calls;
+    world.counts.member_reads = world.oracle.ledger.member_reads;
     match result {
         Ok(()) => Ok(Report {
             digest: world.digest,

@@ -9,7 +9,7 @@ use protocol::data::{DataRequest, DataResponse};
 use protocol::frame::{FrameBuffer, FrameDecoder};
 use protocol::map::ClusterMap;
 use protocol::meta::{BackupHead, MetaRequest, MetaResponse, Push};
-use protocol::replication::PeerFrame;
+use protocol::replication::{Fill, LogEntry, PeerFrame, ScrubRecord, TableImage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -36,9 +36,13 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
         message::<MetaResponse>("MetaResponse", 2, mutator),
         message::<Push>("Push", 3, mutator),
         message::<ClusterMap>("ClusterMap", 1, mutator),
-        message::<DataRequest>("DataRequest", 5, mutator),
+        message::<DataRequest>("DataRequest", 8, mutator),
         message::<DataResponse>("DataResponse", 2, mutator),
         message::<PeerFrame>("PeerFrame", 1, mutator),
+        message::<LogEntry>("LogEntry", 1, mutator),
+        message::<Fill>("Fill", 1, mutator),
+        message::<TableImage>("TableImage", 1, mutator),
+        message::<ScrubRecord>("ScrubRecord", 2, mutator),
         message::<zab::Message>("zab::Message", 1, mutator),
         message::<zab::Record>("zab::Record", 1, mutator),
         message::<Txn>("Txn", 1, mutator),

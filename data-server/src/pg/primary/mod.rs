@@ -234,7 +234,11 @@ impl Primary {
             PeerMessage::Tail { after, entries, .. } => {
                 self.handle_tail(g, cx, from, after, entries, payload)
             }
-            PeerMessage::Blocks { id, found, .. } => self.handle_blocks(g, cx, from, id, found, payload),
+            PeerMessage::Blocks { id, found, stored, .. } => {
+                if !self.handle_pulled(g, cx, id, found, &stored, &payload) {
+                    self.handle_blocks(g, cx, from, id, payload);
+                }
+            }
             PeerMessage::NeedObject { object, .. } => self.handle_need(from, object),
             PeerMessage::Scrubbed { id, upto, objects, .. } => self.handle_scrubbed(from, id, upto, objects),
             PeerMessage::Verified { id, damaged, .. } => self.handle_verified(from, id, damaged),
@@ -281,6 +285,11 @@ impl Primary {
     }
 
     /// Whether it wants credit and has used up what it was given.
+    /// Its own and those of certain members that answer: `min_size` keeps dead ones in the list.
+    pub(super) fn whole_copies(&self) -> usize {
+        1 + self.peers.values().filter(|peer| peer.role == PeerRole::Certain && peer.is_whole()).count()
+    }
+
     pub(super) fn lacks_credit(&self) -> bool {
         self.credit <= 0 && self.wants_credit()
     }

@@ -180,7 +180,7 @@ impl Primary {
         self.catch_up(g, context)?;
         let object = read::object(context);
         let length = match read::length(g, cx, context) {
-            Ok(length) => length.min(u64::from(g.view.chunk_size)) as u32,
+            Ok(length) => length.min(u64::from(context.chunk_size)) as u32,
             Err(read::Failure::Refused(error)) => return Err(error.into()),
             Err(read::Failure::Store(error)) => return Err(trouble(g, object, (0, 0), error)),
         };
@@ -222,8 +222,8 @@ impl Primary {
         bytes: Option<OpBytes>,
     ) -> Judged<()> {
         self.catch_up(g, context)?;
-        if offset.checked_add(length).is_none_or(|end| end > g.view.chunk_size) {
-            let why = format!("{length} bytes at {offset} do not fit into a chunk of {}", g.view.chunk_size);
+        if offset.checked_add(length).is_none_or(|end| end > context.chunk_size) {
+            let why = format!("{length} bytes at {offset} do not fit into a chunk of {}", context.chunk_size);
             return Err(DataError::Malformed(why).into());
         }
         let judgement = g.view.fences.judge(request.session, context.fence);
@@ -249,7 +249,7 @@ impl Primary {
         let newest = read::check_fresh(g, &context.truncations, object, info)?;
         let cut = info.filter(|info| info.truncate_seq < newest).map(|info| {
             let cut =
-                truncation::cut(&context.truncations, info.truncate_seq, object.chunk, g.view.chunk_size);
+                truncation::cut(&context.truncations, info.truncate_seq, object.chunk, context.chunk_size);
             info.size.min(cut.map_or(u64::MAX, u64::from)) as u32
         });
         self.check_window(g, bytes.as_ref().map_or(0, |data| data.bytes.len()))?;

@@ -105,12 +105,8 @@ impl Primary {
         cx: &mut Context<'_>,
         from: DataServerId,
         id: u64,
-        found: Option<(u64, u32)>,
         payload: Bytes,
     ) {
-        if self.handle_pulled(g, cx, id, found, &payload) {
-            return;
-        }
         let Some(repair) = self.repairs.get_mut(&id) else { return };
         repair.asked = None;
         match mend(g, cx, repair, &payload) {

@@ -34,7 +34,7 @@ const RANGE_OBJECTS: usize = 64;
 const COMPARE_COST: i64 = 2048;
 /// Bytes asked of a member at once.
 const PULL_BYTES: u32 = 1 << 20;
-/// A primary's object that does not come from a member in this time is tried again with the next scrub.
+/// A primary's object of which no piece comes from a member in this time is tried again with the next scrub.
 const PULL_LIMIT_MS: u64 = 3000;
 /// A range whose answers do not come in this time is begun again.
 const RANGE_LIMIT_MS: u64 = 60_000;
@@ -102,6 +102,8 @@ struct Pull {
     link: u64,
     since: Tick,
     bytes: Vec<Bytes>,
+    /// The parts of them that are no holes, in order.
+    stored: Vec<std::ops::Range<u32>>,
     offset: u32,
     /// Members whose copies are wrong too.
     others: Vec<DataServerId>,
@@ -493,6 +495,7 @@ impl Primary {
             link,
             since: cx.now,
             bytes: Vec::new(),
+            stored: Vec::new(),
             offset: 0,
             others: wrong.into_iter().filter(|server| *server != me).collect(),
         });
@@ -530,6 +533,7 @@ impl Primary {
         cx: &mut Context<'_>,
         id: u64,
         found: Option<(u64, u32)>,
+        stored: &[std::ops::Range<u32>],
         payload: &Bytes,
     ) -> bool {
         let Some(pull) = self.scrub.pull.as_mut().filter(|pull| pull.id == id) else { return false };
@@ -540,7 +544,9 @@ impl Primary {
                 if Some(changed) == version && !payload.is_empty() && crc32c(payload) == crc =>
             {
                 pull.offset += payload.len() as u32;
+                pull.since = cx.now;
                 pull.bytes.push(payload.clone());
+                pull.stored.extend_from_slice(stored);
                 self.go_on_pulling(g, cx);
             }
             found => {
@@ -560,6 +566,7 @@ impl Primary {
         if let Some(ObjectSummary { size, truncate_seq, version, .. }) = pull.right {
             let empty = (Bytes::new(), crc32c(b""));
             ops.push(Op::Write { key, offset: 0, data: empty.0, crc: empty.1, truncate_seq, version });
+            // Large pieces first, and then their holes: many small ones would not fit into the journal.
             let mut offset = 0;
             for data in &pull.bytes {
                 let (data, crc) = (data.clone(), crc32c(data));
@@ -567,6 +574,8 @@ impl Primary {
                 ops.push(Op::Write { key, offset, data, crc, truncate_seq, version });
                 offset += length;
             }
+            let holes = holes(&pull.stored, size);
+            ops.extend(holes.map(|(offset, end)| Op::Zero { key, offset, len: end - offset, version }));
             ops.push(Op::Truncate { key, size, truncate_seq, version });
         }
         match g.copy.submit(cx, ops, true) {
@@ -630,4 +639,22 @@ fn first_damage(
         g.note("replacing a wrong copy", StoreError::Corrupt { key, block });
     }
     Ok(damage.map(|damage| (damage.offset, BLOCK_BYTES as u32)))
+}
+
+/// Beginning and end of what is not stored of so many bytes.
+fn holes(stored: &[std::ops::Range<u32>], size: u64) -> impl Iterator<Item = (u64, u64)> {
+    let starts = [0].into_iter().chain(stored.iter().map(|part| u64::from(part.end)));
+    let ends = stored.iter().map(|part| u64::from(part.start)).chain([size]);
+    starts.zip(ends).filter(|(start, end)| start < end)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_pulled_copy_has_the_holes_of_the_right_one() {
+        let holes = |stored, size| super::holes(stored, size).collect::<Vec<_>>();
+        assert_eq!(holes(&[4..8, 8..12, 16..20], 30), [(0, 4), (12, 16), (20, 30)]);
+        assert_eq!(holes(&[0..4, 4..5], 5), []);
+        assert_eq!(holes(&[], 5), [(0, 5)]);
+    }
 }

@@ -317,6 +317,7 @@ impl Clients {
             RequestId { session, sequence: client.sequence, low_water: client.sequence }
         };
         let context = |inode, chunk, truncations: &[Truncation]| ObjectContext {
+            chunk_size: CHUNK,
             ticket: Ticket::default(),
             object: ObjectId { pool: PG.pool, inode: InodeId(inode), chunk },
             // Known when it is sent.

@@ -72,6 +72,7 @@ impl Metadata {
             rule: 0,
             chunk_size: self.chunk_size,
             inline_limit: 0,
+            first_chunk_size: None,
         };
         let pools = BTreeMap::from([(PG.pool, pool)]);
         ClusterMap { epoch: MapEpoch(self.epoch), pools, pgs: self.groups.clone(), ..ClusterMap::default() }

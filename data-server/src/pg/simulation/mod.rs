@@ -17,9 +17,11 @@
 
 mod check;
 mod clients;
+mod member;
 mod meta;
 mod moments;
 mod reads;
+mod resumed;
 mod scrub;
 mod split;
 mod store;

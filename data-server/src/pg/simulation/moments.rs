@@ -388,6 +388,24 @@ fn who_has_caught_up_counts_although_a_dead_member_stays() {
     }
 }
 
+/// Recovery does not wait for clients then.
+#[test]
+fn a_dead_member_that_stays_in_the_list_is_no_second_copy() {
+    for seed in seeds(5) {
+        let (mut world, _, [one, other]) = world(seed);
+        assert_eq!(world.whole_copies(), Some(3), "seed {seed}");
+        world.stop(one, false, None);
+        assert!(world.run_until(20_000, |world| world.meta.config().certain().count() == 2), "seed {seed}");
+        world.stop(other, false, None);
+        world.run_until(20_000, |_| false);
+        assert_eq!(
+            (world.meta.config().certain().count(), world.whole_copies()),
+            (2, Some(1)),
+            "seed {seed}"
+        );
+    }
+}
+
 /// All lose their power after a write that nobody synced. Whoever wrote it is told when he syncs, if it is gone.
 #[test]
 fn who_syncs_what_was_lost_everywhere_is_told() {

@@ -228,6 +228,8 @@ pub(super) struct World {
     /// Entries kept of the operation log.
     pub(super) log_max: usize,
     pub(super) fill_objects_max: usize,
+    /// Objects that fills have sent.
+    pub(super) copied: u64,
     /// The largest end of each group's log that a sync was answered for.
     synced: BTreeMap<PgId, u64>,
     /// The last operation of each group that a client was told of.
@@ -289,6 +291,7 @@ impl World {
             // With a long log members that were away are caught up across splits.
             log_max: if faults.split && seed % 4 < 2 { 400 } else { 24 },
             fill_objects_max: if seed % 7 == 3 { 3 } else { 1000 },
+            copied: 0,
             synced: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             acknowledgements: 0,
@@ -700,7 +703,8 @@ impl World {
                 }
             }
             Output::FetchMap => self.send_map(server),
-            Output::CorruptBlock | Output::Copied { .. } => {}
+            Output::Copied { whole, .. } => self.copied += u64::from(whole),
+            Output::CorruptBlock => {}
             Output::Born { pg, ticket } => self.begin(server, pg, ticket),
             Output::Removed => {
                 self.node(server).replicas.remove(&pg);

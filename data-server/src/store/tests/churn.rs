@@ -3,16 +3,16 @@
 use std::{fs, sync::Arc};
 
 use super::*;
-use crate::store::disk::OsDisk;
+use crate::store::disk::{Disk as _, OsDisk};
 
 /// Sizes of the objects of the data set: small, odd, large.
 const SIZES: [usize; 4] = [900, 20_000, 150_000, 700_000];
-const OBJECTS: u64 = 40;
+const OBJECTS: u64 = 200;
 
 #[test]
 fn a_data_set_that_is_overwritten_ten_times_takes_no_more_space_than_once() {
     let dir = tempfile::tempdir().unwrap();
-    let config = StoreConfig { capacity_bytes: Some(64 << 20), ..small_config() };
+    let config = StoreConfig { capacity_bytes: Some(56 << 20), ..small_config() };
     let fixed = config.journal_segment_bytes * u64::from(config.journal_segments);
     let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
     let store = Store::open_on(disk, config.clone(), Threads::None).unwrap();
@@ -35,18 +35,30 @@ fn a_data_set_that_is_overwritten_ten_times_takes_no_more_space_than_once() {
     let extents = store.space().preallocated;
     let index = used("index");
     assert_eq!(store.space().used, live, "nothing else is in use");
-    // Fixed parts: space is taken in whole files, one of them may be waiting for a checkpoint, and a few pages of the index.
-    let bound = live + live / 5 + 2 * config.extent_file_bytes + (1 << 20);
-    assert!(
-        extents + index <= bound,
-        "{extents} of extents and {index} of index for {live} live, bound {bound}"
-    );
+    assert!(extents + index <= live + live / 5, "{extents} of extents and {index} of index for {live} live");
     assert_eq!(used("journal"), fixed, "the journal is a ring");
     for inode in 0..OBJECTS {
         let size = SIZES[(inode % 4) as usize];
         let found = store.read(key(7, inode, 0), 0, size).unwrap().unwrap().data;
         assert_eq!(found, pattern(size, 10 * OBJECTS + inode), "object {inode}");
     }
+}
+
+#[test]
+fn who_has_waited_for_the_disk_finds_the_bytes_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
+    let store = Store::open_on(disk.clone(), small_config(), Threads::None).unwrap();
+    let (object, contents) = (key(7, 1, 0), pattern(300_000, 1));
+    submit(&store, vec![write(object, 0, &contents, 1)]).unwrap();
+    assert!(store.cold(object, 8192, 100).is_none(), "it is not on the disk yet");
+    store.checkpoint().unwrap();
+    disk.open("extents.00000", false).unwrap().unwrap().forget_cached().unwrap();
+    // A file system that lives in memory has nothing to wait for.
+    store.cold(object, 8192, 100).into_iter().for_each(|wait| wait());
+    assert!(store.cold(object, 8192, 100).is_none());
+    assert!(store.cold(object, 1 << 20, 100).is_none() && store.cold(key(7, 2, 0), 0, 100).is_none());
+    assert_eq!(store.read(object, 8192, 100).unwrap().unwrap().data, contents[8192..8292]);
 }
 
 #[test]

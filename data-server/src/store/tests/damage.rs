@@ -63,6 +63,22 @@ fn an_unreadable_sector_is_not_tried_again_and_again() {
     count_reads(&disk, &reads);
     assert_eq!(store.read(K, 0, 40_960), Err(StoreError::Corrupt { key: K, block: 0 }));
     assert_eq!(reads.load(Ordering::Relaxed), 2, "one of everything, one that finds the sector");
+    store.look_at_disk();
+    assert_eq!(store.progress().borrow().failed, None);
+    (0..core::REFUSED_READS_MAX).for_each(|_| drop(store.read(K, 0, 1)));
+    store.look_at_disk();
+    assert!(matches!(store.read(K, 0, 1), Err(StoreError::Failed(why)) if why.contains("reads in a row")));
+}
+
+#[test]
+fn nothing_is_durable_in_a_file_that_was_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
+    let store = Store::open_on(disk, small_config(), Threads::None).unwrap();
+    submit(&store, vec![write(K, 0, &pattern(400_000, 1), 1)]).unwrap();
+    store.step_write();
+    std::fs::remove_file(dir.path().join("extents.00000")).unwrap();
+    assert!(matches!(store.step_sync(), Err(StoreError::Failed(why)) if why.contains("removed")));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::*;
 mod churn;
 mod crash;
 mod damage;
+mod decoders;
 mod model;
 mod threads;
 

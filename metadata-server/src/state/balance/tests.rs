@@ -1,10 +1,9 @@
 use super::*;
 use crate::state::planner::{PlanInput, Positions, plan};
-use crate::state::prep::pool::parse_rule;
 use proptest::prelude::*;
 use protocol::SessionId;
 use protocol::StoreUuid;
-use protocol::map::{DataServerInfo, FailureDomain, PgConfig};
+use protocol::map::{DataServerInfo, PgConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 const POOL: PoolId = PoolId(1);
@@ -34,7 +33,16 @@ fn server(host: u32, weight: u32, id: u32) -> DataServerInfo {
 
 fn pool(pg_num: u32) -> Pool {
     let name = "data".to_owned();
-    Pool { name, size: 3, min_size: 2, pg_num, rule: 0, chunk_size: 1, inline_limit: 1 }
+    Pool {
+        name,
+        size: 3,
+        min_size: 2,
+        pg_num,
+        rule: 0,
+        chunk_size: 1,
+        inline_limit: 1,
+        first_chunk_size: None,
+    }
 }
 
 impl World {
@@ -305,17 +313,13 @@ impl World {
         plain.map.overrides.clear();
         for ((pg, targets), (_, raw)) in self.targets().iter().zip(plain.targets()) {
             assert_eq!(targets.len(), raw.len(), "{pg}");
-            let (domain, class) = parse_rule(self.map.pools[&pg.pool].rule);
-            let domains: BTreeSet<&str> = targets
-                .iter()
-                .map(|id| match domain {
-                    FailureDomain::Host => self.map.data_servers[id].host.as_str(),
-                    FailureDomain::Server => "",
-                })
-                .collect();
+            let spread = self.crush.spread(self.map.pools[&pg.pool].rule);
+            let (is_by_host, class) = spread.map_or((false, None), |s| (s.failure_domain.is_some(), s.class));
+            let domains: BTreeSet<&str> =
+                targets.iter().map(|id| self.map.data_servers[id].host.as_str()).collect();
             let distinct: BTreeSet<&DataServerId> = targets.iter().collect();
             assert_eq!(distinct.len(), targets.len(), "{pg}: {targets:?}");
-            assert!(domain == FailureDomain::Server || domains.len() == targets.len(), "{pg}: {targets:?}");
+            assert!(!is_by_host || domains.len() == targets.len(), "{pg}: {targets:?}");
             for id in targets {
                 assert!(self.map.data_servers[id].reweight > 0, "{pg} is wanted on {id}, which is out");
                 assert!(class.is_none() || self.class.contains(&id.0), "{pg} is wanted on {id}");

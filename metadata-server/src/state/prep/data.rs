@@ -63,7 +63,7 @@ impl Prep<'_> {
         }
         self.draft.put(key::hold(id), encode(&session));
         self.draft.put(key::owned_hold(session, id), bytes::Bytes::new());
-        if !inode.chunked {
+        if !inode.chunked && !mutant!("spill-over-an-abandoned-one") {
             // What an earlier, abandoned spill left in objects must not show in the next one.
             inode.truncations = vec![Truncation { seq: self.revision, size: 0 }];
             inode.data_revision = self.revision;
@@ -259,7 +259,7 @@ impl Prep<'_> {
     /// Objects of any chunk below the size may exist: an overwrite needs neither the hold nor a commit before it.
     pub(super) fn cover_size(&self, inode: &mut Inode) -> Result<()> {
         if inode.chunked {
-            let chunk_size = u64::from(self.pool(inode)?.map_or(CHUNK_SIZE_DEFAULT, |p| p.chunk_size));
+            let chunk_size = u64::from(chunk_size(&self.draft, inode)?);
             let chunks = u32::try_from(inode.attr.size.div_ceil(chunk_size)).unwrap_or(u32::MAX);
             inode.chunks_high = inode.chunks_high.max(chunks);
         }
@@ -273,6 +273,7 @@ impl Prep<'_> {
             strays: inode.strays,
             truncations: inode.truncations.clone(),
             deleted: false,
+            chunk_size: inode.chunk_size,
         };
         self.draft.put(key::purge(inode.attr.inode), encode(&purge));
     }
@@ -308,13 +309,22 @@ impl Prep<'_> {
         }
     }
 
-    fn pool(&self, inode: &Inode) -> Result<Option<Pool>> {
+    pub(super) fn pool(&self, inode: &Inode) -> Result<Option<Pool>> {
         self.load(&key::map_pool(inode.pool))
     }
 
     pub(super) fn inline_limit(&self, inode: &Inode) -> Result<u32> {
         Ok(self.pool(inode)?.map_or(INLINE_LIMIT_DEFAULT, |p| p.inline_limit))
     }
+}
+
+/// Bytes per chunk of a file.
+pub(crate) fn chunk_size(state: &dyn View, inode: &Inode) -> std::result::Result<u32, StoreError> {
+    if inode.chunk_size > 0 {
+        return Ok(inode.chunk_size);
+    }
+    let pool: Option<Pool> = super::load(state, &key::map_pool(inode.pool))?;
+    Ok(pool.map_or(CHUNK_SIZE_DEFAULT, |pool| pool.chunk_size_of(inode.chunk_size)))
 }
 
 /// Where the file's bytes are.
@@ -327,6 +337,7 @@ pub(crate) fn view(state: &dyn View, inode: &Inode) -> std::result::Result<FileV
         attr: inode.attr,
         data_revision: inode.data_revision,
         pool: inode.pool,
+        chunk_size: chunk_size(state, inode)?,
         layout,
         truncations: inode.truncations.clone(),
         sealed_at: inode.sealed_at,

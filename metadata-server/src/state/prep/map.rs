@@ -9,7 +9,6 @@ use protocol::map::{DataServerInfo, Generation, Member, PgChange, PgConfig, Pool
 use protocol::meta::{DataServerRegistration, FAILURE_BYTES_MAX, FullRatios, MetaError};
 use protocol::ticket::TicketSecret;
 use protocol::{DataServerId, PgId, Revision, SessionId};
-use std::collections::BTreeMap;
 use zab::mutant;
 
 /// A decision of the planner: valid only if the group is still at this version.
@@ -95,6 +94,7 @@ impl Prep<'_> {
         let placement_changed = old.as_ref().is_none_or(|old| place(old) != place(&info));
         self.draft.put(key::map_server(server), encode(&info));
         if placement_changed {
+            self.place_server(server, Some(&info), old.as_ref().is_some_and(|old| old.host != info.host))?;
             self.rebuild_crush()?;
         }
         // A disk that failed has told once what it lost, and not which: the server cannot know.
@@ -211,6 +211,7 @@ impl Prep<'_> {
         self.draft.delete(key::map_auto_out(server));
         self.draft.delete(key::map_class(server));
         self.draft.put(key::map_removed(server, info.store), bytes::Bytes::new());
+        self.place_server(server, None, false)?;
         self.rebuild_crush()
     }
 
@@ -320,27 +321,6 @@ impl Prep<'_> {
     pub(super) fn put_group(&mut self, pg: PgId, mut config: PgConfig) {
         config.version = self.revision;
         self.draft.put(key::pg(pg), encode(&config));
-    }
-
-    pub(super) fn rebuild_crush(&mut self) -> Result<()> {
-        let prefix = [key::MAP, key::MAP_SERVER];
-        let mut hosts: BTreeMap<String, Vec<(i32, u32)>> = BTreeMap::new();
-        let names = super::pool::class_names(&self.draft)?;
-        let mut classes: Vec<(String, Vec<i32>)> = names.into_iter().map(|name| (name, Vec::new())).collect();
-        for (key, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
-            let id = key::number_at(&key, 2).unwrap_or_default() as i32;
-            if let Some(info) = self.load::<DataServerInfo>(&key)? {
-                // Out is weightless, not only rejected: removing the server later moves nothing more.
-                let weight = if info.reweight == 0 { 0 } else { info.crush_weight };
-                hosts.entry(info.host).or_default().push((id, weight));
-                let class: Option<String> = self.load(&key::map_class(DataServerId(id as u32)))?;
-                let of_class = classes.iter_mut().find(|(name, _)| Some(name) == class.as_ref());
-                of_class.into_iter().for_each(|(_, devices)| devices.push(id));
-            }
-        }
-        let map = crush::flat_map(&hosts.into_iter().collect::<Vec<_>>(), &classes);
-        self.draft.put(key::map_crush(), map.to_text().into_bytes().into());
-        Ok(())
     }
 }
 

@@ -309,6 +309,7 @@ impl Prep<'_> {
                     strays: true,
                     truncations: vec![Truncation { seq: self.revision, size: 0 }],
                     deleted: true,
+                    chunk_size: 0,
                 };
                 self.draft.put(key::purge(id), encode(&purge));
             }
@@ -365,6 +366,7 @@ impl Prep<'_> {
 pub fn fsck_file(inode: &Inode) -> Option<FsckFile> {
     (inode.attr.kind == FileKind::File).then(|| FsckFile {
         pool: inode.pool,
+        chunk_size: inode.chunk_size,
         chunked: inode.chunked,
         size: inode.attr.size,
         allocated: inode.allocated,

@@ -12,6 +12,7 @@ mod map;
 pub mod mend;
 mod name;
 mod node;
+mod placement;
 pub(crate) mod pool;
 mod restore;
 mod session;

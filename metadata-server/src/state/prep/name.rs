@@ -4,6 +4,7 @@ use super::{DEFAULT_POOL, Prep, PrepError, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Dentry, Inode, Purge, encode};
+use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT};
 use protocol::meta::{MetaReply, NewNode, RenameMode, SYMLINK_MAX};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId, SessionId, Truncation};
 
@@ -280,9 +281,11 @@ impl Prep<'_> {
             inode.pool = directory.pool;
         }
         if node.kind == FileKind::File {
-            if attr.size > u64::from(self.inline_limit(&inode)?) {
+            let pool = self.pool(&inode)?;
+            if attr.size > u64::from(pool.as_ref().map_or(INLINE_LIMIT_DEFAULT, |pool| pool.inline_limit)) {
                 return Err(Errno::EFBIG.into());
             }
+            inode.chunk_size = pool.map_or(CHUNK_SIZE_DEFAULT, |pool| pool.chunk_size);
             inode.set_allocated(attr.size);
         }
         self.count_in_pool(&inode, true)?;
@@ -312,6 +315,7 @@ impl Prep<'_> {
             sealed_by: None,
             sealed_at: 0,
             reach: 0,
+            chunk_size: 0,
         }
     }
 
@@ -439,6 +443,7 @@ impl Prep<'_> {
                 strays,
                 truncations: vec![Truncation { seq: self.revision, size: 0 }],
                 deleted: true,
+                chunk_size: inode.chunk_size,
             };
             self.draft.put(key::purge(id), encode(&purge));
         }

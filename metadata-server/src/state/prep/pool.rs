@@ -1,15 +1,16 @@
 //! Pools: made, changed and removed by administrators, and chosen by directories.
 
+use super::placement::places;
 use super::{DEFAULT_POOL, Prep, Result};
 use crate::state::key;
-use crate::state::layers::{StoreError, View};
+use crate::state::layers::View;
 use crate::state::record::{Inode, Purge, encode};
+use crush::{CrushMap, Spread};
 use protocol::map::{
-    CHUNK_SIZE_DEFAULT, DataServerInfo, FailureDomain, INLINE_LIMIT_DEFAULT, PgConfig, Pool,
+    CHUNK_SIZE_DEFAULT, CHUNK_SIZE_MAX, DataServerInfo, INLINE_LIMIT_DEFAULT, PgConfig, Pool,
 };
-use protocol::meta::{MetaError, MetaReply, PoolChange, PoolSettings};
+use protocol::meta::{MetaError, MetaReply, PoolChange, PoolSettings, SERVER_DOMAIN};
 use protocol::{DataServerId, Errno, FileKind, InodeId, PgId, PoolId};
-use std::collections::BTreeSet;
 
 /// Most replicas.
 const SIZE_MAX: u32 = 7;
@@ -17,8 +18,8 @@ const SIZE_MAX: u32 = 7;
 pub(super) const PG_NUM_MAX: u32 = 4096;
 /// Placement groups of a pool for which nobody says how many: enough for tens of servers, cheap for three.
 pub(super) const PG_NUM_DEFAULT: u32 = 32;
-/// Bounds of the chunk size in bytes. Objects are no larger than the upper one, see the data servers' stores.
-const CHUNK_SIZES: std::ops::RangeInclusive<u32> = 64 << 10..=64 << 20;
+/// Bounds of the chunk size in bytes.
+const CHUNK_SIZES: std::ops::RangeInclusive<u32> = 64 << 10..=CHUNK_SIZE_MAX;
 /// Largest inline limit in bytes: such a file travels in one transaction and in every reply that shows it.
 const INLINE_LIMIT_MAX: u32 = 64 << 10;
 /// Most copies of all groups of all pools, one more for each group: the whole map has to fit into one message of 8 MiB, with a learner
@@ -28,33 +29,24 @@ const COPIES_MAX: u64 = 150_000;
 const GROUPS_PER_SERVER: u32 = 300;
 /// Longest name of a pool in bytes.
 const NAME_MAX: usize = 64;
-/// Longest name of a device class in bytes.
-const CLASS_NAME_MAX: usize = 16;
+/// Groups that are placed to see whether a rule finds enough servers.
+const SAMPLE_GROUPS: usize = 32;
 /// Changes that a repetition is recognised of.
 const NONCES_MAX: usize = 16;
 /// Rows of the purge queue that are looked through for a pool that is to go.
 const PURGES_MAX: usize = 10_000;
 
-/// The rule for a failure domain and the number of a class.
-fn rule(domain: FailureDomain, class: Option<usize>) -> u32 {
-    crush::flat_rule(class, domain == FailureDomain::Host)
+/// What two replicas do not share under a rule, in the words of pools' settings.
+pub(crate) fn failure_domain(spread: Spread<'_>) -> &str {
+    spread.failure_domain.unwrap_or(SERVER_DOMAIN)
 }
 
-/// The inverse of [`rule`].
-pub(crate) fn parse_rule(rule: u32) -> (FailureDomain, Option<usize>) {
-    let domain = if rule.is_multiple_of(2) { FailureDomain::Host } else { FailureDomain::Server };
-    (domain, (rule as usize / 2).checked_sub(1))
+/// A rule's name, or its number if it has none.
+pub(crate) fn rule_name(crush: &CrushMap, rule: u32) -> String {
+    crush.rule(rule).and_then(|rule| rule.name.clone()).unwrap_or_else(|| rule.to_string())
 }
 
-/// The names of all classes that ever were, by their numbers.
-///
-/// # Errors
-/// The store failed.
-pub(crate) fn class_names(state: &dyn View) -> std::result::Result<Vec<String>, StoreError> {
-    Ok(super::load(state, &key::system("device_classes"))?.unwrap_or_default())
-}
-
-fn refused<T>(why: String) -> Result<T> {
+pub(super) fn refused<T>(why: String) -> Result<T> {
     Err(MetaError::Refused(why).into())
 }
 
@@ -100,15 +92,16 @@ impl Prep<'_> {
             return refused(format!("there is a pool '{name}' already"));
         }
         let default: Option<Pool> = self.load(&key::map_pool(DEFAULT_POOL))?;
-        let size = settings.size.or(default.map(|pool| pool.size)).unwrap_or(1);
+        let size = settings.size.or(default.as_ref().map(|pool| pool.size)).unwrap_or(1);
         let pool = Pool {
             name: name.to_owned(),
             size,
             min_size: settings.min_size.unwrap_or(size.saturating_sub(1).max(1)),
             pg_num: settings.pg_num.unwrap_or(PG_NUM_DEFAULT),
-            rule: self.rule_of(settings, 0)?,
+            rule: self.rule_of(settings, default.as_ref().map_or(0, |pool| pool.rule))?,
             chunk_size: settings.chunk_size.unwrap_or(CHUNK_SIZE_DEFAULT),
             inline_limit: settings.inline_limit.unwrap_or(INLINE_LIMIT_DEFAULT),
+            first_chunk_size: None,
         };
         check_pool(&pool)?;
         self.check_copies(name, &pool)?;
@@ -122,11 +115,6 @@ impl Prep<'_> {
 
     fn set_pool(&mut self, name: &str, settings: &PoolSettings) -> Result<()> {
         let (id, old) = self.known_pool(name)?;
-        if settings.chunk_size.is_some_and(|size| size != old.chunk_size) {
-            return refused(format!(
-                "the chunk size of pool '{name}' is fixed since its creation: make another pool for it"
-            ));
-        }
         if settings.pg_num.is_some_and(|number| number < old.pg_num) {
             return refused(format!(
                 "pool '{name}' has {} placement groups, and groups are split but never merged: make another pool \
@@ -135,7 +123,14 @@ impl Prep<'_> {
             ));
         }
         let copies_before = copies(&old);
+        let chunk_size = settings.chunk_size.unwrap_or(old.chunk_size);
+        let is_resized = chunk_size != old.chunk_size;
+        if is_resized {
+            self.raise_format();
+        }
         let pool = Pool {
+            chunk_size,
+            first_chunk_size: old.first_chunk_size.or(is_resized.then_some(old.chunk_size)),
             size: settings.size.unwrap_or(old.size),
             min_size: settings.min_size.unwrap_or(old.min_size),
             pg_num: settings.pg_num.unwrap_or(old.pg_num),
@@ -202,57 +197,6 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// Says of which kind a server's device is.
-    pub fn set_class(&mut self, server: DataServerId, class: Option<&str>) -> Result<()> {
-        if self.load::<DataServerInfo>(&key::map_server(server))?.is_none() {
-            return refused(format!("there is no data server {server}"));
-        }
-        let mut names = class_names(&self.draft)?;
-        let old: Option<String> = self.load(&key::map_class(server))?;
-        if let Some(old) = old.filter(|old| Some(old.as_str()) != class) {
-            self.check_class_is_spare(server, &old, &names)?;
-        }
-        match class {
-            Some(class) => {
-                let legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-                if class.is_empty() || class.len() > CLASS_NAME_MAX || !class.chars().all(legal) {
-                    return refused(format!(
-                        "'{class}' is no device class: 1 to {CLASS_NAME_MAX} lower-case letters and digits are"
-                    ));
-                }
-                if !names.iter().any(|name| name == class) {
-                    if names.len() >= crush::CLASSES_MAX {
-                        return refused(format!("there were {} device classes: no more fit", names.len()));
-                    }
-                    names.push(class.to_owned());
-                    self.draft.put(key::system("device_classes"), encode(&names));
-                }
-                self.draft.put(key::map_class(server), encode(&class.to_owned()));
-            }
-            None => self.draft.delete(key::map_class(server)),
-        }
-        self.rebuild_crush()
-    }
-
-    /// A pool that takes devices of one class keeps at least one.
-    fn check_class_is_spare(&self, server: DataServerId, class: &str, names: &[String]) -> Result<()> {
-        let number = names.iter().position(|name| name == class);
-        let user = self.pools()?.into_iter().find(|(_, pool)| {
-            let (_, wanted) = parse_rule(pool.rule);
-            wanted.is_some() && wanted == number
-        });
-        let Some((_, pool)) = user else { return Ok(()) };
-        for (other, _) in self.servers()? {
-            if other != server && self.load::<String>(&key::map_class(other))?.as_deref() == Some(class) {
-                return Ok(());
-            }
-        }
-        refused(format!(
-            "data server {server} is the last one of class '{class}', which pool '{}' takes",
-            pool.name
-        ))
-    }
-
     /// `zabfs.pool` of a directory: what is made in it from now on gets this pool. `None` for that of its parent.
     pub(super) fn choose_pool(&mut self, inode: InodeId, name: Option<&[u8]>) -> Result<MetaReply> {
         let mut directory = self.directory(inode)?;
@@ -285,53 +229,78 @@ impl Prep<'_> {
         Ok(())
     }
 
+    /// The rule that the settings name, or that spreads replicas as they say; what they do not say stays as under `old`.
     fn rule_of(&self, settings: &PoolSettings, old: u32) -> Result<u32> {
-        let (domain, class) = parse_rule(old);
-        let domain = settings.failure_domain.unwrap_or(domain);
-        let class = match &settings.class {
-            None => class,
-            Some(None) => None,
-            Some(Some(name)) => {
-                let number = class_names(&self.draft)?.iter().position(|known| known == name);
-                let held = self.servers()?.into_iter().any(|(id, _)| {
-                    self.load::<String>(&key::map_class(id)).is_ok_and(|class| class.as_ref() == Some(name))
-                });
-                match number.filter(|_| held) {
-                    Some(number) => Some(number),
-                    None => {
-                        return refused(format!(
-                            "no data server has a device of class '{name}': 'zabfs data class ID {name}' says which do"
-                        ));
-                    }
-                }
+        let crush = self.crush()?;
+        let names = || crush.rules().map(|rule| rule_name(&crush, rule.id)).collect::<Vec<_>>().join(", ");
+        let is_described = settings.failure_domain.is_some() || settings.class.is_some();
+        match &settings.rule {
+            Some(_) if is_described => {
+                return refused("a rule says the failure domain and the class: give it or them".to_owned());
             }
+            Some(name) => {
+                let by_number = || name.parse().ok().filter(|id| crush.rule(*id).is_some());
+                let missing = || refused(format!("the CRUSH map has no rule '{name}'; it has {}", names()));
+                return crush.rule_id(name).or_else(by_number).map_or_else(missing, Ok);
+            }
+            None if !is_described => return Ok(old),
+            None => {}
+        }
+        let before = crush.spread(old);
+        let Some(domain) = settings.failure_domain.as_deref().or(before.map(failure_domain)) else {
+            return refused(
+                "the pool's rule is gone with the last server of its class: say the failure_domain too"
+                    .to_owned(),
+            );
         };
-        Ok(rule(domain, class))
+        let class = settings.class.as_ref().map_or(before.and_then(|spread| spread.class), Option::as_deref);
+        let servers = self.servers()?;
+        let is_held =
+            |class: &str| servers.iter().any(|(id, _)| crush.device_class(id.0 as i32) == Some(class));
+        if let Some(name) = class.filter(|class| !is_held(class)) {
+            return refused(format!(
+                "no data server has a device of class '{name}': 'zabfs data class ID {name}' says which do"
+            ));
+        }
+        let fits = |id: &u32| {
+            crush.spread(*id).is_some_and(|spread| {
+                (failure_domain(spread), spread.class) == (domain, class)
+                    && before.is_none_or(|before| before.root == spread.root)
+            })
+        };
+        [old].into_iter().chain(crush.rules().map(|rule| rule.id)).find(fits).map_or_else(
+            || {
+                refused(format!(
+                    "no rule of the CRUSH map ({}) puts replicas on different {domain}s{} below the same root: 'zabfs crush get' gives the map, \
+                     'zabfs crush rule create-replicated' adds one, 'zabfs crush set' brings it back",
+                    names(),
+                    of_class(class)
+                ))
+            },
+            Ok,
+        )
     }
 
     fn pool_warnings(&self, id: PoolId, pool: &Pool) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        let (domain, class) = parse_rule(pool.rule);
-        let class = class.and_then(|class| class_names(&self.draft).ok()?.get(class).cloned());
-        let (mut servers, mut hosts) = (0, BTreeSet::new());
-        for (server, info) in self.servers()?.into_iter().filter(|(_, info)| info.reweight > 0) {
-            if class.is_none() || self.load::<String>(&key::map_class(server))? == class {
-                servers += 1;
-                hosts.insert(info.host);
-            }
-        }
-        let (domains, what) = match domain {
-            FailureDomain::Host => (hosts.len(), "hosts"),
-            FailureDomain::Server => (servers, "data servers"),
-        };
-        let of_class = class.map_or(String::new(), |class| format!(" of class '{class}'"));
+        let (crush, servers) = (self.crush()?, self.servers()?);
+        let spread = crush.spread(pool.rule);
+        let class = spread.and_then(|spread| spread.class);
+        let sample = places(&crush, id, pool, &servers).take(SAMPLE_GROUPS);
+        let domains = sample.map(|servers| servers.len()).min().unwrap_or_default();
         if domains < pool.size as usize {
+            let what = spread.and_then(|spread| spread.failure_domain).unwrap_or("data server");
             warnings.push(format!(
-                "{} replicas are wanted on as many {what}, and {domains} {what}{of_class} are in: groups stay degraded \
+                "{} replicas are wanted on as many {what}s, and {domains} {what}s{} are in: groups stay degraded \
                  until there are more",
-                pool.size
+                pool.size,
+                of_class(class)
             ));
         }
+        let is_taken = |(id, info): &&(DataServerId, DataServerInfo)| {
+            info.reweight > 0 && class.is_none_or(|class| crush.device_class(id.0 as i32) == Some(class))
+        };
+        let servers = servers.iter().filter(is_taken).count();
         if pool.min_size == 1 && pool.size > 1 {
             warnings.push(
                 "one replica is enough for writing: what was written while the others were away is lost with that one"
@@ -364,7 +333,7 @@ impl Prep<'_> {
         Ok(warnings)
     }
 
-    fn servers(&self) -> Result<Vec<(DataServerId, DataServerInfo)>> {
+    pub(super) fn servers(&self) -> Result<Vec<(DataServerId, DataServerInfo)>> {
         let prefix = [key::MAP, key::MAP_SERVER];
         let mut servers = Vec::new();
         for (key, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
@@ -396,6 +365,10 @@ impl Prep<'_> {
             None => refused(format!("there is no pool '{name}': 'zabfs pool list' shows those there are")),
         }
     }
+}
+
+fn of_class(class: Option<&str>) -> String {
+    class.map_or(String::new(), |class| format!(" of class '{class}'"))
 }
 
 /// What a pool counts for [`COPIES_MAX`].
@@ -430,19 +403,4 @@ fn check_pool(pool: &Pool) -> Result<()> {
         ));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_rule_says_the_failure_domain_and_the_class() {
-        for domain in [FailureDomain::Host, FailureDomain::Server] {
-            for class in [None, Some(0), Some(5)] {
-                assert_eq!(parse_rule(rule(domain, class)), (domain, class));
-            }
-        }
-        assert_eq!(parse_rule(0), (FailureDomain::Host, None));
-    }
 }

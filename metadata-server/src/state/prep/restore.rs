@@ -8,7 +8,7 @@
 use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
-use crate::state::record::{FORMAT_VERSION, Inode, encode};
+use crate::state::record::{Inode, encode};
 use protocol::attr::Truncation;
 use protocol::map::{DataServerInfo, Generation, PgConfig};
 use protocol::{DataServerId, FileKind, InodeId, MapEpoch, PgId, SessionId};
@@ -38,7 +38,7 @@ impl Prep<'_> {
         let sessions_from = SessionId(counters.next_session);
         let generation = Generation { number, revision: self.revision, sessions_from };
         self.draft.put(key::system("generation"), encode(&generation));
-        self.draft.put(key::system("format_version"), encode(&FORMAT_VERSION));
+        self.raise_format();
         // Whoever has the backup knows it.
         self.draft.delete(key::system("tickets"));
         // The map changes in any case, as its generation does: no session that ended with the old one has this number.

@@ -36,9 +36,15 @@ impl Prep<'_> {
             rule: 0,
             chunk_size: CHUNK_SIZE_DEFAULT,
             inline_limit: INLINE_LIMIT_DEFAULT,
+            first_chunk_size: None,
         };
         self.draft.put(key::map_pool(DEFAULT_POOL), encode(&pool));
-        self.draft.put(key::system("format_version"), encode(&FORMAT_VERSION));
+        self.raise_format();
         Ok(())
+    }
+
+    /// From here on only servers that know the newest format read the state.
+    pub(super) fn raise_format(&mut self) {
+        self.draft.put(key::system("format_version"), encode(&FORMAT_VERSION));
     }
 }

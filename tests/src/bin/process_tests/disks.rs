@@ -14,6 +14,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("disks::a_data_server_whose_disk_fails_leaves_at_once", (120, 300), fails),
     ("disks::a_data_server_whose_disk_stops_answering_leaves", (150, 300), stalls),
     ("disks::a_data_server_whose_store_does_not_open_says_why", (120, 300), does_not_open),
+    ("disks::a_data_server_whose_store_vanishes_says_so", (150, 300), vanishes),
 ];
 
 /// The server whose disk it is.
@@ -125,5 +126,28 @@ fn does_not_open(scene: &Scene) -> anyhow::Result<()> {
     let started = cluster.start(victim);
     let why = wait_left(&cluster).with_context(|| format!("the start said {started:?}"))?;
     ensure!(why.contains("extent"), "it says: {why}");
+    Ok(())
+}
+
+fn vanishes(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let (victim, contents) = (Server::data(VICTIM), vec![7; 9 << 20]);
+    fs::write(mnt.join("file"), &contents)?;
+    let store = cluster.layout().server(&victim.name()).join("store");
+    // It may make a file meanwhile.
+    wait_until("its store to be removed", LIMIT, || {
+        fs::remove_dir_all(&store).map_err(|error| error.to_string())
+    })?;
+    let why = wait_left(&cluster)?;
+    ensure!(why.contains("removed") || why.contains("not found"), "it says: {why}");
+    wait_ended(&cluster)?;
+    cluster.start(victim)?;
+    cluster.wait_status("the data server to be back with everything", LIMIT, is_whole)?;
+    let logs = (1..=3).map(|id| fs::read_to_string(cluster.layout().log(&Server::metadata(id).name())));
+    ensure!(
+        logs.collect::<Result<String, _>>()?.contains("with another store"),
+        "no metadata server says so"
+    );
+    ensure!(fs::read(mnt.join("file"))? == contents);
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ pub(crate) const TESTS: &[Row] = &[
     ("pools::a_pool_changes_under_load_while_a_data_server_dies", (240, 400), changes_under_load),
     ("pools::a_pool_whose_only_copies_are_lost_can_be_emptied", (180, 180), lost),
     ("pools::a_pool_gets_more_groups_under_load_while_a_data_server_dies", (240, 400), splits_under_load),
+    ("pools::replicas_move_into_racks_under_load_and_outlive_one", (300, 400), racks),
+    ("pools::files_keep_their_chunk_size_when_the_pool_gets_another", (120, 120), chunk_sizes),
 ];
 
 const HEAL_LIMIT: Duration = Duration::from_secs(120);
@@ -199,6 +202,77 @@ fn splits_under_load(scene: &Scene) -> anyhow::Result<()> {
         if shown["objects"] == 0 { Ok(()) } else { Err(format!("{} are left", shown["objects"])) }
     })?;
     Ok(())
+}
+
+/// The steps of `docs/OPERATIONS.md`. With two servers gone, only groups that are spread over racks can be written.
+fn racks(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster_with(&Options { data: 6, ..Options::default() })?;
+    let (mnt, maps) = (scene.mount(&cluster, "mnt")?, scene.scratch("maps")?);
+    let inside = files_in(&mnt, "data")?;
+    let load = Load::start(&inside, &scene.scratch("load")?, scene.seed())?;
+    load.wait_for_files(3, Duration::from_secs(60))?;
+    let program = PathBuf::from(cluster.command("status", "admin").get_program());
+    let (program, dir) = (program.display(), cluster.layout().dir().display());
+    let steps = format!(
+        "set -e; cd '{}'; export ZABFS_DIR='{dir}'; zabfs() {{ '{program}' \"$@\"; }}
+        zabfs crush get -o map
+        number=0
+        for host in $(awk '$1 == \"host\" {{ print $2 }}' map | sort); do
+            zabfs crush move -i map -o map $host rack=r$((number++ / 2)) root=default
+        done
+        zabfs crush rule create-replicated -i map -o map by-rack default rack
+        zabfs crush set map
+        zabfs pool set data rule by-rack
+        zabfs recovery wait --timeout 200",
+        maps.display()
+    );
+    scene.bash(240, &steps)?;
+    ensure!(order(&cluster, "show data")?.contains("failure_domain  rack"));
+    for id in [3, 4] {
+        cluster.kill(&Target::Server(Server::data(id)), Signal::TERM)?;
+    }
+    cluster.wait_status("all groups to serve without a rack", HEAL_LIMIT, |status| {
+        let serve =
+            status.groups.keys().all(|state| state.starts_with("active+") && state.contains("degraded"));
+        if serve { Ok(()) } else { Err(format!("{:?}", status.groups)) }
+    })?;
+    load.wait_for_progress(Duration::from_secs(60))?;
+    load.finish()?.verify()?;
+    for number in 0..FILES {
+        ensure!(
+            fs::read(inside.join(format!("f{number}")))? == bytes(number, FILE_BYTES),
+            "file {number} differs"
+        );
+    }
+    Ok(())
+}
+
+fn chunk_sizes(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let (contents, cut, names) = (bytes(1, 6_000_000), 1_100_000, ["4M", "64K", "1M"]);
+    for name in names {
+        order(&cluster, &format!("set data chunk_size {name}"))?;
+        fs::write(mnt.join(name), &contents)?;
+    }
+    let other = scene.mount(&cluster, "other")?;
+    for name in names {
+        ensure!(fs::read(other.join(name))? == contents, "the file with chunks of {name} differs");
+        let file = fs::OpenOptions::new().write(true).open(other.join(name))?;
+        file.set_len(cut as u64)?;
+        file.write_all_at(b"end", 5_000_000)?;
+        let expected = [&contents[..cut], &vec![0; 5_000_000 - cut], b"end"].concat();
+        ensure!(
+            fs::read(mnt.join(name))? == expected,
+            "the file with chunks of {name} differs when it is cut"
+        );
+    }
+    // What is left of each, and its end.
+    let objects = (1 + 1) + (17 + 1) + (2 + 1);
+    wait_until("what was cut to be gone", HEAL_LIMIT, || {
+        let shown = order(&cluster, "show data").map_err(|error| format!("{error:#}"))?;
+        if shown.contains(&format!("objects         {objects} ")) { Ok(()) } else { Err(shown) }
+    })?;
+    zabfs(&cluster, &["fsck"], HEAL_LIMIT)?.success().map(drop)
 }
 
 fn settle(cluster: &Cluster) -> anyhow::Result<()> {

@@ -13,8 +13,10 @@ use crate::Row;
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
-pub(crate) const TESTS: &[Row] =
-    &[("space::full_servers_refuse_what_needs_space_and_deletion_frees_it", (180, 240), full)];
+pub(crate) const TESTS: &[Row] = &[
+    ("space::full_servers_refuse_what_needs_space_and_deletion_frees_it", (180, 240), full),
+    ("space::servers_that_share_a_disk_share_what_is_free_on_it", (120, 120), shared_disk),
+];
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
@@ -93,5 +95,16 @@ fn full(scene: &Scene) -> anyhow::Result<()> {
         other => Err(format!("{other:?}")),
     })?;
     write(0).context("after the deletions")?;
+    Ok(())
+}
+
+fn shared_disk(scene: &Scene) -> anyhow::Result<()> {
+    let (_cluster, mnt) = scene.mounted()?;
+    let beside = scene.scratch("beside")?;
+    wait_until("df to show a third of the disk", LIMIT, || match (df(scene, &mnt), df(scene, &beside)) {
+        // Stores grow by 256 MiB at a time.
+        (Ok((_, free)), Ok((_, disk))) if free.abs_diff(disk / 3) < 400 * MIB => Ok(()),
+        other => Err(format!("mount and disk have {other:?}")),
+    })?;
     Ok(())
 }

@@ -1,14 +1,16 @@
-//! A client that reads, writes and syncs blocks, one call at a time, at whom its map names as primary. It goes on while it
+//! A client that reads, writes and syncs blocks, one call at a time, at whom its map names as primary; some reads go to other members. It goes on while it
 //! reaches no metadata server, however long: that its session has ended is for data servers to notice.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
-use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext};
-use protocol::map::ClusterMap;
+use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext, ReadFloor};
+use protocol::map::{CHUNK_SIZE_DEFAULT, ClusterMap};
 use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::replication::Position;
 use protocol::split::Extent;
-use protocol::{MapEpoch, RequestId, SessionId};
+use protocol::{MapEpoch, PgId, RequestId, SessionId};
 
 use super::Parcel;
 use super::ledger::{Block, OBJECTS, WRITERS};
@@ -26,6 +28,15 @@ enum Call {
     Sync { number: u64, written: Position },
 }
 
+/// What a member answered in a primary's place. It counts if the metadata leader, asked after that, has no newer map.
+struct Unconfirmed {
+    at: u64,
+    map_epoch: MapEpoch,
+    block: Block,
+    least: u64,
+    bytes: Vec<u8>,
+}
+
 /// See the module.
 pub(crate) struct BlockClient {
     id: u32,
@@ -40,6 +51,11 @@ pub(crate) struct BlockClient {
     /// Number of the call, the same in each attempt.
     sequence: u64,
     send_at: u64,
+    /// The group that each attempt of the call went to, and the fence that it showed.
+    asked: BTreeSet<(PgId, MapEpoch)>,
+    /// Where the order of each group ended when it last answered, and the fence that it had been shown.
+    ends: BTreeMap<PgId, (MapEpoch, Position)>,
+    unconfirmed: Option<Unconfirmed>,
 }
 
 impl BlockClient {
@@ -56,6 +72,9 @@ impl BlockClient {
             call: None,
             sequence: 0,
             send_at: 0,
+            asked: BTreeSet::new(),
+            ends: BTreeMap::new(),
+            unconfirmed: None,
         }
     }
 
@@ -79,13 +98,14 @@ impl BlockClient {
         if stage.is_busy_time && (self.call.is_none() || stage.rng.chance(150)) {
             self.begin_call(stage);
         }
-        let attempt = self.attempt(session);
+        let attempt = self.attempt(session, stage);
         stage.wishes.extend(attempt);
     }
 
     fn begin_call(&mut self, stage: &mut Stage<'_>) {
         let object = stage.rng.below(OBJECTS.into()) as u32;
         self.sequence += 1;
+        self.asked.clear();
         self.call = Some(if stage.rng.chance(500) {
             let block = Block { object, writer: self.id };
             (block, Call::Write { number: stage.oracle.ledger.next_number(block) })
@@ -95,17 +115,23 @@ impl BlockClient {
         });
     }
 
-    fn attempt(&self, session: SessionId) -> Option<Wish> {
+    fn attempt(&mut self, session: SessionId, stage: &mut Stage<'_>) -> Option<Wish> {
         let (block, call) = self.call?;
         let (object, (offset, length)) = (block.object_id(), block.place());
         let (pg, config) = self.map.locate(object)?;
         let (pg_num, fence, sequence) = (config.pg_num, self.fence, self.sequence);
-        let context =
-            ObjectContext { object, pg_num, truncations: Vec::new(), fence, ticket: Default::default() };
-        let mut payload = Bytes::new();
+        let (chunk_size, ticket) = (CHUNK_SIZE_DEFAULT, Default::default());
+        let context = ObjectContext { object, pg_num, chunk_size, truncations: Vec::new(), fence, ticket };
+        let (mut payload, mut server) = (Bytes::new(), config.primary);
+        self.asked.insert((pg, fence));
         let request = match call {
             Call::Read { .. } => {
-                DataRequest::Read { context, offset, length, floor: None, near: false, lease: false }
+                let end = self.ends.get(&pg).filter(|(shown, _)| *shown == fence && stage.rng.chance(500));
+                let floor = end.map(|(_, at)| ReadFloor { known: self.map.epoch, at: *at });
+                if floor.is_some() {
+                    server = Some(stage.rng.pick(&config.in_sync).server);
+                }
+                DataRequest::Read { context, offset, length, floor, near: false, lease: false }
             }
             Call::Write { number } => {
                 payload = block.filled_with(number);
@@ -117,7 +143,7 @@ impl BlockClient {
             }
         };
         let parcel = Box::new(Parcel::Request { call: sequence, pg, request });
-        Some(Wish::Post(DATA_SERVERS + config.primary?.0, parcel, payload))
+        Some(Wish::Post(DATA_SERVERS + server?.0, parcel, payload))
     }
 
     /// A data server has answered.
@@ -131,7 +157,20 @@ impl BlockClient {
         let Some((block, call)) = self.call.take_if(|_| sequence == self.sequence) else { return Ok(()) };
         self.send_at = stage.time + stage.rng.between(1, self.think_ms);
         let ledger = &mut stage.oracle.ledger;
+        if let (Ok(DataReply::Data { at, .. } | DataReply::Written { at, .. }), Some((pg, fence))) =
+            (&response, self.asked.first())
+            && self.asked.len() == 1
+        {
+            self.ends.insert(*pg, (*fence, *at));
+        }
         match (call, response) {
+            (Call::Read { least }, Ok(DataReply::Data { member: Some(map_epoch), .. })) => {
+                self.unconfirmed =
+                    Some(Unconfirmed { at: stage.time, map_epoch, block, least, bytes: bytes.to_vec() });
+                if self.link.is_up {
+                    self.link.send(MetaRequest::SubscribeMap { known: MapEpoch(0) }, stage);
+                }
+            }
             (Call::Read { least }, Ok(DataReply::Data { .. })) => ledger.found(block, least, bytes)?,
             (Call::Write { number }, Ok(DataReply::Written { written, .. })) => {
                 ledger.written(block, number);
@@ -166,22 +205,33 @@ impl BlockClient {
         }
     }
 
-    pub(crate) fn answered(&mut self, call: u64, response: MetaResponse, stage: &mut Stage<'_>) {
-        if self.link.waiting.remove(&call).is_none() {
-            return;
-        }
+    pub(crate) fn answered(
+        &mut self,
+        call: u64,
+        response: MetaResponse,
+        stage: &mut Stage<'_>,
+    ) -> Result<(), String> {
+        let Some(sent_at) = self.link.waiting.remove(&call) else { return Ok(()) };
         match response {
             Ok(MetaReply::Session { session, fence, .. }) => {
                 (self.session, self.fence) = (Some(session), self.fence.max(fence));
                 self.heartbeat_at = stage.time + u64::from(TIMEOUT_MS) / 4;
                 self.link.send(MetaRequest::SubscribeMap { known: self.map.epoch }, stage);
             }
-            Ok(MetaReply::Map(map)) => self.map = map,
+            Ok(MetaReply::Map(map)) => {
+                let read = self.unconfirmed.take_if(|read| read.at <= sent_at);
+                if let Some(read) = read.filter(|read| read.map_epoch >= map.epoch) {
+                    stage.oracle.ledger.found(read.block, read.least, &read.bytes)?;
+                    stage.oracle.ledger.member_reads += 1;
+                }
+                self.map = map;
+            }
             Ok(_) => {}
             Err(MetaError::NotLeader { leader }) => self.link.not_leader(leader.map(|(id, _)| id.0), stage),
             Err(MetaError::SessionExpired) => self.expired(stage),
             Err(_) => self.link.drop_connection(stage),
         }
+        Ok(())
     }
 
     pub(crate) fn pushed(&mut self, push: &Push) {

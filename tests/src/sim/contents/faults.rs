@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 
+use crush::CrushMap;
 use data_server::store::ObjectKey;
 use metadata_server::state::planner;
 use protocol::map::{ClusterMap, Member, PgConfig};
@@ -103,7 +104,7 @@ impl World {
             nonce,
             change: PoolChange::Set { name: pool.name, settings },
         };
-        let request = match self.rng.below(8) {
+        let request = match self.rng.below(9) {
             0..4 => MetaRequest::SetIn { server, in_cluster: self.rng.chance(600) },
             4..6 => {
                 let size = Some(self.rng.between(2, self.shape.data_servers.into()) as u32);
@@ -113,9 +114,23 @@ impl World {
                 let pg_num = Some(GROUPS_MAX.min(pool.pg_num + self.rng.between(1, 24) as u32));
                 set(PoolSettings { pg_num, ..PoolSettings::default() })
             }
+            7 => {
+                let Some(text) = self.other_weights() else { return Ok(()) };
+                MetaRequest::SetCrush { text, dry_run: false }
+            }
             _ => MetaRequest::Balance { nonce, order: BalanceOrder::Auto(true) },
         };
         self.ask_as_administrator(leader, request)
+    }
+
+    /// The cluster's CRUSH map, in which each server weighs 1 or 2.
+    fn other_weights(&mut self) -> Option<String> {
+        let map = CrushMap::parse_text(&self.leaders_map()?.crush).ok()?;
+        let mut draft = map.edit();
+        for (_, device) in map.devices() {
+            draft.reweight(device.name(), self.rng.between(1, 2) as u32 * crush::WEIGHT_ONE, false).ok()?;
+        }
+        Some(draft.finish().ok()?.to_text())
     }
 
     // ---- healing --------------------------------------------------------------------------------------------------

@@ -60,6 +60,8 @@ pub(crate) struct Ledger {
     pub(super) trusts_only_syncs: bool,
     /// Reads, writes and syncs that were answered.
     pub(crate) calls: u64,
+    /// Reads among them that others than primaries answered.
+    pub(crate) member_reads: u64,
 }
 
 impl Ledger {

@@ -50,7 +50,7 @@ impl World {
         let Some(primary) = self.meta.config().primary else { return };
         let payload = Bytes::from(vec![byte; (range.end - range.start) as usize]);
         let request = RequestId { session: SessionId(9000), sequence: number, low_water: 0 };
-        let context = protocol::data::ObjectContext { truncations, ..known_object(inode) };
+        let context = protocol::data::ObjectContext { truncations, ..self.known_object(inode) };
         let (offset, crc) = (range.start as u32, crc32c(&payload));
         let body = DataRequest::Write { request, context, offset, crc };
         let token = RequestToken(u64::MAX - number);
@@ -76,7 +76,7 @@ impl World {
         floor: protocol::data::ReadFloor,
     ) -> DataResponse {
         let body = DataRequest::Read {
-            context: known_object(inode),
+            context: self.known_object(inode),
             offset: 0,
             length,
             floor: Some(floor),
@@ -174,6 +174,11 @@ impl World {
                 replica.handle_scrub_start(cx, deep);
             });
         }
+    }
+
+    /// What the primary says of how many there are.
+    pub(in crate::pg::simulation) fn whole_copies(&self) -> Option<usize> {
+        self.nodes[&self.meta.config().primary?].replicas.get(&PG)?.whole_copies()
     }
 
     /// No scrub is under way.
@@ -317,15 +322,16 @@ impl World {
         }
         None
     }
-}
 
-fn known_object(inode: u64) -> protocol::data::ObjectContext {
-    let object = protocol::ObjectId { pool: PG.pool, inode: protocol::InodeId(inode), chunk: 0 };
-    protocol::data::ObjectContext {
-        object,
-        pg_num: 1,
-        truncations: Vec::new(),
-        fence: MapEpoch(0),
-        ticket: Ticket::default(),
+    fn known_object(&self, inode: u64) -> protocol::data::ObjectContext {
+        let object = protocol::ObjectId { pool: PG.pool, inode: protocol::InodeId(inode), chunk: 0 };
+        protocol::data::ObjectContext {
+            object,
+            pg_num: 1,
+            chunk_size: self.meta.chunk_size,
+            truncations: Vec::new(),
+            fence: MapEpoch(0),
+            ticket: Ticket::default(),
+        }
     }
 }

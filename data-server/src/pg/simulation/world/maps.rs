@@ -39,7 +39,6 @@ impl World {
             fences: fences.clone(),
             size: self.meta.size,
             min_size: self.meta.min_size,
-            chunk_size: self.meta.chunk_size,
             pg_num: self.meta.pg_num,
             restored_at: self.meta.restored_at,
         };
