@@ -2,13 +2,15 @@
 //! is in memory and sends heartbeats, and the disk has several things to do at once.
 
 use super::Driver;
-use crate::store::ObjectKey;
+use crate::store::{BLOCK_BYTES, ObjectKey};
 use protocol::PgId;
 use protocol::data::DataRequest;
 use std::time::Duration;
 
 /// Reads that wait for the disk at once; more wait for these.
 pub(super) const READS_MAX: usize = 32;
+/// A small read looks so often whether its block has arrived, with a turn of all other tasks in between, before it takes a thread.
+const LOOKS_MAX: usize = 16;
 /// After so long the group reads by itself. A disk that answers no read then stops the server, and others take over.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -20,7 +22,17 @@ impl Driver {
             return;
         };
         let key = ObjectKey { pg: pg.to_u64(), inode: context.object.inode.0, chunk: context.object.chunk };
-        let Some(wait) = self.store.cold(key, (*offset).into(), (*length).into()) else { return };
+        let cold = || self.store.cold(key, (*offset).into(), (*length).into());
+        // The first look sets the disk to work on a block, and a fast one is done before a thread is awake.
+        if *length as usize <= BLOCK_BYTES {
+            for _ in 0..LOOKS_MAX {
+                if cold().is_none() {
+                    return;
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        let Some(wait) = cold() else { return };
         let waiting = async {
             let thread = self.cold_reads.clone().acquire_owned().await;
             tokio::task::spawn_blocking(move || {
