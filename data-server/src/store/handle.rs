@@ -344,10 +344,13 @@ impl Store {
             let _ = done.send(damage.map_err(|e| StoreError::io("note the damage", &e)).and(noted));
         };
         let started = thread::Builder::new().name("store-failure".to_string()).spawn(note);
-        let noted = started.map(|_| is_done.recv_timeout(NOTE_WAIT));
-        if !matches!(noted, Ok(Ok(Ok(())))) {
-            tracing::error!("that the chunk store failed could not be noted in its directory: {noted:?}");
-        }
+        let why = match started.map(|_| is_done.recv_timeout(NOTE_WAIT)) {
+            Ok(Ok(Ok(()))) => return,
+            Ok(Ok(Err(error))) => error.to_string(),
+            Ok(Err(_)) => "the disk does not answer".to_owned(),
+            Err(error) => format!("no thread could be started: {error}"),
+        };
+        tracing::error!("that the chunk store failed could not be noted in its directory: {why}");
     }
 
     fn stop_threads(&self) {
