@@ -284,12 +284,12 @@ impl Primary {
         self.peers.values().any(|peer| peer.fill.is_some() && peer.stage == Stage::Streaming)
     }
 
-    /// Whether it wants credit and has used up what it was given.
     /// Its own and those of certain members that answer: `min_size` keeps dead ones in the list.
     pub(super) fn whole_copies(&self) -> usize {
         1 + self.peers.values().filter(|peer| peer.role == PeerRole::Certain && peer.is_whole()).count()
     }
 
+    /// Whether it wants credit and has used up what it was given.
     pub(super) fn lacks_credit(&self) -> bool {
         self.credit <= 0 && self.wants_credit()
     }
