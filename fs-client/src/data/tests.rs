@@ -38,7 +38,7 @@ pub(crate) struct World {
     /// What each read carried, with the server that it came to.
     floors: Vec<(u32, Option<ReadFloor>)>,
     /// Groups of each sync that was answered, with the server.
-    syncs: Vec<(u32, Vec<PgId>)>,
+    pub(crate) syncs: Vec<(u32, Vec<PgId>)>,
     /// Data server that answers nothing.
     mute: Option<u32>,
     /// Data server whose syncs wait, and chunk whose writes wait, until `released` rings.

@@ -284,18 +284,11 @@ impl ZabFs {
             Way::Whole => (self.seal(node, job.generation).await?, Some(node.seals.begin())),
             _ => (view, None),
         };
-        if let Layout::Inline(bytes) = &view.layout
-            && !bytes.is_empty()
-        {
-            // Before the new bytes, which may overlap: two overlapping writes are never in flight at once.
-            let bytes = Bytes::copy_from_slice(bytes);
-            let (allocated, spilled) = self.write_chunks(&view, 0, bytes, job.generation).await;
-            job.allocated += allocated;
-            match spilled {
-                Ok(()) => {}
-                Err(DataFailure::Stale) => return Ok(Round::Again),
-                Err(failure) => return Err(failure.into()),
-            }
+        // Before the new bytes, which may overlap: two overlapping writes are never in flight at once.
+        match self.spill(&view, job).await {
+            Ok(()) => {}
+            Err(DataFailure::Stale) => return Ok(Round::Again),
+            Err(failure) => return Err(failure.into()),
         }
         let (data, generation) = (job.data.clone(), job.generation);
         let (allocated, written) = match way {
@@ -311,6 +304,23 @@ impl ZabFs {
             Way::Hold => self.commit_extension(node, &view, end, job).await,
             _ => self.commit(node, &view, end, written, job).await,
         }
+    }
+
+    /// Copies what a file has in its znode to stable storage of data servers. It is durable where it is, so any mount's
+    /// fsync may have returned for it, and the commit that follows deletes it there.
+    async fn spill(self: &Rc<Self>, view: &FileView, job: &mut Job) -> Result<(), DataFailure> {
+        let bytes = match &view.layout {
+            Layout::Inline(bytes) if !bytes.is_empty() => Bytes::copy_from_slice(bytes),
+            _ => return Ok(()),
+        };
+        let length = bytes.len() as u64;
+        let (allocated, written) = self.write_chunks(view, 0, bytes, job.generation).await;
+        job.allocated += allocated;
+        if written.is_err() || mutant!("spill-without-a-sync") {
+            return written;
+        }
+        let groups = self.data.groups_of(&self.data.chunked(view).await, 0..length);
+        self.data.sync(job.generation, groups).await
     }
 
     /// Makes sure that this session has the hold, and returns the current view. Under the exclusive gate.

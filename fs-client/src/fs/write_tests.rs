@@ -3,7 +3,7 @@
 use super::*;
 use crate::data::Source;
 use crate::data::tests::{run, setup};
-use crate::fs::testing::{chunk_view, file_system};
+use crate::fs::testing::{chunk_view, file_system, inline_view};
 use crate::fs::{FileHandle, Handle};
 use protocol::InodeId;
 use protocol::data::DataError;
@@ -38,6 +38,28 @@ fn a_write_waits_for_every_chunk() {
         setup.world.borrow_mut().held_writes = None;
         setup.world.borrow().released.notify_waiters();
         assert_eq!(writing.await.expect("no panic"), (3 * 4096, Ok(())));
+    });
+}
+
+#[test]
+fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
+    run(async {
+        let setup = setup().await;
+        let fs = file_system(&setup);
+        let node = fs.nodes.get(InodeId(INODE));
+        node.note_view(inline_view(INODE, b"durable", 1));
+        node.hold.set(true);
+        let mut job = Job {
+            range: Range { offset: 20_000, length: 1, append: false },
+            data: Bytes::from_static(b"x"),
+            kill_privileges: false,
+            generation: 0,
+            allocated: 0,
+            reached_chunks: false,
+            from_cache: false,
+        };
+        assert_eq!(fs.write_under_hold(&node, &mut job).await, Ok(Round::Done));
+        assert_eq!(setup.world.borrow().syncs.len(), 1);
     });
 }
 

@@ -19,6 +19,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("power::what_was_fsynced_survives_a_cut_of_all_servers", (300, 1200), fsynced_survives),
     ("power::a_log_keeps_what_was_fsynced_of_it", (300, 1200), fsynced_appends_survive),
+    ("power::a_small_file_keeps_what_was_fsynced_when_it_grows", (200, 200), fsynced_beginnings_survive),
     ("power::who_syncs_what_a_cut_took_is_told", (200, 200), losses_are_told),
     ("power::unmounting_makes_everything_durable", (200, 200), unmounted_survives),
 ];
@@ -97,6 +98,31 @@ fn fsynced_appends_survive(scene: &Scene) -> anyhow::Result<()> {
         ensure!(found.iter().zip(&stream).all(is_ours), "round {round}: other bytes than were appended");
         cluster.down()?;
     }
+    power.off(&disk)
+}
+
+/// What was fsynced in a znode moves to data servers with a write that nobody syncs.
+fn fsynced_beginnings_survive(scene: &Scene) -> anyhow::Result<()> {
+    const SYNCED: usize = 10_000;
+    let disk = CutDisk::create(scene.dir(), DISK_BYTES)?;
+    let power = disk.power_on()?;
+    let cluster = cluster_on(&disk, scene)?;
+    cluster.start_all()?;
+    let mnt = scene.mount(&cluster, "mnt")?;
+    let bytes = workload::bytes(scene.seed(), 3 * SYNCED);
+    let mut file = File::create(mnt.join("grown"))?;
+    file.write_all(&bytes[..SYNCED])?;
+    file.sync_all()?;
+    file.write_all(&bytes[SYNCED..])?;
+    disk.cut(scene.seed())?;
+    cluster.abandon()?;
+    drop(file);
+    power.off(&disk)?;
+    let power = disk.power_on()?;
+    cluster.start_all().context("start the cluster after the cut")?;
+    let found = fs::read(scene.mount(&cluster, "mnt")?.join("grown"))?;
+    ensure!(found.starts_with(&bytes[..SYNCED]), "what was fsynced is gone");
+    cluster.down()?;
     power.off(&disk)
 }
 
