@@ -102,7 +102,8 @@ pub enum DataRequest {
     },
     /// Cuts every object of the inode in this group as `truncations` say and deletes what is empty then. From
     /// its completion on, operations whose newest truncation is older than `floor` are refused as
-    /// [`DataError::StaleTruncation`]. Metadata servers only. Idempotent.
+    /// [`DataError::StaleTruncation`]. Returns when that is on stable storage of all in-sync replicas. Metadata servers only.
+    /// Idempotent.
     TrimInode {
         /// The group.
         pg: PgId,

@@ -32,6 +32,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "an fsync is answered before the disk of the primary said so",
     ),
+    mutant(
+        "trim-answered-before-disk",
+        "data: ⚠ truncation",
+        &[Contents],
+        "truncations are forgotten while a loss of power can undo their sweep",
+    ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),
     mutant(
         "sync-covers-nothing",
@@ -553,6 +559,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: ⚠ spill",
         NAMESPACE,
         "a spill does not cut what an earlier one left in objects",
+    ),
+    mutant(
+        "spill-without-a-sync",
+        "data: P2",
+        CLIENT,
+        "bytes leave the znode before data servers have synced them",
     ),
     mutant(
         "extension-without-a-mark",

@@ -7,7 +7,7 @@ use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push, Writ
 use protocol::{InodeId, SessionId};
 use zab::PeerId;
 
-use super::contents::{BlockClient, ChunkServer, Parcel};
+use super::contents::{BlockClient, ChunkServer, FileOwner, Parcel};
 use super::data_server::DataServer;
 use super::oracle::Oracle;
 use super::program::{Ask, Locks, Outcome, Private, Registers, Scene};
@@ -45,6 +45,7 @@ pub(crate) enum Actor {
     /// In the place of `Data` where there are contents.
     Chunks(Box<ChunkServer>),
     Blocks(Box<BlockClient>),
+    Owner(Box<FileOwner>),
 }
 
 impl Actor {
@@ -55,6 +56,10 @@ impl Actor {
             Actor::Chunks(server) => server.tick(stage),
             Actor::Blocks(client) => {
                 client.tick(stage);
+                Ok(())
+            }
+            Actor::Owner(owner) => {
+                owner.tick(stage);
                 Ok(())
             }
             Actor::Reader(reader) => {
@@ -76,23 +81,20 @@ impl Actor {
             Actor::Reader(reader) => reader.answered(call, response, stage),
             Actor::Chunks(server) => server.answered(call, response, stage),
             Actor::Blocks(client) => client.answered(call, response, stage),
+            Actor::Owner(owner) => owner.answered(call, response, stage),
         }
     }
 
     pub(crate) fn pushed(&mut self, push: &Push, stage: &mut Stage<'_>) -> Result<(), String> {
         match self {
-            Actor::Client(client) => client.pushed(push, stage),
-            Actor::Data(server) => {
-                server.pushed(push);
-                Ok(())
-            }
-            Actor::Reader(_) => Ok(()),
-            Actor::Chunks(server) => server.pushed(push, stage),
-            Actor::Blocks(client) => {
-                client.pushed(push);
-                Ok(())
-            }
+            Actor::Client(client) => return client.pushed(push, stage),
+            Actor::Chunks(server) => return server.pushed(push, stage),
+            Actor::Data(server) => server.pushed(push),
+            Actor::Blocks(client) => client.session.pushed(push),
+            Actor::Owner(owner) => owner.session.pushed(push),
+            Actor::Reader(_) => {}
         }
+        Ok(())
     }
 
     /// The connection is gone.
@@ -102,7 +104,8 @@ impl Actor {
             Actor::Data(server) => server.link.lost(stage),
             Actor::Reader(reader) => reader.lost(stage),
             Actor::Chunks(server) => server.link.lost(stage),
-            Actor::Blocks(client) => client.link.lost(stage),
+            Actor::Blocks(client) => client.session.link.lost(stage),
+            Actor::Owner(owner) => owner.session.link.lost(stage),
         }
     }
 
@@ -114,6 +117,7 @@ impl Actor {
             Actor::Reader(reader) => reader.wakes_at(),
             Actor::Chunks(server) => server.wakes_at(),
             Actor::Blocks(client) => client.wakes_at(),
+            Actor::Owner(owner) => owner.wakes_at(),
         }
     }
 }

@@ -75,9 +75,7 @@ pub(crate) enum Happening {
         server: PeerId,
         incarnation: u64,
         number: u64,
-        is_done: bool,
-        /// Whose length was asked for.
-        measured: Vec<InodeId>,
+        swept: Swept,
     },
     PeerLost {
         server: PeerId,
@@ -131,6 +129,14 @@ pub(crate) enum Happening {
         server: PeerId,
         incarnation: u64,
     },
+}
+
+/// What data servers said to a leader that had them cut or measure objects.
+pub(crate) enum Swept {
+    Failed,
+    /// They have no contents: the oracle knows where the files end whose length was asked for.
+    Measured(Vec<InodeId>),
+    Answered(Vec<DataReply>),
 }
 
 struct Scheduled {
@@ -206,7 +212,7 @@ impl World {
             actors.insert(id, Actor::Client(Box::new(client)));
         }
         if shape.losses.is_some() {
-            actors.extend(contents::actors(shape.data_servers, rng.pick(&[10, 100]), &mut rng));
+            actors.extend(contents::actors(&shape, rng.pick(&[10, 100]), &mut rng));
         } else {
             for id in 1..=shape.data_servers {
                 let rate = rng.between(990, 1010);
@@ -335,8 +341,8 @@ impl World {
             Happening::CheckpointEnds { server, incarnation, generation, writes, zxid } => {
                 self.end_checkpoint(server, incarnation, generation, &writes, zxid)
             }
-            Happening::Trimmed { server, incarnation, number, is_done, measured } => {
-                self.trimmed((server, incarnation), number, is_done, &measured)
+            Happening::Trimmed { server, incarnation, number, swept } => {
+                self.trimmed((server, incarnation), number, swept)
             }
             Happening::PeerLost { server, incarnation, peer } => self.peer_lost(server, incarnation, peer),
             Happening::Request { connection, call, request } => self.request(connection, call, request),
@@ -532,8 +538,7 @@ impl World {
         &mut self,
         (server, incarnation): (PeerId, u64),
         number: u64,
-        is_done: bool,
-        measured: &[InodeId],
+        swept: Swept,
     ) -> Result<(), String> {
         if self.server(server).incarnation != incarnation {
             return Ok(());
@@ -541,9 +546,10 @@ impl World {
         let why = "it was tried".to_owned();
         // These files are shorter than a chunk.
         let length = |inode: &InodeId| DataReply::Measured { length: self.oracle.end_of(*inode) as u32 };
-        let result = match is_done {
-            true => Ok(measured.iter().map(length).collect()),
-            false => Err(TrimFailed { silent: None, why }),
+        let result = match swept {
+            Swept::Failed => Err(TrimFailed { silent: None, why }),
+            Swept::Measured(inodes) => Ok(inodes.iter().map(length).collect()),
+            Swept::Answered(replies) => Ok(replies),
         };
         self.step(server, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
@@ -553,14 +559,17 @@ impl World {
 
     pub(crate) fn trim(&mut self, server: PeerId, trim: &Trim) {
         let (incarnation, number) = (self.server(server).incarnation, trim.number);
-        let (after, is_done) = (self.rng.between(1, 500), self.rng.chance(800));
         self.counts.trims += 1;
+        if self.sweep(server, incarnation, trim) {
+            return;
+        }
+        let (after, is_done) = (self.rng.between(1, 500), self.rng.chance(800));
         let measured = trim.requests.iter().filter_map(|(_, _, request)| match request {
             DataRequest::Measure { context } => Some(context.object.inode),
             _ => None,
         });
-        let measured = measured.collect();
-        self.schedule_in(after, Happening::Trimmed { server, incarnation, number, is_done, measured });
+        let swept = if is_done { Swept::Measured(measured.collect()) } else { Swept::Failed };
+        self.schedule_in(after, Happening::Trimmed { server, incarnation, number, swept });
     }
 }
 

@@ -34,6 +34,7 @@ pub(super) struct HeldRead {
 pub(super) struct HeldSync {
     pub(super) upto: u64,
     pub(super) token: RequestToken,
+    pub(super) reply: DataReply,
 }
 
 impl Primary {
@@ -106,19 +107,19 @@ impl Primary {
         let by_peers = by_peers.take(if mutant!("sync-forgets-members") { 0 } else { usize::MAX });
         let durable = by_peers.fold(durable, u64::min);
         for sync in self.syncs.extract_if(.., |sync| sync.upto <= durable) {
-            g.answer(sync.token, DataReply::Synced, Bytes::new());
+            g.answer(sync.token, sync.reply, Bytes::new());
         }
     }
 
-    /// Everything up to the present end is to be durable everywhere.
-    pub(super) fn begin_sync(&mut self, g: &mut Group, token: RequestToken) {
+    /// Everything up to the present end is to be durable everywhere; then the request is answered so.
+    pub(super) fn begin_sync(&mut self, g: &mut Group, token: RequestToken, reply: DataReply) {
         let upto = if mutant!("sync-covers-nothing") { 0 } else { g.copy.head().sequence };
         if self.syncs.len() >= g.settings.queue_max {
             let response = Err(DataError::Overloaded);
             g.outputs.push_back(Output::Reply { token, response, payload: Bytes::new() });
             return;
         }
-        self.syncs.push(HeldSync { upto, token });
+        self.syncs.push(HeldSync { upto, token, reply });
         if g.copy.reached().durable < upto {
             g.request_durable();
         }

@@ -123,7 +123,7 @@ impl Primary {
                 if !written.iter().flatten().all(is_there) {
                     return Err(DataError::LostWrites.into());
                 }
-                self.begin_sync(g, token);
+                self.begin_sync(g, token, DataReply::Synced);
                 Ok(())
             }
             DataRequest::Scrub { .. } | DataRequest::List { .. } => {
@@ -342,8 +342,14 @@ impl Primary {
             }
             Unit::Inode(_) | Unit::Group => DataReply::Trimmed { allocated: entry.allocated },
         };
-        let bytes = data.bytes.len();
-        self.pending.push_back(Pending { sequence, unit, bytes, reply, tokens: vec![token] });
+        let (bytes, mut tokens) = (data.bytes.len(), Vec::new());
+        if matches!(entry.op, LogOp::Trim { .. }) && !mutant!("trim-answered-before-disk") {
+            // The metadata cluster forgets the truncations then: after a loss of power nobody would cut again.
+            self.begin_sync(g, token, reply.clone());
+        } else {
+            tokens.push(token);
+        }
+        self.pending.push_back(Pending { sequence, unit, bytes, reply, tokens });
         self.pending_bytes += bytes;
         self.send_to_members(g, &entry, &data);
         Ok(submitted.allocated_delta)

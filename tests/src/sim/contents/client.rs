@@ -1,25 +1,22 @@
-//! A client that reads, writes and syncs blocks, one call at a time, at whom its map names as primary; some reads go to other members. It goes on while it
-//! reaches no metadata server, however long: that its session has ended is for data servers to notice.
+//! A client that reads, writes and syncs blocks, one call at a time, at whom its map names as primary; some reads go to other
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext, ReadFloor};
-use protocol::map::{CHUNK_SIZE_DEFAULT, ClusterMap};
-use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push};
+use protocol::map::CHUNK_SIZE_DEFAULT;
+use protocol::meta::{MetaRequest, MetaResponse};
 use protocol::replication::Position;
 use protocol::split::Extent;
 use protocol::{MapEpoch, PgId, RequestId, SessionId};
 
-use super::Parcel;
 use super::ledger::{Block, OBJECTS, WRITERS};
-use crate::sim::actor::{Link, Stage, Wish};
+use super::session::{Heard, Session};
+use super::{PATIENCE_MS, Parcel, is_passing};
+use crate::sim::actor::{Stage, Wish};
 use crate::sim::world::DATA_SERVERS;
-
-const TIMEOUT_MS: u32 = 4_000;
-/// A data server that is silent for so long is asked again, or its successor.
-const PATIENCE_MS: u64 = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum Call {
@@ -41,12 +38,7 @@ struct Unconfirmed {
 pub(crate) struct BlockClient {
     id: u32,
     think_ms: u64,
-    pub(crate) link: Link,
-    nonce: u128,
-    session: Option<SessionId>,
-    fence: MapEpoch,
-    heartbeat_at: u64,
-    map: ClusterMap,
+    pub(crate) session: Session,
     call: Option<(Block, Call)>,
     /// Number of the call, the same in each attempt.
     sequence: u64,
@@ -63,12 +55,7 @@ impl BlockClient {
         Self {
             id,
             think_ms,
-            link: Link::new(2_500),
-            nonce: 1,
-            session: None,
-            fence: MapEpoch(0),
-            heartbeat_at: u64::MAX,
-            map: ClusterMap::default(),
+            session: Session::new(),
             call: None,
             sequence: 0,
             send_at: 0,
@@ -79,21 +66,20 @@ impl BlockClient {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.call.is_none() && self.link.is_up && self.session.is_some()
+        self.call.is_none() && self.session.is_attached()
     }
 
     pub(crate) fn wakes_at(&self) -> u64 {
-        let waits_until = self.link.gives_up_at().unwrap_or(self.heartbeat_at);
-        self.send_at.min(if self.link.is_up { waits_until } else { self.link.retry_at })
+        self.send_at.min(self.session.wakes_at())
     }
 
     pub(crate) fn tick(&mut self, stage: &mut Stage<'_>) {
-        self.keep_session(stage);
+        self.session.keep(stage);
         if self.send_at > stage.time {
             return;
         }
         self.send_at = stage.time + PATIENCE_MS;
-        let Some(session) = self.session else { return };
+        let Some(session) = self.session.id else { return };
         // A call is given up now and then, as other groups may serve.
         if stage.is_busy_time && (self.call.is_none() || stage.rng.chance(150)) {
             self.begin_call(stage);
@@ -118,8 +104,8 @@ impl BlockClient {
     fn attempt(&mut self, session: SessionId, stage: &mut Stage<'_>) -> Option<Wish> {
         let (block, call) = self.call?;
         let (object, (offset, length)) = (block.object_id(), block.place());
-        let (pg, config) = self.map.locate(object)?;
-        let (pg_num, fence, sequence) = (config.pg_num, self.fence, self.sequence);
+        let (pg, config) = self.session.map.locate(object)?;
+        let (pg_num, fence, sequence) = (config.pg_num, self.session.fence, self.sequence);
         let (chunk_size, ticket) = (CHUNK_SIZE_DEFAULT, Default::default());
         let context = ObjectContext { object, pg_num, chunk_size, truncations: Vec::new(), fence, ticket };
         let (mut payload, mut server) = (Bytes::new(), config.primary);
@@ -127,7 +113,7 @@ impl BlockClient {
         let request = match call {
             Call::Read { .. } => {
                 let end = self.ends.get(&pg).filter(|(shown, _)| *shown == fence && stage.rng.chance(500));
-                let floor = end.map(|(_, at)| ReadFloor { known: self.map.epoch, at: *at });
+                let floor = end.map(|(_, at)| ReadFloor { known: self.session.map.epoch, at: *at });
                 if floor.is_some() {
                     server = Some(stage.rng.pick(&config.in_sync).server);
                 }
@@ -167,8 +153,8 @@ impl BlockClient {
             (Call::Read { least }, Ok(DataReply::Data { member: Some(map_epoch), .. })) => {
                 self.unconfirmed =
                     Some(Unconfirmed { at: stage.time, map_epoch, block, least, bytes: bytes.to_vec() });
-                if self.link.is_up {
-                    self.link.send(MetaRequest::SubscribeMap { known: MapEpoch(0) }, stage);
+                if self.session.link.is_up {
+                    self.session.link.send(MetaRequest::SubscribeMap { known: MapEpoch(0) }, stage);
                 }
             }
             (Call::Read { least }, Ok(DataReply::Data { .. })) => ledger.found(block, least, bytes)?,
@@ -179,72 +165,32 @@ impl BlockClient {
             }
             (Call::Sync { number, .. }, Ok(DataReply::Synced)) => ledger.synced(block, number),
             (Call::Sync { .. }, Err(DataError::LostWrites)) if ledger.trusts_only_syncs => {}
-            (_, Err(DataError::Fenced)) => self.expired(stage),
-            (_, Err(DataError::NotPrimary { .. } | DataError::Unavailable(_) | DataError::Overloaded)) => {
-                self.call = Some((block, call));
-            }
+            (_, Err(DataError::Fenced)) => self.session.expired(stage),
+            (_, Err(error)) if is_passing(&error) => self.call = Some((block, call)),
             (_, other) => return Err(format!("{call:?} of {block:?} was answered {other:?}")),
         }
         Ok(())
     }
 
-    // ---- the session ----------------------------------------------------------------------------------------------
-
-    fn keep_session(&mut self, stage: &mut Stage<'_>) {
-        if self.link.gives_up_at().is_some_and(|at| at <= stage.time) {
-            self.link.drop_connection(stage);
-        }
-        let nonce = self.nonce;
-        if !self.link.is_up && self.link.retry_at <= stage.time {
-            self.link.connect(stage);
-            let open = MetaRequest::OpenSession { nonce, timeout_ms: TIMEOUT_MS, info: Default::default() };
-            let attach = |session| MetaRequest::Attach { session, nonce, open: Vec::new() };
-            self.link.send(self.session.map_or(open, attach), stage);
-        } else if self.link.is_up && self.link.waiting.is_empty() && self.heartbeat_at <= stage.time {
-            self.link.send(MetaRequest::Heartbeat { low_water: 1 }, stage);
-        }
-    }
-
+    /// A metadata server has answered.
     pub(crate) fn answered(
         &mut self,
         call: u64,
         response: MetaResponse,
         stage: &mut Stage<'_>,
     ) -> Result<(), String> {
-        let Some(sent_at) = self.link.waiting.remove(&call) else { return Ok(()) };
-        match response {
-            Ok(MetaReply::Session { session, fence, .. }) => {
-                (self.session, self.fence) = (Some(session), self.fence.max(fence));
-                self.heartbeat_at = stage.time + u64::from(TIMEOUT_MS) / 4;
-                self.link.send(MetaRequest::SubscribeMap { known: self.map.epoch }, stage);
-            }
-            Ok(MetaReply::Map(map)) => {
-                let read = self.unconfirmed.take_if(|read| read.at <= sent_at);
-                if let Some(read) = read.filter(|read| read.map_epoch >= map.epoch) {
+        match self.session.answered(call, response, stage) {
+            Heard::Map { asked_at } => {
+                let read = self.unconfirmed.take_if(|read| read.at <= asked_at);
+                if let Some(read) = read.filter(|read| read.map_epoch >= self.session.map.epoch) {
                     stage.oracle.ledger.found(read.block, read.least, &read.bytes)?;
                     stage.oracle.ledger.member_reads += 1;
                 }
-                self.map = map;
             }
-            Ok(_) => {}
-            Err(MetaError::NotLeader { leader }) => self.link.not_leader(leader.map(|(id, _)| id.0), stage),
-            Err(MetaError::SessionExpired) => self.expired(stage),
-            Err(_) => self.link.drop_connection(stage),
+            Heard::Expired => self.call = None,
+            Heard::Nothing => {}
+            Heard::Answer(other) => return Err(format!("a client of blocks was answered {other:?}")),
         }
         Ok(())
-    }
-
-    pub(crate) fn pushed(&mut self, push: &Push) {
-        if let Push::Map(delta) = push {
-            // A gap is closed after the next heartbeat.
-            let _ = self.map.apply(delta.clone());
-        }
-    }
-
-    /// What it had sent may still arrive.
-    fn expired(&mut self, stage: &mut Stage<'_>) {
-        (self.session, self.call) = (None, None);
-        self.nonce += 1;
-        self.link.drop_connection(stage);
     }
 }

@@ -2,18 +2,21 @@
 //! and what is demanded after the healing.
 
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 
+use bytes::Bytes;
 use crush::CrushMap;
 use data_server::store::ObjectKey;
-use metadata_server::state::planner;
+use metadata_server::state::layers::View;
+use metadata_server::state::{key, planner};
 use protocol::map::{ClusterMap, Member, PgConfig};
 use protocol::meta::{BalanceOrder, MetaRequest, PoolChange, PoolSettings};
-use protocol::{DataServerId, PgId};
+use protocol::{DataServerId, ObjectId, PgId};
 
 use super::groups::Groups;
 use super::ledger::Block;
 use super::server::End;
-use super::{CLIENTS, ChunkServer, Losses};
+use super::{CLIENTS, ChunkServer, Losses, OWNERS, file};
 use crate::sim::actor::{Actor, Stage};
 use crate::sim::world::{DATA_SERVERS, World};
 
@@ -29,6 +32,9 @@ impl World {
         let id = self.rng.between(1, servers.into()) as u32;
         let longest = self.rng.pick(&[300, 3_000, 12_000]);
         let until = self.time + self.rng.between(1, longest);
+        if self.shape.has_files && self.rng.chance(200) {
+            return self.fault_of_files(id, until);
+        }
         match (self.rng.below(100), losses) {
             (0..12, _) => self.end_data_server(id, End::Killed),
             (12..18, _) => self.end_data_server(id, End::Stopped),
@@ -54,12 +60,28 @@ impl World {
                 spoil(server, stage);
                 Ok(())
             }),
-            (kind, Losses::PowerEverywhere) => {
-                self.oracle.ledger.trusts_only_syncs = true;
-                let mut cut = if kind < 80 { 1..=servers } else { id..=id };
-                cut.try_for_each(|id| self.end_data_server(id, End::PowerLost))
-            }
+            (72..80, Losses::PowerEverywhere) => self.cut_power(1..=servers),
+            (_, Losses::PowerEverywhere) => self.cut_power(id..=id),
         }
+    }
+
+    pub(super) fn cut_power(&mut self, mut servers: RangeInclusive<u32>) -> Result<(), String> {
+        self.oracle.ledger.trusts_only_syncs = true;
+        servers.try_for_each(|id| self.end_data_server(id, End::PowerLost))
+    }
+
+    /// A data server is full, or a file's owner stands still, perhaps for longer than its session lasts.
+    fn fault_of_files(&mut self, id: u32, until: u64) -> Result<(), String> {
+        if self.rng.chance(400) {
+            return self.with_data_server(id, "is full", |server, _| {
+                server.full_until = until;
+                Ok(())
+            });
+        }
+        let (owner, until) = (self.rng.pick(&OWNERS), until + self.rng.below(6_000));
+        self.log(|| format!("actor {owner} stands still until {until}"));
+        self.ways.paused_until.insert(owner, until);
+        Ok(())
     }
 
     fn with_data_server(
@@ -205,36 +227,60 @@ impl World {
         if states.keys().ne(["active+clean"]) {
             return Some(format!("groups are {states:?}"));
         }
-        let waits =
-            self.actors.values().any(|actor| matches!(actor, Actor::Blocks(client) if !client.is_idle()));
-        waits.then(|| "a client waits".to_owned())
+        let waits = |actor: &Actor| match actor {
+            Actor::Blocks(client) => !client.is_idle(),
+            Actor::Owner(owner) => !owner.is_idle(),
+            _ => false,
+        };
+        if self.actors.values().any(waits) {
+            return Some("a client waits".to_owned());
+        }
+        let state = self.servers[&self.leader()?].running.as_ref()?.core.machine().committed();
+        let is_swept = state.scan(&[key::PURGE], &[key::PURGE + 1], 1).is_ok_and(|rows| rows.is_empty());
+        (!is_swept).then(|| "objects wait to be cut".to_owned())
     }
 
     /// Looks into the stores. Returns damage that no scrub has repaired yet.
     fn compare_copies(&mut self) -> Result<Option<String>, String> {
         for block in Block::all() {
-            let (object, (offset, length)) = (block.object_id(), block.place());
-            let (pg, config) =
-                self.leaders_map().and_then(|map| map.locate(object)).ok_or("a group is missing")?;
-            let key = ObjectKey { pg: pg.to_u64(), inode: object.inode.0, chunk: object.chunk };
-            let mut copies = Vec::new();
-            for groups in config.in_sync.iter().filter_map(|member| self.groups_of(member.server)) {
-                match groups.store.read(key, offset.into(), length as usize) {
-                    Ok(piece) => {
-                        copies.push(piece.map(|piece| (piece.data, piece.info.size)).unwrap_or_default())
+            let bytes = match self.common_copy(block.object_id(), block)? {
+                Ok(bytes) => bytes.unwrap_or_default(),
+                Err(damage) => return Ok(Some(damage)),
+            };
+            let ledger = &mut self.oracle.ledger;
+            ledger.found(block, ledger.least(block), &bytes)?;
+        }
+        for (&inode, &is_removed) in &self.oracle.ledger.files {
+            for block in file::blocks() {
+                match self.common_copy(ObjectId { inode, chunk: block.object, ..block.object_id() }, block)? {
+                    Ok(Some(_)) if is_removed => {
+                        return Err(format!("file {inode} was removed, and chunk {} is left", block.object));
                     }
-                    Err(error) => return Ok(Some(format!("data server {} says: {error}", groups.me.server))),
+                    Ok(_) => {}
+                    Err(damage) => return Ok(Some(damage)),
                 }
             }
-            if copies.iter().any(|copy| *copy != copies[0]) {
-                return Err(format!("the copies of {block:?} in group {pg} differ"));
-            }
-            let ledger = &mut self.oracle.ledger;
-            ledger
-                .found(block, ledger.least(block), &copies[0].0)
-                .map_err(|what| format!("in group {pg} {what}"))?;
         }
         Ok(None)
+    }
+
+    /// What all members have at the block's place in an object, if there is one; or the damage that one of them finds there.
+    fn common_copy(&self, object: ObjectId, block: Block) -> Result<Result<Option<Bytes>, String>, String> {
+        let (offset, length) = block.place();
+        let (pg, config) =
+            self.leaders_map().and_then(|map| map.locate(object)).ok_or("a group is missing")?;
+        let key = ObjectKey { pg: pg.to_u64(), inode: object.inode.0, chunk: object.chunk };
+        let mut copies = Vec::new();
+        for groups in config.in_sync.iter().filter_map(|member| self.groups_of(member.server)) {
+            match groups.store.read(key, offset.into(), length as usize) {
+                Ok(piece) => copies.push(piece.map(|piece| (piece.data, piece.info.size))),
+                Err(error) => return Ok(Err(format!("data server {} says: {error}", groups.me.server))),
+            }
+        }
+        if copies.iter().any(|copy| *copy != copies[0]) {
+            return Err(format!("the copies of {block:?} of {object:?} in group {pg} differ"));
+        }
+        Ok(Ok(copies.swap_remove(0).map(|(bytes, _)| bytes)))
     }
 
     fn leaders_map(&self) -> Option<&ClusterMap> {

@@ -41,6 +41,15 @@ impl Block {
     pub(super) fn filled_with(self, number: u64) -> Bytes {
         number.to_le_bytes().repeat(self.place().1 as usize / 8).into()
     }
+
+    /// What it is filled with, if a read brought these bytes; none where the object ends before them.
+    pub(super) fn number_in(self, bytes: &[u8]) -> Result<u64, String> {
+        let number = bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
+        if !bytes.is_empty() && bytes != self.filled_with(number) {
+            return Err(format!("{self:?} holds parts of several writes, the first of them {number}"));
+        }
+        Ok(number)
+    }
 }
 
 /// The highest numbers of a block.
@@ -62,6 +71,8 @@ pub(crate) struct Ledger {
     pub(crate) calls: u64,
     /// Reads among them that others than primaries answered.
     pub(crate) member_reads: u64,
+    /// Files with contents, and whether they were removed.
+    pub(super) files: BTreeMap<InodeId, bool>,
 }
 
 impl Ledger {
@@ -88,12 +99,9 @@ impl Ledger {
         if self.trusts_only_syncs { numbers.synced } else { numbers.known }
     }
 
-    /// A read brought these bytes; none where the object ends before them.
+    /// A read brought these bytes.
     pub(super) fn found(&mut self, block: Block, least: u64, bytes: &[u8]) -> Result<(), String> {
-        let number = bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
-        if !bytes.is_empty() && bytes != block.filled_with(number) {
-            return Err(format!("{block:?} holds parts of several writes, the first of them {number}"));
-        }
+        let number = block.number_in(bytes)?;
         let numbers = self.blocks.get(&block).copied().unwrap_or_default();
         if !(least..=numbers.sent).contains(&number) {
             return Err(format!("{block:?} holds {number}, and held {least} before: {numbers:?}"));

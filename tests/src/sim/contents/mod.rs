@@ -6,30 +6,43 @@
 //! | `groups` | one start of a data server: its store and its replicas |
 //! | `server` | its machine, and its session with the metadata cluster |
 //! | `client`, `ledger` | who reads, writes and syncs blocks; what may be found in them |
+//! | `owner`, `file` | who writes, cuts and removes files; what may be found in them |
+//! | `session`, `sweeps` | how both stay alive; what the metadata leader asks data servers |
 //! | `faults` | what goes wrong, what administrators do meanwhile, and what is demanded afterwards |
 
 mod client;
 mod faults;
+mod file;
 mod groups;
 mod ledger;
+mod owner;
 mod server;
+mod session;
+mod sweeps;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use protocol::PgId;
-use protocol::data::{DataRequest, DataResponse};
+use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::replication::PeerMessage;
 
 use super::actor::Actor;
+use super::faults::Shape;
 use super::world::{DATA_SERVERS, Happening, World};
 use crate::simulation::rng::Rng;
 pub(crate) use client::BlockClient;
 pub(crate) use ledger::Ledger;
+pub(crate) use owner::FileOwner;
 pub(crate) use server::ChunkServer;
+use sweeps::{SWEEPER, Sweeps};
 
 /// The first number of block clients among the actors.
 const CLIENTS: u32 = 800;
+/// The owners of files, in worlds that have some.
+const OWNERS: [u32; 2] = [810, 811];
+/// A data server that is silent for so long is asked again, or its successor.
+const PATIENCE_MS: u64 = 300;
 
 /// What is taken from data servers in a world, and so what has to survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,13 +69,22 @@ pub(crate) struct Ways {
     blocked_until: BTreeMap<(u32, u32), u64>,
     /// By actor.
     paused_until: BTreeMap<u32, u64>,
+    sweeps: Sweeps,
 }
 
-/// So many data servers, and their clients.
-pub(crate) fn actors(servers: u32, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
+/// The data servers of a world, and their clients.
+pub(crate) fn actors(shape: &Shape, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
     let server = |id| (DATA_SERVERS + id, Actor::Chunks(Box::new(ChunkServer::new(id, rng))));
     let client = |id| (CLIENTS + id, Actor::Blocks(Box::new(BlockClient::new(id, think_ms))));
-    (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).collect()
+    let owner = |id| (id, Actor::Owner(Box::new(FileOwner::new(id, think_ms))));
+    let owners = OWNERS.into_iter().filter(|_| shape.has_files).map(owner);
+    (1..=shape.data_servers).map(server).chain((0..ledger::WRITERS).map(client)).chain(owners).collect()
+}
+
+/// Whether a client asks again after this.
+fn is_passing(error: &DataError) -> bool {
+    use DataError::{Full, NotPrimary, Overloaded, Unavailable};
+    matches!(error, NotPrimary { .. } | Unavailable(_) | Overloaded | Full)
 }
 
 impl World {
@@ -87,16 +109,22 @@ impl World {
     ) -> Result<(), String> {
         self.mix(self.time << 32 | u64::from(to) << 20 | payload.len() as u64);
         self.log(|| format!("from {from} to {to}: {parcel:?}"));
+        if let (SWEEPER, Parcel::Reply { call, response }) = (to, &parcel) {
+            return self.sweep_answered(*call, response.clone());
+        }
         self.with_actor(to, |actor, stage| match (actor, parcel) {
             (Actor::Chunks(server), parcel) => server.receive(from, parcel, payload, stage),
             (Actor::Blocks(client), Parcel::Reply { call, response }) => {
                 client.replied(call, response, &payload, stage)
             }
+            (Actor::Owner(owner), Parcel::Reply { call, response }) => {
+                owner.replied(call, response, &payload, stage)
+            }
             (_, parcel) => Err(format!("actor {to} was sent {parcel:?}")),
         })
     }
 
-    /// Until when the data server stands still that something would happen to.
+    /// Until when the actor stands still that something would happen to.
     pub(crate) fn held_until(&self, happening: &Happening) -> Option<u64> {
         let actor = match happening {
             _ if self.ways.paused_until.is_empty() => return None,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use data_server::pg::Tick;
-use data_server::store::{SimDisk, StoreError};
+use data_server::store::{SimDisk, Space, StoreError};
 use protocol::meta::{
     DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
 };
@@ -40,6 +40,8 @@ pub(crate) struct ChunkServer {
     /// The disk was made to fail: that the store says so is no bug.
     pub(super) is_failing: bool,
     pub(super) stalled_until: u64,
+    /// Until then it counts as full with what it has.
+    pub(super) full_until: u64,
     pub(super) groups: Option<Groups>,
     pub(crate) link: Link,
     session: Option<SessionId>,
@@ -64,6 +66,7 @@ impl ChunkServer {
             disk: SimDisk::new(rng.next()),
             is_failing: false,
             stalled_until: 0,
+            full_until: 0,
             groups: None,
             link: Link::new(1_500),
             session: None,
@@ -125,6 +128,7 @@ impl ChunkServer {
     ) -> Result<(), String> {
         let Some(groups) = &mut self.groups else { return Ok(()) };
         groups.now = Tick(stage.time * self.rate / 1000);
+        groups.store.set_full_ratio(if stage.time < self.full_until { 0.0 } else { 0.95 });
         let result = event(groups);
         stage.wishes.append(&mut groups.wishes);
         if let Some((_, until)) = self.promised.take_if(|(map_epoch, _)| *map_epoch <= groups.map.epoch) {
@@ -176,9 +180,10 @@ impl ChunkServer {
             return;
         } else if self.heartbeat_at <= stage.time {
             let reports = groups.replicas.iter().filter_map(|(pg, replica)| Some((*pg, replica.report()?)));
-            let capacity = groups.store.space().capacity;
+            let Space { capacity, used, .. } = groups.store.space();
             MetaRequest::DataHeartbeat(DataServerReport {
                 capacity,
+                used: if groups.store.is_full() { capacity } else { used },
                 groups: reports.collect(),
                 ..Default::default()
             })
