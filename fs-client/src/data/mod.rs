@@ -433,8 +433,6 @@ impl DataClient {
                 let mut window = self.window.borrow_mut();
                 if window.generation != generation {
                     *window = SessionWindow { generation, numbers: Window::default() };
-                    // Whoever wrote them was told that they are lost.
-                    self.unsynced.borrow_mut().values_mut().for_each(|last| last.written.clear());
                 }
                 let group = extent_of(&self.map.current(), object);
                 if let Some((sequence, low_water)) = window.numbers.begin(object, group) {

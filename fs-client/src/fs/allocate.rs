@@ -184,6 +184,7 @@ impl ZabFs {
     }
 
     async fn zero_chunks(self: &Rc<Self>, view: &FileView, job: &mut Job) -> Result<(), DataFailure> {
+        self.note_unsynced(view.attr.inode);
         let basis = Basis::new(job.generation, view);
         let file = self.data.chunked(view).await;
         let (mut position, end) = (job.range.offset, job.range.offset + job.range.length);

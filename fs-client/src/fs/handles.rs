@@ -43,8 +43,9 @@ pub(crate) struct FileHandle {
     /// It wrote something that was not synced since.
     pub(crate) dirty: Cell<bool>,
     pub(crate) lost: Cell<Lost>,
-    /// Pages that a mapping changed were taken and could not be written: fsync and close say so.
-    pub(crate) lost_pages: Cell<bool>,
+    /// Pages that a mapping changed were taken and could not be written, or it lost writes beside its locks: fsync and close
+    /// say so.
+    pub(crate) lost_bytes: Cell<bool>,
     /// Byte ranges that were locked through it (the whole file by flock), in this session.
     pub(crate) locked: RefCell<Ranges>,
     pub(crate) flocked: Cell<bool>,
@@ -63,7 +64,7 @@ impl FileHandle {
             flags: flags as i32,
             dirty: Cell::new(false),
             lost: Cell::new(Lost::Nothing),
-            lost_pages: Cell::new(false),
+            lost_bytes: Cell::new(false),
             locked: RefCell::default(),
             flocked: Cell::new(false),
             lock_owners: RefCell::default(),
@@ -106,8 +107,10 @@ impl FileHandle {
 
     /// Data servers lost writes that were not synced, perhaps some of this file.
     pub(crate) fn lose_writes(&self) {
-        if self.lost.get() == Lost::Nothing {
-            self.lost.set(Lost::Writes);
+        match self.lost.get() {
+            Lost::Nothing => self.lost.set(Lost::Writes),
+            Lost::Locks => self.lost_bytes.set(true),
+            Lost::Writes | Lost::File => {}
         }
     }
 

@@ -109,9 +109,9 @@ pub struct ZabFs {
     page_room: PageRoom,
     /// To the kernel, once it is mounted.
     notifier: OnceCell<Notifier>,
-    /// Files that lost pages of mappings while nobody had them open.
+    /// Files that lost bytes, of which no fsync has told; at most [`sync::UNSYNCED_MAX`].
     untold_losses: RefCell<BTreeSet<InodeId>>,
-    /// Or written bytes, since everything was synced last.
+    /// Any file did, since everything was synced last.
     has_losses: Cell<bool>,
     /// Files with bytes on data servers that this mount wrote and nobody synced, at most [`sync::UNSYNCED_MAX`].
     unsynced: RefCell<BTreeSet<InodeId>>,

@@ -136,9 +136,7 @@ impl ZabFs {
         if !node.hold.get() {
             node.note_view(view);
         }
-        let file = FileHandle::new(number, node, flags);
-        file.lost_pages.set(self.untold_losses.borrow_mut().remove(&file.node.inode));
-        self.handles.insert(number, Handle::File(file));
+        self.handles.insert(number, Handle::File(FileHandle::new(number, node, flags)));
     }
 
     pub(super) fn opendir(&self) -> Answer {
@@ -220,7 +218,7 @@ impl ZabFs {
             self.drop_posix_locks(&node, owner).await;
         }
         node.write_backs.settle(0..u64::MAX).await;
-        if file.is_ok_and(|file| file.lost_pages.get()) { Err(Errno::EIO) } else { Ok(Reply::Done) }
+        if file.is_ok_and(|file| file.lost_bytes.get()) { Err(Errno::EIO) } else { Ok(Reply::Done) }
     }
 
     async fn drop_posix_locks(self: &Rc<Self>, node: &Rc<Node>, owner: u64) {

@@ -57,10 +57,6 @@ impl ZabFs {
     pub(super) async fn fsync(self: &Rc<Self>, node: u64, handle: u64, data_only: bool) -> Answer {
         let file = self.handles.file(handle)?;
         file.node.write_backs.settle(0..u64::MAX).await;
-        self.tell_losses();
-        if file.lost_pages.get() || matches!(file.lost.get(), Lost::Writes | Lost::File) {
-            return Err(Errno::EIO);
-        }
         let generation = self.meta.generation();
         let node = self.nodes.get(self.inode(node));
         node.sync_habit.note_sync();
@@ -76,7 +72,7 @@ impl ZabFs {
         generation: u64,
         data_only: bool,
     ) -> Result<(), Errno> {
-        self.tell_losses();
+        self.report_losses(file)?;
         let losses = self.data.losses();
         // Before it: what is written meanwhile is not covered.
         file.dirty.set(false);
@@ -87,37 +83,43 @@ impl ZabFs {
         }
         if synced.is_err() {
             file.dirty.set(!mutant!("failed-fsync-cleans-the-file"));
-            self.tell_losses();
+            self.report_losses(file)?;
         }
         synced
     }
 
-    /// Every file with something to lose, if data servers said since the last time that they had lost writes. Who opens one that
-    /// is closed hears of it.
+    /// EIO if the file lost bytes while `file` was open, or before that and no fsync has said so: as Linux reports
+    /// failed writebacks.
+    fn report_losses(&self, file: &FileHandle) -> Result<(), Errno> {
+        self.tell_losses();
+        let is_untold = self.untold_losses.borrow_mut().remove(&file.node.inode);
+        let has_lost = file.lost_bytes.get() || matches!(file.lost.get(), Lost::Writes | Lost::File);
+        if is_untold || has_lost { Err(Errno::EIO) } else { Ok(()) }
+    }
+
+    /// Every file with something to lose, if data servers said since the last time that they had lost writes.
     fn tell_losses(&self) {
         let losses = self.data.losses();
         if self.told_losses.replace(losses) == losses || mutant!("loss-is-told-to-one-file") {
             return;
         }
-        self.has_losses.set(true);
-        let (mut unsynced, files) = (self.unsynced.take(), self.handles.files());
+        let (unsynced, files) = (self.unsynced.take(), self.handles.files());
         files
             .iter()
             .filter(|file| file.dirty.get() || unsynced.contains(&file.node.inode))
             .for_each(|file| file.lose_writes());
-        let open: BTreeSet<InodeId> = files.iter().map(|file| file.node.inode).collect();
-        unsynced.retain(|inode| !open.contains(inode));
-        self.tell_later(unsynced);
+        self.note_losses(unsynced);
+    }
+
+    /// The next fsync of each of these files fails, and so does the next sync of everything.
+    pub(super) fn note_losses(&self, inodes: impl IntoIterator<Item = InodeId>) {
+        self.has_losses.set(true);
+        inodes.into_iter().for_each(|inode| remember(&mut self.untold_losses.borrow_mut(), inode));
     }
 
     /// Bytes of a file are on their way to data servers.
     pub(super) fn note_unsynced(&self, inode: InodeId) {
-        let mut unsynced = self.unsynced.borrow_mut();
-        unsynced.insert(inode);
-        if unsynced.len() > UNSYNCED_MAX {
-            // Numbers rise: the oldest.
-            unsynced.pop_first();
-        }
+        remember(&mut self.unsynced.borrow_mut(), inode);
     }
 
     /// As [`sync_node`](Self::sync_node), and the times with it unless `data_only`.
@@ -190,6 +192,15 @@ impl ZabFs {
         let has_lost_some = self.has_losses.take();
         synced?;
         if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
+    }
+}
+
+/// Keeps [`UNSYNCED_MAX`] files.
+fn remember(files: &mut BTreeSet<InodeId>, inode: InodeId) {
+    files.insert(inode);
+    if files.len() > UNSYNCED_MAX {
+        // Numbers rise: the oldest.
+        files.pop_first();
     }
 }
 

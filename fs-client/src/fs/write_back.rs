@@ -21,7 +21,7 @@ use crate::fuse::Reply;
 use crate::fuse::operation::Write;
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,8 +36,6 @@ const ROOM_BYTES: usize = 64 << 20;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 /// So long the release of a lock waits for pages of other files: others wait for the lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
-/// Most files that lost pages when nobody had them open; who opens one next is told.
-const UNTOLD_MAX: usize = 1024;
 /// A write-back that takes longer is answered before it is done.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
@@ -200,23 +198,11 @@ impl ZabFs {
         let _ = timeout(LOCK_PATIENCE, self.settle_pages()).await;
     }
 
-    /// Who opens one of these files, which are closed, hears that something of it is lost.
-    pub(super) fn tell_later(&self, inodes: BTreeSet<InodeId>) {
-        let mut untold = self.untold_losses.borrow_mut();
-        let room = UNTOLD_MAX.saturating_sub(untold.len());
-        untold.extend(inodes.into_iter().take(room));
-    }
-
     fn lose_pages(&self, inode: InodeId, errno: Errno) {
         tracing::error!(%inode, %errno, "changed pages of a mapping are lost; fsync and close of the file say EIO");
-        self.has_losses.set(true);
+        self.note_losses([inode]);
         let files = self.handles.files();
-        let mut open = files.iter().filter(|file| file.node.inode == inode).peekable();
-        let mut untold = self.untold_losses.borrow_mut();
-        if open.peek().is_none() && untold.len() < UNTOLD_MAX {
-            untold.insert(inode);
-        }
-        open.for_each(|file| file.lost_pages.set(true));
+        files.iter().filter(|file| file.node.inode == inode).for_each(|file| file.lost_bytes.set(true));
     }
 }
 

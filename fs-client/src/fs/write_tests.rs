@@ -113,8 +113,11 @@ fn lost_writes_are_told_to_every_file_that_has_some() {
             file
         };
         let (synced, other, clean) = (open(INODE), open(INODE + 1), open(INODE + 2));
-        synced.dirty.set(true);
-        other.dirty.set(true);
+        let (locked, closed) = (open(INODE + 3), INODE + 4..INODE + 2000);
+        locked.flocked.set(true);
+        locked.lose_session();
+        [&synced, &other, &locked].iter().for_each(|file| file.dirty.set(true));
+        closed.clone().for_each(|inode| fs.note_unsynced(InodeId(inode)));
         setup.world.borrow_mut().errors.push_back(DataError::LostWrites);
         let sync = async |file: &FileHandle| fs.fsync(file.node.inode.0, file.number, false).await.map(drop);
         assert_eq!(sync(&synced).await, Err(Errno::EIO));
@@ -122,5 +125,8 @@ fn lost_writes_are_told_to_every_file_that_has_some() {
         assert_eq!(other.check_change(), Err(Errno::EIO));
         assert_eq!(sync(&clean).await, Ok(()));
         assert_eq!(sync(&open(INODE)).await, Ok(()), "opened anew");
+        assert_eq!(sync(&locked).await, Err(Errno::EIO), "it had lost its lock before");
+        let (_reader, writer) = (open(closed.end - 1), open(closed.end - 1));
+        assert_eq!([sync(&writer).await, sync(&writer).await], [Err(Errno::EIO), Ok(())], "said once");
     });
 }
