@@ -108,3 +108,23 @@ fn a_holder_that_dies_adds_at_most_one_more() {
     let left = file.world.leader.machine.committed().get(&key::purge(file.id)).expect("memory reads");
     assert_eq!(left, None);
 }
+
+#[test]
+fn a_restore_leaves_what_may_have_been_appended_without_a_commit() {
+    let mut file = File::new();
+    let (inode, reach) = (file.id, LARGE + 1000);
+    let truncate_seq = file.world.record(inode).expect("it exists").truncate_seq();
+    let lend = WriteOp::CommitAppends {
+        inode,
+        truncate_seq,
+        end: LARGE,
+        allocated: 0,
+        reach,
+        kill_privileges: false,
+    };
+    file.execute(lend).expect("it is held");
+    let cut = |prep: &mut Prep<'_>| prep.cut_at_size(inode);
+    file.world.propose(None, None, cut, |_, _| Ok(Said::Done)).0.expect("it never refuses");
+    file.world.settle();
+    assert_eq!(file.remembered(), [0, reach]);
+}

@@ -89,14 +89,19 @@ impl Prep<'_> {
         if inode.attr.kind != FileKind::File || !inode.chunked {
             return Ok(());
         }
-        self.cut_objects(&mut inode);
+        // Where a session appended without commits, data servers are asked for the size first, and it is cut again then.
+        let size = inode.open_end().map_or(inode.attr.size, |_| inode.reach);
+        self.cut_objects_at(&mut inode, size);
         self.put_inode(&inode);
         Ok(())
     }
 
     /// What lies past the committed size, in whatever chunk, is cut before anybody can see it.
     pub(super) fn cut_objects(&mut self, inode: &mut Inode) {
-        let size = inode.attr.size;
+        self.cut_objects_at(inode, inode.attr.size);
+    }
+
+    fn cut_objects_at(&mut self, inode: &mut Inode, size: u64) {
         inode.strays = true;
         inode.truncations.retain(|t| t.size < size);
         inode.truncations.push(Truncation { seq: self.revision, size });
