@@ -286,7 +286,8 @@ fn data_of_a_cluster_whose_metadata_was_lost_is_refused() {
         let cluster = Cluster::start().await;
         let server = cluster.connect(Role::Data, "data-1", 1).await;
         let position = Position { version: 1, sequence: 7 };
-        let positions = vec![(protocol::PgId::from_u64(1 << 32), position)];
+        let positions =
+            vec![(protocol::PgId::from_u64(1 << 32), protocol::replication::Holding::complete(position))];
         let said = DataServerRegistration { positions, ..start_of(12, 1, true) };
         let answer = server.ask_leader(MetaRequest::RegisterDataServer(said)).await;
         assert!(matches!(answer, Err(MetaError::Behind { .. })), "it asks again: {answer:?}");

@@ -8,7 +8,7 @@ use crate::attr::{Attr, FileKind, FileView, Timestamp};
 use crate::id::{DataServerId, InodeId, MapEpoch, PgId, Revision, SessionId, StoreUuid};
 use crate::map::{ClusterMap, MapDelta, PgChange};
 use crate::name::{EntryName, bytes_form};
-use crate::replication::{Position, ScrubRecord};
+use crate::replication::{Holding, ScrubRecord};
 use crate::ticket::TicketSecret;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -820,10 +820,8 @@ pub struct DataServerRegistration {
     pub capacity: u64,
     /// Session timeout in milliseconds.
     pub timeout_ms: u32,
-    /// For every group that the store holds: configuration version and sequence up to which its log is there
-    /// (and, as the server opens its store before it registers, durable). When all members of a group are
-    /// uncertain, the one with the largest position becomes primary.
-    pub positions: Vec<(PgId, Position)>,
+    /// For every group that the store holds. When all members of a group are uncertain, these decide who becomes primary.
+    pub positions: Vec<(PgId, Holding)>,
 }
 
 /// A data server's heartbeat.

@@ -211,6 +211,31 @@ pub struct Fill {
     pub missing: Vec<Unit>,
 }
 
+/// What a store holds of a group when it is opened. Who holds more is greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holding {
+    /// Its log is durable up to here; of an incomplete copy, [`Fill::base`].
+    pub at: Position,
+    /// It lacks no object, so that it can lead.
+    pub is_complete: bool,
+}
+
+impl Holding {
+    /// Of a copy that lacks nothing up to there.
+    pub fn complete(at: Position) -> Self {
+        Self { at, is_complete: true }
+    }
+
+    /// Which of the members of a group goes on when all have lost their power: the one that holds most. An incomplete copy
+    /// cannot lead, and is passed over while those are fewer than `min_size`: what was synced is on that many members, so
+    /// whatever it alone has was not.
+    pub fn best(members: &[Self], min_size: usize) -> Option<usize> {
+        let incomplete = members.iter().filter(|member| !member.is_complete).count();
+        let passes_over = incomplete < min_size && !crate::mutant!("incomplete-copy-is-appointed");
+        (0..members.len()).max_by_key(|index| (passes_over && members[*index].is_complete, members[*index]))
+    }
+}
+
 /// Completed requests and truncation floors: what makes retries and stale operations recognisable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableImage {

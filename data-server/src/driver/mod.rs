@@ -35,7 +35,7 @@ use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
 use protocol::meta::{DataServerReport, DiskRoom, PgReport};
-use protocol::replication::{PeerMessage, Position, StreamBody};
+use protocol::replication::{Holding, PeerMessage, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
 use room::WriteRoom;
@@ -180,8 +180,8 @@ impl Driver {
     }
 
     /// Where every group stands, for the registration.
-    pub fn positions(&self) -> Vec<(PgId, Position)> {
-        self.groups.borrow().iter().map(|(pg, replica)| (*pg, replica.position())).collect()
+    pub fn positions(&self) -> Vec<(PgId, Holding)> {
+        self.groups.borrow().iter().map(|(pg, replica)| (*pg, replica.holding())).collect()
     }
 
     /// For the heartbeat.

@@ -41,7 +41,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use protocol::data::DataRequest;
 use protocol::meta::PgReport;
-use protocol::replication::{PeerMessage, Position};
+use protocol::replication::{Holding, PeerMessage, Position};
 use protocol::{DataServerId, PgId, mutant};
 
 pub use copy::stored_groups;
@@ -126,6 +126,11 @@ impl Replica {
     /// Position up to which this store holds everything.
     pub fn position(&self) -> Position {
         self.group.copy.fill.as_ref().map_or(self.group.copy.head(), |fill| fill.base)
+    }
+
+    /// For the registration of its server.
+    pub fn holding(&self) -> Holding {
+        Holding { at: self.position(), is_complete: self.group.copy.fill.is_none() }
     }
 
     /// Members that count for acknowledgements in the configuration that this replica knows.

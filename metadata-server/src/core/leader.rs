@@ -7,7 +7,7 @@ use crate::state::planner::Positions;
 use crate::state::record::{Session, SessionKind};
 use protocol::map::{ClusterMap, DataServerInfo};
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
-use protocol::replication::Position;
+use protocol::replication::Holding;
 use protocol::{DataServerId, PgId, PoolId, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use zab::mutant;
@@ -161,10 +161,10 @@ impl LeaderMemory {
     }
 
     /// A data server said how far its groups are. One that it is in and does not name is empty there.
-    pub fn note_positions(&mut self, server: DataServerId, said: &[(PgId, Position)], map: &ClusterMap) {
+    pub fn note_positions(&mut self, server: DataServerId, said: &[(PgId, Holding)], map: &ClusterMap) {
         self.positions.retain(|(other, _), _| *other != server);
         let member_of = map.pgs.iter().filter(|(_, config)| config.member(server).is_some());
-        self.positions.extend(member_of.map(|(pg, _)| ((server, *pg), Position::default())));
+        self.positions.extend(member_of.map(|(pg, _)| ((server, *pg), Holding::default())));
         self.positions.extend(said.iter().map(|(pg, position)| ((server, *pg), *position)));
     }
 
@@ -502,7 +502,7 @@ mod tests {
         use protocol::map::{Member, PgConfig};
         let server = DataServerId(1);
         let pg = |seed| PgId { pool: PoolId(1), seed };
-        let at = |sequence| Position { version: 1, sequence };
+        let at = |sequence| Holding::complete(protocol::replication::Position { version: 1, sequence });
         let member = Member { server, store: Default::default(), incarnation: 1, uncertain: false };
         let config = PgConfig { in_sync: vec![member], ..PgConfig::default() };
         let map =
@@ -512,7 +512,7 @@ mod tests {
         memory.note_positions(DataServerId(2), &[(pg(0), at(3))], &map);
         memory.note_positions(server, &[(pg(0), at(5))], &map);
         assert_eq!(memory.positions[&(server, pg(0))], at(5));
-        assert_eq!(memory.positions[&(server, pg(1))], Position::default(), "nothing was ever written there");
+        assert_eq!(memory.positions[&(server, pg(1))], Holding::default(), "nothing was ever written there");
         assert_eq!(memory.positions[&(DataServerId(2), pg(0))], at(3));
     }
 }

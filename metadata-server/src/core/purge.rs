@@ -266,7 +266,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             || leader
                 .positions
                 .iter()
-                .any(|((server, held), at)| *held == pg && at.version > 0 && is_up(server))
+                .any(|((server, of), held)| *of == pg && held.at.version > 0 && is_up(server))
     }
 
     /// One request per chunk that a session which is gone may have appended to. None for a file that is gone too.

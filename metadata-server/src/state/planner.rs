@@ -7,7 +7,8 @@
 //!    list stays, so that nobody forgets who may hold the newest writes. If only one remains it has to serve first, and to have been
 //!    heard since: two that lost their power together are not known to be dead at the same moment.
 //! 2. Only a living, certain, in-sync member becomes primary: every acknowledged write is on all of these.
-//! 3. If all members are uncertain, the one with the largest position is taken once *all* of them are back.
+//! 3. If all members are uncertain, the one with the largest position is taken once *all* of them are back
+//!    ([`Holding::best`]).
 //! 4. After a restored backup the members may be those of long ago. Nobody becomes primary before every server that is in
 //!    is back, or was taken out; members that were removed since, or lost their stores, do not count. If one that is no member
 //!    holds more than all members, the group moved there after the backup, and that one is taken.
@@ -19,7 +20,7 @@ use super::balance::{OverrideUpdate, Targets, orphans, weights};
 use super::prep::PgUpdate;
 use crush::CrushMap;
 use protocol::map::{ClusterMap, Member, PgConfig, Pool};
-use protocol::replication::Position;
+use protocol::replication::{Holding, Position};
 use protocol::{DataServerId, PgId, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 use zab::mutant;
@@ -27,8 +28,8 @@ use zab::mutant;
 /// Changes of one plan: they become one transaction.
 pub(crate) const UPDATES_MAX: usize = 1024;
 
-/// Last (configuration version, sequence) of a server in a group, as it said when it registered.
-pub type Positions = BTreeMap<(DataServerId, PgId), Position>;
+/// What a server holds of a group, as it said when it registered.
+pub type Positions = BTreeMap<(DataServerId, PgId), Holding>;
 
 /// What the plan is made from.
 pub struct PlanInput<'a> {
@@ -169,35 +170,36 @@ impl Step<'_> {
         let spoke = |server| {
             let first = PgId { pool: PoolId(0), seed: 0 };
             let mut said = self.input.positions.range((server, first)..);
-            said.next().is_some_and(|((other, _), _)| *other == server).then(Position::default)
+            said.next().is_some_and(|((other, _), _)| *other == server).then(Holding::default)
         };
-        let position =
+        let holding =
             |m: &Member| self.input.positions.get(&(m.server, self.pg)).copied().or_else(|| spoke(m.server));
         let mut members = config.in_sync.clone();
         members.retain(|m| !self.has_left(m));
-        let most = members.iter().filter_map(position).max().unwrap_or_default();
+        let most = members.iter().filter_map(holding).max().unwrap_or_default().at;
         let is_restored = most.version < self.input.map.generation.revision;
         if !is_restored {
             members.clone_from(&config.in_sync);
         }
         let all_back = members.iter().all(|m| m.uncertain && self.alive(m));
         let all_back = all_back || mutant!("uncertain-members-do-not-wait-for-all");
-        if !all_back || members.iter().any(|m| position(m).is_none()) {
+        let Some(held) = members.iter().map(holding).collect::<Option<Vec<_>>>().filter(|_| all_back) else {
             return;
-        }
+        };
         if is_restored && !self.may_all_be_here() {
             return;
         }
         if let Some(holder) = self.moved_to(&members, most).filter(|_| is_restored) {
             config.primary = Some(holder.server);
-            config.interrupt(position(&holder).unwrap_or_default());
+            config.interrupt(holding(&holder).unwrap_or_default().at);
             members.push(holder);
         } else if let Some(best) =
-            members.iter_mut().max_by_key(|m| position(m).filter(|_| !mutant!("any-uncertain-member-leads")))
+            Holding::best(&held, if is_restored { 1 } else { self.pool.min_size as usize })
         {
-            best.uncertain = false;
-            config.primary = Some(best.server);
-            config.interrupt(position(best).unwrap_or_default());
+            let best = if mutant!("any-uncertain-member-leads") { held.len() - 1 } else { best };
+            members[best].uncertain = false;
+            config.primary = Some(members[best].server);
+            config.interrupt(held[best].at);
         } else {
             return;
         }
@@ -219,7 +221,7 @@ impl Step<'_> {
     /// Rule 4: the server that is no member and holds more than all of them, of a group that was not written to since a
     /// backup was restored.
     fn moved_to(&self, members: &[Member], most: Position) -> Option<Member> {
-        let position = |server| self.input.positions.get(&(server, self.pg)).copied().unwrap_or_default();
+        let position = |server| self.input.positions.get(&(server, self.pg)).copied().unwrap_or_default().at;
         let is_member = |id: &DataServerId| members.iter().any(|m| m.server == *id);
         let others = self.input.map.data_servers.keys().filter(|id| !is_member(id));
         let best = others.filter_map(|id| self.member(*id)).max_by_key(|m| position(m.server))?;
@@ -537,7 +539,7 @@ mod tests {
             for id in 1..=3 {
                 let pg = PgId { pool: PoolId(1), seed };
                 let position = Position { version: 5, sequence: u64::from(id % 3) };
-                world.positions.insert((DataServerId(id), pg), position);
+                world.positions.insert((DataServerId(id), pg), Holding::complete(position));
             }
         }
         world.down(1);
@@ -545,7 +547,7 @@ mod tests {
         world.map.data_servers.get_mut(&DataServerId(1)).expect("known").up = true;
         world.step();
         assert!(world.map.pgs.values().all(|c| c.primary == Some(DataServerId(2))));
-        let most = |(pg, _): (&PgId, _)| (1..=3).map(|id| world.positions[&(DataServerId(id), *pg)]).max();
+        let most = |(pg, _): (&PgId, _)| (1..=3).map(|id| world.positions[&(DataServerId(id), *pg)].at).max();
         let ends = |c: &PgConfig| c.interruptions.iter().map(|i| i.end).max();
         assert!(world.map.pgs.iter().all(|(pg, c)| ends(c) == most((pg, ()))), "clients may know of more");
     }
@@ -565,9 +567,9 @@ mod tests {
         (config.primary, config.activated) = (None, false);
         config.in_sync.iter_mut().for_each(|m| m.uncertain = true);
         for id in &members {
-            world.positions.insert((*id, pg), Position { version: 5, sequence: 7 });
+            world.positions.insert((*id, pg), Holding::complete(Position { version: 5, sequence: 7 }));
         }
-        world.positions.insert((other, pg), Position { version: 6, sequence: 9 });
+        world.positions.insert((other, pg), Holding::complete(Position { version: 6, sequence: 9 }));
         let look = |world: &World, start_small| {
             let (map, crush, positions) = (&world.map, &world.crush, &world.positions);
             let outlived = &BTreeSet::new();
@@ -579,13 +581,13 @@ mod tests {
         assert_eq!(look(&world, true), None, "one that is in is missing");
         world.map.data_servers.get_mut(&other).expect("known").up = true;
         assert_eq!(look(&world, true), Some(other));
-        world.positions.insert((other, pg), Position { version: 5, sequence: 6 });
+        world.positions.insert((other, pg), Holding::complete(Position { version: 5, sequence: 6 }));
         let first = look(&world, true).expect("all are back");
         assert!(members.contains(&first));
         // Since the backup one was removed, and one got another disk.
         let replace = |world: &mut World, id: DataServerId| {
             world.map.data_servers.get_mut(&id).expect("known").store = StoreUuid(77);
-            world.positions.insert((id, pg), Position::default());
+            world.positions.insert((id, pg), Holding::complete(Position::default()));
         };
         world.map.data_servers.remove(&members[0]);
         replace(&mut world, members[1]);
@@ -790,7 +792,9 @@ mod tests {
         // Server 3 spoke before the group began, and lacks it.
         let other = PgId { seed: 1, ..pg };
         for (id, pg, sequence) in [(1, pg, 4), (2, pg, 5), (3, other, 9)] {
-            world.positions.insert((DataServerId(id), pg), Position { version: 5, sequence });
+            world
+                .positions
+                .insert((DataServerId(id), pg), Holding::complete(Position { version: 5, sequence }));
         }
         world.step();
         assert_eq!(world.map.pgs[&pg].primary, Some(DataServerId(2)));

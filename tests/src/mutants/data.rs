@@ -38,6 +38,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[Contents],
         "truncations are forgotten while a loss of power can undo their sweep",
     ),
+    mutant(
+        "incomplete-copy-is-appointed",
+        "data 7.1",
+        GROUPS,
+        "after a loss of power everywhere a copy that cannot lead is told to",
+    ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),
     mutant(
         "sync-covers-nothing",

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use protocol::map::{ClusterMap, Member, PgChange, PgConfig, Pool};
-use protocol::replication::Position;
+use protocol::replication::{Holding, Position};
 use protocol::{DataServerId, MapEpoch, PgId, SessionId, StoreUuid};
 
 use super::world::{CHUNK, PG};
@@ -21,7 +21,7 @@ pub(super) struct Server {
     pub(super) heard: u64,
     pub(super) store: StoreUuid,
     pub(super) incarnation: u64,
-    pub(super) positions: BTreeMap<PgId, Position>,
+    pub(super) positions: BTreeMap<PgId, Holding>,
 }
 
 #[derive(Debug)]
@@ -131,7 +131,7 @@ impl Metadata {
         server: DataServerId,
         (store, incarnation): (StoreUuid, u64),
         clean: bool,
-        positions: BTreeMap<PgId, Position>,
+        positions: BTreeMap<PgId, Holding>,
     ) {
         self.servers.insert(server, Server { up: true, heard: now, store, incarnation, positions });
         for pg in self.pgs() {
@@ -240,11 +240,12 @@ impl Metadata {
             if !config.in_sync.iter().all(up) {
                 return;
             }
-            let position =
+            let holding =
                 |m: &Member| self.servers[&m.server].positions.get(&pg).copied().unwrap_or_default();
-            let best = config.in_sync.iter().max_by_key(|m| position(m)).copied();
-            config.interrupt(best.map_or(Position::default(), |best| position(&best)));
-            let best = best.map(|best| best.server);
+            let held: Vec<Holding> = config.in_sync.iter().map(holding).collect();
+            let best = Holding::best(&held, self.min_size);
+            config.interrupt(best.map_or(Position::default(), |best| held[best].at));
+            let best = best.map(|best| config.in_sync[best].server);
             for member in &mut config.in_sync {
                 member.uncertain &= Some(member.server) != best;
             }

@@ -214,6 +214,27 @@ fn who_lost_its_power_leads_in_the_place_of_an_incomplete_copy_if_it_has_everyth
     assert!(led[0] > 0 && led[1] > 0, "{led:?}");
 }
 
+/// A member gives an object up and its disk syncs that; then the power fails everywhere, and it alone has the last write.
+#[test]
+fn after_a_loss_of_power_everywhere_a_complete_copy_leads() {
+    let mut was_ahead = 0;
+    for seed in seeds(20) {
+        let (mut world, primary, [incomplete, other]) = world(seed);
+        world.write_filled(INODE + 1, 9, 77);
+        world.run_until(30, |_| false);
+        let store = world.store(incomplete);
+        let had = miss_an_object(store);
+        store.set_written(store.submitted());
+        store.set_durable(store.submitted());
+        for server in [incomplete, primary, other] {
+            world.stop(server, true, Some(100));
+        }
+        was_ahead += u32::from([primary, other].iter().all(|id| world.store(*id).written_log_end(PG) < had));
+        settle(&mut world, seed);
+    }
+    assert!(was_ahead > 0);
+}
+
 /// What a member has acknowledged beyond the new primary is taken over, but not from an object of which it lacks bytes.
 #[test]
 fn a_new_primary_takes_nothing_from_an_incomplete_object() {

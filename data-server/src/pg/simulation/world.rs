@@ -812,7 +812,7 @@ impl World {
             return;
         }
         let (store, incarnation) = (StoreUuid(u128::from(server.0)), node.incarnation);
-        let positions = node.replicas.iter().map(|(pg, replica)| (*pg, replica.position())).collect();
+        let positions = node.replicas.iter().map(|(pg, replica)| (*pg, replica.holding())).collect();
         let clean = node.clean;
         node.registered = true;
         node.clean = true;

@@ -111,7 +111,7 @@ impl Prep<'_> {
     /// Within one life of a cluster, a store that holds data has registered before. One that never did, with a new cluster, belongs to a
     /// life whose metadata was lost: others would take its place here, and it would be told to delete what it holds.
     fn check_lineage(&self, said: &DataServerRegistration) -> Result<()> {
-        let holds_data = said.positions.iter().any(|(_, position)| position.version > 0);
+        let holds_data = said.positions.iter().any(|(_, held)| held.at.version > 0);
         let generation: Generation = self.load(&key::system("generation"))?.unwrap_or_default();
         if !holds_data || generation.number > 0 {
             return Ok(());

@@ -246,6 +246,6 @@ fn registration(groups: &Groups, clean: bool) -> DataServerRegistration {
         host: format!("host{}", me.server),
         capacity: groups.store.space().capacity,
         timeout_ms: TIMEOUT_MS,
-        positions: groups.replicas.iter().map(|(pg, replica)| (*pg, replica.position())).collect(),
+        positions: groups.replicas.iter().map(|(pg, replica)| (*pg, replica.holding())).collect(),
     }
 }
