@@ -1,6 +1,7 @@
 //! Attributes of inodes and of the whole file system.
 
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs, expect_attr};
+use crate::backoff::Backoff;
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
 use crate::fuse::{Reply, RequestHeader};
@@ -90,7 +91,7 @@ impl ZabFs {
         self.settle_inode(self.inode(node)).await;
         let gives_mode = change.mode.is_some();
         let attr = match size {
-            Some(_) => self.resize(node, change, generation).await?,
+            Some(_) => self.resize(request.unique, node, change, generation).await?,
             None => {
                 let op = WriteOp::Setattr { inode: self.inode(node), change };
                 // What is asked of an open file ends with the session that it was asked in.
@@ -126,8 +127,10 @@ impl ZabFs {
     }
 
     /// Changes the size, and whatever else, when no write of this mount is on its way. `generation`: when it was asked for.
+    /// Not once the caller of the request `unique` is gone: it would cut what others have written since.
     pub(super) async fn resize(
         self: &Rc<Self>,
+        unique: u64,
         node: u64,
         change: meta::SetAttr,
         generation: u64,
@@ -141,9 +144,16 @@ impl ZabFs {
             self.end_deferral(&node).await;
         }
         let op = WriteOp::Setattr { inode: node.inode, change };
-        let answer = self.meta.write_in(Some(generation), op).await;
-        node.forget_view();
-        expect_attr(answer?, "a setattr")
+        let mut backoff = Backoff::short();
+        while !self.waiting.goes_on(&[unique]) {
+            let answer = self.meta.write_or_busy(generation, op.clone()).await;
+            node.forget_view();
+            match answer? {
+                Some(reply) => return expect_attr(reply, "a setattr"),
+                None => backoff.wait().await,
+            }
+        }
+        Err(Errno::EINTR)
     }
 
     /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:

@@ -15,7 +15,7 @@ use super::appends::{Appends, Question};
 use super::node::Node;
 use crate::meta::MetaFailure;
 use protocol::meta::{MetaReply, WriteOp};
-use protocol::{Errno, FileView, InodeId};
+use protocol::{Errno, FileView, InodeId, mutant};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -113,6 +113,14 @@ impl Deferral {
         self.returned.set(self.returned.get() + 1);
         self.appends.withdraw();
         self.granted.replace(false)
+    }
+
+    /// The same, when no question for the right is on its way any more: its answer could be the newest that the leader knows.
+    async fn withdraw_for_good(&self) -> bool {
+        let was_granted = self.withdraw();
+        self.wait_until(|deferral| !deferral.appends.is_asking()).await;
+        // Whoever looked at the file meanwhile has asked, and been granted it anew.
+        (!mutant!("right-is-regained-while-it-is-given-back") && self.withdraw()) || was_granted
     }
 
     pub(super) fn is_granted(&self) -> bool {
@@ -252,9 +260,7 @@ impl ZabFs {
 
     /// Commits what is deferred and gives the right back. Under the exclusive gate.
     pub(super) async fn end_deferral(self: &Rc<Self>, node: &Node) {
-        let was_granted = node.deferral.withdraw();
-        // The answer to such a question could be the newest that the leader knows.
-        node.deferral.wait_until(|deferral| !deferral.appends.is_asking()).await;
+        let was_granted = node.deferral.withdraw_for_good().await;
         if was_granted || node.deferral.appends.are_lent() {
             self.send_settlement(node, true);
         }
@@ -264,9 +270,7 @@ impl ZabFs {
 
     /// Commits what is deferred, and defers nothing more: the hold is about to be given back, and the right with it.
     pub(super) async fn close_deferral(self: &Rc<Self>, node: &Node) {
-        node.deferral.withdraw();
-        // Or it could be lent again when the hold is taken the next time.
-        node.deferral.wait_until(|deferral| !deferral.appends.is_asking()).await;
+        node.deferral.withdraw_for_good().await;
         if node.deferral.is_open() {
             self.send_settlement(node, true);
         }
@@ -317,6 +321,9 @@ impl ZabFs {
                 Ok(()) | Err(MetaFailure::SessionLost | MetaFailure::Errno(Errno::ENOENT)) => {}
                 Err(failure) => {
                     tracing::warn!(inode = %node.inode, %failure, "times or the size were not committed");
+                    if appended.is_some() && failure != MetaFailure::Respill {
+                        fs.note_losses([node.inode]);
+                    }
                 }
             }
             giving_back(&node, -1);
@@ -329,7 +336,20 @@ impl ZabFs {
 
 #[cfg(test)]
 mod tests {
-    use super::UnderWay;
+    use super::*;
+    use crate::fs::node::Nodes;
+    use std::task::{Context, Waker};
+
+    #[test]
+    fn a_right_that_is_granted_while_it_is_being_given_back_does_not_stay() {
+        let node = Nodes::default().get(InodeId(9));
+        let (question, mut context) = (Question::new(&node), Context::from_waker(Waker::noop()));
+        let mut withdrawing = std::pin::pin!(node.deferral.withdraw_for_good());
+        assert!(withdrawing.as_mut().poll(&mut context).is_pending());
+        assert!(node.deferral.take_right(node.deferral.returned()));
+        drop(question);
+        assert!(withdrawing.poll(&mut context).is_ready() && !node.deferral.is_granted());
+    }
 
     #[test]
     fn a_settlement_that_overtakes_another_does_not_speak_for_it() {

@@ -272,7 +272,7 @@ impl ZabFs {
                 self.rename(node, name, new_parent, new_name, flags).await
             }
             Operation::Link { source, name } => self.link(source, node, name).await,
-            Operation::Open { flags, kill_suid_gid } => self.open(node, flags, kill_suid_gid).await,
+            Operation::Open { flags, kill_suid_gid } => self.open(request, flags, kill_suid_gid).await,
             Operation::Create { name, flags, mode, umask, kill_suid_gid } => {
                 self.create(request, name, flags, mode & !umask, kill_suid_gid).await
             }

@@ -21,18 +21,19 @@ const RACES_MAX: u32 = 100;
 const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
 
 impl ZabFs {
-    pub(super) async fn open(self: &Rc<Self>, node: u64, flags: u32, kill: bool) -> Answer {
+    pub(super) async fn open(self: &Rc<Self>, request: RequestHeader, flags: u32, kill: bool) -> Answer {
         let truncate = flags as i32 & libc::O_TRUNC != 0;
         if truncate || flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
             self.check_writable()?;
         }
-        let number = self.open_inode(node, flags, truncate, kill).await?;
+        let number = self.open_inode(request.unique, request.node, flags, truncate, kill).await?;
         Ok(Reply::Opened(Opened { handle: number, flags: FILE_FLAGS }))
     }
 
     /// Opens an existing file; the handle is in the table afterwards.
     async fn open_inode(
         self: &Rc<Self>,
+        unique: u64,
         node: u64,
         flags: u32,
         truncate: bool,
@@ -51,7 +52,7 @@ impl ZabFs {
                 kill_privileges: kill,
                 ..meta::SetAttr::default()
             };
-            if let Err(errno) = self.resize(node, change, generation).await {
+            if let Err(errno) = self.resize(unique, node, change, generation).await {
                 self.close_handle(number);
                 return Err(errno);
             }
@@ -110,7 +111,7 @@ impl ZabFs {
         if truncate && self.vanished.comes_first(request.pid) {
             return Err(Errno::ESTALE);
         }
-        let number = self.open_inode(self.node_id(attr.inode), flags, truncate, kill).await?;
+        let number = self.open_inode(request.unique, self.node_id(attr.inode), flags, truncate, kill).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
         Ok(Reply::Created(self.entry(attr), Opened { handle: number, flags: FILE_FLAGS }))
     }

@@ -5,6 +5,8 @@ use crate::data::Source;
 use crate::data::tests::{run, setup};
 use crate::fs::testing::{chunk_view, file_system, inline_view};
 use crate::fs::{FileHandle, Handle};
+use crate::fuse::abi::opcode;
+use crate::fuse::{Operation, RequestHeader};
 use protocol::InodeId;
 use protocol::data::DataError;
 use protocol::ticket::Ticket;
@@ -60,6 +62,18 @@ fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
         };
         assert_eq!(fs.write_under_hold(&node, &mut job).await, Ok(Round::Done));
         assert_eq!(setup.world.borrow().syncs.len(), 1);
+    });
+}
+
+#[test]
+fn a_truncation_whose_caller_is_gone_is_not_sent() {
+    run(async {
+        let fs = file_system(&setup().await);
+        let header = RequestHeader { unique: 7, node: INODE, uid: 0, gid: 0, pid: 1 };
+        fs.waiting.register(header, &Operation::StatFs, opcode::SETATTR, std::time::Instant::now());
+        fs.waiting.abandon(7);
+        let change = protocol::meta::SetAttr { size: Some(0), ..Default::default() };
+        assert_eq!(fs.resize(7, INODE, change, 0).await, Err(Errno::EINTR));
     });
 }
 
