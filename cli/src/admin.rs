@@ -14,6 +14,10 @@ use tokio::task::JoinSet;
 
 /// Between two questions about the same change.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// When an answer is not of the kind that the question has.
+pub(crate) const WRONG_KIND: &str =
+    "the leader gave an answer of the wrong kind; compare the versions of both sides";
+
 /// How long a leader is looked for.
 const PATIENCE: Duration = Duration::from_secs(30);
 

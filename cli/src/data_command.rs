@@ -3,7 +3,7 @@
 use crate::admin::Admin;
 use crate::balance_command::BalanceCommand;
 use crate::client_arguments::ClientArguments;
-use crate::lost_command::LostCommand;
+use crate::lost_command::{LostCommand, SalvageCommand};
 use crate::progress::Progress;
 use crate::recovery_command::{LOOK_EVERY, left};
 use crate::runtime;
@@ -33,6 +33,8 @@ pub(crate) enum DataCommand {
     Remove(ServerCommand),
     /// Say that a server's store will never come back, so that groups that wait for it go on without
     Lost(LostCommand),
+    /// Let groups whose members were all declared lost go on with an older copy, or empty
+    Salvage(SalvageCommand),
     /// Move replicas from fuller servers to emptier ones
     Balance(BalanceCommand),
     /// Say of which kind a server's device is, for pools that take only one kind
@@ -124,6 +126,7 @@ impl DataCommand {
                 Self::In(server) => server.set_in(true).await?,
                 Self::Remove(server) => server.remove().await?,
                 Self::Lost(lost) => lost.run().await?,
+                Self::Salvage(salvage) => salvage.run().await?,
                 Self::Balance(balance) => balance.run().await?,
                 Self::Class(class) => class.run().await?,
                 Self::SetFullRatio(ratio) => ratio.run(|ratios, to| ratios.full = to).await?,

@@ -1,12 +1,12 @@
-//! `zabfs data lost`: a data server will never come back.
+//! `zabfs data lost` and `salvage`: data servers will never come back.
 
-use crate::admin::Admin;
+use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::pool_command::nonce;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use protocol::DataServerId;
-use protocol::meta::{LossReport, MetaReply, MetaRequest};
+use protocol::meta::{LossReport, MetaReply, MetaRequest, SalvageReport};
 use std::io::{self, IsTerminal as _, Write as _};
 
 /// Say that a server's store will never come back, so that placement groups that wait for it go on without
@@ -25,32 +25,72 @@ impl LostCommand {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let server = DataServerId(self.id);
         if !self.yes_i_accept_data_loss {
-            confirm(server)?;
+            let what = format!(
+                "gives up for good what only data server {server} had, and its store is never taken back"
+            );
+            confirm(
+                &what,
+                "If the server can be started again, start it instead",
+                &format!("lost {server}"),
+            )?;
         }
         let request = MetaRequest::DeclareLost { nonce: nonce()?, server };
         let MetaReply::DeclaredLost(report) = Admin::new(&self.client)?.ask(&request).await? else {
-            bail!("the leader gave an answer of the wrong kind; compare the versions of both sides");
+            bail!(WRONG_KIND);
         };
         print!("{}", text(server, report));
         Ok(())
     }
 }
 
-/// Asks whoever sits at the terminal.
-fn confirm(server: DataServerId) -> anyhow::Result<()> {
-    if !io::stdin().is_terminal() {
-        bail!(
-            "this gives up for good what only data server {server} had: say --yes-i-accept-data-loss, or ask from a terminal"
+/// Let placement groups whose members were all declared lost go on with an older copy, or empty
+#[derive(Debug, Args)]
+pub(crate) struct SalvageCommand {
+    #[command(flatten)]
+    client: ClientArguments,
+    /// Groups of which no running server has a complete copy begin anew: their chunks read as zeros
+    #[arg(long)]
+    or_empty: bool,
+    /// Do not ask. What was written since the copies were left behind is given up, for good
+    #[arg(long)]
+    yes_i_accept_data_loss: bool,
+}
+
+impl SalvageCommand {
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        if !self.yes_i_accept_data_loss {
+            let what = "lets files show older bytes, or zeros, where theirs were lost";
+            confirm(what, "Start every data server that may have a copy first", "salvage")?;
+        }
+        let request = MetaRequest::Salvage { nonce: nonce()?, or_empty: self.or_empty };
+        let MetaReply::Salvaged(report) = Admin::new(&self.client)?.ask(&request).await? else {
+            bail!(WRONG_KIND);
+        };
+        let SalvageReport { from_copies, emptied, left } = report;
+        println!("{from_copies} placement groups go on with an older copy, {emptied} begin empty");
+        if left > 0 {
+            println!(
+                "{left} stay down, as no running server has a complete copy: start one that has, or say --or-empty (which needs \
+                 a server without a part of one)"
+            );
+        }
+        println!(
+            "when all serve, 'zabfs fsck' names the files that lack chunks; bytes that are merely old it cannot tell"
         );
+        Ok(())
     }
-    print!(
-        "This gives up for good what only data server {server} had, and its store is never taken back.\n\
-         If the server can be started again, start it instead. Type 'lost {server}' to go on: "
-    );
+}
+
+/// Has whoever sits at the terminal type `word`.
+fn confirm(what: &str, advice: &str, word: &str) -> anyhow::Result<()> {
+    if !io::stdin().is_terminal() {
+        bail!("this {what}: say --yes-i-accept-data-loss, or ask from a terminal");
+    }
+    print!("This {what}.\n{advice}. Type '{word}' to go on: ");
     io::stdout().flush()?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).context("cannot read the answer")?;
-    if answer.trim() != format!("lost {server}") {
+    if answer.trim() != word {
         bail!("nothing was changed");
     }
     Ok(())
@@ -65,7 +105,7 @@ fn text(server: DataServerId, report: LossReport) -> String {
     );
     if gone > 0 {
         text += &format!(
-            "{gone} placement groups have no other member: what was in them is gone, and they stay down\n"
+            "{gone} placement groups have no other member: they stay down until 'zabfs data salvage'\n"
         );
     }
     text + "add data servers, and the groups are filled up; 'zabfs recovery wait' waits for that\n"

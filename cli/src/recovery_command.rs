@@ -84,7 +84,11 @@ fn unheard(status: &ClusterStatus, waited: Duration) -> Vec<String> {
 
 /// Servers that are waited for: not data servers that were taken out.
 fn away(status: &ClusterStatus) -> Vec<String> {
-    status.away(|server| server.in_cluster)
+    // The quorum could not spare another one.
+    let uncounted = status.metadata.iter().filter(|server| server.votes && server.role == "observer");
+    let uncounted =
+        uncounted.map(|server| format!("the vote of metadata server {} does not count", server.id));
+    status.away(|server| server.in_cluster).into_iter().chain(uncounted).collect()
 }
 
 /// What is left, in one sentence.
@@ -166,6 +170,7 @@ mod tests {
             id: MetadataServerId(2),
             address: ([127, 0, 0, 1], 7002).into(),
             role: "unreachable".into(),
+            votes: true,
             zxid: (0, 0),
         }];
         assert!(!is_whole(&one_is_away));

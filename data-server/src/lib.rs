@@ -13,5 +13,6 @@ pub mod pg;
 pub mod server;
 pub mod store;
 mod unread;
+mod watchdog;
 
 pub use config::DataServerConfig;

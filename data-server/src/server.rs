@@ -7,6 +7,7 @@ use crate::driver::{Driver, Ending, WRITES_BYTES_MAX};
 use crate::pg::{Me, Settings};
 use crate::store::{Op, Store, StoreConfig, StoreError, Transaction};
 use crate::unread::{self, Unread};
+use crate::watchdog;
 use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
 use protocol::identity::{Identity, Role, Roles};
@@ -18,7 +19,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -33,6 +34,8 @@ const STOP_WAIT: Duration = Duration::from_millis(500);
 /// Bytes of writes that one channel may have in service: more than all may have together, so that those to groups which do
 /// not serve keep no others from being read.
 const CHANNEL_BYTES_MAX: usize = WRITES_BYTES_MAX + (32 << 20);
+/// Descriptors beside those of extent files, most of them a checkpoint's.
+const OTHER_FILES_MAX: u64 = 512;
 /// How long a clean stop waits for connections to be told.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(300);
 
@@ -72,12 +75,12 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
     config.validate().map_err(ServerError::Config)?;
-    let identity = identity(&config)?;
-    let endpoint = bind(&config, identity)?;
+    let identity = Arc::new(identity(&config)?);
+    let endpoint = bind(&config, identity.clone())?;
     let address = endpoint.local_addr();
-    let store_config = StoreConfig { capacity_bytes: config.capacity_bytes, ..StoreConfig::default() }
+    let (capacity_bytes, extent_files_max) = (config.capacity_bytes, allow_many_files());
+    let store_config = StoreConfig { capacity_bytes, extent_files_max, ..StoreConfig::default() }
         .with_memory(config.store_memory_bytes);
-    allow_many_files();
     let store = Store::open(&config.dir, store_config);
     if let Err(error) = &store {
         let _ =
@@ -86,6 +89,8 @@ pub async fn run(
     let store = Arc::new(store?);
     let boot_id = boot_id(&config)?;
     let clean = nothing_lost(&store, &boot_id)?;
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let starts = session::note_start(&store, since_1970.as_nanos() as u64)?;
     let me = Me {
         server: config.id,
         store: StoreUuid(u128::from_be_bytes(store.uuid())),
@@ -95,7 +100,8 @@ pub async fn run(
     let (driver, proposals) = Driver::load(me, settings, store.clone(), Peers::new(endpoint.clone()))?;
     driver.scrub_every.set(config.scrub_every);
     driver.file_system.set(file_system(&config, &boot_id)?);
-    let session = Session { config, clean, endpoint: endpoint.clone(), address };
+    let watching = watchdog::watch(config.clone(), identity);
+    let session = Session { config, clean, starts, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
     let registered = move || {
         spawn_local(async move {
@@ -111,6 +117,7 @@ pub async fn run(
         spawn_local(driver.clone().follow_store()),
         spawn_local(driver.clone().tick()),
         spawn_local(driver.clone().recover()),
+        spawn_local(watching),
     ];
     let mut session = spawn_local(session::keep(driver.clone(), session, proposals, registered));
     let result = tokio::select! {
@@ -138,7 +145,8 @@ pub async fn run(
 }
 
 /// The store has a file open for each 256 MiB: with the usual limit of 1,024 it would be full at a quarter of a TiB.
-fn allow_many_files() {
+/// Returns how many it may have.
+fn allow_many_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!(
@@ -147,6 +155,7 @@ fn allow_many_files() {
             limit.current
         );
     }
+    getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files - OTHER_FILES_MAX.min(files / 2))
 }
 
 fn identity(config: &DataServerConfig) -> Result<Identity, ServerError> {
@@ -159,9 +168,9 @@ fn identity(config: &DataServerConfig) -> Result<Identity, ServerError> {
     Ok(identity)
 }
 
-fn bind(config: &DataServerConfig, identity: Identity) -> Result<Endpoint, ServerError> {
+fn bind(config: &DataServerConfig, identity: Arc<Identity>) -> Result<Endpoint, ServerError> {
     let transport = TransportConfig { accept_roles: Roles::ALL, ..TransportConfig::default() };
-    Ok(Endpoint::bind(config.listen, Arc::new(identity), transport)?)
+    Ok(Endpoint::bind(config.listen, identity, transport)?)
 }
 
 fn boot_id(config: &DataServerConfig) -> Result<Vec<u8>, ServerError> {

@@ -225,6 +225,7 @@ mod tests {
                 id: MetadataServerId(2),
                 address: ([127, 0, 0, 1], 7102).into(),
                 role: "follower".to_owned(),
+                votes: true,
                 zxid: (3, 17),
             }],
             leader: None,

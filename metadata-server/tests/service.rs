@@ -179,6 +179,7 @@ fn start_of(store: u128, incarnation: u64, clean: bool) -> DataServerRegistratio
         host: "a".into(),
         capacity: 1 << 40,
         timeout_ms: 10_000,
+        starts: Vec::new(),
         positions: Vec::new(),
     }
 }

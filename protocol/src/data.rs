@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 /// Largest payload of one read or write in bytes: one FUSE request.
 pub const IO_MAX: u32 = 1 << 20;
 
+/// Most sequence numbers from a session's oldest unfinished operation in a group to its newest.
+pub const SPAN_MAX: u64 = 4096;
+
 /// An object that a reader is [promised](DataReply::Data::leased) to stay as it is does so for this long, in milliseconds,
 /// from when it was asked for. Longer than four reads in sequence take, and short for whoever has to wait once.
 pub const LEASE_MS: u64 = 25;

@@ -31,7 +31,7 @@ pub use balance::{
 };
 pub use error::MetaError;
 pub use fsck::{FSCK_NAMES_MAX, FSCK_ROWS_MAX, FsckAnswer, FsckFile, FsckMend, FsckProblem, FsckRequest};
-pub use lost::LossReport;
+pub use lost::{LossReport, SalvageReport};
 pub use members::{MetadataChange, MetadataChangeRefused, MetadataMember, MetadataServers};
 pub use pool::{
     CRUSH_BYTES_MAX, CrushChange, POOL_XATTR, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN,
@@ -154,7 +154,7 @@ pub enum MetaRequest {
     ScrubStatus,
     /// The data server that this connection speaks for ends, and serves and acknowledges nothing any more:
     /// its session ends at once, so that others take its groups over without waiting for it. Without a session: why a
-    /// server that is down does not start. Certificates of role data only.
+    /// server that is down stays so. Certificates of role data only.
     LeaveDataServer {
         /// Why it cannot go on, in a sentence for people; what exceeds [`FAILURE_BYTES_MAX`] is cut. `None`: it was stopped in
         /// good order.
@@ -218,6 +218,14 @@ pub enum MetaRequest {
         text: String,
         /// Nothing is changed.
         dry_run: bool,
+    },
+    /// Groups whose members were all declared lost go on with the newest complete copy that another data server has, however
+    /// old → [`MetaReply::Salvaged`]. Refused if there is no such group. Administrators only.
+    Salvage {
+        /// Drawn at random: a repetition with the same nonce takes effect once.
+        nonce: u128,
+        /// Those of which there is no copy begin anew, empty.
+        or_empty: bool,
     },
 }
 
@@ -749,6 +757,8 @@ pub enum MetaReply {
     Crush(String),
     /// Answer to [`MetaRequest::SetCrush`].
     CrushSet(CrushChange),
+    /// Answer to [`MetaRequest::Salvage`].
+    Salvaged(SalvageReport),
 }
 
 impl MetaReply {
@@ -812,6 +822,9 @@ pub struct DataServerRegistration {
     pub incarnation: u64,
     /// The last stop was clean: everything that was ever written is still there.
     pub clean: bool,
+    /// Marks of the store's last starts, this one last. One that lacks the start which registered before is an older copy
+    /// of itself, whatever it says.
+    pub starts: Vec<u64>,
     /// Where it listens.
     pub address: SocketAddr,
     /// Failure domain.
@@ -835,6 +848,8 @@ pub struct DataServerReport {
     pub corrupt_blocks: u64,
     /// State of the groups that it is primary of.
     pub groups: Vec<(PgId, PgReport)>,
+    /// What it holds of groups in whose in-sync lists it is not.
+    pub outside: Vec<(PgId, Holding)>,
     /// Objects that it copied to members of its groups since its start.
     pub copied_objects: u64,
     /// Bytes that it copied to members of its groups since its start.
@@ -871,6 +886,8 @@ pub struct PgReport {
     pub recovering_bytes: u64,
     /// What scrubs did and found.
     pub scrub: ScrubRecord,
+    /// A member that writes wait for, as it is silent and cannot be dropped.
+    pub waits_for: Option<DataServerId>,
 }
 
 /// Identity of a store for messages that a person reads.

@@ -211,6 +211,18 @@ pub struct Fill {
     pub missing: Vec<Unit>,
 }
 
+/// How much space a store has left.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Room {
+    /// Enough for anything.
+    #[default]
+    Plenty,
+    /// What is left is for clients: it gets no new copy of a group that can do without.
+    Little,
+    /// Writes that need space are refused.
+    Full,
+}
+
 /// What a store holds of a group when it is opened. Who holds more is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holding {
@@ -405,8 +417,8 @@ pub enum PeerMessage {
         written: u64,
         /// How far its log is durable.
         durable: u64,
-        /// The member has no space for new data.
-        full: bool,
+        /// On its disk.
+        room: Room,
         /// The last split that the member executed itself, so that it has the child; the beginning for none.
         split_at: Position,
     },
@@ -435,8 +447,8 @@ pub enum PeerMessage {
         durable: u64,
         /// Index of the last message of the link that is written.
         processed: u64,
-        /// The member has no space for new data.
-        full: bool,
+        /// On its disk.
+        room: Room,
     },
     /// Answer to [`StreamBody::FetchTail`]; the payload holds the bytes in order.
     Tail {

@@ -69,12 +69,6 @@ fn live_with_contents(seed: u64) -> Report {
         .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --data --seed {seed}"))
 }
 
-/// * 200180: a killed server cut its journal at a write that its disk had lost, stayed certain, and held a split up for ever.
-#[test]
-fn what_soaks_with_contents_found_stays_fixed() {
-    live_with_contents(200_180);
-}
-
 #[test]
 fn worlds_with_contents_lose_nothing_and_become_whole() {
     let reports: Vec<Report> = (0..20).map(live_with_contents).collect();

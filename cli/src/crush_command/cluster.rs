@@ -1,7 +1,7 @@
 //! The map of a running cluster.
 
 use super::map_file::{Target, exact_text, read_map};
-use crate::admin::Admin;
+use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::bail;
@@ -65,8 +65,6 @@ impl SetArgs {
         Ok(())
     }
 }
-
-const WRONG_KIND: &str = "the leader gave an answer of the wrong kind; compare the versions of both sides";
 
 fn ask(client: &ClientArguments, request: &MetaRequest) -> anyhow::Result<MetaReply> {
     runtime::block_on_local(async { Admin::new(client)?.ask(request).await })

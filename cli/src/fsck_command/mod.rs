@@ -20,7 +20,7 @@ use metadata_server::fsck::{BYTES_PER_INODE, Checker, Counts, Part, Suspect, Sus
 use metadata_server::state::key;
 use metadata_server::state::record::Dentry;
 use protocol::data::LIST_MAX;
-use protocol::meta::{FSCK_NAMES_MAX, FsckMend, FsckProblem, FsckRequest, LEASE_MS};
+use protocol::meta::{FSCK_NAMES_MAX, FsckFile, FsckMend, FsckProblem, FsckRequest, LEASE_MS};
 use protocol::{EntryName, InodeId, PgId, Revision};
 use report::{Outcome, Report};
 use spool::Spool;
@@ -113,6 +113,14 @@ impl FsckCommand {
 }
 
 type Names = BTreeMap<InodeId, Vec<(InodeId, EntryName)>>;
+
+/// A file and its objects.
+struct Compared {
+    path: Option<Vec<u8>>,
+    file: Option<FsckFile>,
+    /// Each problem with what mends it.
+    wrong: Vec<(FsckProblem, Option<FsckMend>)>,
+}
 
 struct Run {
     ask: Ask,
@@ -337,11 +345,13 @@ impl Run {
     /// Lists the inode's objects between two looks at it that say the same, so that nothing is in flight. `false` if it
     /// is in use.
     async fn settle_objects(&mut self, suspect: &Suspect) -> anyhow::Result<bool> {
-        let Some((path, wrong)) = self.compare_objects(suspect).await? else { return Ok(false) };
+        let Some(Compared { path, file, wrong }) = self.compare_objects(suspect).await? else {
+            return Ok(false);
+        };
         let mut settled = true;
         for (problem, mend) in wrong {
             let mended = match mend {
-                Some(mend) if self.repair => self.mend_objects(suspect, mend).await?,
+                Some(mend) if self.repair => self.mend_objects(suspect, file, mend).await?,
                 _ => Some(false),
             };
             let Some(mended) = mended else {
@@ -355,11 +365,7 @@ impl Run {
     }
 
     /// `None` if it is in use.
-    #[allow(clippy::type_complexity, reason = "a path, and each problem with what mends it")]
-    async fn compare_objects(
-        &mut self,
-        suspect: &Suspect,
-    ) -> anyhow::Result<Option<(Option<Vec<u8>>, Vec<(FsckProblem, Option<FsckMend>)>)>> {
+    async fn compare_objects(&mut self, suspect: &Suspect) -> anyhow::Result<Option<Compared>> {
         let inode = suspect.inode;
         let before = self.ask.look(inode, &[], false).await?;
         if before.in_use {
@@ -374,16 +380,20 @@ impl Run {
         }
         // Something else than a file has no objects; if it has, that is for a person to look at.
         if after.exists && after.file.is_none() {
-            return Ok(Some((after.path, Vec::new())));
+            return Ok(Some(Compared { path: after.path, file: None, wrong: Vec::new() }));
         }
         let wrong = compare(inode, after.file.as_ref(), &objects, &self.ask.map.pools);
-        Ok(Some((after.path, wrong)))
+        Ok(Some(Compared { path: after.path, file: after.file, wrong }))
     }
 
-    /// Repairs, and waits until objects that have to go are gone. `None` if the file is in use.
-    async fn mend_objects(&mut self, suspect: &Suspect, mend: FsckMend) -> anyhow::Result<Option<bool>> {
+    /// Repairs, and waits until objects that have to go are gone. `None` if the file is in use, or not `file` any more.
+    async fn mend_objects(
+        &mut self,
+        suspect: &Suspect,
+        file: Option<FsckFile>,
+        mend: FsckMend,
+    ) -> anyhow::Result<Option<bool>> {
         let inode = suspect.inode;
-        let file = self.ask.look(inode, &[], false).await?.file;
         if self.ask.fsck(FsckRequest::Objects { inode, file, mend: mend.clone() }).await?.is_none() {
             return Ok(None);
         }
@@ -392,7 +402,7 @@ impl Run {
         }
         let deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            if let Some((_, wrong)) = self.compare_objects(suspect).await? {
+            if let Some(Compared { wrong, .. }) = self.compare_objects(suspect).await? {
                 return Ok(Some(!wrong.iter().any(|(_, other)| other.as_ref() == Some(&mend))));
             }
             tokio::time::sleep(TRY_AGAIN / 5).await;

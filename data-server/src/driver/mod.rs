@@ -34,8 +34,8 @@ use disk_watch::DiskWatch;
 use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
-use protocol::meta::{DataServerReport, DiskRoom, PgReport};
-use protocol::replication::{Holding, PeerMessage, StreamBody};
+use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
+use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
 use room::WriteRoom;
@@ -111,6 +111,8 @@ pub struct Driver {
     last_request: Cell<Tick>,
     /// How often groups are scrubbed.
     pub scrub_every: Cell<ScrubIntervals>,
+    /// As the metadata cluster said last.
+    ratios: Cell<FullRatios>,
     /// For writes in service.
     write_room: WriteRoom,
     /// For reads that wait for the disk.
@@ -166,6 +168,7 @@ impl Driver {
             copied: Cell::new((0, 0)),
             last_request: Cell::default(),
             scrub_every: Cell::default(),
+            ratios: Cell::default(),
             write_room: WriteRoom::default(),
             cold_reads: Arc::new(Semaphore::new(cold::READS_MAX)),
             file_system: Cell::default(),
@@ -189,6 +192,8 @@ impl Driver {
         let space = self.store.space();
         let groups: Vec<(PgId, PgReport)> =
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((*pg, r.report()?))).collect();
+        let outside =
+            self.groups.borrow().iter().filter_map(|(pg, r)| Some((*pg, r.holding_outside()?))).collect();
         let (spare, growth) = self.store.room_on_disk();
         DataServerReport {
             disk: Some(DiskRoom { file_system: self.file_system.get(), spare, growth }),
@@ -198,6 +203,7 @@ impl Driver {
             used: if self.store.is_full() { space.used.max(space.full_at) } else { space.used },
             corrupt_blocks: self.corrupt_blocks.get(),
             groups,
+            outside,
             copied_objects: self.copied.get().0,
             copied_bytes: self.copied.get().1,
             refused: self.admission.refused() + self.peers.refused(),
@@ -207,6 +213,12 @@ impl Driver {
     /// The session with the metadata cluster is alive until then.
     pub fn extend_lease(&self, until: Tick) {
         self.lease_until.set(self.lease_until.get().max(until));
+    }
+
+    /// When this server counts as full.
+    pub fn set_full_ratios(&self, ratios: FullRatios) {
+        self.ratios.set(ratios);
+        self.store.set_full_ratio(f64::from(ratios.full) / f64::from(FullRatios::ONE));
     }
 
     /// The session is gone.
@@ -335,7 +347,7 @@ impl Driver {
         if self.ending.borrow().is_some() {
             return false;
         }
-        let mut access = Access::new(&self.store);
+        let mut access = Access { ratios: self.ratios.get(), ..Access::new(&self.store) };
         let outputs = {
             let mut groups = self.groups.borrow_mut();
             let Some(replica) = groups.get_mut(&pg) else { return false };
@@ -553,13 +565,14 @@ pub fn now() -> Tick {
 /// The store as a replica sees it during one step.
 pub struct Access<'a> {
     store: &'a Store,
+    ratios: FullRatios,
     submitted: Option<Ticket>,
 }
 
 impl<'a> Access<'a> {
     /// For one step.
     pub fn new(store: &'a Store) -> Self {
-        Self { store, submitted: None }
+        Self { store, ratios: FullRatios::default(), submitted: None }
     }
 }
 
@@ -620,7 +633,14 @@ impl PgStore for Access<'_> {
         self.store.progress().borrow().clone()
     }
 
-    fn is_full(&self) -> bool {
-        self.store.is_full()
+    fn room(&self) -> Room {
+        let space = self.store.space();
+        if self.store.is_full() {
+            Room::Full
+        } else if space.used >= self.ratios.backfill_until(space.capacity) {
+            Room::Little
+        } else {
+            Room::Plenty
+        }
     }
 }

@@ -5,7 +5,7 @@ use crate::store::{ObjectInfo, ObjectKey};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{
-    DataError, DataReply, DataRequest, DataResponse, IO_MAX, LIST_MAX, ListedObject, ObjectContext,
+    DataError, DataReply, DataRequest, DataResponse, IO_MAX, LIST_MAX, ListedObject, ObjectContext, SPAN_MAX,
 };
 use protocol::identity::PeerIdentity;
 use protocol::map::CHUNK_SIZE_MAX;
@@ -195,6 +195,14 @@ fn check(request: &DataRequest, payload: &Bytes) -> Result<(), DataError> {
         }
         DataRequest::Write { .. } if payload.is_empty() || payload.len() > IO_MAX as usize => {
             return malformed(format!("a write of {} bytes", payload.len()));
+        }
+        // A group remembers all of these, in one record.
+        DataRequest::Write { request, .. } | DataRequest::Zero { request, .. }
+            if request.sequence.saturating_sub(request.low_water) >= SPAN_MAX =>
+        {
+            return malformed(format!(
+                "a request that is {SPAN_MAX} or more ahead of the oldest unfinished one"
+            ));
         }
         DataRequest::Read { context, offset, length, .. }
         | DataRequest::Zero { context, offset, length, .. } => (context, *offset, *length),

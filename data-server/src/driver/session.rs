@@ -3,14 +3,13 @@
 use super::{Driver, Ending, Proposal, now};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
+use crate::store::{Op, Store, StoreError, Transaction};
 use bytes::Bytes;
 use protocol::MapEpoch;
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::map::{ClusterMap, RESTORE_RAISES};
-use protocol::meta::{
-    DataServerRegistration, FullRatios, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
-};
+use protocol::meta::{DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Connection, Endpoint, Expect, FrameReceiver};
 use std::cell::RefCell;
@@ -29,6 +28,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Share of the session timeout that is not relied on, against drifting clocks.
 const MARGIN_PER_CENT: u64 = 10;
 
+/// Record with the marks of the last starts …
+const STARTS_KEY: &[u8] = b"starts";
+/// … and how many: after so many without a registration the store counts as uncertain.
+const STARTS_MAX: usize = 64;
+
 type Rpc = RpcClient<MetaRequest, MetaResponse>;
 
 /// What the session needs to know.
@@ -37,10 +41,27 @@ pub struct Session {
     pub config: DataServerConfig,
     /// What was written before the last stop is still there.
     pub clean: bool,
+    /// From [`note_start`].
+    pub starts: Vec<u64>,
     /// For outgoing connections.
     pub endpoint: Endpoint,
     /// Where this server is reached.
     pub address: SocketAddr,
+}
+
+/// Adds a mark that no other start of the store has had, nor of a copy of it. Returns [`DataServerRegistration::starts`].
+///
+/// # Errors
+/// The store says no.
+pub fn note_start(store: &Store, mark: u64) -> Result<Vec<u64>, StoreError> {
+    let known = store.get_meta(STARTS_KEY)?.unwrap_or_default();
+    let mut marks = known.as_chunks::<8>().0.to_vec();
+    marks.push(mark.to_le_bytes());
+    marks.drain(..marks.len().saturating_sub(STARTS_MAX));
+    // If a crash keeps this from the disk, the next start is taken for a copy: uncertain, as after any loss of power.
+    let record = Op::PutMeta { key: STARTS_KEY.to_vec(), value: marks.concat().into() };
+    store.submit(&Transaction { ops: vec![record], use_reserve: true })?;
+    Ok(marks.into_iter().map(u64::from_le_bytes).collect())
 }
 
 /// Keeps the session alive until this server ends, and tries to say so then for as long as the caller lets it. `registered`
@@ -139,6 +160,7 @@ impl Session {
             store: driver.me.store,
             incarnation: driver.me.incarnation,
             clean: self.clean,
+            starts: self.starts.clone(),
             address: self.address,
             host: self.config.host.clone(),
             capacity: driver.store.space().capacity,
@@ -165,7 +187,7 @@ impl Session {
             }
             Ok(MetaReply::DataSession { timeout_ms, map_epoch, full_ratios, tickets, .. }) => {
                 driver.admission.set_tickets(tickets);
-                driver.store.set_full_ratio(f64::from(full_ratios.full) / f64::from(FullRatios::ONE));
+                driver.set_full_ratios(full_ratios);
                 if driver.map_epoch() < map_epoch {
                     self.fetch_map(driver, rpc).await?;
                 }
@@ -275,7 +297,7 @@ async fn leave(driver: &Rc<Driver>, rpc: &Rpc) -> Ended {
     }
 }
 
-/// Tells the metadata leader why this server does not start, for `zabfs status`. All servers are told at once, as some may
+/// Tells the metadata leader why this server stays away, for `zabfs status`. All servers are told at once, as some may
 /// not answer.
 pub async fn excuse(endpoint: &Endpoint, config: &DataServerConfig, why: String) {
     let mut telling = JoinSet::new();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use protocol::replication::{
-    Cursor, Fill, GroupObject, LogEntry, LogOp, PeerMessage, Position, Push, Run, StreamBody, Unit,
+    Cursor, Fill, GroupObject, LogEntry, LogOp, PeerMessage, Position, Push, Room, Run, StreamBody, Unit,
 };
 use protocol::{DataServerId, mutant};
 
@@ -38,7 +38,7 @@ struct Link {
 #[derive(Debug, Default)]
 pub(super) struct MemberRole {
     link: Option<Link>,
-    reported: Option<(Reached, bool)>,
+    reported: Option<(Reached, Room)>,
     /// Objects that are damaged here and were asked for.
     needs: BTreeSet<GroupObject>,
     pushed: u32,
@@ -87,8 +87,8 @@ impl MemberRole {
             g.copy.log.units_after(common.sequence).collect::<BTreeSet<Unit>>().into_iter().collect()
         });
         let reached = g.copy.reached();
-        let full = cx.store.is_full();
-        self.reported = Some((reached, full));
+        let room = cx.store.room();
+        self.reported = Some((reached, room));
         let status = PeerMessage::Status {
             version: g.version(),
             link: number,
@@ -98,7 +98,7 @@ impl MemberRole {
             fill: g.copy.fill.clone(),
             written: reached.written,
             durable: reached.durable,
-            full,
+            room,
             split_at: g.copy.split_at,
         };
         g.send(from, status, Bytes::new());
@@ -173,14 +173,14 @@ impl MemberRole {
     /// Tells the primary how far this copy is, if that changed.
     pub(super) fn report(&mut self, g: &mut Group, cx: &Context<'_>) {
         let Some(link) = &self.link else { return };
-        let now = (g.copy.reached(), cx.store.is_full());
+        let now = (g.copy.reached(), cx.store.room());
         if self.reported == Some(now) {
             return;
         }
         self.reported = Some(now);
-        let (Reached { written, durable, processed }, full) = now;
+        let (Reached { written, durable, processed }, room) = now;
         let (version, number) = (g.version(), link.number);
-        let ack = PeerMessage::Ack { version, link: number, written, durable, processed, full };
+        let ack = PeerMessage::Ack { version, link: number, written, durable, processed, room };
         g.send(link.primary, ack, Bytes::new());
     }
 

@@ -68,6 +68,8 @@ pub struct Replica {
     inbox: VecDeque<(DataServerId, PeerMessage, Bytes)>,
     /// The pool was removed: nobody needs what lies here.
     orphaned: bool,
+    /// Since when others hold the group, and this server is no member.
+    stray_since: Option<Tick>,
     removed: bool,
 }
 
@@ -112,7 +114,14 @@ impl Replica {
             outputs: VecDeque::new(),
             stalled: false,
         };
-        Replica { group, role: Role::Outside, inbox: VecDeque::new(), orphaned: false, removed: false }
+        Replica {
+            group,
+            role: Role::Outside,
+            inbox: VecDeque::new(),
+            orphaned: false,
+            stray_since: None,
+            removed: false,
+        }
     }
 
     /// The next thing to be done outside.
@@ -131,6 +140,14 @@ impl Replica {
     /// For the registration of its server.
     pub fn holding(&self) -> Holding {
         Holding { at: self.position(), is_complete: self.group.copy.fill.is_none() }
+    }
+
+    /// What could be salvaged here, unless this server is an in-sync member. A copy from before a split cannot lead.
+    pub fn holding_outside(&self) -> Option<Holding> {
+        let (config, Holding { at, is_complete }) = (self.group.config(), self.holding());
+        let is_inside = config.in_sync.iter().any(|member| self.group.me.is(member));
+        (!is_inside)
+            .then_some(Holding { at, is_complete: is_complete && self.group.copy.pg_num == config.pg_num })
     }
 
     /// Members that count for acknowledgements in the configuration that this replica knows.
@@ -503,6 +520,12 @@ impl Replica {
         let is_known = self.group.copy.head().version <= config.version;
         let stray = config.member(self.group.me.server).is_none() && held_elsewhere && is_known;
         let stray = stray || (!self.is_active() && held_elsewhere && mutant!("members-give-their-copy-up"));
+        self.stray_since = self.stray_since.or(Some(cx.now)).filter(|_| stray);
+        // A learner that has started again is no member for a moment, and goes on with what it has if it is called back.
+        let is_recent =
+            self.stray_since.is_some_and(|since| cx.now.since(since) < self.group.settings.grace_ms);
+        let stray =
+            stray && !(is_recent && self.group.copy.fill.is_some() && !mutant!("partial-copy-goes-at-once"));
         if self.removed || self.group.stalled || !(stray || self.orphaned) {
             return;
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use protocol::data::DataResponse;
 use protocol::map::{Member, PgChange, PgConfig};
 use protocol::replication::PeerMessage;
+use protocol::replication::Room;
 use protocol::{DataServerId, MapEpoch, PgId, StoreUuid};
 
 use super::fences::Fences;
@@ -164,8 +165,8 @@ pub trait PgStore {
     fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError>;
     /// How far the store has come.
     fn progress(&self) -> Progress;
-    /// Whether ordinary writes are refused for lack of space.
-    fn is_full(&self) -> bool;
+    /// How much space is left.
+    fn room(&self) -> Room;
 }
 
 /// What a step of the core needs from outside.

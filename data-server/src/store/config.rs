@@ -25,6 +25,8 @@ pub struct StoreConfig {
     pub journal_segments: u32,
     /// Extents are cut from preallocated files of this size, in bytes.
     pub extent_file_bytes: u64,
+    /// Each of them is kept open: with so many the store is full.
+    pub extent_files_max: u64,
 }
 
 impl Default for StoreConfig {
@@ -39,6 +41,7 @@ impl Default for StoreConfig {
             journal_segment_bytes: 16 << 20,
             journal_segments: 4,
             extent_file_bytes: 256 << 20,
+            extent_files_max: u64::MAX,
         }
     }
 }

@@ -27,8 +27,8 @@ const CACHED_BYTES: u64 = 32 << 20;
 const WRITE_BYTES_MAX: usize = 128 << 10;
 /// Files that a checkpoint has open at once.
 const SYNCED_AT_ONCE: usize = 256;
-/// Bytes of the file system that no new file takes: the index grows with every checkpoint, and one that finds no space
-/// ends the store.
+/// Bytes of the file system that no new file takes, or a hundredth of the store if that is more: the index doubles when it
+/// grows, and a checkpoint that finds no space ends the store.
 const INDEX_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Takes a lock even if a thread panicked while holding it: every structure behind the store's locks is consistent
@@ -41,6 +41,7 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(super) struct ExtentFiles {
     disk: Arc<dyn Disk>,
     file_bytes: u64,
+    files_max: u64,
     files: RwLock<Vec<Arc<dyn DiskFile>>>,
     /// Files written to since their last sync.
     unsynced: Mutex<Unsynced>,
@@ -89,10 +90,11 @@ struct Unsynced {
 impl ExtentFiles {
     /// Opens the files that exist, completing one whose creation was interrupted. One that cannot be completed, as
     /// the file system is full, holds nothing yet: it is made again when it is needed.
-    pub(super) fn open(disk: Arc<dyn Disk>, file_bytes: u64) -> Result<Self, StoreError> {
+    pub(super) fn open(disk: Arc<dyn Disk>, file_bytes: u64, files_max: u64) -> Result<Self, StoreError> {
         let this = Self {
             disk,
             file_bytes,
+            files_max,
             files: RwLock::default(),
             unsynced: Mutex::default(),
             behind: Mutex::default(),
@@ -125,11 +127,19 @@ impl ExtentFiles {
         self.count() as u64 * self.file_bytes
     }
 
+    /// Of as many files as may be open.
+    pub(super) fn bytes_max(&self) -> u64 {
+        self.files_max.saturating_mul(self.file_bytes)
+    }
+
     /// [Makes](Self::make_file) one more file for new contents, if enough is left for the index then.
     pub(super) fn grow(&self) -> io::Result<()> {
         // Not left to the allocation: one that fails takes all free space for a moment.
         if self.growth()? == 0 {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "what is free is left to the index"));
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "what is free is left to the index, or no more files may be open",
+            ));
         }
         self.make_file()
     }
@@ -146,7 +156,8 @@ impl ExtentFiles {
     /// Bytes of all the files that could be made.
     pub(super) fn growth(&self) -> io::Result<u64> {
         *locked(&self.could_grow_at) = None;
-        Ok(self.disk.free_bytes()?.saturating_sub(INDEX_RESERVE_BYTES) / self.file_bytes * self.file_bytes)
+        let free = self.disk.free_bytes()?.saturating_sub(INDEX_RESERVE_BYTES.max(self.bytes() / 100));
+        Ok((free / self.file_bytes * self.file_bytes).min(self.bytes_max().saturating_sub(self.bytes())))
     }
 
     /// Preallocates one more file, or takes no space at all. Durable with the next [`sync`](Self::sync), like what is written into it.

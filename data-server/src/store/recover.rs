@@ -163,7 +163,7 @@ fn open_files(
             "its index belongs to another store: put the files back together".into(),
         ));
     }
-    let extents = ExtentFiles::open(Arc::clone(disk), superblock.extent_file_bytes)?;
+    let extents = ExtentFiles::open(Arc::clone(disk), superblock.extent_file_bytes, config.extent_files_max)?;
     let mut alloc = Allocator::new((superblock.extent_file_bytes / BLOCK_BYTES as u64) as u32);
     (0..extents.count()).for_each(|_| alloc.add_file());
     index.load_bitmap(|run| {
@@ -286,7 +286,8 @@ impl Files {
             writer,
             first_header,
             last_seq,
-            capacity_blocks: self.capacity_bytes(disk, config)? / BLOCK_BYTES as u64,
+            capacity_blocks: self.capacity_bytes(disk, config)?.min(self.extents.bytes_max())
+                / BLOCK_BYTES as u64,
         })
     }
 

@@ -6,7 +6,7 @@
 //! once. An operation belongs to the session (*generation*) that it began in and ends with it.
 //!
 //! Bounds: [`IN_FLIGHT_BYTES_MAX`] bytes of payload asked for, and as many sent, of operations that are not older than
-//! [`ROOM_PATIENCE`]; in each group sequence numbers spanning [`SPAN_MAX`]; one connection per data server. Beyond them
+//! [`ROOM_PATIENCE`]; in each group sequence numbers spanning [`SPAN_MAX`](protocol::data::SPAN_MAX); one connection per data server. Beyond them
 //! operations wait.
 
 mod ahead;
@@ -56,8 +56,6 @@ pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 const ROOM_PATIENCE: Duration = Duration::from_secs(1);
 /// Configurations of a group that writes without a sync are remembered of: the loss of older ones is not noticed.
 const CONFIGURATIONS_MAX: usize = 32;
-/// Most sequence numbers from the oldest unfinished operation of a group to its newest.
-pub const SPAN_MAX: u64 = 4096;
 
 /// The client of all data servers.
 pub struct DataClient {

@@ -3,7 +3,7 @@
 //! A placement group remembers what is done of a session from its low-water mark on. There is a mark for each group: what
 //! cannot end, because its group does not serve, keeps nobody waiting but those who want that group, too.
 
-use super::SPAN_MAX;
+use protocol::data::SPAN_MAX;
 use protocol::split::Extent;
 use protocol::{ObjectId, PoolId, mutant};
 use std::collections::BTreeMap;

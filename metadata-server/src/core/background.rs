@@ -8,7 +8,8 @@ use crate::state::layers::{Disk, View};
 use crate::state::planner::{Plan, PlanInput, UPDATES_MAX, plan};
 use crush::CrushMap;
 use protocol::meta::Shares;
-use protocol::{MapEpoch, SessionId};
+use protocol::{MapEpoch, PoolId, SessionId};
+use std::collections::BTreeMap;
 
 /// How often clocks are looked at, in milliseconds.
 const TICK_MS: u64 = 100;
@@ -28,6 +29,8 @@ pub(super) struct Planner {
     /// The balancer's next look.
     balance_at: u64,
     shares: SharesOfMap,
+    /// Of the last plan.
+    pub(super) crowded: BTreeMap<PoolId, u32>,
 }
 
 impl Planner {
@@ -131,6 +134,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn make_plan(&mut self) {
         self.core.planner.at = self.now.ms + PLAN_INTERVAL_MS;
         let plan = self.core.wanted(self.now.ms);
+        self.core.planner.crowded.clone_from(&plan.crowded);
         if plan.is_empty() {
             if self.now.ms >= self.core.planner.balance_at {
                 self.core.planner.balance_at = self.now.ms + BALANCE_INTERVAL_MS;

@@ -4,7 +4,7 @@ use super::flow::{Flow, Next, Step};
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::{NewSession, Registration};
+use crate::state::prep::{NewSession, Registration, load};
 use crate::state::record::SessionKind;
 use protocol::meta::{
     ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaResponse,
@@ -42,7 +42,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.core.leader.emptied.insert(server, self.now.ms);
         }
         let new = NewSession {
-            nonce: said.store.0 ^ u128::from(said.incarnation),
+            nonce: said.store.0
+                ^ u128::from(said.incarnation)
+                ^ u128::from(said.starts.last().copied().unwrap_or(0)) << 64,
             timeout_ms: said.timeout_ms.clamp(*TIMEOUT_MS.start(), *TIMEOUT_MS.end()),
             certificate: name,
             info: ClientInfo { host: said.host.clone(), ..ClientInfo::default() },
@@ -104,6 +106,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let info = machine.map().data_servers.get(&server)?;
         let same = info.up
             && (info.store, info.incarnation, info.address) == (said.store, said.incarnation, said.address);
+        // An older copy of the store counts its starts anew.
+        let mark: Option<u64> = load(&machine.committed(), &key::map_start(server)).ok()?;
+        let same = same && mark == said.starts.last().copied();
         let goes_on = || machine.proposed().get(&key::session(info.session)).is_ok_and(|r| r.is_some());
         (same && self.core.leader.clocks.contains_key(&info.session) && goes_on()).then_some(info.session)
     }

@@ -147,6 +147,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let declared = |report| Step::Say(Ok(MetaReply::DeclaredLost(report)));
                 self.change(|prep| prep.declare_lost(nonce, server), declared)
             }
+            MetaRequest::Salvage { nonce, or_empty } => {
+                tracing::warn!("an administrator has groups go on that lost all their members");
+                let reports = self.core.leader.reports.clone();
+                let salvaged = |report| Step::Say(Ok(MetaReply::Salvaged(report)));
+                self.change(|prep| prep.salvage(nonce, or_empty, &reports), salvaged)
+            }
             MetaRequest::Balance { nonce, order } => self.balance(nonce, order),
             MetaRequest::GetCrush => {
                 self.change(|prep| prep.crush_text(), |text| Step::Say(Ok(MetaReply::Crush(text))))
@@ -199,6 +205,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::SetIn { .. }
             | MetaRequest::RemoveDataServer { .. }
             | MetaRequest::DeclareLost { .. }
+            | MetaRequest::Salvage { .. }
                 if peer.role != Role::Admin =>
             {
                 refuse("only administrators take servers in and out and give them up")

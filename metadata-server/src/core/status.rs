@@ -14,11 +14,13 @@ use protocol::meta::{
     PoolStatus, Refusals, SERVER_DOMAIN, SessionStatus, Space,
 };
 use protocol::{DataServerId, InodeId, MetadataServerId, PoolId, Revision};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// That a server came back empty is said while it is being filled, for an hour at most.
 const EMPTIED_SAID_MS: u64 = 3_600_000;
+/// Pairs of data servers that do not reach each other: more are not named.
+const CUT_OFF_SAID_MAX: usize = 8;
 
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Everything from the leader; from others what they know themselves.
@@ -72,8 +74,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             pools: self.pools(&crush),
             refusals: Refusals { requests: core.refused.get(), ..self.quorum.refusals() },
             full_ratios: ratios,
-            warnings: [self.space_warnings(ratios), self.placement_warnings(&crush), self.vote_warnings()]
-                .concat(),
+            warnings: [
+                self.space_warnings(ratios),
+                self.placement_warnings(&crush),
+                self.group_warnings(),
+                self.vote_warnings(),
+            ]
+            .concat(),
             balance: self.balance_status(),
         }
     }
@@ -134,6 +141,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     "data server {id} is full ({percent:.1} %): writes that need space on it are refused with ENOSPC; delete \
                      files, add data servers or take it out"
                 )
+            } else if report.used >= ratios.backfill_until(report.capacity) {
+                format!(
+                    "data server {id} is nearly full ({percent:.1} %), and recovery brings it no new copies; delete files or add \
+                     data servers"
+                )
             } else {
                 format!("data server {id} is nearly full ({percent:.1} %); delete files or add data servers")
             })
@@ -173,6 +185,34 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let emptied =
             emptied.map(|(id, _)| id).filter(is_filled).map(|id| format!("data server {id} {EMPTIED}"));
         strays.chain(unplaced).chain(emptied).collect()
+    }
+
+    /// What keeps groups from being well, and does not show in their states.
+    fn group_warnings(&self) -> Vec<String> {
+        let (core, map) = (&*self.core, self.core.machine.map());
+        let crowded = core.planner.crowded.iter().filter(|_| core.is_leader()).filter_map(|(pool, groups)| {
+            let Pool { name, size, .. } = map.pools.get(pool)?;
+            Some(format!(
+                "{groups} placement groups of pool '{name}' keep a copy on a server that is out, or in a failure domain that \
+                 has another, as its rule finds no {size} places: add data servers elsewhere, or lower the pool's size"
+            ))
+        });
+        let running = |id: &DataServerId| map.data_servers.get(id).filter(|info| info.up);
+        let waits =
+            core.leader.led_groups(map).filter_map(|(primary, _, report)| Some((primary, report.waits_for?)));
+        let waits: BTreeSet<_> = waits.filter(|(_, member)| running(member).is_some()).collect();
+        let cut_off = waits.iter().take(CUT_OFF_SAID_MAX).map(|(primary, member)| {
+            format!("writes wait, as data server {member} runs and does not answer data server {primary}: check the network between them")
+        });
+        let members = map.pgs.values().flat_map(|config| &config.in_sync);
+        let replaced = members.filter(|m| running(&m.server).is_some_and(|info| info.store != m.store));
+        let replaced = replaced.map(|m| m.server).collect::<BTreeSet<_>>().into_iter().map(|id| {
+            format!(
+                "placement groups wait for the store that data server {id} had before it began anew: put that back, or give it \
+                 up with 'zabfs data lost {id}'"
+            )
+        });
+        crowded.chain(cut_off).chain(replaced).collect()
     }
 
     fn pools(&self, crush: &CrushMap) -> Vec<PoolStatus> {
@@ -242,7 +282,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let members = self.metadata_members().members;
         members
             .iter()
-            .map(|MetadataMember { id, address, .. }| {
+            .map(|MetadataMember { id, address, votes, .. }| {
                 let (role, zxid) = if *id == self.core.config.id {
                     let role = match self.core.role {
                         zab::Role::Leading { .. } => "leader",
@@ -277,7 +317,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     (role, (zxid.epoch, zxid.counter))
                 };
                 let address = address.unwrap_or(unknown);
-                MetadataServerStatus { id: *id, address, role: role.into(), zxid }
+                MetadataServerStatus { id: *id, address, role: role.into(), votes: *votes, zxid }
             })
             .collect()
     }

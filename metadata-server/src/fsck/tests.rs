@@ -113,6 +113,7 @@ impl Rows {
             deferred_by: None,
             sealed_by: None,
             sealed_at: 0,
+            exact_at: 0,
             reach: 0,
         });
     }

@@ -93,6 +93,8 @@ pub const MAP_POOL_REMOVED: u8 = 7;
 pub const MAP_CLASS: u8 = 8;
 /// What replaces servers that CRUSH chose for a group.
 pub const MAP_OVERRIDE: u8 = 9;
+/// The mark of a data server's start that registered last.
+pub const MAP_START: u8 = 10;
 
 /// Kinds of [`LOCK`] keys.
 pub const LOCK_FLOCK: u8 = 1;
@@ -268,6 +270,11 @@ pub fn map_blocked(id: SessionId) -> Key {
 /// Key of an automatic decision to take a server out.
 pub fn map_auto_out(id: DataServerId) -> Key {
     map_entry(MAP_AUTO_OUT, u64::from(id.0))
+}
+
+/// Key of the mark of a server's last start.
+pub fn map_start(id: DataServerId) -> Key {
+    map_entry(MAP_START, u64::from(id.0))
 }
 
 /// Key of the store of a server that was removed.

@@ -52,6 +52,8 @@ pub struct Plan {
     pub groups: Vec<PgUpdate>,
     /// Overrides that do not apply any more.
     pub overrides: Vec<OverrideUpdate>,
+    /// Groups of each pool that keep a living copy where CRUSH does not want it, as it has too few places (rule 6).
+    pub crowded: BTreeMap<PoolId, u32>,
 }
 
 impl Plan {
@@ -63,7 +65,7 @@ impl Plan {
 
 /// See the module.
 pub fn plan(input: &PlanInput<'_>) -> Plan {
-    let mut plan = Plan { groups: Vec::new(), overrides: orphans(input.map) };
+    let mut plan = Plan { overrides: orphans(input.map), ..Plan::default() };
     let weights = weights(input.map);
     for (pool_id, pool) in &input.map.pools {
         let mut wanted = Targets::new(input.map, input.crush, (*pool_id, pool), &weights);
@@ -79,6 +81,9 @@ pub fn plan(input: &PlanInput<'_>) -> Plan {
                 None => &empty,
             };
             let step = Step { input, pool, pg, targets: &targets };
+            if step.is_crowded(current) {
+                *plan.crowded.entry(*pool_id).or_default() += 1;
+            }
             if let Some(config) = step.next(current) {
                 plan.groups.push(PgUpdate { pg, based_on: current.version, config });
                 if plan.groups.len() >= UPDATES_MAX {
@@ -256,6 +261,11 @@ impl Step<'_> {
         config.in_sync.retain(|m| wanted(m) || is_first(m) || surplus.contains(m));
     }
 
+    fn is_crowded(&self, config: &PgConfig) -> bool {
+        let is_unwanted = |m: &Member| self.alive(m) && !self.targets.contains(&m.server);
+        self.targets.len() < self.pool.size as usize && config.in_sync.iter().any(is_unwanted)
+    }
+
     /// Everybody whom CRUSH wants is in sync, and the group serves.
     fn settled(&self, config: &PgConfig) -> bool {
         let in_sync =
@@ -431,6 +441,18 @@ mod tests {
         fn down(&mut self, id: u32) {
             self.map.data_servers.get_mut(&DataServerId(id)).expect("known").up = false;
         }
+    }
+
+    #[test]
+    fn copies_that_share_a_host_for_want_of_another_are_counted() {
+        let mut world = World::new(3);
+        world.settle();
+        let hosts = [("a", vec![(1, WEIGHT_ONE), (2, WEIGHT_ONE)]), ("b", vec![(3, WEIGHT_ONE)])];
+        let two_hosts = crush::flat_hosts(&hosts.map(|(name, devices)| (name.to_owned(), devices)));
+        let (map, positions, outlived) = (&world.map, &world.positions, &BTreeSet::new());
+        let crowded =
+            |crush| plan(&PlanInput { map, crush, positions, outlived, start_small: false }).crowded;
+        assert_eq!([crowded(&world.crush), crowded(&two_hosts)], [[].into(), [(PoolId(1), 16)].into()]);
     }
 
     #[test]

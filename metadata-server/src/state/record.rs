@@ -64,6 +64,9 @@ pub struct Inode {
     /// Of a file, in bytes: see [`Pool::chunk_size_of`](protocol::map::Pool::chunk_size_of).
     #[serde(deserialize_with = "or_default")]
     pub chunk_size: u32,
+    /// A truncation that took nothing which `allocated` counts; see [`Self::is_counted_exactly`].
+    #[serde(deserialize_with = "or_default")]
+    pub exact_at: u64,
 }
 
 /// Rows end before this field if they were written when there was none.
@@ -98,6 +101,11 @@ impl Inode {
     /// servers know.
     pub fn open_end(&self) -> Option<SessionId> {
         self.deferred_by.filter(|_| self.reach > self.attr.size)
+    }
+
+    /// Whether its objects hold `allocated` bytes at least. How many a truncation took from a sparse file is only estimated.
+    pub fn is_counted_exactly(&self) -> bool {
+        self.truncations.iter().all(|t| t.size == 0) || self.truncate_seq() == self.exact_at
     }
 
     /// Whether it is a directory.
@@ -250,6 +258,7 @@ mod tests {
             deferred_by: None,
             sealed_by: None,
             sealed_at: 0,
+            exact_at: 0,
             reach: 0,
             chunk_size: 0,
         }
@@ -270,11 +279,11 @@ mod tests {
     fn inodes_that_were_written_before_they_had_the_last_fields_are_read() {
         let inode = file(7);
         let bytes = encode(&inode);
-        for missing in 1..=4 {
+        for missing in 1..=5 {
             let old = &bytes[..bytes.len() - missing];
             assert_eq!(postcard::from_bytes::<Inode>(old), Ok(inode.clone()));
         }
-        assert!(postcard::from_bytes::<Inode>(&bytes[..bytes.len() - 5]).is_err(), "that is damaged");
+        assert!(postcard::from_bytes::<Inode>(&bytes[..bytes.len() - 6]).is_err(), "that is damaged");
     }
 
     #[test]

@@ -40,6 +40,7 @@ impl Cluster {
             host: host.into(),
             capacity: 1 << 40,
             timeout_ms: 1000,
+            starts: Vec::new(),
             positions: vec![],
         };
         let server = DataServerId(id);
@@ -464,6 +465,7 @@ fn said_again(cluster: &Cluster, server: DataServerId, incarnation: u64) -> Data
         host: info.host,
         capacity: 1 << 40,
         timeout_ms: 1000,
+        starts: Vec::new(),
         positions: vec![],
     }
 }
@@ -559,6 +561,7 @@ fn groups_go_on_without_what_is_declared_lost_and_keep_their_last_member() {
         host: "a".into(),
         capacity: 1 << 40,
         timeout_ms: 1000,
+        starts: Vec::new(),
         positions: vec![],
     };
     let (server, session) = (DataServerId(1), SessionId(990));

@@ -127,4 +127,8 @@ fn a_restore_leaves_what_may_have_been_appended_without_a_commit() {
     file.world.propose(None, None, cut, |_, _| Ok(Said::Done)).0.expect("it never refuses");
     file.world.settle();
     assert_eq!(file.remembered(), [0, reach]);
+    let is_exact = |file: &File| file.world.record(inode).expect("it exists").is_counted_exactly();
+    assert!(is_exact(&file), "fsck misses objects that were deleted after the backup");
+    file.resize(1000).expect("there is room");
+    assert!(!is_exact(&file));
 }

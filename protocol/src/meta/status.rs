@@ -14,6 +14,8 @@ pub struct MetadataServerStatus {
     pub address: SocketAddr,
     /// `leader`, `follower`, `observer` (it learns and counts for nothing), `looking`, `removed` or `unreachable`.
     pub role: String,
+    /// The membership names it as a voter.
+    pub votes: bool,
     /// Last transaction known to be on its disk: Zab's epoch and counter.
     pub zxid: (u64, u64),
 }
@@ -40,6 +42,12 @@ impl FullRatios {
     /// Bytes of `capacity` from which a server is full.
     pub fn full_at(self, capacity: u64) -> u64 {
         part(capacity, self.full)
+    }
+
+    /// Bytes of `capacity` from which a server gets no new copies: halfway from nearly full to full, which by default is
+    /// Ceph's `backfillfull_ratio`.
+    pub fn backfill_until(self, capacity: u64) -> u64 {
+        part(capacity, self.nearfull.midpoint(self.full))
     }
 
     /// Bytes of `capacity` from which a server is nearly full.

@@ -44,6 +44,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "after a loss of power everywhere a copy that cannot lead is told to",
     ),
+    mutant(
+        "partial-copy-goes-at-once",
+        "data: recovery",
+        GROUPS,
+        "a learner that starts again deletes what it was sent",
+    ),
+    mutant(
+        "older-copy-is-believed",
+        "data 7.1",
+        &[Contents],
+        "a store that was put back from a copy counts as in sync",
+    ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),
     mutant(
         "sync-covers-nothing",
@@ -565,6 +577,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: ⚠ spill",
         NAMESPACE,
         "a spill does not cut what an earlier one left in objects",
+    ),
+    mutant(
+        "right-is-regained-while-it-is-given-back",
+        "data: ⚠ extension",
+        CLIENT,
+        "a mount appends without commits under a right that it gave back",
     ),
     mutant(
         "spill-without-a-sync",

@@ -108,6 +108,7 @@ impl DataServer {
             host: format!("host{}", self.id),
             capacity: 1 << 30,
             timeout_ms: 5_000,
+            starts: Vec::new(),
             positions: Vec::new(),
         };
         let call = self.link.send(MetaRequest::RegisterDataServer(said), stage);

@@ -47,8 +47,6 @@ pub(crate) struct Shape {
     pub(crate) is_changing: bool,
     /// Data servers hold contents, and lose this.
     pub(crate) losses: Option<Losses>,
-    /// Some of the contents are files of the namespace, and disks fill up.
-    pub(crate) has_files: bool,
 }
 
 /// The world that a seed stands for.
@@ -105,7 +103,6 @@ pub(crate) fn shape(seed: u64) -> Shape {
         fault_every_ms: rng.pick(&[500, 2_000, 6_000]),
         is_changing: rng.chance(500),
         losses: None,
-        has_files: false,
     }
 }
 
@@ -118,8 +115,6 @@ pub(crate) fn shape_with_contents(seed: u64) -> Shape {
         fault_every_ms: rng.pick(&[1_000, 3_000, 6_000]),
         data_servers: rng.between(3, 5) as u32,
         losses: Some(rng.pick(&[Losses::OneBadMachine, Losses::PowerEverywhere])),
-        // Not drawn: a quarter of the worlds are as they were before there were files.
-        has_files: !seed.is_multiple_of(4),
         ..shape(seed)
     }
 }

@@ -212,7 +212,7 @@ impl World {
             actors.insert(id, Actor::Client(Box::new(client)));
         }
         if shape.losses.is_some() {
-            actors.extend(contents::actors(&shape, rng.pick(&[10, 100]), &mut rng));
+            actors.extend(contents::actors(shape.data_servers, rng.pick(&[10, 100]), &mut rng));
         } else {
             for id in 1..=shape.data_servers {
                 let rate = rng.between(990, 1010);

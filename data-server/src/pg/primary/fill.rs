@@ -40,7 +40,7 @@ impl Primary {
         for (server, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.stage == Stage::Streaming) {
             // What clients wait for is not held back for the sake of clients.
             let urgent = peer.needed();
-            // The rest of a full disk is for what is overwritten there: another copy waits until there is room, which it is
+            // The rest of a nearly full disk is for clients: another copy waits until there is room, which it is
             // asked for now and then, unless the group needs it.
             if has_quorum && peer.waits_for_room() {
                 continue;

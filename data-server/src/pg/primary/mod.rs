@@ -77,6 +77,8 @@ pub(super) struct Primary {
     pending_bytes: usize,
     reads: Vec<HeldRead>,
     syncs: Vec<HeldSync>,
+    /// A member that has been silent for longer than a dead one's session lasts.
+    waits_for: Option<DataServerId>,
     queue: VecDeque<Request>,
     repairs: BTreeMap<u64, Repair>,
     last_repair: u64,
@@ -102,6 +104,7 @@ impl Primary {
             pending_bytes: 0,
             reads: Vec::new(),
             syncs: Vec::new(),
+            waits_for: None,
             queue: VecDeque::new(),
             repairs: BTreeMap::new(),
             last_repair: 0,
@@ -216,16 +219,16 @@ impl Primary {
             return;
         }
         match message {
-            PeerMessage::Ack { written, durable, processed, full, .. } => {
-                peer.full = full;
+            PeerMessage::Ack { written, durable, processed, room, .. } => {
+                peer.room = room;
                 if peer.acknowledge(written, durable, processed) {
                     peer.waiting_since = None;
                     peer.quiet_since = None;
                 }
                 self.continue_takeover(g, cx);
             }
-            PeerMessage::Status { common, head, stray, fill, written, durable, full, split_at, .. } => {
-                peer.full = full;
+            PeerMessage::Status { common, head, stray, fill, written, durable, room, split_at, .. } => {
+                peer.room = room;
                 peer.written = written;
                 peer.durable = durable;
                 let status = peer::PeerStatus { common, head, stray, fill, split_at };
@@ -308,7 +311,8 @@ impl Primary {
         let recovering_bytes = known.saturating_mul(g.stats.bytes / g.stats.objects.max(1));
         let recovering = known + waiting as u64;
         let scrub = g.copy.scrub;
-        PgReport { objects: g.stats.objects, bytes: g.stats.bytes, recovering, recovering_bytes, scrub }
+        let (objects, bytes, waits_for) = (g.stats.objects, g.stats.bytes, self.waits_for);
+        PgReport { objects, bytes, recovering, recovering_bytes, scrub, waits_for }
     }
 
     fn handle_refusal(&mut self, g: &mut Group, from: DataServerId, version: u64, link: u64) {
@@ -409,6 +413,11 @@ impl Primary {
 
     /// Proposes the most urgent change of the configuration.
     fn propose(&mut self, g: &mut Group, cx: &mut Context<'_>) {
+        let is_overdue = |peer: &&Peer| {
+            peer.needed()
+                && peer.waiting_since.is_some_and(|since| cx.now.since(since) >= g.settings.grace_ms)
+        };
+        self.waits_for = self.peers.values().find(is_overdue).map(|peer| peer.member.server);
         let Some(change) = self.wanted_change(g, cx) else { return };
         let version = g.version();
         let repeats = self.proposal.as_ref().is_some_and(|(v, made, at)| {

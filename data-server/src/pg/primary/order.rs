@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use protocol::data::{DataError, DataReply, DataRequest, IO_MAX, ObjectContext};
-use protocol::replication::{GroupObject, LogEntry, LogOp, Position, StreamBody, Unit};
+use protocol::replication::{GroupObject, LogEntry, LogOp, Position, Room, StreamBody, Unit};
 use protocol::{InodeId, RequestId, Truncation, mutant};
 
 use super::commit::{HeldRead, Pending};
-use super::peer::Stage;
+use super::peer::{Peer, Stage};
 use super::{Primary, Request};
 use crate::pg::copy::OpBytes;
 use crate::pg::group::{Group, touches};
@@ -242,10 +242,8 @@ impl Primary {
         let object = read::object(context);
         let info = g.copy.info(cx, object).map_err(|error| trouble(g, object, (offset, length), error))?;
         let grows = bytes.is_some() && needs_space(info, offset + length);
-        self.check_writable(
-            g,
-            grows && (cx.store.is_full() || self.peers.values().any(|p| p.full && !p.waits_for_room())),
-        )?;
+        let is_full = |peer: &Peer| peer.room == Room::Full && !peer.waits_for_room();
+        self.check_writable(g, grows && (cx.store.room() == Room::Full || self.peers.values().any(is_full)))?;
         let newest = read::check_fresh(g, &context.truncations, object, info)?;
         let cut = info.filter(|info| info.truncate_seq < newest).map(|info| {
             let cut =

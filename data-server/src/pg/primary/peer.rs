@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use protocol::map::Member;
 use protocol::mutant;
-use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, StreamBody, Unit};
+use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, Room, StreamBody, Unit};
 
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
@@ -156,7 +156,7 @@ pub(super) struct Peer {
     /// Acknowledgements wait for it although its role does not say so yet, since it is about to be promoted;
     /// everything up to here must be durable for that.
     pub(super) counting: Option<u64>,
-    pub(super) full: bool,
+    pub(super) room: Room,
     /// When it was last asked whether it still is.
     full_asked: Tick,
     /// The last split that it executed itself, as far as this primary knows or has told it to.
@@ -194,7 +194,7 @@ impl Peer {
             sync_sent: 0,
             fill: None,
             counting: None,
-            full: false,
+            room: Room::Plenty,
             full_asked: Tick(0),
             split_at: Position::default(),
             unreadable: false,
@@ -213,10 +213,10 @@ impl Peer {
         self.role == PeerRole::Certain || (self.counting.is_some() && !mutant!("promoted-before-it-counts"))
     }
 
-    /// Whether it is on a full server and gets nothing before there is room: no copy is there yet that anybody needs.
+    /// Whether it is on a server with little room and gets nothing before there is room: no copy is there yet that anybody needs.
     pub(super) fn waits_for_room(&self) -> bool {
         let is_new = self.status.as_ref().is_none_or(|status| status.whole_to() == Position::default());
-        self.full && is_new && !self.needed() && !mutant!("full-servers-are-filled")
+        self.room != Room::Plenty && is_new && !self.needed() && !mutant!("full-servers-are-filled")
     }
 
     /// Starts over with a new link; what was on its way on the old one is void.
@@ -320,7 +320,8 @@ impl Peer {
     pub(super) fn ask_for_room(&mut self, group: &mut Group, now: Tick) {
         let every_ms = 2 * group.settings.retry_ms;
         let is_idle = self.stage == Stage::Streaming && !self.has_in_flight();
-        if self.full && is_idle && now.since(self.full_asked) >= every_ms && !mutant!("full-for-ever") {
+        let is_left_alone = self.room == Room::Full || self.waits_for_room();
+        if is_left_alone && is_idle && now.since(self.full_asked) >= every_ms && !mutant!("full-for-ever") {
             self.full_asked = now;
             self.stream(group, StreamBody::Sync, Bytes::new());
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use protocol::data::{DataError, DataReply};
 use protocol::replication::{
-    Cursor, Fill, GroupObject, LogEntry, LogOp, Position, StreamBody, TableImage, Unit,
+    Cursor, Fill, GroupObject, LogEntry, LogOp, Position, Room, StreamBody, TableImage, Unit,
 };
 use protocol::{DataServerId, InodeId, StoreUuid};
 
@@ -281,7 +281,7 @@ fn what_nobody_can_read_keeps_nothing_else_from_a_new_member() {
 }
 
 /// Marks an object as missing in a store whose server does not run. Returns the end of the log.
-fn miss_an_object(store: &mut SimStore) -> u64 {
+pub(super) fn miss_an_object(store: &mut SimStore) -> u64 {
     let mut copy = LocalCopy::load(PG, store).expect("it was read before");
     let object = GroupObject { inode: InodeId(INODE), chunk: 0 };
     let fill = Fill { base: copy.head(), cursor: Cursor::End, missing: vec![Unit::Object(object)] };
@@ -333,11 +333,11 @@ fn a_learner_that_has_the_bytes_helps() {
 fn a_member_that_was_full_is_asked_whether_it_still_is() {
     for seed in seeds(20) {
         let (mut world, primary, [one, _]) = world(seed);
-        world.store(one).full = true;
+        world.store(one).room = Room::Full;
         world.write_filled(INODE, 8, 76);
         world.run_until(500, |_| false);
         world.silence(one, primary, 300);
-        world.store(one).full = false;
+        world.store(one).room = Room::Plenty;
         world.run_until(2000, |_| false);
         let another = INODE + 2;
         world.write_known(another, 9);
@@ -358,12 +358,12 @@ fn a_full_server_gets_another_copy_once_it_has_room() {
         }
         world.destroy(one);
         let fresh = world.ids().into_iter().max().expect("there are servers");
-        world.store(fresh).full = true;
+        world.store(fresh).room = if seed % 2 == 0 { Room::Full } else { Room::Little };
         let is_learner = |world: &World| world.meta.config().learners.iter().any(|m| m.server == fresh);
         assert!(world.run_until(20_000, is_learner), "seed {seed}: nobody takes its place");
         world.run_until(5000, |_| false);
         assert!(is_learner(&world), "seed {seed}: it was filled");
-        world.store(fresh).full = false;
+        world.store(fresh).room = Room::Plenty;
         assert!(
             world.run_until(20_000, |world| world.meta.is_healthy()),
             "seed {seed}\n{}",

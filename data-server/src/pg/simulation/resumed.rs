@@ -1,10 +1,13 @@
 //! What takes long goes on where it was interrupted.
 
-use protocol::DataServerId;
+use protocol::{DataServerId, StoreUuid};
 
+use super::moments::miss_an_object;
 use super::reads::{INODE, world};
-use super::world::World;
+use super::store::SimStore;
+use super::world::{PG, World};
 use super::{check, seeds, settle};
+use crate::pg::{Context, GroupView, Me, Output, Replica, Settings, Tick};
 
 fn write_many(world: &mut World, objects: u64) {
     for number in 10..10 + objects {
@@ -59,4 +62,21 @@ fn a_learner_that_was_killed_is_not_sent_again_what_it_has() {
         );
         settle(&mut world, seed);
     }
+}
+
+/// The group has all its copies, and the learner is to get one more.
+#[test]
+fn a_learner_that_is_no_member_for_a_moment_keeps_what_it_has() {
+    let mut store = SimStore::default();
+    let me = Me { server: DataServerId(9), store: StoreUuid(9), incarnation: 2 };
+    miss_an_object(&mut store);
+    let (world, ..) = world(1);
+    let view = GroupView { config: world.meta.config().clone(), size: 3, ..GroupView::default() };
+    let mut replica = Replica::load(PG, me, Settings::default(), &mut store).expect("it was read before");
+    let mut is_removed_at = |now| {
+        let mut cx = Context { now: Tick(now), unix_s: 0, lease_until: Tick(0), store: &mut store };
+        replica.handle_view(&mut cx, view.clone());
+        std::iter::from_fn(|| replica.poll_output()).any(|output| matches!(output, Output::Removed))
+    };
+    assert_eq!([is_removed_at(0), is_removed_at(1_000), is_removed_at(60_000)], [false, false, true]);
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use protocol::replication::Room;
 
 use crate::pg::types::PgStore;
 use crate::store::{
@@ -52,7 +53,7 @@ pub(super) struct SimStore {
     pub(super) damaged: BTreeSet<(ObjectKey, u64)>,
     pub(super) busy: bool,
     /// Ordinary writes are refused.
-    pub(super) full: bool,
+    pub(super) room: Room,
     /// The disk fails for good with this transaction.
     pub(super) fails_at: Option<u64>,
     /// So many of the next writes get lost or end up in another object's place, chosen by the first number.
@@ -310,7 +311,7 @@ impl PgStore for SimStore {
             return Err(StoreError::Failed("the disk gave up".to_owned()));
         }
         let takes_space = transaction.ops.iter().any(|op| matches!(op, Op::Write { .. }));
-        if self.full && takes_space && !transaction.use_reserve {
+        if self.room == Room::Full && takes_space && !transaction.use_reserve {
             return Err(StoreError::Full { needed: 1, used: 1, capacity: 1 });
         }
         let total = |state: &State| state.objects.values().map(|o| o.allocated_bytes() as i64).sum::<i64>();
@@ -406,8 +407,8 @@ impl PgStore for SimStore {
         Progress { written: self.written, durable: self.durable, failed: None }
     }
 
-    fn is_full(&self) -> bool {
-        self.full
+    fn room(&self) -> Room {
+        self.room
     }
 }
 

@@ -358,7 +358,7 @@ impl World {
         for node in self.nodes.values_mut() {
             node.paused_until = 0;
             node.slow_until = 0;
-            node.store.full = false;
+            node.store.room = Default::default();
             node.store.lies = None;
             node.store.fails_at = None;
         }

@@ -142,7 +142,8 @@ impl Prep<'_> {
         self.end_deferral(session, &mut inode);
         inode.strays = true;
         if inode.chunked && !mutant!("mark-not-cut-at-expiry") {
-            self.cut_objects(&mut inode);
+            let size = inode.attr.size;
+            self.cut_uncommitted(&mut inode, size);
         }
         self.put_inode(&inode);
         Ok(())

@@ -1,12 +1,15 @@
 //! Data servers that will never come back.
 
+use super::pool::refused;
 use super::{Prep, Result};
 use crate::state::key;
+use crate::state::layers::View;
 use crate::state::record::encode;
 use protocol::DataServerId;
 use protocol::map::{DataServerInfo, Member, PgConfig, Pool};
-use protocol::meta::{LossReport, MetaError};
-use std::collections::BTreeSet;
+use protocol::meta::{DataServerReport, LossReport, MetaError, SalvageReport};
+use protocol::replication::{Holding, Position};
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Prep<'_> {
     /// An administrator says that what a server held is gone for good: groups that wait for it go on with their other
@@ -78,6 +81,63 @@ impl Prep<'_> {
             self.rebuild_crush()?;
         }
         Ok(report)
+    }
+
+    /// Gives each group whose members were all declared lost another one, by what running servers said last.
+    pub fn salvage(
+        &mut self,
+        nonce: u128,
+        or_empty: bool,
+        reports: &BTreeMap<DataServerId, DataServerReport>,
+    ) -> Result<SalvageReport> {
+        let mut report = SalvageReport::default();
+        if !self.is_new_order(nonce)? {
+            return Ok(report);
+        }
+        let mut running = Vec::new();
+        for (server, info) in self.servers()?.into_iter().filter(|(_, info)| info.up) {
+            let Some(said) = reports.get(&server).filter(|said| said.disk.is_some()) else {
+                return refused(format!(
+                    "data server {server} has not said yet what it holds; try again in a moment"
+                ));
+            };
+            let member =
+                Member { server, store: info.store, incarnation: info.incarnation, uncertain: false };
+            running.push((member, said.outside.iter().copied().collect::<BTreeMap<_, _>>()));
+        }
+        for (pg, mut config) in self.groups()? {
+            if !self.is_given_up(&config)? {
+                continue;
+            }
+            let nothing = Holding::complete(Position::default());
+            let copies =
+                running.iter().map(|(member, held)| (held.get(&pg).copied().unwrap_or(nothing), *member));
+            let best = copies.filter(|(held, _)| held.is_complete).max_by_key(|(held, _)| *held);
+            let Some((held, member)) = best.filter(|(held, _)| or_empty || *held > nothing) else {
+                report.left += 1;
+                continue;
+            };
+            *(if held > nothing { &mut report.from_copies } else { &mut report.emptied }) += 1;
+            config.interrupt(held.at);
+            config.learners.retain(|learner| learner.server != member.server);
+            (config.in_sync, config.primary, config.activated) = (vec![member], Some(member.server), false);
+            self.put_group(pg, config);
+        }
+        if report == SalvageReport::default() {
+            return refused(
+                "no placement group has lost all its members; 'zabfs data lost ID' gives one up".to_owned(),
+            );
+        }
+        Ok(report)
+    }
+
+    fn is_given_up(&self, config: &PgConfig) -> Result<bool> {
+        for member in &config.in_sync {
+            if self.draft.get(&key::map_removed(member.server, member.store))?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Members that know everything and run.

@@ -97,15 +97,32 @@ impl Prep<'_> {
             self.place_server(server, Some(&info), old.as_ref().is_some_and(|old| old.host != info.host))?;
             self.rebuild_crush()?;
         }
+        let old = old.filter(|old| old.store == said.store);
+        let is_copy =
+            !self.follow_start(server, said)? && old.is_some() && !mutant!("older-copy-is-believed");
+        if is_copy {
+            tracing::warn!(
+                "data server {server} starts from an older copy of its store, and is brought up to date"
+            );
+        }
         // A disk that failed has told once what it lost, and not which: the server cannot know.
-        let has_failed = old.is_some_and(|old| old.store == said.store && old.failure.is_some());
-        let said = &DataServerRegistration { clean: said.clean && !has_failed, ..said.clone() };
+        let has_failed = old.is_some_and(|old| old.failure.is_some());
+        let said = &DataServerRegistration { clean: said.clean && !has_failed && !is_copy, ..said.clone() };
         for (pg, mut config) in self.groups()? {
-            if rejoin(&mut config, server, said) {
+            if rejoin(&mut config, server, said, is_copy) {
                 self.put_group(pg, config);
             }
         }
         Ok(())
+    }
+
+    /// Remembers this start. Returns whether its store knows the one that was remembered before.
+    fn follow_start(&mut self, server: DataServerId, said: &DataServerRegistration) -> Result<bool> {
+        let before: Option<u64> = self.load(&key::map_start(server))?;
+        if let Some(start) = said.starts.last() {
+            self.draft.put(key::map_start(server), encode(start));
+        }
+        Ok(before.is_none_or(|before| said.starts.contains(&before)))
     }
 
     /// Within one life of a cluster, a store that holds data has registered before. One that never did, with a new cluster, belongs to a
@@ -210,6 +227,7 @@ impl Prep<'_> {
         self.draft.delete(key::map_server(server));
         self.draft.delete(key::map_auto_out(server));
         self.draft.delete(key::map_class(server));
+        self.draft.delete(key::map_start(server));
         self.draft.put(key::map_removed(server, info.store), bytes::Bytes::new());
         self.place_server(server, None, false)?;
         self.rebuild_crush()
@@ -336,13 +354,13 @@ fn weight_at_start(old: Option<u32>, capacity: u64) -> u32 {
     old.filter(|old| old.abs_diff(new) <= old / 10).unwrap_or(new)
 }
 
-/// Updates a server's place after its start. `true` if the configuration changed.
-fn rejoin(config: &mut PgConfig, server: DataServerId, said: &DataServerRegistration) -> bool {
+/// Updates a server's place after its start. `true` if the configuration changed. An older copy of a store counts its starts anew.
+fn rejoin(config: &mut PgConfig, server: DataServerId, said: &DataServerRegistration, is_copy: bool) -> bool {
     let mut changed = false;
     let same = |m: &Member| {
         m.server == server
             && (m.store == said.store || mutant!("wiped-store-keeps-its-place"))
-            && m.incarnation != said.incarnation
+            && (m.incarnation != said.incarnation || is_copy)
     };
     for member in config.in_sync.iter_mut().filter(|m| same(m)) {
         member.incarnation = said.incarnation;
@@ -440,6 +458,7 @@ mod tests {
             host: "h".into(),
             capacity: 0,
             timeout_ms: 1000,
+            starts: Vec::new(),
             positions: vec![],
         }
     }
@@ -447,14 +466,14 @@ mod tests {
     #[test]
     fn a_primary_that_may_have_lost_something_is_none_any_more() {
         let mut config = group();
-        assert!(!rejoin(&mut config, DataServerId(1), &start(1, 1, false)), "the same start again");
-        assert!(rejoin(&mut config, DataServerId(1), &start(1, 2, false)));
+        assert!(!rejoin(&mut config, DataServerId(1), &start(1, 1, false), false), "the same start again");
+        assert!(rejoin(&mut config, DataServerId(1), &start(1, 2, false), false));
         assert_eq!((config.primary, config.activated), (None, false));
         assert_eq!(config.certain().count(), 2, "it keeps its place");
         assert!(apply_change(&mut config, DataServerId(1), &PgChange::Activate, 2).is_err());
 
         let mut config = group();
-        assert!(rejoin(&mut config, DataServerId(1), &start(1, 2, true)));
+        assert!(rejoin(&mut config, DataServerId(1), &start(1, 2, true), false));
         assert_eq!((config.primary, config.activated), (Some(DataServerId(1)), false), "nothing was lost");
         assert_eq!(apply_change(&mut config, DataServerId(1), &PgChange::Activate, 2), Ok(()));
     }
@@ -463,7 +482,7 @@ mod tests {
     fn a_server_with_another_store_does_not_come_back_to_its_place() {
         let mut config = group();
         let wiped = DataServerRegistration { store: StoreUuid(9), ..start(2, 2, true) };
-        assert!(!rejoin(&mut config, DataServerId(2), &wiped));
+        assert!(!rejoin(&mut config, DataServerId(2), &wiped, false));
         assert_eq!(config.in_sync[1], member(2, false), "it is the old start's until the planner looks");
     }
 

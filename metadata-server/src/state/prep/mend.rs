@@ -370,7 +370,7 @@ pub fn fsck_file(inode: &Inode) -> Option<FsckFile> {
         chunked: inode.chunked,
         size: inode.attr.size,
         allocated: inode.allocated,
-        exact: inode.truncations.iter().all(|truncation| truncation.size == 0),
+        exact: inode.is_counted_exactly(),
         data_version: inode.data_version,
         data_revision: inode.data_revision,
     })

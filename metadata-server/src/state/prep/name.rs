@@ -314,6 +314,7 @@ impl Prep<'_> {
             deferred_by: None,
             sealed_by: None,
             sealed_at: 0,
+            exact_at: 0,
             reach: 0,
             chunk_size: 0,
         }

@@ -301,7 +301,9 @@ impl Prep<'_> {
             info.reweight > 0 && class.is_none_or(|class| crush.device_class(id.0 as i32) == Some(class))
         };
         let servers = servers.iter().filter(is_taken).count();
-        if pool.min_size == 1 && pool.size > 1 {
+        if pool.size == 1 {
+            warnings.push("with one replica the loss of any data server loses files for good".to_owned());
+        } else if pool.min_size == 1 {
             warnings.push(
                 "one replica is enough for writing: what was written while the others were away is lost with that one"
                     .to_owned(),

@@ -91,9 +91,17 @@ impl Prep<'_> {
         }
         // Where a session appended without commits, data servers are asked for the size first, and it is cut again then.
         let size = inode.open_end().map_or(inode.attr.size, |_| inode.reach);
-        self.cut_objects_at(&mut inode, size);
+        self.cut_uncommitted(&mut inode, size);
         self.put_inode(&inode);
         Ok(())
+    }
+
+    /// Cuts what lies past `size` and was never counted.
+    pub(super) fn cut_uncommitted(&mut self, inode: &mut Inode, size: u64) {
+        if inode.is_counted_exactly() {
+            inode.exact_at = self.revision;
+        }
+        self.cut_objects_at(inode, size);
     }
 
     /// What lies past the committed size, in whatever chunk, is cut before anybody can see it.

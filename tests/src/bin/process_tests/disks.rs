@@ -13,6 +13,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("disks::a_data_server_whose_disk_fails_leaves_at_once", (120, 300), fails),
     ("disks::a_data_server_whose_disk_stops_answering_leaves", (150, 300), stalls),
+    ("disks::a_data_server_that_hangs_in_a_write_says_so", (150, 300), hangs),
     ("disks::a_data_server_whose_store_does_not_open_says_why", (120, 300), does_not_open),
     ("disks::a_data_server_whose_store_vanishes_says_so", (150, 300), vanishes),
 ];
@@ -95,22 +96,38 @@ fn stalls(scene: &Scene) -> anyhow::Result<()> {
     load.wait_for_files(10, LIMIT)?;
     load.take_stall();
     power.stall()?;
-    let left = wait_down(&cluster);
+    let left = wait_left(&cluster);
     let went_on = load.wait_for_progress(LIMIT);
     // In every outcome, or nothing of it can be ended.
     power.go_on()?;
-    let failure = left?.data_server(VICTIM).and_then(|victim| victim.failure.clone());
+    let why = left?;
     went_on?;
     let stall = load.take_stall();
-    println!("the longest call took {:?} ({})", stall.longest, stall.what);
-    // One that was stuck as a whole, and so could not even leave, goes on by itself.
-    if let Some(why) = failure {
-        println!("it said: {why}");
+    println!("it said: {why}; the longest call took {:?} ({})", stall.longest, stall.what);
+    if !why.contains("goes on by itself") {
         wait_ended(&cluster)?;
         cluster.start(Server::data(VICTIM))?;
     }
     cluster.wait_status("the data server to be back with everything", LIMIT, is_whole)?;
     load.finish()?.verify()?;
+    cluster.down()?;
+    power.off(&disk)
+}
+
+/// In a frozen file system even a write to the page cache waits.
+fn hangs(scene: &Scene) -> anyhow::Result<()> {
+    let (disk, power, cluster) = prepared(scene, ROOMY)?;
+    cluster.start_all()?;
+    let mnt = scene.mount(&cluster, "mnt")?;
+    let freeze = |how| scene.bash(30, &format!("fsfreeze {how} '{}'", disk.place().display()));
+    freeze("--freeze")?;
+    let written = fs::write(mnt.join("file"), vec![7; 20_000]);
+    let left = wait_left(&cluster);
+    freeze("--unfreeze")?;
+    written?;
+    let why = left?;
+    ensure!(why.contains("hanging"), "it says: {why}");
+    cluster.wait_status("the data server to be back with everything", LIMIT, is_whole)?;
     cluster.down()?;
     power.off(&disk)
 }

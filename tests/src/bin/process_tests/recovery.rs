@@ -19,6 +19,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("recovery::a_data_server_that_was_away_catches_up", (180, 300), away_and_back),
     ("recovery::a_lost_data_server_is_replaced_by_the_others", (300, 600), lost_for_good),
     ("recovery::groups_go_on_when_two_of_three_stores_are_declared_lost", (240, 400), declared_lost),
+    ("recovery::a_copy_that_was_left_behind_is_salvaged", (240, 400), salvaged),
     ("recovery::a_replaced_disk_is_waited_for_and_gets_zeros_and_holes", (180, 300), replaced_disk),
     ("recovery::clients_are_served_while_one_of_six_is_replaced", (240, 600), beside_clients),
     ("recovery::a_wiped_metadata_server_comes_back_by_snapshot", (180, 300), wiped_metadata),
@@ -282,6 +283,42 @@ fn declared_lost(scene: &Scene) -> anyhow::Result<()> {
     let last = scene.mount(&cluster, "last")?;
     verify_files(&last, "before", 24)?;
     verify_files(&last, "after", 24)
+}
+
+/// One server is stopped, the others go on and then lose their disks.
+fn salvaged(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let run = |line: &str| zabfs(&cluster, &line.split(' ').collect::<Vec<_>>(), HEAL_LIMIT)?.success();
+    let insist =
+        |line: &str| wait_until(line, HEAL_LIMIT, || run(line).map_err(|error| format!("{error:#}")));
+    write_files(&mnt, "before", 8)?;
+    cluster.kill(&Target::Server(Server::data(3)), Signal::TERM)?;
+    cluster.wait_status("the groups to drop it", HEAL_LIMIT, |status| match status.data_server(3) {
+        Some(third) if third.groups > 0 => Err(format!("it is in {}", third.groups)),
+        _ => Ok(()),
+    })?;
+    write_files(&mnt, "during", 2)?;
+    cluster.umount(&mnt)?;
+    let lost = [Server::data(1), Server::data(2)];
+    lost.iter().try_for_each(|server| kill(&cluster, *server))?;
+    cluster.start(Server::data(3))?;
+    ensure!(run("data salvage --yes-i-accept-data-loss").is_err(), "nobody was declared lost");
+    for server in lost {
+        fs::remove_dir_all(cluster.layout().server(&server.name()).join("store"))?;
+        cluster.start(server)?;
+    }
+    lost.iter().try_for_each(|server| {
+        insist(&format!("data lost {} --yes-i-accept-data-loss", server.id)).map(drop)
+    })?;
+    insist("data salvage --yes-i-accept-data-loss")?;
+    insist("data salvage --or-empty --yes-i-accept-data-loss")?;
+    run("recovery wait")?;
+    let mnt = scene.mount(&cluster, "mnt")?;
+    verify_files(&mnt, "before", 8)?;
+    write_files(&mnt, "after", 8)?;
+    let found = format!("{:#}", run("fsck").err().context("fsck finds nothing")?);
+    ensure!(found.contains("/during1") && !found.contains("/before"), "{found}");
+    Ok(())
 }
 
 /// Any metadata server that does not lead.

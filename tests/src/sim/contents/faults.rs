@@ -32,12 +32,13 @@ impl World {
         let id = self.rng.between(1, servers.into()) as u32;
         let longest = self.rng.pick(&[300, 3_000, 12_000]);
         let until = self.time + self.rng.between(1, longest);
-        if self.shape.has_files && self.rng.chance(200) {
+        if self.rng.chance(200) {
             return self.fault_of_files(id, until);
         }
         match (self.rng.below(100), losses) {
             (0..12, _) => self.end_data_server(id, End::Killed),
-            (12..18, _) => self.end_data_server(id, End::Stopped),
+            (12..15, _) => self.end_data_server(id, End::Stopped),
+            (15..18, _) => self.end_data_server(BAD, End::Stopped),
             (18..20, _) => (1..=servers).try_for_each(|id| self.end_data_server(id, End::Killed)),
             (20..30, _) => {
                 self.log(|| format!("data server {id} stands still until {until}"));
@@ -53,7 +54,8 @@ impl World {
                 Ok(())
             }),
             (48..53, _) => self.scrub(id),
-            (53..72, _) => self.administer_data(DataServerId(id)),
+            (53..56, _) => self.roll_back(losses),
+            (56..72, _) => self.administer_data(DataServerId(id)),
             (72..80, Losses::OneBadMachine) => self.end_data_server(BAD, End::PowerLost),
             (80..83, Losses::OneBadMachine) => self.end_data_server(BAD, End::DiskReplaced),
             (_, Losses::OneBadMachine) => self.with_data_server(BAD, "has a bad disk", |server, stage| {
@@ -62,6 +64,16 @@ impl World {
             }),
             (72..80, Losses::PowerEverywhere) => self.cut_power(1..=servers),
             (_, Losses::PowerEverywhere) => self.cut_power(id..=id),
+        }
+    }
+
+    /// An administrator puts an old copy of a store back, perhaps since the power has failed.
+    fn roll_back(&mut self, losses: Losses) -> Result<(), String> {
+        self.end_data_server(BAD, End::RolledBack)?;
+        if losses == Losses::PowerEverywhere {
+            self.cut_power(BAD + 1..=self.shape.data_servers)
+        } else {
+            Ok(())
         }
     }
 
@@ -237,7 +249,11 @@ impl World {
         }
         let state = self.servers[&self.leader()?].running.as_ref()?.core.machine().committed();
         let is_swept = state.scan(&[key::PURGE], &[key::PURGE + 1], 1).is_ok_and(|rows| rows.is_empty());
-        (!is_swept).then(|| "objects wait to be cut".to_owned())
+        // A new leader keeps a file without a name until it knows who has it open.
+        let is_gone = |inode| state.get(&key::inode(inode)).is_ok_and(|row| row.is_none());
+        let are_gone =
+            self.oracle.ledger.files.iter().all(|(inode, is_removed)| !is_removed || is_gone(*inode));
+        (!is_swept || !are_gone).then(|| "objects wait to be cut".to_owned())
     }
 
     /// Looks into the stores. Returns damage that no scrub has repaired yet.

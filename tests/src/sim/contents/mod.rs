@@ -28,7 +28,6 @@ use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::replication::PeerMessage;
 
 use super::actor::Actor;
-use super::faults::Shape;
 use super::world::{DATA_SERVERS, Happening, World};
 use crate::simulation::rng::Rng;
 pub(crate) use client::BlockClient;
@@ -39,7 +38,7 @@ use sweeps::{SWEEPER, Sweeps};
 
 /// The first number of block clients among the actors.
 const CLIENTS: u32 = 800;
-/// The owners of files, in worlds that have some.
+/// The owners of files.
 const OWNERS: [u32; 2] = [810, 811];
 /// A data server that is silent for so long is asked again, or its successor.
 const PATIENCE_MS: u64 = 300;
@@ -72,13 +71,13 @@ pub(crate) struct Ways {
     sweeps: Sweeps,
 }
 
-/// The data servers of a world, and their clients.
-pub(crate) fn actors(shape: &Shape, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
+/// So many data servers, and their clients.
+pub(crate) fn actors(servers: u32, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
     let server = |id| (DATA_SERVERS + id, Actor::Chunks(Box::new(ChunkServer::new(id, rng))));
     let client = |id| (CLIENTS + id, Actor::Blocks(Box::new(BlockClient::new(id, think_ms))));
     let owner = |id| (id, Actor::Owner(Box::new(FileOwner::new(id, think_ms))));
-    let owners = OWNERS.into_iter().filter(|_| shape.has_files).map(owner);
-    (1..=shape.data_servers).map(server).chain((0..ledger::WRITERS).map(client)).chain(owners).collect()
+    let owners = OWNERS.into_iter().map(owner);
+    (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).chain(owners).collect()
 }
 
 /// Whether a client asks again after this.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use data_server::driver::session::note_start;
 use data_server::pg::Tick;
 use data_server::store::{SimDisk, Space, StoreError};
 use protocol::meta::{
@@ -29,6 +30,8 @@ pub(super) enum End {
     PowerLost,
     /// The next one has an empty disk.
     DiskReplaced,
+    /// It has what the disk held at an earlier end.
+    RolledBack,
 }
 
 /// See the module.
@@ -37,6 +40,8 @@ pub(crate) struct ChunkServer {
     /// Milliseconds that its clock counts in 1,000.
     rate: u64,
     pub(super) disk: SimDisk,
+    earlier_disk: Option<SimDisk>,
+    starts: Vec<u64>,
     /// The disk was made to fail: that the store says so is no bug.
     pub(super) is_failing: bool,
     pub(super) stalled_until: u64,
@@ -64,6 +69,8 @@ impl ChunkServer {
             id: DataServerId(id),
             rate: rng.between(990, 1010),
             disk: SimDisk::new(rng.next()),
+            earlier_disk: None,
+            starts: Vec::new(),
             is_failing: false,
             stalled_until: 0,
             full_until: 0,
@@ -101,6 +108,7 @@ impl ChunkServer {
             let groups =
                 opened.map_err(|error| format!("data server {} does not start: {error}", self.id))?;
             self.is_clean = !self.has_lost && !groups.store.had_failed();
+            self.starts = note_start(&groups.store, stage.time).map_err(|error| error.to_string())?;
             self.groups = Some(groups);
         }
         if self.checkpoint_at.max(self.stalled_until) <= stage.time {
@@ -156,7 +164,11 @@ impl ChunkServer {
             End::Stopped | End::Killed => self.disk.process_killed(),
             End::PowerLost => self.disk.power_failure(stage.rng.next()),
             End::DiskReplaced => SimDisk::new(stage.rng.next()),
+            End::RolledBack => self.earlier_disk.take().unwrap_or_else(|| self.disk.process_killed()),
         };
+        if how == End::DiskReplaced || (how == End::Stopped && self.earlier_disk.is_none()) {
+            self.earlier_disk = Some(self.disk.process_killed()).filter(|_| how == End::Stopped);
+        }
         self.has_lost |= how == End::PowerLost;
         (self.groups, self.promised, self.disk_at, self.is_failing) = (None, None, None, false);
         let longest = stage.rng.pick(&[200, 200, 3_000, 3_000, 10_000, 45_000]);
@@ -175,7 +187,7 @@ impl ChunkServer {
             self.link.connect(stage);
             groups.proposals.clear();
             groups.needs_map = true;
-            MetaRequest::RegisterDataServer(registration(groups, self.is_clean))
+            MetaRequest::RegisterDataServer(registration(groups, self.is_clean, self.starts.clone()))
         } else if !self.link.is_up || !self.link.waiting.is_empty() {
             return;
         } else if self.heartbeat_at <= stage.time {
@@ -236,12 +248,13 @@ impl ChunkServer {
     }
 }
 
-fn registration(groups: &Groups, clean: bool) -> DataServerRegistration {
+fn registration(groups: &Groups, clean: bool, starts: Vec<u64>) -> DataServerRegistration {
     let me = groups.me;
     DataServerRegistration {
         store: me.store,
         incarnation: me.incarnation,
         clean,
+        starts,
         address: SocketAddr::from(([127, 0, 0, 1], 9000 + me.server.0 as u16)),
         host: format!("host{}", me.server),
         capacity: groups.store.space().capacity,

@@ -1,6 +1,7 @@
 //! What goes wrong, and what administrators do meanwhile.
 
 use super::*;
+use protocol::replication::Room;
 
 impl World {
     /// Fences a client's session: from the answer on, others that heard of it see nothing new of it.
@@ -142,7 +143,7 @@ impl World {
             }
             14 => {
                 let is_full = self.rng.chance(500);
-                self.node(one).store.full = is_full;
+                self.node(one).store.room = if is_full { Room::Full } else { Room::Plenty };
             }
             15 if self.may_lose_power(one) && self.others_are_whole(one) => {
                 // Somewhere in the next writes.

@@ -231,7 +231,10 @@ impl World {
             let certain = |config: &PgConfig| {
                 config.certain().any(|m| m.server == *server && m.incarnation == node.incarnation)
             };
-            node.clean && node.alive && self.meta.groups.values().all(certain)
+            // Or it is dropped before the others are missed.
+            let is_heard = node.lease_until > self.now + 1_000
+                && self.lonely.get(server).is_none_or(|until| *until < self.now);
+            node.clean && node.alive && is_heard && self.meta.groups.values().all(certain)
         };
         self.ids().into_iter().filter(fit).collect()
     }
