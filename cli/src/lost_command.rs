@@ -48,7 +48,8 @@ impl LostCommand {
 pub(crate) struct SalvageCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// Groups of which no running server has a complete copy begin anew: their chunks read as zeros
+    /// Groups of which no running server has a complete copy begin anew: all their chunks read as zeros, also those that
+    /// a server has as part of a copy
     #[arg(long)]
     or_empty: bool,
     /// Do not ask. What was written since the copies were left behind is given up, for good
@@ -70,8 +71,8 @@ impl SalvageCommand {
         println!("{from_copies} placement groups go on with an older copy, {emptied} begin empty");
         if left > 0 {
             println!(
-                "{left} stay down, as no running server has a complete copy: start one that has, or say --or-empty (which needs \
-                 a server without a part of one)"
+                "{left} stay down, as no running server has a complete copy: start one that has. --or-empty gives such groups up \
+                 altogether, with the parts of copies that servers have; it needs one server that has no such part"
             );
         }
         println!(

@@ -239,10 +239,11 @@ impl Holding {
     }
 
     /// Which of the members of a group goes on when all have lost their power: the one that holds most. An incomplete copy
-    /// cannot lead, and is passed over while those are fewer than `min_size`: what was synced is on that many members, so
-    /// whatever it alone has was not.
-    pub fn best(members: &[Self], min_size: usize) -> Option<usize> {
-        let incomplete = members.iter().filter(|member| !member.is_complete).count();
+    /// cannot lead, and is passed over while those, and the members that are missing from `size`, are fewer than `min_size`:
+    /// what was synced is on that many members, so whatever it alone has was not.
+    pub fn best(members: &[Self], size: usize, min_size: usize) -> Option<usize> {
+        let missing = size.saturating_sub(members.len());
+        let incomplete = missing + members.iter().filter(|member| !member.is_complete).count();
         let passes_over = incomplete < min_size && !crate::mutant!("incomplete-copy-is-appointed");
         (0..members.len()).max_by_key(|index| (passes_over && members[*index].is_complete, members[*index]))
     }

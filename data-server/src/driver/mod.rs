@@ -544,6 +544,7 @@ pub fn view_of(map: &ClusterMap, pg: PgId, fences: &Rc<Fences>) -> Option<GroupV
         min_size: pool.min_size as usize,
         pg_num: pool.pg_num,
         restored_at: map.generation.revision,
+        is_everywhere: map.data_servers.len() <= pool.size as usize,
     })
 }
 

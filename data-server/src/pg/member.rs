@@ -87,7 +87,7 @@ impl MemberRole {
             g.copy.log.units_after(common.sequence).collect::<BTreeSet<Unit>>().into_iter().collect()
         });
         let reached = g.copy.reached();
-        let room = cx.store.room();
+        let room = room(g, cx);
         self.reported = Some((reached, room));
         let status = PeerMessage::Status {
             version: g.version(),
@@ -173,7 +173,7 @@ impl MemberRole {
     /// Tells the primary how far this copy is, if that changed.
     pub(super) fn report(&mut self, g: &mut Group, cx: &Context<'_>) {
         let Some(link) = &self.link else { return };
-        let now = (g.copy.reached(), cx.store.room());
+        let now = (g.copy.reached(), room(g, cx));
         if self.reported == Some(now) {
             return;
         }
@@ -537,6 +537,14 @@ impl MemberRole {
         });
         let (found, stored, payload) = read.unwrap_or_default();
         g.send(to, PeerMessage::Blocks { version, link: number, id, found, stored }, payload);
+    }
+}
+
+/// The room that there is for this group.
+fn room(g: &Group, cx: &Context<'_>) -> Room {
+    match cx.store.room() {
+        Room::Little if g.view.is_everywhere => Room::Plenty,
+        room => room,
     }
 }
 

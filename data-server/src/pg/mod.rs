@@ -329,6 +329,7 @@ impl Replica {
             Role::Primary(primary) => primary.handle_tick(&mut self.group, cx),
             // What other groups delete makes room here too, and nothing else would tell the primary.
             Role::Member(member) => member.report(&mut self.group, cx),
+            Role::Outside if self.stray_since.is_some() => self.remove_if_stray(cx),
             Role::Outside => {}
         }
     }

@@ -114,6 +114,8 @@ pub struct GroupView {
     pub pg_num: u32,
     /// Operations that were ordered under older configurations are from before a restored backup.
     pub restored_at: u64,
+    /// There are no more data servers than replicas: a copy makes none fuller than the others are.
+    pub is_everywhere: bool,
 }
 
 impl Default for GroupView {
@@ -126,6 +128,7 @@ impl Default for GroupView {
             min_size: usize::MAX,
             pg_num: 0,
             restored_at: 0,
+            is_everywhere: false,
         }
     }
 }

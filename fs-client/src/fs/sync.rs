@@ -183,6 +183,7 @@ impl ZabFs {
     /// Everything that this mount wrote.
     pub(crate) async fn syncfs(self: &Rc<Self>) -> Answer {
         self.settle_pages().await;
+        self.tell_losses();
         let unsynced = self.unsynced.take();
         let (synced, ()) = tokio::join!(self.data.sync_all(self.meta.generation()), self.settle_all());
         if synced.is_err() {

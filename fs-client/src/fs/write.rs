@@ -287,7 +287,8 @@ impl ZabFs {
         // Before the new bytes, which may overlap: two overlapping writes are never in flight at once.
         match self.spill(&view, job).await {
             Ok(()) => {}
-            Err(DataFailure::Stale) => return Ok(Round::Again),
+            // What was lost may be of any file, whose fsync will say so.
+            Err(DataFailure::Stale | DataFailure::LostWrites) => return Ok(Round::Again),
             Err(failure) => return Err(failure.into()),
         }
         let (data, generation) = (job.data.clone(), job.generation);
@@ -409,6 +410,19 @@ impl ZabFs {
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         self.note_unsynced(view.attr.inode);
+        let written = self.write_pieces(view, offset, data, generation).await;
+        // Again: an fsync that began meanwhile does not cover it.
+        self.note_unsynced(view.attr.inode);
+        written
+    }
+
+    async fn write_pieces(
+        self: &Rc<Self>,
+        view: &FileView,
+        offset: u64,
+        data: Bytes,
+        generation: u64,
+    ) -> (i64, Result<(), DataFailure>) {
         let basis = Basis::new(generation, view);
         let file = self.data.chunked(view).await;
         let pieces = match file.pieces(offset, data.len() as u64, IO_MAX) {

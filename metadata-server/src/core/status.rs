@@ -143,7 +143,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 )
             } else if report.used >= ratios.backfill_until(report.capacity) {
                 format!(
-                    "data server {id} is nearly full ({percent:.1} %), and recovery brings it no new copies; delete files or add \
+                    "data server {id} is nearly full ({percent:.1} %), and recovery may have to wait for room there; delete files or add \
                      data servers"
                 )
             } else {
@@ -198,15 +198,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             ))
         });
         let running = |id: &DataServerId| map.data_servers.get(id).filter(|info| info.up);
+        let members = map.pgs.values().flat_map(|config| &config.in_sync);
+        let replaced = members.filter(|m| running(&m.server).is_some_and(|info| info.store != m.store));
+        let replaced: BTreeSet<DataServerId> = replaced.map(|m| m.server).collect();
         let waits =
             core.leader.led_groups(map).filter_map(|(primary, _, report)| Some((primary, report.waits_for?)));
-        let waits: BTreeSet<_> = waits.filter(|(_, member)| running(member).is_some()).collect();
+        let waits: BTreeSet<_> =
+            waits.filter(|(_, member)| running(member).is_some() && !replaced.contains(member)).collect();
         let cut_off = waits.iter().take(CUT_OFF_SAID_MAX).map(|(primary, member)| {
             format!("writes wait, as data server {member} runs and does not answer data server {primary}: check the network between them")
         });
-        let members = map.pgs.values().flat_map(|config| &config.in_sync);
-        let replaced = members.filter(|m| running(&m.server).is_some_and(|info| info.store != m.store));
-        let replaced = replaced.map(|m| m.server).collect::<BTreeSet<_>>().into_iter().map(|id| {
+        let replaced = replaced.iter().map(|id| {
             format!(
                 "placement groups wait for the store that data server {id} had before it began anew: put that back, or give it \
                  up with 'zabfs data lost {id}'"

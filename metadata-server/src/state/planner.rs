@@ -198,9 +198,11 @@ impl Step<'_> {
             config.primary = Some(holder.server);
             config.interrupt(holding(&holder).unwrap_or_default().at);
             members.push(holder);
-        } else if let Some(best) =
-            Holding::best(&held, if is_restored { 1 } else { self.pool.min_size as usize })
-        {
+        } else if let Some(best) = Holding::best(
+            &held,
+            self.pool.size as usize,
+            if is_restored { 1 } else { self.pool.min_size as usize },
+        ) {
             let best = if mutant!("any-uncertain-member-leads") { held.len() - 1 } else { best };
             members[best].uncertain = false;
             config.primary = Some(members[best].server);

@@ -332,7 +332,10 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
             let unfinished = status.fill.into_iter().flat_map(|fill| fill.missing);
             missing.extend(unfinished.filter(|_| !mutant!("resumed-fill-forgets-what-is-missing")));
             match is_list_short(g, cx, &missing) {
-                true => (cursor, missing, had.unwrap_or(common)),
+                // What it had beyond the common history was given up after a loss of power.
+                true => {
+                    (cursor, missing, had.filter(|had| had.sequence <= common.sequence).unwrap_or(common))
+                }
                 false => (Cursor::Start, BTreeSet::new(), Position::default()),
             }
         }

@@ -243,7 +243,7 @@ impl Metadata {
             let holding =
                 |m: &Member| self.servers[&m.server].positions.get(&pg).copied().unwrap_or_default();
             let held: Vec<Holding> = config.in_sync.iter().map(holding).collect();
-            let best = Holding::best(&held, self.min_size);
+            let best = Holding::best(&held, self.size, self.min_size);
             config.interrupt(best.map_or(Position::default(), |best| held[best].at));
             let best = best.map(|best| config.in_sync[best].server);
             for member in &mut config.in_sync {

@@ -75,7 +75,11 @@ fn a_learner_that_is_no_member_for_a_moment_keeps_what_it_has() {
     let mut replica = Replica::load(PG, me, Settings::default(), &mut store).expect("it was read before");
     let mut is_removed_at = |now| {
         let mut cx = Context { now: Tick(now), unix_s: 0, lease_until: Tick(0), store: &mut store };
-        replica.handle_view(&mut cx, view.clone());
+        if now == 0 {
+            replica.handle_view(&mut cx, view.clone())
+        } else {
+            replica.handle_tick(&mut cx)
+        }
         std::iter::from_fn(|| replica.poll_output()).any(|output| matches!(output, Output::Removed))
     };
     assert_eq!([is_removed_at(0), is_removed_at(1_000), is_removed_at(60_000)], [false, false, true]);

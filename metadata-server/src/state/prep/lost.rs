@@ -95,7 +95,12 @@ impl Prep<'_> {
             return Ok(report);
         }
         let mut running = Vec::new();
-        for (server, info) in self.servers()?.into_iter().filter(|(_, info)| info.up) {
+        for (server, info) in self.servers()?.into_iter().filter(|(_, info)| info.up || info.reweight > 0) {
+            if !info.up {
+                return refused(format!(
+                    "data server {server} is down, and may have a copy: start it, or take it out with 'zabfs data out {server}'"
+                ));
+            }
             let Some(said) = reports.get(&server).filter(|said| said.disk.is_some()) else {
                 return refused(format!(
                     "data server {server} has not said yet what it holds; try again in a moment"

@@ -41,6 +41,7 @@ impl World {
             min_size: self.meta.min_size,
             pg_num: self.meta.pg_num,
             restored_at: self.meta.restored_at,
+            is_everywhere: false,
         };
         let views = self.meta.groups.iter().map(|(pg, config)| (*pg, view(config))).collect();
         let incarnation = self.nodes[&server].incarnation;
