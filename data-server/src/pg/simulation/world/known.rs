@@ -233,7 +233,7 @@ impl World {
             };
             // Or it is dropped before the others are missed.
             let is_heard = node.lease_until > self.now + 1_000
-                && self.lonely.get(server).is_none_or(|until| *until < self.now);
+                && self.lonely.get(server).map_or(0, |until| *until).max(node.paused_until) <= self.now;
             node.clean && node.alive && is_heard && self.meta.groups.values().all(certain)
         };
         self.ids().into_iter().filter(fit).collect()
