@@ -886,7 +886,7 @@ pub struct PgReport {
     pub recovering_bytes: u64,
     /// What scrubs did and found.
     pub scrub: ScrubRecord,
-    /// A member that writes wait for, as it is silent and cannot be dropped.
+    /// A member that writes wait for, and that has been silent for longer than a dead one's session lasts.
     pub waits_for: Option<DataServerId>,
 }
 

@@ -226,7 +226,7 @@ pub enum Room {
 /// What a store holds of a group when it is opened. Who holds more is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holding {
-    /// Its log is durable up to here; of an incomplete copy, [`Fill::base`].
+    /// Its log reaches up to here, which in a heartbeat need not be durable yet; of an incomplete copy, [`Fill::base`].
     pub at: Position,
     /// It lacks no object, so that it can lead.
     pub is_complete: bool,

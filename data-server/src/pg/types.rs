@@ -6,8 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use protocol::data::DataResponse;
 use protocol::map::{Member, PgChange, PgConfig};
-use protocol::replication::PeerMessage;
-use protocol::replication::Room;
+use protocol::replication::{PeerMessage, Room};
 use protocol::{DataServerId, MapEpoch, PgId, StoreUuid};
 
 use super::fences::Fences;

@@ -52,7 +52,7 @@ pub(super) struct SimStore {
     /// Blocks of objects whose bytes do not match their checksum.
     pub(super) damaged: BTreeSet<(ObjectKey, u64)>,
     pub(super) busy: bool,
-    /// Ordinary writes are refused.
+    /// When it is full, ordinary writes are refused.
     pub(super) room: Room,
     /// The disk fails for good with this transaction.
     pub(super) fails_at: Option<u64>,
