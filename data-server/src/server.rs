@@ -5,7 +5,7 @@ use crate::driver::peers::{self, Peers};
 use crate::driver::session::{self, Session};
 use crate::driver::{Driver, Ending, WRITES_BYTES_MAX};
 use crate::pg::{Me, Settings};
-use crate::store::{Op, Store, StoreConfig, StoreError, Transaction};
+use crate::store::{Op, Store, StoreConfig, StoreError};
 use crate::unread::{self, Unread};
 use crate::watchdog;
 use protocol::crc32c::crc32c;
@@ -88,9 +88,10 @@ pub async fn run(
     }
     let store = Arc::new(store?);
     let boot_id = boot_id(&config)?;
-    let clean = nothing_lost(&store, &boot_id)?;
+    let clean = nothing_lost(&store, &boot_id).await?;
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let starts = session::note_start(&store, since_1970.as_nanos() as u64)?;
+    let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
+    store.keep(vec![record]).await?;
     let me = Me {
         server: config.id,
         store: StoreUuid(u128::from_be_bytes(store.uuid())),
@@ -189,7 +190,7 @@ fn file_system(config: &DataServerConfig, boot_id: &[u8]) -> Result<u64, ServerE
 /// Whether everything that was written before the last registered start's end is still there: the stop was clean,
 /// or only this process died and the kernel that had the data lives on and was never refused by the disk. A loss is
 /// remembered until the metadata cluster knows of it, however often this server starts and stops before.
-fn nothing_lost(store: &Store, boot_id: &[u8]) -> Result<bool, StoreError> {
+async fn nothing_lost(store: &Store, boot_id: &[u8]) -> Result<bool, StoreError> {
     if store.get_meta(LOST_KEY)?.is_some() {
         return Ok(false);
     }
@@ -197,9 +198,7 @@ fn nothing_lost(store: &Store, boot_id: &[u8]) -> Result<bool, StoreError> {
     // The first start has nothing to lose.
     let nothing_lost = store.was_clean() || same_kernel || store.incarnation() <= 1;
     if !nothing_lost {
-        // If a crash keeps this from the disk, the next start finds the same reasons anew.
-        let record = Op::PutMeta { key: LOST_KEY.to_vec(), value: b"1".as_slice().into() };
-        store.submit(&Transaction { ops: vec![record], use_reserve: true })?;
+        store.keep(vec![Op::PutMeta { key: LOST_KEY.to_vec(), value: b"1".as_slice().into() }]).await?;
     }
     Ok(nothing_lost)
 }
@@ -208,14 +207,7 @@ fn nothing_lost(store: &Store, boot_id: &[u8]) -> Result<bool, StoreError> {
 async fn note_registration(store: &Arc<Store>, boot_id: &[u8]) -> Result<(), StoreError> {
     let known = Op::DeleteMeta { key: LOST_KEY.to_vec() };
     let kernel = Op::PutMeta { key: BOOT_ID_KEY.to_vec(), value: boot_id.to_vec().into() };
-    let transaction = Transaction { ops: vec![known, kernel], use_reserve: true };
-    loop {
-        match store.submit(&transaction) {
-            Err(StoreError::Busy) => store.room().await?,
-            Err(error) => return Err(error),
-            Ok(_) => break,
-        }
-    }
+    store.keep(vec![known, kernel]).await?;
     let store = store.clone();
     let forgotten = tokio::task::spawn_blocking(move || store.forget_failure()).await;
     forgotten.map_err(|error| StoreError::Failed(error.to_string()))?
@@ -275,28 +267,25 @@ async fn serve(driver: Rc<Driver>, connection: Connection) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{OsDisk, Threads};
     use std::path::Path;
 
     fn open(dir: &Path) -> Arc<Store> {
-        let disk = Arc::new(OsDisk::open(dir).expect("the directory exists"));
-        Arc::new(Store::open_on(disk, StoreConfig::default(), Threads::None).expect("opens"))
+        Arc::new(Store::open(dir, StoreConfig::default()).expect("opens"))
     }
 
     async fn register(store: &Arc<Store>, boot_id: &[u8]) {
         note_registration(store, boot_id).await.expect("submits");
-        while store.step_write() {}
     }
 
     #[tokio::test]
     async fn a_dead_process_lost_nothing_and_a_dead_kernel_may_have() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = open(dir.path());
-        assert!(nothing_lost(&store, b"first").expect("reads"), "an empty store has nothing to lose");
+        assert!(nothing_lost(&store, b"first").await.expect("reads"), "an empty store has nothing to lose");
         register(&store, b"first").await;
         drop(store);
-        assert!(nothing_lost(&open(dir.path()), b"first").expect("reads"));
-        assert!(!nothing_lost(&open(dir.path()), b"second").expect("reads"));
+        assert!(nothing_lost(&open(dir.path()), b"first").await.expect("reads"));
+        assert!(!nothing_lost(&open(dir.path()), b"second").await.expect("reads"));
     }
 
     #[tokio::test]
@@ -305,16 +294,15 @@ mod tests {
         register(&open(dir.path()), b"first").await;
         for stops_cleanly in [false, true, false] {
             let store = open(dir.path());
-            assert!(!nothing_lost(&store, b"second").expect("reads"));
-            while store.step_write() {}
+            assert!(!nothing_lost(&store, b"second").await.expect("reads"));
             if stops_cleanly {
                 store.close().expect("closes");
             }
         }
         let store = open(dir.path());
-        assert!(!nothing_lost(&store, b"second").expect("reads"));
+        assert!(!nothing_lost(&store, b"second").await.expect("reads"));
         register(&store, b"second").await;
         drop(store);
-        assert!(nothing_lost(&open(dir.path()), b"second").expect("reads"));
+        assert!(nothing_lost(&open(dir.path()), b"second").await.expect("reads"));
     }
 }

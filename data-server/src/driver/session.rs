@@ -3,7 +3,7 @@
 use super::{Driver, Ending, Proposal, now};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
-use crate::store::{Op, Store, StoreError, Transaction};
+use crate::store::{Op, Store, StoreError};
 use bytes::Bytes;
 use protocol::MapEpoch;
 use protocol::channel_kind;
@@ -41,7 +41,7 @@ pub struct Session {
     pub config: DataServerConfig,
     /// What was written before the last stop is still there.
     pub clean: bool,
-    /// From [`note_start`].
+    /// From [`next_start`].
     pub starts: Vec<u64>,
     /// For outgoing connections.
     pub endpoint: Endpoint,
@@ -49,19 +49,19 @@ pub struct Session {
     pub address: SocketAddr,
 }
 
-/// Adds a mark that no other start of the store has had, nor of a copy of it. Returns [`DataServerRegistration::starts`].
+/// The record that adds a mark which no other start of the store has had, nor of a copy of it, and
+/// [`DataServerRegistration::starts`]. It is to be written before anybody hears of the mark: a store that lacks it is taken for
+/// an older copy.
 ///
 /// # Errors
 /// The store says no.
-pub fn note_start(store: &Store, mark: u64) -> Result<Vec<u64>, StoreError> {
+pub fn next_start(store: &Store, mark: u64) -> Result<(Op, Vec<u64>), StoreError> {
     let known = store.get_meta(STARTS_KEY)?.unwrap_or_default();
     let mut marks = known.as_chunks::<8>().0.to_vec();
     marks.push(mark.to_le_bytes());
     marks.drain(..marks.len().saturating_sub(STARTS_MAX));
-    // If a crash keeps this from the disk, the next start is taken for a copy: uncertain, as after any loss of power.
     let record = Op::PutMeta { key: STARTS_KEY.to_vec(), value: marks.concat().into() };
-    store.submit(&Transaction { ops: vec![record], use_reserve: true })?;
-    Ok(marks.into_iter().map(u64::from_le_bytes).collect())
+    Ok((record, marks.into_iter().map(u64::from_le_bytes).collect()))
 }
 
 /// Keeps the session alive until this server ends, and tries to say so then for as long as the caller lets it. `registered`

@@ -20,7 +20,7 @@ use super::{
     recover::{self, Opened},
     superblock::SuperblockFile,
     types::{
-        Digest, ObjectInfo, ObjectKey, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket,
+        Digest, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket,
         Transaction,
     },
 };
@@ -128,6 +128,20 @@ impl Store {
     /// checksum. `Failed`: the store accepts nothing any more.
     pub fn submit(&self, transaction: &Transaction) -> Result<Submitted, StoreError> {
         self.core.submit(transaction, self.owns_threads)
+    }
+
+    /// Writes records of the server itself, also to a full store, and waits until they are [written](Self::written).
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit), but never `Busy`.
+    pub async fn keep(&self, ops: Vec<Op>) -> Result<(), StoreError> {
+        let transaction = Transaction { ops, use_reserve: true };
+        loop {
+            match self.submit(&transaction) {
+                Err(StoreError::Busy) => self.room().await?,
+                submitted => return self.written(submitted?.ticket).await,
+            }
+        }
     }
 
     /// Resolves when a transaction that was answered `Busy` may be tried again.

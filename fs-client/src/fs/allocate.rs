@@ -207,6 +207,8 @@ impl ZabFs {
                 None => {}
             }
         }
+        // Again: an fsync that began meanwhile does not cover it.
+        self.note_unsynced(view.attr.inode);
         result
     }
 }

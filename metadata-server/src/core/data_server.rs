@@ -41,6 +41,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             tracing::warn!("data server {server} {EMPTIED}");
             self.core.leader.emptied.insert(server, self.now.ms);
         }
+        if let Some(report) = self.core.leader.reports.get_mut(&server) {
+            // A salvage waits until this start has said what it holds.
+            (report.disk, report.outside) = (None, Vec::new());
+        }
         let new = NewSession {
             nonce: said.store.0
                 ^ u128::from(said.incarnation)

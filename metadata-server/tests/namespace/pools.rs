@@ -525,6 +525,24 @@ fn a_server_whose_disk_failed_may_have_lost_something_whatever_it_says() {
 }
 
 #[test]
+fn a_store_that_was_put_back_from_a_copy_may_have_lost_something_whatever_it_says() {
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    place(&mut cluster, 0, &[(1, false), (2, false), (3, false)]);
+    let (server, session) = (DataServerId(1), SessionId(990));
+    // The copy was made after the start with the mark 10, and counts its starts as the original did.
+    for (incarnation, starts, is_uncertain) in
+        [(2, vec![10], false), (3, vec![10, 20], false), (3, vec![10, 30], true)]
+    {
+        let said = DataServerRegistration { starts, ..said_again(&cluster, server, incarnation) };
+        cluster
+            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+            .expect("it starts again");
+        let config = &cluster.world.leader.machine.map().pgs[&PgId { pool: PoolId(1), seed: 0 }];
+        assert_eq!(config.in_sync_member(server).map(|member| member.uncertain), Some(is_uncertain));
+    }
+}
+
+#[test]
 fn groups_go_on_without_what_is_declared_lost_and_keep_their_last_member() {
     let mut cluster = Cluster::new(&["a", "b", "c", "d"]);
     place(&mut cluster, 0, &[(1, false), (2, false), (3, false)]);

@@ -35,8 +35,32 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "trim-answered-before-disk",
         "data: ⚠ truncation",
-        &[Contents],
+        GROUPS,
         "truncations are forgotten while a loss of power can undo their sweep",
+    ),
+    mutant(
+        "child-begins-on-one-disk",
+        "data: splits",
+        GROUPS,
+        "after a loss of power one member divides a group by itself",
+    ),
+    mutant(
+        "split-before-the-log-is-durable",
+        "data: splits",
+        GROUPS,
+        "after a loss of power members are filled across a split",
+    ),
+    mutant(
+        "primary-moves-during-a-split",
+        "data: splits",
+        &[Units],
+        "two members hand the lead to each other for ever",
+    ),
+    mutant(
+        "copy-without-the-child-keeps-the-lead",
+        "data: splits",
+        GROUPS,
+        "a copy that was filled across a split waits for good, beside members that could lead",
     ),
     mutant(
         "incomplete-copy-is-appointed",
@@ -53,7 +77,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "older-copy-is-believed",
         "data 7.1",
-        &[Contents],
+        NAMESPACE,
         "a store that was put back from a copy counts as in sync",
     ),
     mutant("sync-forgets-members", "data: P2", GROUPS, "an fsync does not wait for the members' disks"),

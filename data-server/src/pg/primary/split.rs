@@ -9,7 +9,8 @@
 //!
 //! The operation moves objects in each member's store, so each has the child as it has the group. Between it and the
 //! configuration that names the child (*undivided*) nobody may become certain who did not execute it: the child would
-//! begin empty there. What lies before it in the log cannot be sent to others any more, hence nothing may be in flight.
+//! begin empty there. What lies before it in the log cannot be sent to others any more, hence nothing may be in flight,
+//! and all of it is on stable storage first: after a loss of power a member lacks the split at most.
 
 use std::collections::BTreeSet;
 
@@ -55,9 +56,22 @@ impl Primary {
         self.split.draining = self.may_split(g, cx);
         let head = g.copy.head().sequence;
         let is_quiet = self.pending.is_empty() && self.committed >= head && g.copy.reached().written >= head;
-        if self.split.draining && is_quiet {
+        if self.split.draining && is_quiet && (self.sync_log(g) || mutant!("split-before-the-log-is-durable"))
+        {
             self.order_split(g, cx);
         }
+    }
+
+    /// Has the whole log put on stable storage, here and by the members that have it. True if it is there.
+    fn sync_log(&mut self, g: &mut Group) -> bool {
+        let head = g.copy.head().sequence;
+        let is_here = g.copy.reached().durable >= head;
+        if !is_here {
+            g.request_durable();
+        }
+        let counts = |peer: &&mut Peer| peer.needed() || peer.role == PeerRole::Uncertain;
+        self.peers.values_mut().filter(counts).for_each(|peer| peer.sync(g, head));
+        is_here && self.peers.values().all(|peer| peer.durable >= head)
     }
 
     /// Nobody is being filled, caught up or repaired, and everybody is there.
@@ -98,19 +112,16 @@ impl Primary {
 
     /// All certain members are to have the split on stable storage; then it is proposed.
     fn settle_split(&mut self, g: &mut Group, cx: &mut Context<'_>) {
-        let head = g.copy.head();
-        if g.copy.split_at != head && !is_forgotten(g) {
+        if lacks_child(g) {
             tracing::error!(
                 "placement group {}: this copy lacks the group split off and cannot lead",
                 g.copy.pg
             );
             self.phase = Phase::Broken;
+            self.ask_uncertain(g, cx);
             return self.resign(g);
         }
-        if g.copy.reached().durable < head.sequence {
-            g.request_durable();
-        }
-        self.peers.values_mut().filter(|peer| peer.needed()).for_each(|peer| peer.sync(g, head.sequence));
+        self.sync_log(g);
         self.propose(g, cx);
     }
 
@@ -132,10 +143,25 @@ impl Primary {
         if g.copy.reached().durable < head.sequence || !certain.clone().all(is_through) {
             return None;
         }
+        // The child is to be on `min_size` disks like everything that was synced, if there are members that can have it.
+        let members = || self.peers.values().filter(|peer| peer.role != PeerRole::Learner);
+        let copies = 1 + members().filter(has_child).filter(|peer| is_through(peer)).count();
+        let may_follow = |peer: &Peer| match has_child(&peer) {
+            true => !is_through(peer),
+            false => peer.stage != Stage::Streaming,
+        };
+        if copies < g.view.min_size && members().any(may_follow) && !mutant!("child-begins-on-one-disk") {
+            return None;
+        }
         let others = certain.filter(has_child).map(|peer| peer.member.server);
         let holders: Vec<DataServerId> = std::iter::once(g.me.server).chain(others).collect();
         Some(PgChange::Split { pg_num, holders })
     }
+}
+
+/// This copy was filled across the split that its log ends with, and so has none of the objects that went to the child.
+pub(super) fn lacks_child(g: &Group) -> bool {
+    g.is_undivided() && g.copy.split_at != g.copy.head() && !is_forgotten(g)
 }
 
 /// The metadata was restored from a backup that is older than the split: who has the child now is not known here.

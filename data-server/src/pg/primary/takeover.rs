@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use super::leases::Leases;
 use super::peer::{FillProgress, Peer, PeerRole, PeerStatus, Stage};
+use super::split::lacks_child;
 use super::{Phase, Primary};
 use crate::pg::copy::{Tail, split_tail};
 use crate::pg::group::Group;
@@ -121,7 +122,7 @@ impl Primary {
     }
 
     /// Members that may have lost something are asked what they have: see [`Self::recovered`].
-    fn ask_uncertain(&mut self, g: &mut Group, cx: &Context<'_>) {
+    pub(super) fn ask_uncertain(&mut self, g: &mut Group, cx: &Context<'_>) {
         for peer in self.peers.values_mut().filter(|peer| peer.role == PeerRole::Uncertain) {
             self.last_link += 1;
             peer.restart(g, self.last_link, cx.now);
@@ -129,15 +130,23 @@ impl Primary {
     }
 
     /// An uncertain member that turns out to have lost nothing that was acknowledged, so that it may lead in the place of
-    /// this incomplete copy. Acknowledged is at most what this copy had when it became incomplete; and whoever has an
-    /// operation on its disk has all that come before it, as a store keeps them in their order.
+    /// this copy, which lacks objects or the group that was split off. Acknowledged is at most what this copy had when it
+    /// became incomplete; and whoever has an operation on its disk has all that come before it, as a store keeps them in
+    /// their order.
     pub(super) fn recovered(&self, g: &Group) -> Option<Member> {
-        // A backfill says nothing of what the copy had.
-        let had = g.copy.fill.as_ref().filter(|fill| fill.cursor == Cursor::End)?.base.sequence;
+        let (had, split) = match &g.copy.fill {
+            Some(fill) if fill.cursor == Cursor::End => (fill.base.sequence, None),
+            None if lacks_child(g) && !mutant!("copy-without-the-child-keeps-the-lead") => {
+                (g.copy.head().sequence, Some(g.copy.head()))
+            }
+            // A backfill says nothing of what the copy had.
+            _ => return None,
+        };
         let has_all = |peer: &&Peer| {
             let common = peer.status.as_ref().filter(|status| status.fill.is_none()).and_then(|s| s.common);
             let is_there = common.is_some_and(|common| common.sequence >= had) && peer.durable >= had;
-            common.is_some() && (is_there || mutant!("uncertain-member-believed"))
+            let has_child = split.is_none_or(|split| peer.split_at == split);
+            common.is_some() && has_child && (is_there || mutant!("uncertain-member-believed"))
         };
         let uncertain = |peer: &&Peer| peer.role == PeerRole::Uncertain && peer.stage == Stage::Parked;
         let found = self.peers.values().filter(uncertain).filter(has_all).max_by_key(|peer| peer.durable)?;

@@ -113,6 +113,8 @@ fn a_split_goes_on_without_a_certain_member_that_has_lost_what_came_before() {
         let (mut world, primary, [member, _]) = world(seed);
         world.write_known(INODE, 8);
         world.run_until(100, |_| false);
+        world.sync(primary, world.end(primary));
+        world.run_until(500, |_| false);
         world.silence(primary, member, 200);
         world.grow(1);
         world.run_until(200, |_| false);
@@ -123,6 +125,88 @@ fn a_split_goes_on_without_a_certain_member_that_has_lost_what_came_before() {
             world.describe()
         );
         settle(&mut world, seed);
+    }
+}
+
+/// All logs end with the same split when the power fails, so any member may be appointed; one got it by a backfill.
+#[test]
+fn a_copy_that_was_filled_across_a_split_hands_over_to_one_that_has_the_child() {
+    let mut was_appointed = 0;
+    for seed in seeds(20) {
+        let (mut world, _, [_, filled]) = world(seed);
+        let (all, before) = (world.ids(), world.end(filled).sequence);
+        world.grow(1);
+        let is_split = |world: &World| all.iter().all(|id| world.end(*id).sequence > before);
+        assert!(world.run_until(5000, is_split), "seed {seed}");
+        for server in &all {
+            let store = world.store(*server);
+            store.set_written(store.submitted());
+            store.set_durable(store.submitted());
+            world.stop(*server, true, Some(100));
+        }
+        fill_anew(world.store(filled));
+        was_appointed +=
+            u32::from(world.run_until(2000, |world| world.meta.config().primary == Some(filled)));
+        let is_divided = |world: &World| world.meta.groups.len() == 2;
+        assert!(world.run_until(20_000, is_divided), "seed {seed}\n{}", world.describe());
+        settle(&mut world, seed);
+    }
+    assert!(was_appointed > 0);
+}
+
+/// The primary has executed a split that the others have not when the power fails, and is appointed.
+#[test]
+fn after_a_loss_of_power_a_child_begins_on_as_many_disks_as_the_pool_demands() {
+    for seed in seeds(40) {
+        let (mut world, primary, others) = world(seed);
+        world.write_known(INODE, 8);
+        world.run_until(100, |_| false);
+        let before = world.end(primary).sequence;
+        world.grow(1);
+        assert!(world.run_until(5000, |world| world.end(primary).sequence > before), "seed {seed}");
+        let store = world.store(primary);
+        store.set_written(store.submitted());
+        store.set_durable(store.submitted());
+        for server in world.ids() {
+            world.stop(server, true, Some(100));
+        }
+        assert!(world.run_until(20_000, |world| world.meta.config().activated), "seed {seed}");
+        others.into_iter().for_each(|other| world.silence(primary, other, 300));
+        assert!(world.run_until(20_000, |world| world.meta.groups.len() == 2), "seed {seed}");
+        let has_child = |server: &DataServerId| {
+            let store = world.store(*server);
+            let copy = LocalCopy::load(PG, store).expect("it was read before");
+            copy.split_at.sequence > before && store.durable_log_end(PG) > before
+        };
+        assert!(others.iter().any(has_child), "seed {seed}\n{}", world.describe());
+        settle(&mut world, seed);
+    }
+}
+
+/// Leaves a store whose server does not run as after a backfill that found nothing to copy.
+fn fill_anew(store: &mut SimStore) {
+    let mut copy = LocalCopy::load(PG, store).expect("it was read before");
+    let ((floor, log), table) = (copy.log.end(usize::MAX), copy.table.image(copy.head()));
+    let fill = Fill { base: Position::default(), cursor: Cursor::Start, missing: Vec::new() };
+    let mut cx = Context { now: Tick(0), unix_s: 0, lease_until: Tick(0), store };
+    copy.start_fill(&mut cx, floor, log, &table, fill, copy.pg_num).expect("room");
+    copy.end_fill(&mut cx).expect("room");
+    store.set_written(store.submitted());
+    store.set_durable(store.submitted());
+}
+
+/// The metadata cluster forgets a truncation once it is swept.
+#[test]
+fn a_sweep_that_was_answered_survives_a_loss_of_power_everywhere() {
+    for seed in seeds(20) {
+        let (mut world, primary, _) = world(seed);
+        world.cut_to_nothing(INODE);
+        assert!(world.run_until(5000, World::has_late_answer), "seed {seed}");
+        assert!(matches!(world.late_answer(), Some(Ok(DataReply::Trimmed { .. }))), "seed {seed}");
+        let swept = world.end(primary).sequence;
+        for server in world.ids() {
+            assert!(world.store(server).durable_log_end(PG) >= swept, "seed {seed}: server {server}");
+        }
     }
 }
 

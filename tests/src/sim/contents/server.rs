@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use data_server::driver::session::note_start;
+use data_server::driver::session::next_start;
 use data_server::pg::Tick;
-use data_server::store::{SimDisk, Space, StoreError};
+use data_server::store::{SimDisk, Space, StoreError, Transaction};
 use protocol::meta::{
     DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
 };
@@ -108,7 +108,11 @@ impl ChunkServer {
             let groups =
                 opened.map_err(|error| format!("data server {} does not start: {error}", self.id))?;
             self.is_clean = !self.has_lost && !groups.store.had_failed();
-            self.starts = note_start(&groups.store, stage.time).map_err(|error| error.to_string())?;
+            let (record, starts) =
+                next_start(&groups.store, stage.time).map_err(|error| error.to_string())?;
+            let record = Transaction { ops: vec![record], use_reserve: true };
+            groups.store.submit(&record).map_err(|error| error.to_string())?;
+            self.starts = starts;
             self.groups = Some(groups);
         }
         if self.checkpoint_at.max(self.stalled_until) <= stage.time {

@@ -105,6 +105,25 @@ impl World {
         self.said.take()
     }
 
+    /// Asks the primary for the sweep of a truncation to 0 bytes. The answer is a late one.
+    pub(in crate::pg::simulation) fn cut_to_nothing(&mut self, inode: u64) {
+        let Some(primary) = self.meta.config().primary else { return };
+        let body = DataRequest::TrimInode {
+            pg: PG,
+            pg_num: self.meta.pg_num,
+            inode: protocol::InodeId(inode),
+            chunk_size: self.meta.chunk_size,
+            truncations: vec![protocol::Truncation { seq: 1, size: 0 }],
+            floor: 1,
+        };
+        self.said = None;
+        self.with(primary, PG, |replica, cx| replica.handle_request(cx, ASKED_HERE, body, Bytes::new()));
+    }
+
+    pub(in crate::pg::simulation) fn has_late_answer(&self) -> bool {
+        self.said.is_some()
+    }
+
     /// What a server said since to the last read that it could not answer at once.
     pub(in crate::pg::simulation) fn late_answer(&mut self) -> Option<DataResponse> {
         self.said.take()
