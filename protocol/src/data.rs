@@ -193,7 +193,7 @@ pub struct PlacedPart {
 pub const PLACED_PARTS_MAX: usize = 16;
 
 /// Bytes that one checksum of a [`Placement`] is of.
-pub const PLACED_BLOCK_BYTES: usize = 4096;
+pub const PLACED_BLOCK_BYTES: usize = crate::crc32c::BLOCK_BYTES;
 
 /// A successful answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,9 @@
 //! From operations to changes: validates, merges partial blocks, allocates. May fail, and then leaves no trace.
 
+use std::ops::Range;
+
 use bytes::Bytes;
-use protocol::crc32c::crc32c;
+use protocol::crc32c::{crc32c, crc32c_append, crc32c_of_blocks};
 use protocol::mutant;
 
 use super::{
@@ -80,6 +82,42 @@ pub(super) fn prepare(
     Ok(Prepared { layer: stage.layer, changes, writes })
 }
 
+/// The bytes of a write, which have the checksum that their writer gave them.
+struct Verified<'a> {
+    offset: u64,
+    bytes: &'a Bytes,
+    /// Those of them that fill blocks, and the checksums of these.
+    whole: Range<usize>,
+    crcs: Vec<u32>,
+}
+
+impl<'a> Verified<'a> {
+    /// Goes over the bytes once: the checksum of all follows from those of the blocks.
+    fn new(key: ObjectKey, offset: u64, bytes: &'a Bytes, expected: u32) -> Result<Self, StoreError> {
+        if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > OBJECT_BYTES_MAX) {
+            return Err(StoreError::Invalid(format!(
+                "{} bytes at {offset} of {key} end beyond {OBJECT_BYTES_MAX}",
+                bytes.len()
+            )));
+        }
+        let start = bytes.len().min((offset.next_multiple_of(BLOCK) - offset) as usize);
+        let end = start + (bytes.len() - start) / BLOCK_BYTES * BLOCK_BYTES;
+        let before = if start > 0 { crc32c(&bytes[..start]) } else { 0 };
+        let (crcs, so_far) = crc32c_of_blocks(before, &bytes[start..end]);
+        let actual = if end < bytes.len() { crc32c_append(so_far, &bytes[end..]) } else { so_far };
+        if actual != expected && !mutant!("ingest-not-verified") {
+            return Err(StoreError::BadChecksum { key, expected, actual });
+        }
+        Ok(Self { offset, bytes, whole: start..end, crcs })
+    }
+}
+
+/// The new contents of neighbouring blocks, and the checksum of each.
+struct WholeBlocks {
+    pieces: Vec<Bytes>,
+    crcs: Vec<u32>,
+}
+
 struct Preparer<'a> {
     stage: Stage<'a>,
     contents: Contents<'a>,
@@ -96,8 +134,8 @@ impl Preparer<'_> {
     fn op(&mut self, op: &Op) -> Result<(), StoreError> {
         match op {
             Op::Write { key, offset, data, crc, truncate_seq, version } => {
-                check_write(*key, *offset, data, *crc)?;
-                self.write(*key, *offset, data, (*truncate_seq, *version))
+                let data = Verified::new(*key, *offset, data, *crc)?;
+                self.write(*key, data, (*truncate_seq, *version))
             }
             Op::Truncate { key, size, truncate_seq, version } => {
                 self.truncate(*key, *size, (*truncate_seq, *version))
@@ -136,22 +174,22 @@ impl Preparer<'_> {
     fn write(
         &mut self,
         key: ObjectKey,
-        offset: u64,
-        data: &Bytes,
+        data: Verified<'_>,
         (truncate_seq, version): (u64, u64),
     ) -> Result<(), StoreError> {
         let old = self.stage.object(key)?.unwrap_or_default();
-        let end = offset + data.len() as u64;
-        let size = if data.is_empty() { old.size } else { old.size.max(end) };
+        let (block, len) = ((data.offset / BLOCK) as u32, data.bytes.len());
+        let size = if len == 0 { old.size } else { old.size.max(data.offset + len as u64) };
         let truncate_seq = old.truncate_seq.max(truncate_seq);
         self.push(Change::Attributes { key: raw(key), size, truncate_seq, version })?;
-        if data.is_empty() {
+        if len == 0 {
             return Ok(());
         }
-        if data.len() >= self.limits.large_write_bytes {
-            self.write_large(key, &old, offset, data)
+        let blocks = self.whole_blocks(key, &old, data)?;
+        if len >= self.limits.large_write_bytes {
+            self.write_large(key, &old, block, blocks)
         } else {
-            self.write_small(key, &old, offset, data, size)
+            self.write_small(key, &old, block, blocks, size)
         }
     }
 
@@ -160,12 +198,9 @@ impl Preparer<'_> {
         &mut self,
         key: ObjectKey,
         old: &Object,
-        offset: u64,
-        data: &Bytes,
+        block: u32,
+        WholeBlocks { pieces, crcs }: WholeBlocks,
     ) -> Result<(), StoreError> {
-        let pieces = self.pieces(key, old, offset, data)?;
-        let block = (offset / BLOCK) as u32;
-        let crcs: Vec<u32> = pieces.iter().flat_map(|p| p.chunks_exact(BLOCK_BYTES)).map(crc32c).collect();
         let hint = old.hint(block).filter(|_| old.physical(block).is_none());
         let runs = self.allocate(crcs.len() as u32, hint)?;
         self.writes.extend(place(&runs, &pieces));
@@ -185,13 +220,13 @@ impl Preparer<'_> {
         &mut self,
         key: ObjectKey,
         old: &Object,
-        offset: u64,
-        data: &Bytes,
+        first: u32,
+        WholeBlocks { pieces, crcs }: WholeBlocks,
         size: u64,
     ) -> Result<(), StoreError> {
-        let buffer = Bytes::from(self.pieces(key, old, offset, data)?.concat());
-        let first = (offset / BLOCK) as u32;
-        let count = (buffer.len() / BLOCK_BYTES) as u32;
+        // A copy: the bytes are kept until the next checkpoint, and may be a slice of a much larger packet.
+        let buffer = Bytes::from(pieces.concat());
+        let count = crcs.len() as u32;
         let mut block = first;
         while block < first + count {
             let mapped = old.mapped(block, first + count).next();
@@ -202,9 +237,9 @@ impl Preparer<'_> {
                     (self.allocate(len, old.hint(block))?, len, true)
                 }
             };
-            let from = (block - first) as usize * BLOCK_BYTES;
-            let contents = buffer.slice(from..from + len as usize * BLOCK_BYTES);
-            self.put_inline(key, (block, &runs, fresh), contents, size)?;
+            let (from, to) = ((block - first) as usize, (block + len - first) as usize);
+            let contents = buffer.slice(from * BLOCK_BYTES..to * BLOCK_BYTES);
+            self.put_inline(key, (block, &runs, fresh), (contents, crcs[from..to].to_vec()), size)?;
             block += len;
         }
         Ok(())
@@ -215,10 +250,9 @@ impl Preparer<'_> {
         &mut self,
         key: ObjectKey,
         (block, runs, fresh): (u32, &[Run], bool),
-        contents: Bytes,
+        (contents, crcs): (Bytes, Vec<u32>),
         size: u64,
     ) -> Result<(), StoreError> {
-        let crcs = contents.chunks_exact(BLOCK_BYTES).map(crc32c).collect();
         let inside = (size.saturating_sub(u64::from(block) * BLOCK)).min(contents.len() as u64) as usize;
         self.push(Change::Blocks(Blocks {
             key: raw(key),
@@ -232,29 +266,28 @@ impl Preparer<'_> {
     }
 
     /// The contents of all blocks that a write touches: its data, with the old bytes around it in the first and last.
-    fn pieces(
+    fn whole_blocks(
         &mut self,
         key: ObjectKey,
         old: &Object,
-        offset: u64,
-        data: &Bytes,
-    ) -> Result<Vec<Bytes>, StoreError> {
+        data: Verified<'_>,
+    ) -> Result<WholeBlocks, StoreError> {
+        let Verified { offset, bytes, whole, mut crcs } = data;
         let mut pieces = Vec::with_capacity(3);
-        let mut at = 0;
-        let within = (offset % BLOCK) as usize;
-        if within != 0 || data.len() < BLOCK_BYTES {
-            at = data.len().min(BLOCK_BYTES - within);
-            pieces.push(self.merge(key, old, offset, &data[..at])?);
+        if whole.start > 0 {
+            let first = self.merge(key, old, offset, &bytes[..whole.start])?;
+            crcs.insert(0, crc32c(&first));
+            pieces.push(first);
         }
-        let middle = (data.len() - at) / BLOCK_BYTES * BLOCK_BYTES;
-        if middle > 0 {
-            pieces.push(data.slice(at..at + middle));
+        if !whole.is_empty() {
+            pieces.push(bytes.slice(whole.clone()));
         }
-        at += middle;
-        if at < data.len() {
-            pieces.push(self.merge(key, old, offset + at as u64, &data[at..])?);
+        if whole.end < bytes.len() {
+            let last = self.merge(key, old, offset + whole.end as u64, &bytes[whole.end..])?;
+            crcs.push(crc32c(&last));
+            pieces.push(last);
         }
-        Ok(pieces)
+        Ok(WholeBlocks { pieces, crcs })
     }
 
     /// One block with `bytes` at `offset` over its old contents. Reads them only if some survive.
@@ -342,7 +375,8 @@ impl Preparer<'_> {
         let mut bytes = self.old_block(key, old, block)?;
         bytes[within..within + (to - from) as usize].fill(0);
         let run = Run { start: physical, len: 1 };
-        self.put_inline(key, (block, &[run], false), Bytes::from(bytes), old.size)
+        let crcs = vec![crc32c(&bytes)];
+        self.put_inline(key, (block, &[run], false), (Bytes::from(bytes), crcs), old.size)
     }
 
     fn unmap(&mut self, key: ObjectKey, block: u32, count: u32) -> Result<(), StoreError> {
@@ -409,22 +443,6 @@ fn place(runs: &[Run], pieces: &[Bytes]) -> Vec<(u64, Bytes)> {
         }
     }
     writes
-}
-
-fn check_write(key: ObjectKey, offset: u64, data: &Bytes, expected: u32) -> Result<(), StoreError> {
-    let end = offset.checked_add(data.len() as u64).filter(|end| *end <= OBJECT_BYTES_MAX);
-    if end.is_none() {
-        return Err(StoreError::Invalid(format!(
-            "{} bytes at {offset} of {key} end beyond {OBJECT_BYTES_MAX}",
-            data.len()
-        )));
-    }
-    let actual = crc32c(data);
-    if actual == expected || mutant!("ingest-not-verified") {
-        Ok(())
-    } else {
-        Err(StoreError::BadChecksum { key, expected, actual })
-    }
 }
 
 fn check_meta(key: &[u8], value: &Bytes) -> Result<(), StoreError> {

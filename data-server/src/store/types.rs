@@ -7,7 +7,7 @@ use protocol::data::Placement;
 use thiserror::Error;
 
 /// Checksums, allocation and torn-write detection all work in blocks of this many bytes.
-pub const BLOCK_BYTES: usize = 4096;
+pub const BLOCK_BYTES: usize = protocol::crc32c::BLOCK_BYTES;
 
 /// The largest object any pool may configure, in bytes.
 pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
