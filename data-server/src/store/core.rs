@@ -19,7 +19,7 @@ use super::{
     disk::{DiskFile, GONE},
     extents::{ExtentFiles, locked},
     index::{Base, CheckpointRecord, Index},
-    journal::{Journal, JournalFull, JournalWrite, LastPage},
+    journal::{Journal, JournalFull, JournalWrite, Pages},
     layer::Layer,
     prep::{Limits, Prepared, prepare},
     record,
@@ -106,7 +106,7 @@ pub(super) struct Core {
     pub(super) extents: ExtentFiles,
     journal_file: Arc<dyn DiskFile>,
     /// Of the journal; whoever writes has it.
-    last_page: Mutex<LastPage>,
+    pages: Mutex<Pages>,
     state: Mutex<State>,
     syncing: Mutex<()>,
     checkpointing: Mutex<()>,
@@ -182,8 +182,9 @@ impl Core {
         (index, extents, journal_file): (Index, ExtentFiles, Arc<dyn DiskFile>),
         start: Start,
     ) -> Result<Self, StoreError> {
-        let mut last_page = LastPage::default();
-        write_journal(&*journal_file, &last_page.fill_up(start.first_header))?;
+        let mut pages = Pages::default();
+        pages.add(&start.first_header);
+        pages.write(&*journal_file)?;
         let seq = start.last_seq;
         let state = State {
             active: start.active,
@@ -216,7 +217,7 @@ impl Core {
             index,
             extents,
             journal_file,
-            last_page: Mutex::new(last_page),
+            pages: Mutex::new(pages),
             state: Mutex::new(state),
             syncing: Mutex::new(()),
             checkpointing: Mutex::new(()),
@@ -449,25 +450,15 @@ impl Core {
             self.extents.write(*start, bytes).map_err(|e| StoreError::io("write to the extents", &e))?;
             self.extents.write_behind(*start, bytes.len());
         }
-        let mut pending: Option<(u64, Vec<u8>)> = None;
-        for write in batch.iter().flat_map(|item| &item.journal) {
-            match &mut pending {
-                Some((at, bytes)) if *at + bytes.len() as u64 == write.offset => {
-                    bytes.extend_from_slice(&write.bytes)
-                }
-                _ => {
-                    self.flush_journal(pending.take())?;
-                    pending = Some((write.offset, write.bytes.to_vec()));
-                }
+        let mut pages = locked(&self.pages);
+        let mut writes = batch.iter().flat_map(|item| &item.journal).peekable();
+        while writes.peek().is_some() {
+            while let Some(write) = writes.next_if(|write| pages.takes(write)) {
+                pages.add(write);
             }
+            pages.write(&*self.journal_file)?;
         }
-        self.flush_journal(pending)
-    }
-
-    fn flush_journal(&self, pending: Option<(u64, Vec<u8>)>) -> Result<(), StoreError> {
-        let Some((offset, bytes)) = pending else { return Ok(()) };
-        let write = JournalWrite { offset, bytes: Bytes::from(bytes) };
-        write_journal(&*self.journal_file, &locked(&self.last_page).fill_up(write))
+        Ok(())
     }
 
     /// Makes durable what is written.
@@ -616,10 +607,6 @@ fn failure_text(error: StoreError) -> String {
         StoreError::Failed(why) => why,
         other => other.to_string(),
     }
-}
-
-fn write_journal(file: &dyn DiskFile, write: &JournalWrite) -> Result<(), StoreError> {
-    file.write_at(write.offset, &write.bytes).map_err(|e| StoreError::io("write the journal", &e))
 }
 
 fn check_size(transaction: &Transaction) -> Result<(), StoreError> {

@@ -8,7 +8,7 @@ use std::{
     num::NonZeroU64,
     os::{
         fd::AsRawFd,
-        unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+        unix::fs::{FileExt, OpenOptionsExt},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +16,7 @@ use std::{
 
 use rustix::{
     buffer::spare_capacity,
-    fs::{Advice, FallocateFlags},
+    fs::{Advice, AtFlags, FallocateFlags, StatxFlags},
     io::{Errno, ReadWriteFlags, preadv2},
 };
 
@@ -219,7 +219,10 @@ impl DiskFile for OsFile {
     }
 
     fn is_gone(&self) -> bool {
-        self.0.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+        // Not its times: once somebody has seen them, Linux gives the next write a time of its own, and the next sync has the
+        // inode to write as well.
+        let links = rustix::fs::statx(&self.0, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK);
+        links.is_ok_and(|links| links.stx_nlink == 0)
     }
 
     fn forget_cached(&self) -> io::Result<()> {

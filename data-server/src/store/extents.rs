@@ -1,6 +1,7 @@
 //! The extent files: one space of physical blocks, cut into preallocated files.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     sync::{
@@ -30,6 +31,8 @@ const SYNCED_AT_ONCE: usize = 256;
 /// Bytes of the file system that no new file takes, or a hundredth of the store if that is more: the index doubles when it
 /// grows, and a checkpoint that finds no space ends the store.
 const INDEX_RESERVE_BYTES: u64 = 64 << 20;
+/// A store that runs out of blocks looks at the free space of its file system whenever it has taken so much more.
+const LOOK_EVERY_BYTES: u64 = 256 << 10;
 
 /// Takes a lock even if a thread panicked while holding it: every structure behind the store's locks is consistent
 /// between statements, and the store is failed by then anyway.
@@ -144,9 +147,10 @@ impl ExtentFiles {
         self.make_file()
     }
 
-    /// Whether another file could be made, with so many bytes left in those there are. While these stay the same nothing is
-    /// taken, and a yes holds until the next look at the [growth](Self::growth): every overwrite asks, several times.
+    /// Whether another file could be made, with so many bytes left in those there are. A yes holds until
+    /// [`LOOK_EVERY_BYTES`] of them are taken, or until the next look at the [growth](Self::growth): every write asks, several times.
     pub(super) fn could_grow_at(&self, left: u64) -> bool {
+        let left = left / LOOK_EVERY_BYTES;
         let is_known = *locked(&self.could_grow_at) == Some(left);
         let can_grow = is_known || self.growth().map_or(true, |bytes| bytes > 0);
         *locked(&self.could_grow_at) = can_grow.then_some(left);
@@ -275,17 +279,24 @@ impl ExtentFiles {
         let first = number as u64 * file_blocks;
         let mut blocks = blocks.range(first..first + file_blocks).peekable();
         let file = self.disk.open(&file_name(number), false)?.ok_or(io::ErrorKind::NotFound)?;
+        let (mut handed_over, mut gathered) = (0, 0);
         while let Some((start, bytes)) = blocks.next() {
-            let mut piece = bytes.to_vec();
+            let mut piece = Cow::from(&bytes[..]);
             while piece.len() < WRITE_BYTES_MAX
                 && let Some((_, bytes)) =
                     blocks.next_if(|(block, _)| **block == start + (piece.len() / BLOCK_BYTES) as u64)
             {
-                piece.extend_from_slice(bytes);
+                piece.to_mut().extend_from_slice(bytes);
             }
             let offset = (start - first) * BLOCK_BYTES as u64;
             file.write_at(offset, &piece)?;
-            file.start_writeback(offset, piece.len() as u64);
+            gathered += piece.len();
+            if gathered >= WRITE_BYTES_MAX || blocks.peek().is_none() {
+                // Several at once, as telling the disk costs more than a block does; few, so that no sync waits behind them.
+                let end = offset + piece.len() as u64;
+                file.start_writeback(handed_over, end - handed_over);
+                (handed_over, gathered) = (end, 0);
+            }
         }
         Ok(file)
     }

@@ -32,32 +32,54 @@ pub(super) struct JournalWrite {
     pub(super) bytes: Bytes,
 }
 
-/// The journal's last page, as far as it is written.
+/// Gathers neighbouring writes to the journal, in one buffer that is used again and again.
 ///
 /// A write that covers a part of a page which is not in memory makes the kernel read that page first: a small write would
 /// wait for the disk. So whole pages are written, with what stands before in the first and zeros behind in the last.
 #[derive(Debug, Default)]
-pub(super) struct LastPage {
+pub(super) struct Pages {
+    /// Where `bytes` begin: with a page, unless what stands before them is not known.
     start: u64,
-    written: Vec<u8>,
+    /// What is written of the last page, and then what was added since.
+    bytes: Vec<u8>,
+    has_news: bool,
 }
 
-impl LastPage {
-    /// The same write in whole pages.
-    pub(super) fn fill_up(&mut self, JournalWrite { offset, bytes }: JournalWrite) -> JournalWrite {
-        let page = BLOCK_BYTES as u64;
-        let start = offset - offset % page;
-        let is_known = start == self.start && start + self.written.len() as u64 == offset;
-        let mut pages = if is_known { std::mem::take(&mut self.written) } else { Vec::new() };
-        if pages.is_empty() && start < offset {
-            return JournalWrite { offset, bytes };
+impl Pages {
+    /// A buffer that has grown beyond this is not kept.
+    const KEPT_BYTES: usize = 256 << 10;
+
+    /// Whether this can be added before what was added so far is written.
+    pub(super) fn takes(&self, write: &JournalWrite) -> bool {
+        !self.has_news || self.is_continued_by(write)
+    }
+
+    fn is_continued_by(&self, write: &JournalWrite) -> bool {
+        self.start + self.bytes.len() as u64 == write.offset
+    }
+
+    /// Only what it [takes](Self::takes).
+    pub(super) fn add(&mut self, write: &JournalWrite) {
+        if !self.is_continued_by(write) {
+            self.start = write.offset;
+            self.bytes.clear();
         }
-        pages.reserve_exact(bytes.len() + BLOCK_BYTES);
-        pages.extend_from_slice(&bytes);
-        let whole = pages.len() - pages.len() % BLOCK_BYTES;
-        *self = Self { start: start + whole as u64, written: pages[whole..].to_vec() };
-        pages.resize(pages.len().next_multiple_of(BLOCK_BYTES), 0);
-        JournalWrite { offset: start, bytes: pages.into() }
+        self.bytes.extend_from_slice(&write.bytes);
+        self.has_news = true;
+    }
+
+    /// Writes what was added, with one call.
+    pub(super) fn write(&mut self, file: &dyn DiskFile) -> Result<(), StoreError> {
+        let (page, len) = (BLOCK_BYTES as u64, self.bytes.len());
+        let end = self.start + len as u64;
+        self.bytes.resize((end.next_multiple_of(page) - self.start) as usize, 0);
+        let written = file.write_at(self.start, &self.bytes);
+        self.bytes.truncate(len);
+        let last_page = self.start.max(end - end % page);
+        self.bytes.drain(..(last_page - self.start) as usize);
+        self.bytes.shrink_to(Self::KEPT_BYTES);
+        (self.start, self.has_news) = (last_page, false);
+        written.map_err(|error| StoreError::io("write the journal", &error))
     }
 }
 
@@ -332,7 +354,8 @@ fn frame_crc(header: &[u8], uuid: &[u8; 16], body: &[u8]) -> u32 {
 pub(super) fn preallocate(file: &dyn DiskFile, bytes: u64) -> Result<(), StoreError> {
     let failed = |error: std::io::Error| StoreError::io("preallocate the journal", &error);
     file.allocate(bytes).map_err(failed)?;
-    let zeros = vec![0; 256 * BLOCK_BYTES];
+    // The page cache keeps pieces as long as they were written, and ext4 walks over all blocks of one for each write into it.
+    let zeros = vec![0; 4 * BLOCK_BYTES];
     let mut at = 0;
     while at < bytes {
         let len = (zeros.len() as u64).min(bytes - at);
@@ -352,21 +375,26 @@ mod tests {
 
     #[test]
     fn writes_cover_whole_pages_and_keep_what_stands_there() {
-        let mut last = LastPage::default();
-        let mut file = vec![9; 4 * BLOCK_BYTES];
-        let mut at = 0;
-        for length in [64, 4288, 64, 3700, 5000] {
-            let bytes = Bytes::from(vec![length as u8 | 1; length]);
-            let write = last.fill_up(JournalWrite { offset: at as u64, bytes });
-            assert_eq!((write.offset % BLOCK_BYTES as u64, write.bytes.len() % BLOCK_BYTES), (0, 0));
-            let before = file[..at].to_vec();
-            file[write.offset as usize..][..write.bytes.len()].copy_from_slice(&write.bytes);
-            assert_eq!(file[..at], before);
-            assert!(file[at..at + length].iter().all(|byte| *byte == length as u8 | 1));
-            at += length;
+        let file = SimDisk::new(1).open(FILE_NAME, true).expect("a disk").expect("a file");
+        let mut expected = vec![9; 8 * BLOCK_BYTES];
+        file.write_at(0, &expected).expect("writes");
+        let (mut pages, mut at) = (Pages::default(), 0);
+        for lengths in [&[64][..], &[4288, 64], &[3776], &[5000], &[]] {
+            for &length in lengths {
+                let write = JournalWrite { offset: at as u64, bytes: vec![length as u8 | 1; length].into() };
+                assert!(pages.takes(&write));
+                pages.add(&write);
+                expected[at..at + length].copy_from_slice(&write.bytes);
+                at += length;
+            }
+            let elsewhere = JournalWrite { offset: 6 * BLOCK_BYTES as u64, bytes: Bytes::new() };
+            assert_eq!(pages.takes(&elsewhere), lengths.is_empty());
+            pages.write(&*file).expect("writes");
+            expected[at..at.next_multiple_of(BLOCK_BYTES)].fill(0);
+            let mut found = vec![0; expected.len()];
+            file.read_at(0, &mut found).expect("reads");
+            assert!(found == expected, "up to {at}");
         }
-        let elsewhere = JournalWrite { offset: 100, bytes: Bytes::from_static(b"x") };
-        assert_eq!(last.fill_up(elsewhere).offset, 100, "what stands before it is not known");
     }
 
     fn put(file: &dyn DiskFile, writes: Vec<JournalWrite>) {

@@ -155,6 +155,8 @@ fn open_files(
         |name: &str| StoreError::Damaged(format!("the file {name} is missing: rebuild this server"));
     let open = |name: &str| disk.open(name, false).map_err(|e| StoreError::io(&format!("open {name}"), &e));
     let journal_file = open(journal::FILE_NAME)?.ok_or_else(|| missing(journal::FILE_NAME))?;
+    // Or the page cache would hold it in long pieces, see `journal::preallocate`.
+    journal_file.read_nothing_ahead();
     open(index::FILE_NAME)?.ok_or_else(|| missing(index::FILE_NAME))?;
     let index = Index::open(&**disk, config.index_cache_bytes)?;
     let record = index.record()?;
