@@ -2,7 +2,7 @@
 //!
 //! Under the hold nobody else changes size or layout, so an overwrite needs no word from the metadata leader but for its
 //! times. With the right to defer (`WriteOp::Defer`) it is answered when the data servers have it, and the times follow:
-//! at fsync, before this mount itself looks at or sets attributes, before the hold is given back, when the leader asks
+//! before this mount itself looks at or sets attributes, before the hold is given back, when the leader asks
 //! because somebody else looks, and after [`DEFER_MAX`] at the latest. The leader tells nobody else the times meanwhile.
 //!
 //! A question of the leader is answered at once: from then on overwrites commit their times themselves, also those that

@@ -287,7 +287,7 @@ impl ZabFs {
                 self.release(handle, flock_unlock.then_some(lock_owner))
             }
             Operation::Flush { handle, lock_owner } => self.flush(node, handle, lock_owner).await,
-            Operation::Fsync { handle, data_only } => self.fsync(node, handle, data_only).await,
+            Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
             Operation::SetXattr { name, value, flags, .. } => self.setxattr(node, name, &value, flags).await,
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(node, size).await,

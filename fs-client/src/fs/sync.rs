@@ -2,8 +2,10 @@
 //!
 //! Metadata is on disks of a majority when it is answered, and the bytes of inline files with it. Chunk bytes are
 //! on every in-sync replica, but not on stable storage: that is asked of the primaries of all groups that the file
-//! can have chunks in, because another mount may have written to any of them. Deferred times are committed meanwhile,
-//! unless only the data is asked for.
+//! can have chunks in, because another mount may have written to any of them.
+//!
+//! What is [deferred](super::deferral) is not waited for, so `fdatasync` is the same. The right to defer is durable: whatever
+//! dies, the leader asks the data servers for the size and takes that moment for the times, as it would after a commit.
 //!
 //! A program that extends a file and syncs it again and again would wait for the commit of the new size and then for the
 //! disks. Once that is a [habit](SyncHabit), the disks are asked when the data servers have the bytes, while the commit is on
@@ -54,29 +56,29 @@ impl SyncHabit {
 }
 
 impl ZabFs {
-    pub(super) async fn fsync(self: &Rc<Self>, node: u64, handle: u64, data_only: bool) -> Answer {
+    pub(super) async fn fsync(self: &Rc<Self>, node: u64, handle: u64) -> Answer {
         let file = self.handles.file(handle)?;
         file.node.write_backs.settle(0..u64::MAX).await;
         let generation = self.meta.generation();
         let node = self.nodes.get(self.inode(node));
         node.sync_habit.note_sync();
-        self.sync_through(&file, &node, generation, data_only).await?;
+        self.sync_through(&file, &node, generation).await?;
         Ok(Reply::Done)
     }
 
-    /// As [`sync_all_of`](Self::sync_all_of), after which `file` has nothing to lose.
+    /// As [`sync_node`](Self::sync_node), after which `file` has nothing to lose.
     pub(super) async fn sync_through(
         self: &Rc<Self>,
         file: &FileHandle,
         node: &Node,
         generation: u64,
-        data_only: bool,
     ) -> Result<(), Errno> {
         self.report_losses(file)?;
         let losses = self.data.losses();
         // Before it: what is written meanwhile is not covered.
         file.dirty.set(false);
-        let mut synced = self.sync_all_of(node, generation, data_only).await;
+        self.settle_ahead(node);
+        let mut synced = self.sync_node(node, generation).await;
         if self.data.losses() != losses && !mutant!("loss-is-told-to-one-file") {
             // Said to the sync of another file, and so not to this one's.
             synced = synced.and(Err(Errno::EIO));
@@ -120,21 +122,6 @@ impl ZabFs {
     /// Bytes of a file are on their way to data servers.
     pub(super) fn note_unsynced(&self, inode: InodeId) {
         remember(&mut self.unsynced.borrow_mut(), inode);
-    }
-
-    /// As [`sync_node`](Self::sync_node), and the times with it unless `data_only`.
-    pub(super) async fn sync_all_of(
-        self: &Rc<Self>,
-        node: &Node,
-        generation: u64,
-        data_only: bool,
-    ) -> Result<(), Errno> {
-        if data_only {
-            self.settle_ahead(node);
-            return self.sync_node(node, generation).await;
-        }
-        let (synced, ()) = tokio::join!(self.sync_node(node, generation), self.settle_times(node));
-        synced
     }
 
     /// Returns when everything written to the file so far is on stable storage.

@@ -77,7 +77,7 @@ impl ZabFs {
         let length = write.data.len() as u32;
         // Those of this write: fcntl(2) may have changed the file's since it was opened.
         let has = |flag: i32| write.flags as i32 & flag == flag;
-        let (append, wholly, synchronous) = (has(libc::O_APPEND), has(libc::O_SYNC), has(libc::O_DSYNC));
+        let (append, synchronous) = (has(libc::O_APPEND), has(libc::O_DSYNC));
         let mut job = Job {
             range: Range { offset: write.offset, length: length.into(), append },
             data: write.data,
@@ -95,7 +95,7 @@ impl ZabFs {
         }
         written?;
         if synchronous {
-            self.sync_through(&file, &node, job.generation, !wholly).await?;
+            self.sync_through(&file, &node, job.generation).await?;
         }
         Ok(Reply::Written(length))
     }

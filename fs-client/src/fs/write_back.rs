@@ -259,7 +259,7 @@ mod tests {
             node.write_backs.settle(0..4096).await;
             let syncing = spawn_local({
                 let fs = fs.clone();
-                async move { fs.fsync(FILE, number, false).await }
+                async move { fs.fsync(FILE, number).await }
             });
             tokio::task::yield_now().await;
             assert!(!syncing.is_finished(), "its pages are not there");
@@ -274,11 +274,7 @@ mod tests {
             assert_eq!(fs.write_back(FILE, pages(0, 4)).await, Ok(Reply::Written(4096)));
             setup.world.borrow_mut().held_writes = None;
             setup.world.borrow().released.notify_waiters();
-            assert_eq!(
-                fs.fsync(FILE, number, false).await,
-                Err(Errno::EIO),
-                "it was told that they are written"
-            );
+            assert_eq!(fs.fsync(FILE, number).await, Err(Errno::EIO), "it was told that they are written");
             assert_eq!(fs.flush(FILE, number, 0).await, Err(Errno::EIO), "close(2) says so, too");
         });
     }

@@ -101,9 +101,9 @@ fn a_failed_fsync_leaves_the_file_dirty() {
         fs.handles.insert(number, Handle::File(file.clone()));
         file.dirty.set(true);
         setup.world.borrow_mut().errors.push_back(DataError::Refused("x".to_owned()));
-        assert!(fs.fsync(INODE, number, false).await.is_err());
+        assert!(fs.fsync(INODE, number).await.is_err());
         assert!(file.dirty.get(), "what is not durable can be lost with the session");
-        assert!(fs.fsync(INODE, number, false).await.is_ok());
+        assert!(fs.fsync(INODE, number).await.is_ok());
         assert!(!file.dirty.get());
         // Written and not synced, the session is lost: whoever writes on has to be told.
         file.dirty.set(true);
@@ -133,7 +133,7 @@ fn lost_writes_are_told_to_every_file_that_has_some() {
         [&synced, &other, &locked].iter().for_each(|file| file.dirty.set(true));
         closed.clone().for_each(|inode| fs.note_unsynced(InodeId(inode)));
         setup.world.borrow_mut().errors.push_back(DataError::LostWrites);
-        let sync = async |file: &FileHandle| fs.fsync(file.node.inode.0, file.number, false).await.map(drop);
+        let sync = async |file: &FileHandle| fs.fsync(file.node.inode.0, file.number).await.map(drop);
         assert_eq!(sync(&synced).await, Err(Errno::EIO));
         assert_eq!(sync(&other).await, Err(Errno::EIO), "its group was not asked again, perhaps");
         assert_eq!(other.check_change(), Err(Errno::EIO));
