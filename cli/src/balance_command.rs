@@ -1,6 +1,6 @@
 //! `zabfs data balance`: moves replicas from fuller data servers to emptier ones.
 
-use crate::admin::Admin;
+use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::pool_command::nonce;
 use anyhow::bail;
@@ -53,7 +53,7 @@ impl BalanceCommand {
         };
         let request = MetaRequest::Balance { nonce: nonce()?, order };
         let MetaReply::Balanced(report) = Admin::new(&self.client)?.ask(&request).await? else {
-            bail!("the leader gave an answer of the wrong kind; compare the versions of both sides");
+            bail!(WRONG_KIND);
         };
         if self.json {
             println!("{}", serde_json::to_string_pretty(&report)?);

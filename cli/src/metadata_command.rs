@@ -1,6 +1,6 @@
 //! `zabfs metadata`: who the metadata servers are, and changes of that.
 
-use crate::admin::{Admin, LOOK_EVERY};
+use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::metadata_backup_command::{BackupCommand, RestoreCommand};
 use crate::metadata_stat_command::StatCommand;
@@ -146,7 +146,7 @@ impl ServerCommand {
         let admin = Admin::new(&self.client)?;
         match admin.ask(&MetaRequest::MetadataServers).await? {
             MetaReply::MetadataServers(servers) => Ok(servers),
-            _ => bail!("the leader gave an answer of the wrong kind; compare the versions of both sides"),
+            _ => bail!(WRONG_KIND),
         }
     }
 
@@ -163,9 +163,7 @@ impl ServerCommand {
         let mut told: Option<(String, Instant)> = None;
         loop {
             let reply = admin.ask(&MetaRequest::ChangeMetadataServers(change.clone())).await?;
-            let MetaReply::MetadataServers(answer) = reply else {
-                bail!("the leader gave an answer of the wrong kind; compare the versions of both sides")
-            };
+            let MetaReply::MetadataServers(answer) = reply else { bail!(WRONG_KIND) };
             admin.learn(&answer);
             let Some(refused) = answer.refused.clone() else {
                 // As it was when the change was proposed.

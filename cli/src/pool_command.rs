@@ -1,6 +1,6 @@
 //! `zabfs pool`: pools of a cluster, as an administrator sees and changes them.
 
-use crate::admin::Admin;
+use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
@@ -136,7 +136,7 @@ async fn pools(client: &ClientArguments) -> anyhow::Result<Vec<PoolStatus>> {
 async fn order(client: &ClientArguments, change: PoolChange) -> anyhow::Result<()> {
     let request = MetaRequest::ChangePool { nonce: nonce()?, change };
     let MetaReply::PoolChanged(warnings) = Admin::new(client)?.ask(&request).await? else {
-        bail!("the leader gave an answer of the wrong kind; compare the versions of both sides");
+        bail!(WRONG_KIND);
     };
     warnings.iter().for_each(|warning| eprintln!("zabfs: note: {warning}"));
     Ok(())

@@ -1,5 +1,6 @@
 //! What a check asks of the cluster.
 
+use crate::admin::WRONG_KIND;
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use fs_client::meta::leader::Leader;
@@ -45,7 +46,7 @@ impl Ask {
         match answered.map_err(|why| anyhow!(why))? {
             Ok(MetaReply::Fsck(answer)) => Ok(Some(answer)),
             Ok(MetaReply::Done) => Ok(Some(Box::default())),
-            Ok(_) => bail!("the leader gave an answer of the wrong kind; compare the versions of both sides"),
+            Ok(_) => bail!(WRONG_KIND),
             Err(MetaError::Busy) => Ok(None),
             Err(error) => Err(error.into()),
         }

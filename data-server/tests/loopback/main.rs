@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
-use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext};
+use protocol::data::{DataError, DataReply, DataRequest, DataResponse, ObjectContext, SPAN_MAX};
 use protocol::identity::{Authority, ClusterId, Identity, Limits, Role};
 use protocol::split::Extent;
 use protocol::ticket::TicketKey;
@@ -539,6 +539,11 @@ fn requests_are_judged_by_certificate_truncation_and_number() {
         };
         let huge = read(ObjectContext { chunk_size: u32::MAX, ..world.client.context(target) });
         let (refused, _) = world.client.ask(&world.stub, pg, huge, Bytes::new()).await;
+        assert!(matches!(refused, Err(DataError::Malformed(_))), "{refused:?}");
+        let request = RequestId { sequence: SPAN_MAX, low_water: 0, ..world.client.request() };
+        let far_ahead =
+            DataRequest::Zero { request, context: world.client.context(target), offset: 0, length: 1 };
+        let (refused, _) = world.client.ask(&world.stub, pg, far_ahead, Bytes::new()).await;
         assert!(matches!(refused, Err(DataError::Malformed(_))), "{refused:?}");
         let before = world.stub.outdated();
         let of_before = read(ObjectContext { pg_num: 2 * PG_NUM, ..world.client.context(target) });

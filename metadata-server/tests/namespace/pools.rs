@@ -9,10 +9,12 @@ use metadata_server::state::prep::{NewSession, PgUpdate, Prep, PrepError, Regist
 use metadata_server::state::record::SessionKind;
 use protocol::map::{Member, PgChange, PgConfig, Pool};
 use protocol::meta::{
-    DataServerRegistration, LossReport, MetaError, MetaReply, NewNode, POOL_XATTR, PoolChange, PoolSettings,
-    ReadOp, SetAttr, WriteOp, XattrMode,
+    DataServerRegistration, DataServerReport, DiskRoom, LossReport, MetaError, MetaReply, NewNode,
+    POOL_XATTR, PoolChange, PoolSettings, ReadOp, SalvageReport, SetAttr, WriteOp, XattrMode,
 };
+use protocol::replication::{Holding, Position};
 use protocol::{DataServerId, EntryName, Errno, FileKind, InodeId, PgId, PoolId, SessionId, StoreUuid};
+use std::collections::BTreeMap;
 
 /// Administrators and data servers beside the clients of a [`World`].
 pub(super) struct Cluster {
@@ -540,6 +542,29 @@ fn a_store_that_was_put_back_from_a_copy_may_have_lost_something_whatever_it_say
         let config = &cluster.world.leader.machine.map().pgs[&PgId { pool: PoolId(1), seed: 0 }];
         assert_eq!(config.in_sync_member(server).map(|member| member.uncertain), Some(is_uncertain));
     }
+}
+
+#[test]
+fn a_group_without_members_is_salvaged_from_the_newest_complete_copy_or_begins_empty() {
+    let mut cluster = Cluster::new(&["a", "b", "c"]);
+    let [copied, empty] = [0, 1].map(|seed| PgId { pool: PoolId(1), seed });
+    [copied, empty].iter().for_each(|pg| place(&mut cluster, pg.seed, &[(1, false)]));
+    leave(&mut cluster, DataServerId(1));
+    cluster.decide(|prep| prep.declare_lost(1, DataServerId(1))).expect("groups wait for it");
+    let said = |sequence, is_complete| DataServerReport {
+        disk: Some(DiskRoom { file_system: 1, spare: 0, growth: 0 }),
+        outside: vec![(copied, Holding { at: Position { version: 1, sequence }, is_complete })],
+        ..DataServerReport::default()
+    };
+    let mut reports = BTreeMap::from([(DataServerId(2), said(9, false))]);
+    assert!(why(cluster.decide(|prep| prep.salvage(2, true, &reports))).contains("3 has not said yet"));
+    reports.insert(DataServerId(3), said(5, true));
+    let report = cluster.decide(|prep| prep.salvage(3, false, &reports));
+    assert_eq!(report, Ok(SalvageReport { from_copies: 1, emptied: 0, left: 1 }));
+    assert_eq!(cluster.world.leader.machine.map().pgs[&copied].primary, Some(DataServerId(3)));
+    let report = cluster.decide(|prep| prep.salvage(4, true, &reports));
+    assert_eq!(report, Ok(SalvageReport { from_copies: 0, emptied: 1, left: 0 }));
+    assert_ne!(cluster.world.leader.machine.map().pgs[&empty].primary, Some(DataServerId(1)));
 }
 
 #[test]

@@ -185,6 +185,17 @@ fn a_full_file_system_refuses_writes_and_nothing_else() {
 }
 
 #[test]
+fn a_store_that_may_open_no_more_files_is_full_and_does_not_fail() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk, StoreConfig { extent_files_max: 2, ..small_config() }).unwrap();
+    let add = |inode| submit(&store, vec![write(key(7, inode, 0), 0, &pattern(900_000, inode), 1)]);
+    assert!(add(1).is_ok() && add(2).is_ok());
+    assert!(matches!(add(3), Err(StoreError::Full { .. })) && store.is_full());
+    submit(&store, vec![Op::Delete { key: key(7, 1, 0) }]).unwrap();
+    add(3).unwrap();
+}
+
+#[test]
 fn the_last_space_is_left_to_the_index() {
     let disk = SimDisk::new(1);
     let store = open(&disk, small_config()).unwrap();

@@ -307,6 +307,10 @@ fn salvaged(scene: &Scene) -> anyhow::Result<()> {
         fs::remove_dir_all(cluster.layout().server(&server.name()).join("store"))?;
         cluster.start(server)?;
     }
+    wait_until("the advice for a store that was replaced", HEAL_LIMIT, || {
+        let status = run("status").unwrap_or_else(|error| format!("{error:#}"));
+        if status.contains("give it up with 'zabfs data lost 1'") { Ok(()) } else { Err(status) }
+    })?;
     lost.iter().try_for_each(|server| {
         insist(&format!("data lost {} --yes-i-accept-data-loss", server.id)).map(drop)
     })?;
