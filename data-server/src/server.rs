@@ -17,6 +17,7 @@ use protocol::{DataServerId, StoreUuid, channel_kind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -81,17 +82,13 @@ pub async fn run(
     let (capacity_bytes, extent_files_max) = (config.capacity_bytes, allow_many_files());
     let store_config = StoreConfig { capacity_bytes, extent_files_max, ..StoreConfig::default() }
         .with_memory(config.store_memory_bytes);
-    let store = Store::open(&config.dir, store_config);
-    if let Err(error) = &store {
+    let boot_id = boot_id(&config)?;
+    let started = start_store(&config.dir, store_config, &boot_id).await;
+    if let Err(error) = &started {
         let _ =
             tokio::time::timeout(LEAVE_WAIT, session::excuse(&endpoint, &config, error.to_string())).await;
     }
-    let store = Arc::new(store?);
-    let boot_id = boot_id(&config)?;
-    let clean = nothing_lost(&store, &boot_id).await?;
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
-    store.keep(vec![record]).await?;
+    let (store, clean, starts) = started?;
     let me = Me {
         server: config.id,
         store: StoreUuid(u128::from_be_bytes(store.uuid())),
@@ -187,6 +184,23 @@ fn file_system(config: &DataServerConfig, boot_id: &[u8]) -> Result<u64, ServerE
     Ok(u64::from(crc32c(boot_id)) << 32 ^ directory.dev())
 }
 
+/// Opens the store and notes this start in it. Returns it with [`Session::clean`] and [`Session::starts`].
+async fn start_store(
+    dir: &Path,
+    config: StoreConfig,
+    boot_id: &[u8],
+) -> Result<(Arc<Store>, bool, Vec<u64>), StoreError> {
+    let store = Arc::new(Store::open(dir, config)?);
+    let noted = async {
+        let clean = nothing_lost(&store, boot_id).await?;
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
+        store.keep(vec![record]).await?;
+        Ok((store.clone(), clean, starts))
+    };
+    noted.await.inspect_err(|_| store.abandon())
+}
+
 /// Whether everything that was written before the last registered start's end is still there: the stop was clean,
 /// or only this process died and the kernel that had the data lives on and was never refused by the disk. A loss is
 /// remembered until the metadata cluster knows of it, however often this server starts and stops before.
@@ -267,7 +281,6 @@ async fn serve(driver: Rc<Driver>, connection: Connection) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
 
     fn open(dir: &Path) -> Arc<Store> {
         Arc::new(Store::open(dir, StoreConfig::default()).expect("opens"))
