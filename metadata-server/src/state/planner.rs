@@ -157,11 +157,9 @@ impl Step<'_> {
         let candidates: Vec<DataServerId> = config.in_sync.iter().filter(able).map(|m| m.server).collect();
         let wanted = self.targets.iter().copied().find(|t| candidates.contains(t));
         let current = config.primary.filter(|p| candidates.contains(p));
-        // Only who executed a split can complete it. Another would resign, and be appointed again before that is done.
-        let is_divided = config.pg_num >= self.pool.pg_num || mutant!("primary-moves-during-a-split");
         config.primary = match (current, wanted) {
             // Moving a primary interrupts the group for a moment: only when it is otherwise settled.
-            (Some(now), Some(first)) if now != first && self.settled(config) && is_divided => Some(first),
+            (Some(now), Some(first)) if now != first && self.settled(config) => Some(first),
             (Some(now), _) => Some(now),
             (None, wanted) => wanted.or(candidates.first().copied()),
         };
@@ -482,24 +480,6 @@ mod tests {
         world.down(3);
         world.step();
         assert!(world.map.pgs.values().all(|c| c.primary.is_none() && c.in_sync.len() == 2));
-    }
-
-    #[test]
-    fn a_primary_stays_until_its_group_is_divided() {
-        let mut world = World::new(3);
-        world.settle();
-        let pg = PgId { pool: PoolId(1), seed: 0 };
-        let config = world.map.pgs.get_mut(&pg).expect("a group");
-        let wanted = config.primary;
-        let deputy =
-            config.in_sync.iter().map(|member| Some(member.server)).find(|id| *id != wanted).flatten();
-        config.primary = deputy;
-        world.pool().pg_num = 32;
-        world.settle();
-        assert_eq!(world.map.pgs[&pg].primary, deputy);
-        world.map.pgs.get_mut(&pg).expect("a group").pg_num = 32;
-        world.settle();
-        assert_eq!(world.map.pgs[&pg].primary, wanted);
     }
 
     #[test]

@@ -51,10 +51,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "after a loss of power members are filled across a split",
     ),
     mutant(
-        "primary-moves-during-a-split",
+        "activated-before-it-is-divided",
         "data: splits",
-        &[Units],
+        GROUPS,
         "two members hand the lead to each other for ever",
+    ),
+    mutant(
+        "split-waits-for-a-dead-member",
+        "data: splits",
+        GROUPS,
+        "an undivided group waits for an uncertain member for good",
     ),
     mutant(
         "copy-without-the-child-keeps-the-lead",

@@ -53,6 +53,9 @@ impl Primary {
     /// Answers whatever became certain. Nothing is answered without a live session: a deposed primary
     /// acknowledges nothing.
     pub(in crate::pg) fn advance(&mut self, g: &mut Group, cx: &mut Context<'_>) {
+        if self.divides_first(g) {
+            return self.pump_split(g, cx);
+        }
         if !self.serves(g, cx) {
             return;
         }

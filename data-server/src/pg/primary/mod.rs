@@ -384,7 +384,8 @@ impl Primary {
                 peer.waiting_since = Some(cx.now);
             }
             // One that is to become certain has something to say until it has everything.
-            let catches_up = !peer.needed() && peer.is_whole() && peer.written < head;
+            let is_behind = peer.written < head || peer.durable < peer.sync_sent;
+            let catches_up = !peer.needed() && peer.is_whole() && is_behind;
             if !peer.has_in_flight() && !catches_up {
                 peer.quiet_since = None;
             } else if peer.quiet_since.is_none() {
@@ -443,7 +444,9 @@ impl Primary {
                 let recovered = if others { None } else { self.recovered(g) };
                 return Some(recovered.map_or(PgChange::Resign, PgChange::MakeCertain));
             }
-            Phase::Ready if !g.config().activated => return Some(PgChange::Activate),
+            Phase::Ready if !g.config().activated && !self.divides_first(g) => {
+                return Some(PgChange::Activate);
+            }
             Phase::Ready | Phase::TakingOver | Phase::Active => {}
         }
         // An unreachable predecessor may serve reads until its own session has ended for certain.
@@ -464,12 +467,12 @@ impl Primary {
         if let Some(peer) = silent.iter().find(goes) {
             return Some(PgChange::Drop(peer.member.server));
         }
-        if self.phase != Phase::Active {
+        if self.phase != Phase::Active && !self.divides_first(g) {
             return None;
         }
         if g.is_undivided() {
             // Who is made certain now would not have the child.
-            return self.wanted_split(g);
+            return self.wanted_split(g, cx.now);
         }
         let caught_up = self.peers.values().find(|peer| {
             peer.is_whole()

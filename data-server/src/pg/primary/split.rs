@@ -29,6 +29,9 @@ use crate::store::StoreError;
 
 /// A split that the store refused is tried again after this, in milliseconds.
 const AGAIN_MS: u64 = 10_000;
+/// How long an undivided group waits for uncertain members that are to have the child too. One that has died must not
+/// keep it from serving, and from getting other members.
+const PATIENCE_MS: u64 = 30_000;
 
 /// What a split needs in one tenure.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ pub(super) struct Split {
     draining: bool,
     /// Not before, since the store refused.
     not_before: Tick,
+    /// Since when the division is being seen to.
+    since: Option<Tick>,
 }
 
 impl Primary {
@@ -45,14 +50,27 @@ impl Primary {
         g.is_undivided() || (self.split.draining && !matches!(body, DataRequest::Read { .. }))
     }
 
+    /// Whether a new primary has the group divided before it is activated. The planner gives the lead of an activated
+    /// group whose members are all certain to the one that CRUSH names first; if that lacks the child it would hand the
+    /// lead back, for ever.
+    pub(super) fn divides_first(&self, g: &Group) -> bool {
+        let can_divide = g.is_undivided() && !lacks_child(g) && !is_forgotten(g);
+        let all_certain = || g.config().in_sync.iter().all(|member| !member.uncertain);
+        self.phase == Phase::Ready
+            && can_divide
+            && all_certain()
+            && !mutant!("activated-before-it-is-divided")
+    }
+
     /// Begins a split if the pool wants it and nothing stands in the way, and sees to its end.
     pub(super) fn pump_split(&mut self, g: &mut Group, cx: &mut Context<'_>) {
-        if self.phase != Phase::Active || g.stalled {
+        if (self.phase != Phase::Active && !self.divides_first(g)) || g.stalled {
             return;
         }
         if g.is_undivided() {
             return self.settle_split(g, cx);
         }
+        self.split.since = None;
         self.split.draining = self.may_split(g, cx);
         let head = g.copy.head().sequence;
         let is_quiet = self.pending.is_empty() && self.committed >= head && g.copy.reached().written >= head;
@@ -121,12 +139,13 @@ impl Primary {
             self.ask_uncertain(g, cx);
             return self.resign(g);
         }
+        self.split.since.get_or_insert(cx.now);
         self.sync_log(g);
         self.propose(g, cx);
     }
 
     /// The proposal, once all certain members hold the split durably.
-    pub(super) fn wanted_split(&self, g: &Group) -> Option<PgChange> {
+    pub(super) fn wanted_split(&self, g: &Group, now: Tick) -> Option<PgChange> {
         let pg_num = split::step(g.config().pg_num, g.copy.pg_num);
         let head = g.copy.head();
         if is_forgotten(g) {
@@ -146,11 +165,16 @@ impl Primary {
         // The child is to be on `min_size` disks like everything that was synced, if there are members that can have it.
         let members = || self.peers.values().filter(|peer| peer.role != PeerRole::Learner);
         let copies = 1 + members().filter(has_child).filter(|peer| is_through(peer)).count();
-        let may_follow = |peer: &Peer| match has_child(&peer) {
-            true => !is_through(peer),
-            false => peer.stage != Stage::Streaming,
+        let may_follow = |peer: &Peer| match peer.stage {
+            Stage::Streaming => has_child(&peer) && peer.is_whole() && !is_through(peer),
+            Stage::Idle | Stage::Probing(_) | Stage::Parked => true,
         };
-        if copies < g.view.min_size && members().any(may_follow) && !mutant!("child-begins-on-one-disk") {
+        let is_patient = self.split.since.is_none_or(|since| now.since(since) < PATIENCE_MS);
+        let waits = copies < g.view.min_size && members().any(may_follow);
+        if waits
+            && (is_patient || mutant!("split-waits-for-a-dead-member"))
+            && !mutant!("child-begins-on-one-disk")
+        {
             return None;
         }
         let others = certain.filter(has_child).map(|peer| peer.member.server);

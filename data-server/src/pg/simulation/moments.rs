@@ -159,18 +159,7 @@ fn a_copy_that_was_filled_across_a_split_hands_over_to_one_that_has_the_child() 
 fn after_a_loss_of_power_a_child_begins_on_as_many_disks_as_the_pool_demands() {
     for seed in seeds(40) {
         let (mut world, primary, others) = world(seed);
-        world.write_known(INODE, 8);
-        world.run_until(100, |_| false);
-        let before = world.end(primary).sequence;
-        world.grow(1);
-        assert!(world.run_until(5000, |world| world.end(primary).sequence > before), "seed {seed}");
-        let store = world.store(primary);
-        store.set_written(store.submitted());
-        store.set_durable(store.submitted());
-        for server in world.ids() {
-            world.stop(server, true, Some(100));
-        }
-        assert!(world.run_until(20_000, |world| world.meta.config().activated), "seed {seed}");
+        let before = lose_power_in_a_split(&mut world, primary, seed);
         others.into_iter().for_each(|other| world.silence(primary, other, 300));
         assert!(world.run_until(20_000, |world| world.meta.groups.len() == 2), "seed {seed}");
         let has_child = |server: &DataServerId| {
@@ -179,6 +168,49 @@ fn after_a_loss_of_power_a_child_begins_on_as_many_disks_as_the_pool_demands() {
             copy.split_at.sequence > before && store.durable_log_end(PG) > before
         };
         assert!(others.iter().any(has_child), "seed {seed}\n{}", world.describe());
+        settle(&mut world, seed);
+    }
+}
+
+#[test]
+fn a_group_is_divided_in_the_end_although_its_uncertain_members_never_answer() {
+    for seed in seeds(10) {
+        let (mut world, primary, others) = world(seed);
+        lose_power_in_a_split(&mut world, primary, seed);
+        others.into_iter().for_each(|other| world.silence(primary, other, 50_000));
+        assert!(world.run_until(45_000, |world| world.meta.groups.len() == 2), "seed {seed}");
+        settle(&mut world, seed);
+    }
+}
+
+/// Only the primary has the split when the power fails. Returns when it leads again, with the sequence before the split.
+fn lose_power_in_a_split(world: &mut World, primary: DataServerId, seed: u64) -> u64 {
+    world.write_known(INODE, 8);
+    world.run_until(100, |_| false);
+    let before = world.end(primary).sequence;
+    world.grow(1);
+    assert!(world.run_until(5000, |world| world.end(primary).sequence > before), "seed {seed}");
+    let store = world.store(primary);
+    store.set_written(store.submitted());
+    store.set_durable(store.submitted());
+    for server in world.ids() {
+        world.stop(server, true, Some(100));
+    }
+    assert!(world.run_until(20_000, |world| world.meta.config().activated), "seed {seed}");
+    before
+}
+
+/// From its activation on the planner may give the lead to a member that cannot divide the group.
+#[test]
+fn a_new_primary_has_its_group_divided_before_it_is_activated() {
+    for seed in seeds(20) {
+        let (mut world, _, [next, _]) = world(seed);
+        let before = world.end(next).sequence;
+        world.grow(1);
+        assert!(world.run_until(5000, |world| world.end(next).sequence > before), "seed {seed}");
+        world.move_primary(next);
+        assert!(world.run_until(20_000, |world| world.meta.config().activated), "seed {seed}");
+        assert_eq!(world.meta.groups.len(), 2, "seed {seed}");
         settle(&mut world, seed);
     }
 }
