@@ -154,6 +154,21 @@ fn a_copy_that_was_filled_across_a_split_hands_over_to_one_that_has_the_child() 
     assert!(was_appointed > 0);
 }
 
+/// A member that lost more than the split would be filled across it, and give up its copy of the child's objects.
+#[test]
+fn what_comes_before_a_split_is_on_every_disk_when_it_is_ordered() {
+    for seed in seeds(20) {
+        let (mut world, primary, _) = world(seed);
+        world.write_known(INODE, 8);
+        let before = world.end(primary).sequence;
+        world.grow(1);
+        assert!(world.run_until(5000, |world| world.end(primary).sequence > before), "seed {seed}");
+        for server in world.ids() {
+            assert!(world.store(server).durable_log_end(PG) >= before, "seed {seed}: server {server}");
+        }
+    }
+}
+
 /// The primary has executed a split that the others have not when the power fails, and is appointed.
 #[test]
 fn after_a_loss_of_power_a_child_begins_on_as_many_disks_as_the_pool_demands() {
