@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -79,9 +78,12 @@ fn fsynced_appends_survive(scene: &Scene) -> anyhow::Result<()> {
         let mnt = scene.mount(&cluster, "mnt")?;
         let name = format!("log-{round}");
         let stream = workload::bytes(round, 24 << 20);
-        let synced = append_and_sync(&mnt.join(&name), &stream, &mut rng)?;
+        let mut file = File::create(mnt.join(&name)).with_context(|| format!("create {name}"))?;
+        let synced = append_and_sync(&mut file, &stream, &mut rng)?;
         disk.cut(round)?;
         cluster.abandon()?;
+        // Not before: closing it commits the size, which an fsync does not.
+        drop(file);
         power.off(&disk)?;
         power = disk.power_on()?;
         cluster.start_all().context("start the cluster after the cut")?;
@@ -199,8 +201,7 @@ fn unmounted_survives(scene: &Scene) -> anyhow::Result<()> {
 }
 
 /// Appends a part of the stream. Returns how much of it was fsynced; more was written.
-fn append_and_sync(path: &Path, stream: &[u8], rng: &mut ChaCha8Rng) -> anyhow::Result<usize> {
-    let mut file = File::create(path).with_context(|| format!("create {}", path.display()))?;
+fn append_and_sync(file: &mut File, stream: &[u8], rng: &mut ChaCha8Rng) -> anyhow::Result<usize> {
     let (mut end, mut synced) = (0, 0);
     let enough = stream.len() / 2 + below(rng, stream.len() as u64 / 4) as usize;
     while end < enough {
@@ -208,7 +209,7 @@ fn append_and_sync(path: &Path, stream: &[u8], rng: &mut ChaCha8Rng) -> anyhow::
         file.write_all(&stream[end..end + length])?;
         end += length;
         if below(rng, 8) == 0 {
-            file.sync_data()?;
+            file.sync_all()?;
             synced = end;
         }
     }
