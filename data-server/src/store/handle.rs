@@ -130,7 +130,8 @@ impl Store {
         self.core.submit(transaction, self.owns_threads)
     }
 
-    /// Writes records of the server itself, also to a full store, and waits until they are [written](Self::written).
+    /// Writes records of the server itself, also to a full store, and waits until they are [written](Self::written):
+    /// for as long as the disk takes, as [`open`](Self::open) does.
     ///
     /// # Errors
     /// As [`submit`](Self::submit), but never `Busy`.

@@ -244,7 +244,7 @@ fn fill_anew(store: &mut SimStore) {
 
 /// The metadata cluster forgets a truncation once it is swept.
 #[test]
-fn a_sweep_that_was_answered_survives_a_loss_of_power_everywhere() {
+fn a_sweep_is_on_every_disk_when_it_is_answered() {
     for seed in seeds(20) {
         let (mut world, primary, _) = world(seed);
         world.cut_to_nothing(INODE);
