@@ -13,6 +13,7 @@
 //! | [`identity`] | the certificate authority and who the certificates name |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
 //! | [`split`] | which groups multiply into which |
+//! | [`text`], [`units`] | text that users supply: escaping, line ends, sizes and durations |
 //!
 //! Architecture invariant: nothing here decides anything about the namespace, replication or placement.
 
@@ -33,8 +34,10 @@ pub mod mutant;
 pub mod name;
 pub mod replication;
 pub mod split;
+pub mod text;
 pub mod ticket;
 pub mod transport;
+pub mod units;
 
 /// Kinds of channels, for [`transport::Connection::open_channel`].
 pub mod channel_kind {
