@@ -11,7 +11,9 @@ use super::connection::{Connection, welcome};
 use super::refusals::Refusals;
 use super::socket::QuietRuntime;
 use super::verify::{Verifier, sentence};
-use super::{ALPN, TransportConfig, TransportError, close_code, link};
+use super::{
+    ALPN, Resolver, TransportConfig, TransportError, close_code, is_own_address, link, reachability,
+};
 use crate::identity::{Identity, PROVIDER, PeerIdentity, Role, Roles};
 
 mod tokens;
@@ -55,6 +57,7 @@ pub struct EndpointStats {
 #[derive(Clone)]
 pub struct Endpoint {
     inner: Arc<Inner>,
+    resolver: Resolver,
 }
 
 struct Inner {
@@ -105,7 +108,30 @@ impl Endpoint {
         let accepting = serves.then(|| tokio::spawn(acceptor.run(quic.clone(), sender)).abort_handle());
         let accepted = Mutex::new(accepted);
         let inner = Inner { quic, identity, config, local, accepted, refusals, accepting };
-        Ok(Endpoint { inner: Arc::new(inner) })
+        Ok(Endpoint { inner: Arc::new(inner), resolver: Resolver::default() })
+    }
+
+    /// Adds the host names of the metadata servers, for [`Self::candidates`]. Later clones have them too.
+    #[must_use]
+    pub fn with_resolver(self, resolver: Resolver) -> Endpoint {
+        Endpoint { resolver, ..self }
+    }
+
+    /// The host names of the metadata servers.
+    pub fn resolver(&self) -> &Resolver {
+        &self.resolver
+    }
+
+    /// The addresses to try when reconnecting to a metadata server: `known`, then the latest addresses of the host names.
+    /// Never waits; see [`Resolver::addresses`].
+    pub fn candidates(&self, known: &[SocketAddr]) -> Vec<SocketAddr> {
+        let mut candidates = known.to_vec();
+        for address in self.resolver.addresses() {
+            if !candidates.contains(&address) {
+                candidates.push(address);
+            }
+        }
+        candidates
     }
 
     /// The bound address.
@@ -131,6 +157,9 @@ impl Endpoint {
     /// # Errors
     /// Nobody answers within the handshake timeout, or either side refuses the other; the error says why.
     pub async fn connect(&self, address: SocketAddr, expect: Expect) -> Result<Connection, TransportError> {
+        if let Some(why) = reachability::obstacle(self.inner.local, address, is_own_address) {
+            return Err(TransportError::Connect { address, why });
+        }
         let config = self.inner.client_config(address, expect)?;
         let waited = self.inner.config.handshake_timeout;
         match tokio::time::timeout(waited, self.inner.open(address, config)).await {

@@ -18,13 +18,16 @@
 //! carries (65000 on loopback); segmentation offload breaks above about 6550 bytes, because ten segments exceed
 //! 64 KiB; default socket buffers lose thousands of packets per second.
 
+mod address;
 mod awake;
 mod channel;
 mod connection;
 mod endpoint;
 mod link;
 mod probe;
+mod reachability;
 mod refusals;
+mod resolver;
 pub mod rpc;
 mod settings;
 mod socket;
@@ -33,10 +36,13 @@ mod verify;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+pub use address::{AddressError, Host, HostPort};
 pub use awake::let_processors_sleep;
 pub use channel::{Channel, FrameReceiver, FrameSender};
 pub use connection::Connection;
 pub use endpoint::{Endpoint, EndpointStats, Expect};
+pub use reachability::address_warnings;
+pub use resolver::Resolver;
 pub use settings::TransportConfig;
 
 use crate::frame::FrameError;
@@ -65,7 +71,10 @@ pub enum TransportError {
     Config(String),
     #[error("cannot connect to {address}: {why}")]
     Connect { address: SocketAddr, why: String },
-    #[error("{address} did not answer within {waited:?}; check that the server runs and that UDP reaches it")]
+    #[error(
+        "{address} did not answer within {waited:?}; check that the server runs and that UDP reaches it{}",
+        reachability::loopback_hint(address)
+    )]
     Unanswered { address: SocketAddr, waited: Duration },
     #[error("this side refused {address}: {why}")]
     Refused { address: SocketAddr, why: String },
