@@ -14,7 +14,7 @@ use crate::mount_options::{MountConfig, START_PATIENCE};
 use crate::os;
 use protocol::identity::{Identity, Role};
 use protocol::meta::{ClientInfo, MetaReply, ReadOp};
-use protocol::transport::{Endpoint, TransportConfig, TransportError};
+use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
 use protocol::{EntryName, FileKind, InodeId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -75,6 +75,19 @@ pub async fn run(
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
+    run_with_resolver(config, Resolver::default(), ready, shutdown).await
+}
+
+/// As [`run`], for metadata servers that have host names: these are resolved again whenever the mount reconnects.
+///
+/// # Errors
+/// As there.
+pub async fn run_with_resolver(
+    config: MountConfig,
+    resolver: Resolver,
+    ready: oneshot::Sender<()>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), RunError> {
     let unusable = |why: String| RunError::Identity { dir: config.identity.clone(), why };
     let identity = Identity::load(&config.identity).map_err(|error| unusable(error.to_string()))?;
     let me = identity.me().clone();
@@ -84,7 +97,7 @@ pub async fn run(
             me.role
         )));
     }
-    let endpoint = bind(&config.metadata, identity)?;
+    let endpoint = bind(&config.metadata, identity)?.with_resolver(resolver);
     let map = Rc::new(MapHolder::default());
     let meta = MetaClient::start(endpoint.clone(), meta_config(&config), map.clone());
     meta.ready(START_PATIENCE).await.map_err(RunError::Cluster)?;
@@ -120,11 +133,16 @@ pub async fn run(
 
 /// An endpoint of a client, for servers at these addresses.
 pub fn bind(servers: &[SocketAddr], identity: Identity) -> Result<Endpoint, TransportError> {
-    let any: SocketAddr = match servers.iter().any(SocketAddr::is_ipv6) {
-        true => ([0_u16; 8], 0).into(),
-        false => ([0_u8; 4], 0).into(),
-    };
-    Endpoint::bind(any, Arc::new(identity), TransportConfig::default())
+    let identity = Arc::new(identity);
+    let bind = |any: SocketAddr| Endpoint::bind(any, identity.clone(), TransportConfig::default());
+    if servers.iter().any(SocketAddr::is_ipv6) {
+        match bind(([0_u16; 8], 0).into()) {
+            // A name may have addresses of both families on a host without IPv6.
+            Err(TransportError::Bind { .. }) if servers.iter().any(SocketAddr::is_ipv4) => {}
+            bound => return bound,
+        }
+    }
+    bind(([0_u8; 4], 0).into())
 }
 
 fn meta_config(config: &MountConfig) -> MetaConfig {

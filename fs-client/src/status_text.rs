@@ -1,6 +1,7 @@
 //! The state of the cluster as text: what `zabfs status` prints and `.zabfs/status` shows. Pure.
 
 use protocol::meta::{BalanceStatus, ClusterStatus, PoolStatus, RecoveryStatus};
+use protocol::text::{escape, escape_message, escape_word};
 use std::fmt::Write;
 
 /// Several lines, the last one ended.
@@ -18,7 +19,7 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
         status.revision, status.zab_epoch, status.map_epoch, status.answered_by
     )?;
     for warning in &status.warnings {
-        writeln!(text, "warning: {warning}")?;
+        writeln!(text, "warning: {}", escape_message(warning))?;
     }
     writeln!(text, "\nmetadata servers")?;
     if status.leader.is_none() {
@@ -66,7 +67,7 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
         }
         writeln!(text)?;
         if let Some(why) = &server.failure {
-            writeln!(text, "      it stopped by itself: {why}")?;
+            writeln!(text, "      it stopped by itself: {}", escape_message(why))?;
         }
     }
     writeln!(text, "\npools")?;
@@ -117,10 +118,10 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
             text,
             "  session {} {} on {} pid {} at {}, expires in {:.1} s",
             session.session,
-            session.certificate,
-            session.info.host,
+            escape_word(&session.certificate),
+            escape_word(&session.info.host),
             session.info.pid,
-            session.info.mountpoint,
+            escape(&session.info.mountpoint),
             session.expires_in_ms as f64 / 1000.0
         )?;
     }
@@ -129,17 +130,18 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
 
 /// A pool without its number, on one line.
 pub fn pool_text(pool: &PoolStatus) -> String {
-    let class = pool.class.as_ref().map_or(String::new(), |class| format!(" of class {class}"));
+    let class =
+        pool.class.as_ref().map_or(String::new(), |class| format!(" of class {}", escape_word(class)));
     let available = pool.available.map_or(String::new(), |left| format!(", {} available", bytes(left)));
     let groups: Vec<String> = pool.groups.iter().map(|(state, count)| format!("{count} {state}")).collect();
     let split = pool.groups_to_come();
     let split = if split == 0 { String::new() } else { format!(", {split} more are being split off") };
     format!(
         "{:<16} {} replicas ({} to write) on different {}s{class}, {} in {} objects{available}, groups: {}{split}{}",
-        pool.name,
+        escape_word(&pool.name),
         pool.size,
         pool.min_size,
-        pool.failure_domain,
+        escape_word(&pool.failure_domain),
         bytes(pool.bytes),
         pool.objects,
         groups.join(", "),
@@ -212,13 +214,13 @@ pub fn bytes(count: u64) -> String {
 mod tests {
     use super::*;
     use protocol::meta::{
-        DataServerStatus, FullRatios, MetadataServerStatus, Refusals, ScrubSummary, Shares, Space,
+        ClientInfo, DataServerStatus, FullRatios, MetadataServerStatus, Refusals, ScrubSummary,
+        SessionStatus, Shares, Space,
     };
-    use protocol::{DataServerId, MapEpoch, MetadataServerId, PoolId, Revision};
+    use protocol::{DataServerId, MapEpoch, MetadataServerId, PoolId, Revision, SessionId};
 
-    #[test]
-    fn a_status_names_every_server_and_its_troubles() {
-        let status = ClusterStatus {
+    fn example() -> ClusterStatus {
+        ClusterStatus {
             cluster: "abcd".to_owned(),
             answered_by: MetadataServerId(2),
             metadata: vec![MetadataServerStatus {
@@ -283,7 +285,41 @@ mod tests {
                 overrides: 3,
                 auto: true,
             }),
-        };
+        }
+    }
+
+    #[test]
+    fn user_text_cannot_forge_a_line() {
+        let forged = "x\n  64 active+clean\x1b[2J".to_owned();
+        let mut status = example();
+        let info = ClientInfo { host: forged.clone(), pid: 1, mountpoint: "/mnt/a b".to_owned() };
+        let session =
+            SessionStatus { session: SessionId(1), info, certificate: "c".into(), expires_in_ms: 0 };
+        status.sessions.push(session);
+        let plain = render(&status);
+        assert!(plain.contains(r" on x\n\x20\x2064\x20active+clean\x1b[2J pid 1 at /mnt/a b,"), "{plain}");
+        status.sessions[0].info.mountpoint.clone_from(&forged);
+        status.sessions[0].certificate.clone_from(&forged);
+        status.warnings[0].clone_from(&forged);
+        status.pools[0].name.clone_from(&forged);
+        status.pools[0].failure_domain.clone_from(&forged);
+        status.pools[0].class = Some(forged.clone());
+        status.data[0].failure = Some(forged);
+        let text = render(&status);
+        assert_eq!(text.lines().count(), plain.lines().count() + 1, "only the failure adds a line: {text}");
+        assert!(!text.contains('\x1b'), "{text}");
+    }
+
+    #[test]
+    fn a_stale_status_shows_no_clean_groups() {
+        let text = render(&crate::meta::status::into_stale(example()));
+        assert!(!text.contains("active+clean"), "{text}");
+        assert!(text.contains("   32 unknown") && text.contains("may be stale"), "{text}");
+    }
+
+    #[test]
+    fn a_status_names_every_server_and_its_troubles() {
+        let status = example();
         let problems = status.problems();
         let expected = [
             "no metadata server leads",

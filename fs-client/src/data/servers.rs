@@ -7,7 +7,7 @@ use protocol::identity::Role;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect, TransportError};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,6 +30,8 @@ pub(super) struct ServerKey {
 pub(super) struct Servers {
     endpoint: Endpoint,
     slots: RefCell<BTreeMap<DataServerId, Rc<Slot>>>,
+    /// Servers whose outage is in the log.
+    unreachable: RefCell<BTreeSet<DataServerId>>,
 }
 
 /// The lock makes callers share one handshake.
@@ -38,7 +40,7 @@ struct Slot(Mutex<Option<(ServerKey, DataRpc)>>);
 
 impl Servers {
     pub(super) fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, slots: RefCell::default() }
+        Self { endpoint, slots: RefCell::default(), unreachable: RefCell::default() }
     }
 
     /// The connection to a server; an older start's is closed.
@@ -53,12 +55,16 @@ impl Servers {
             *held = None;
         }
         let connecting = self.endpoint.connect(key.address, Expect::server(Role::Data, key.id.0));
-        let connection = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(connected) => connected?,
-            Err(_) => {
-                return Err(TransportError::Unanswered { address: key.address, waited: CONNECT_TIMEOUT });
+        let timed_out = TransportError::Unanswered { address: key.address, waited: CONNECT_TIMEOUT };
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(timed_out));
+        let connection = connected.inspect_err(|error| {
+            if self.unreachable.borrow_mut().insert(key.id) {
+                tracing::warn!("cannot reach data server {}: {error}", key.id);
             }
-        };
+        })?;
+        if self.unreachable.borrow_mut().remove(&key.id) {
+            tracing::info!("data server {} is reachable again", key.id);
+        }
         let rpc = DataRpc::new(&connection, channel_kind::DATA);
         *held = Some((key, rpc.clone()));
         Ok(rpc)

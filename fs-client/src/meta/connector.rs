@@ -208,7 +208,7 @@ async fn search(client: Rc<MetaClient>, except: Option<SocketAddr>) -> Found {
     let mut asked = BTreeSet::new();
     let mut probes: JoinSet<Option<Found>> = JoinSet::new();
     loop {
-        let addresses = client.state.borrow().addresses.clone();
+        let addresses = client.endpoint.candidates(&client.state.borrow().addresses);
         for address in addresses {
             if Some(address) != except && asked.insert(address) {
                 probes.spawn_local(probe(client.clone(), address));

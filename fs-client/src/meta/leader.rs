@@ -45,7 +45,7 @@ impl Leader {
                 }
                 self.link = None;
             }
-            for address in self.addresses.clone() {
+            for address in self.endpoint.candidates(&self.addresses) {
                 match timeout(CALL_PATIENCE, MetaLink::open(&self.endpoint, address, drop)).await {
                     Ok(Ok(link)) => match timeout(CALL_PATIENCE, link.call(request)).await {
                         Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {

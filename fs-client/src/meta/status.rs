@@ -3,6 +3,7 @@
 use super::link::MetaLink;
 use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
 use protocol::transport::Endpoint;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -10,12 +11,17 @@ use tokio::time::{Instant, timeout_at};
 
 /// Once some server answered, its leader has this long to do so too.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+/// The same for a leader that the answer named and that was not asked before: it needs a handshake first.
+const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// One question to one server, when the leader is looked for.
 const CALL_PATIENCE: Duration = Duration::from_secs(3);
+/// Longer timeouts would overflow the clock.
+const PATIENCE_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// Between two rounds through all servers.
 const ROUND: Duration = Duration::from_millis(200);
 
-/// The state of the cluster: the leader's answer if it comes in time, else that of any server. Must be called
+/// The state of the cluster: the leader's answer if it comes in time, else that of any server, with the states of placement
+/// groups replaced by `unknown`. The members that an answer lists are asked too, so one address is enough. Must be called
 /// within a `LocalSet`.
 ///
 /// # Errors
@@ -26,28 +32,58 @@ pub async fn ask_cluster(
     patience: Duration,
 ) -> Result<ClusterStatus, String> {
     let mut asking = JoinSet::new();
-    for address in addresses.iter().copied() {
-        let endpoint = endpoint.clone();
-        asking.spawn_local(async move { (address, ask(&endpoint, address).await) });
+    let mut asked = BTreeSet::new();
+    let mut begin = |asking: &mut JoinSet<_>, address: SocketAddr| {
+        let is_new = asked.insert(address);
+        if is_new {
+            let endpoint = endpoint.clone();
+            asking.spawn_local(async move { (address, ask(&endpoint, address).await) });
+        }
+        is_new
+    };
+    for address in addresses {
+        begin(&mut asking, *address);
     }
-    let mut deadline = Instant::now() + patience;
+    let mut deadline = Instant::now() + patience.min(PATIENCE_MAX);
     let mut best: Option<ClusterStatus> = None;
     let mut problems = Vec::new();
     while let Ok(Some(ended)) = timeout_at(deadline, asking.join_next()).await {
         match ended {
             Ok((_, Ok(status))) if status.leader == Some(status.answered_by) => return Ok(status),
             Ok((_, Ok(status))) => {
-                deadline = deadline.min(Instant::now() + LEADER_PATIENCE);
-                best.get_or_insert(status);
+                let others = status.metadata.iter().filter(|server| server.id != status.answered_by);
+                let mut is_referred = false;
+                for server in others.filter(|server| !server.address.ip().is_unspecified()) {
+                    is_referred |= begin(&mut asking, server.address);
+                }
+                if best.is_none() {
+                    let timeout = if is_referred { REFERRAL_TIMEOUT } else { LEADER_PATIENCE };
+                    deadline = deadline.min(Instant::now() + timeout);
+                    best = Some(status);
+                }
             }
             Ok((address, Err(why))) => problems.push(format!("{address}: {why}")),
             Err(_) => {}
         }
     }
-    best.ok_or_else(|| match problems.as_slice() {
+    best.map(into_stale).ok_or_else(|| match problems.as_slice() {
         [] => format!("no metadata server answered within {} ms", patience.as_millis()),
         problems => format!("no metadata server answered: {}", problems.join("; ")),
     })
+}
+
+/// Marks a status that the leader has not confirmed: the cluster may have changed since, so no group counts as clean.
+pub(crate) fn into_stale(mut status: ClusterStatus) -> ClusterStatus {
+    let pools = status.pools.iter_mut().map(|pool| &mut pool.groups);
+    for groups in pools.chain([&mut status.groups]).filter(|groups| !groups.is_empty()) {
+        *groups = vec![("unknown".to_owned(), groups.iter().map(|(_, count)| count).sum())];
+    }
+    let warning = format!(
+        "no leader answered, so this status may be stale: it is the last state known to metadata server {}",
+        status.answered_by
+    );
+    status.warnings.insert(0, warning);
+    status
 }
 
 /// Asks the leader to do something, whoever it is, again and again until it answers. For requests that may be
