@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use crate::driver::ScrubIntervals;
 use crate::store::StoreConfig;
 use protocol::DataServerId;
+use protocol::text::escape;
+use protocol::transport::Resolver;
 
 /// Everything that a data server is told at its start.
 #[derive(Clone, Debug)]
@@ -50,7 +52,12 @@ impl DataServerConfig {
     /// # Errors
     /// The sentence.
     pub fn validate(&self) -> Result<(), String> {
-        if self.metadata.is_empty() {
+        self.validate_with(&Resolver::default())
+    }
+
+    /// Host names may stand in for addresses that are not known yet.
+    pub(crate) fn validate_with(&self, resolver: &Resolver) -> Result<(), String> {
+        if self.metadata.is_empty() && resolver.is_empty() {
             return Err("a data server needs the address of at least one metadata server".to_owned());
         }
         if !(1000..=60_000).contains(&self.session_timeout_ms) {
@@ -67,7 +74,7 @@ impl DataServerConfig {
             ));
         }
         if self.host.is_empty() || self.host.contains(char::is_whitespace) {
-            return Err(format!("'{}' is no name of a failure domain: use a word", self.host));
+            return Err(format!("'{}' is no name of a failure domain: use a word", escape(&self.host)));
         }
         if self.listen.ip().is_unspecified() {
             return Err(format!(

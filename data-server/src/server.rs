@@ -12,7 +12,7 @@ use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
 use protocol::identity::{Identity, Role, Roles};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
-use protocol::transport::{Connection, Endpoint, TransportConfig, is_own_address};
+use protocol::transport::{Connection, Endpoint, Resolver, TransportConfig, is_own_address};
 use protocol::{DataServerId, StoreUuid, channel_kind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
@@ -75,9 +75,22 @@ pub async fn run(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    config.validate().map_err(ServerError::Config)?;
+    run_with_resolver(config, Resolver::default(), ready, shutdown).await
+}
+
+/// As [`run`], for metadata servers that have host names: these are resolved again whenever the server reconnects.
+///
+/// # Errors
+/// As there.
+pub async fn run_with_resolver(
+    config: DataServerConfig,
+    resolver: Resolver,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
+    config.validate_with(&resolver).map_err(ServerError::Config)?;
     let identity = Arc::new(identity(&config)?);
-    let endpoint = bind(&config, identity.clone())?;
+    let endpoint = bind(&config, identity.clone())?.with_resolver(resolver.clone());
     let address = endpoint.local_addr();
     let (capacity_bytes, extent_files_max) = (config.capacity_bytes, allow_many_files());
     let store_config = StoreConfig { capacity_bytes, extent_files_max, ..StoreConfig::default() }
@@ -98,7 +111,7 @@ pub async fn run(
     let (driver, proposals) = Driver::load(me, settings, store.clone(), Peers::new(endpoint.clone()))?;
     driver.scrub_every.set(config.scrub_every);
     driver.file_system.set(file_system(&config, &boot_id)?);
-    let watching = watchdog::watch(config.clone(), identity);
+    let watching = watchdog::watch(config.clone(), resolver, identity);
     let session = Session { config, clean, starts, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
     let registered = move || {

@@ -14,6 +14,7 @@
 mod admission;
 mod cold;
 mod disk_watch;
+mod outage;
 pub mod peers;
 mod recovery;
 pub mod requests;

@@ -1,5 +1,6 @@
 //! The server's session with the metadata cluster: registration, heartbeats, the map, wishes of primaries.
 
+use super::outage::Outage;
 use super::{Driver, Ending, Proposal, now};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
@@ -11,7 +12,7 @@ use protocol::identity::Role;
 use protocol::map::{ClusterMap, RESTORE_RAISES};
 use protocol::meta::{DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcClient;
-use protocol::transport::{Connection, Endpoint, Expect, FrameReceiver};
+use protocol::transport::{Connection, Endpoint, Expect, FrameReceiver, TransportError};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -77,17 +78,39 @@ pub async fn keep(
     let mut turn = 0;
     // Servers come and go: the leader says who they are now. The settings are the first hint.
     let servers = RefCell::new(session.config.metadata.clone());
+    let mut outage = None;
     while *driver.ending.borrow() != Some(Ending::Stopped) {
-        let address = hint.take().unwrap_or_else(|| {
+        let address = hint.take().or_else(|| {
             turn += 1;
-            let servers = servers.borrow();
-            servers[turn % servers.len()]
+            let candidates = session.endpoint.candidates(&servers.borrow());
+            // Empty while no host name resolves.
+            candidates.get(turn % candidates.len().max(1)).copied()
         });
-        match session.attend(&driver, address, &servers, &mut proposals, &mut registered).await {
-            Ended::NotLeader(leader) => hint = leader,
-            Ended::Lost(why) => tracing::debug!("the metadata server at {address} is of no use now: {why}"),
-            Ended::Refused(why) => return driver.fail(&format!("the metadata cluster refuses it: {why}")),
-            Ended::Left => return,
+        let mut failure = None;
+        if let Some(address) = address {
+            let why = match session
+                .attend(&driver, address, &servers, &mut proposals, &mut registered, &mut outage)
+                .await
+            {
+                Ended::NotLeader(leader) => {
+                    hint = leader;
+                    if hint.is_some() { "it is not the leader" } else { "it answers, but knows no leader" }
+                        .to_owned()
+                }
+                Ended::Lost(why) => {
+                    tracing::debug!("the metadata server at {address} is of no use now: {why}");
+                    why
+                }
+                Ended::Refused(why) => {
+                    return driver.fail(&format!("the metadata cluster refuses it: {why}"));
+                }
+                Ended::Left => return,
+            };
+            failure = Some((address, why));
+        }
+        let outage = outage.get_or_insert_with(|| Outage::new(now()));
+        if let Some(warning) = outage.handle_attempt(now(), failure, &session.endpoint.resolver().errors()) {
+            tracing::warn!("{warning}");
         }
         // Hints are mostly right; two servers that name each other must not keep this one running in circles.
         tokio::time::sleep(if hint.is_none() { RETRY } else { RETRY / 10 }).await;
@@ -128,6 +151,7 @@ impl Session {
         servers: &RefCell<Vec<SocketAddr>>,
         proposals: &mut mpsc::Receiver<Proposal>,
         registered: &mut Option<impl FnOnce()>,
+        outage: &mut Option<Outage>,
     ) -> Ended {
         match self.register(driver, address, proposals).await {
             Err(ended) => ended,
@@ -135,6 +159,7 @@ impl Session {
                 if let Some(registered) = registered.take() {
                     registered();
                 }
+                *outage = None;
                 tracing::info!("registered with the metadata leader at {address}");
                 let ended = self.serve(driver, &connection, &rpc, servers, proposals).await;
                 connection.close("another metadata server leads");
@@ -153,7 +178,7 @@ impl Session {
         let connecting = self.endpoint.connect(address, expect);
         let connection = tokio::time::timeout(CALL_TIMEOUT, connecting)
             .await
-            .map_err(|_| "it does not answer".to_owned())?
+            .map_err(|_| TransportError::Unanswered { address, waited: CALL_TIMEOUT }.to_string())?
             .map_err(|e| e.to_string())?;
         let rpc = Rpc::new(&connection, channel_kind::META);
         let request = MetaRequest::RegisterDataServer(DataServerRegistration {
@@ -301,7 +326,7 @@ async fn leave(driver: &Rc<Driver>, rpc: &Rpc) -> Ended {
 /// not answer.
 pub async fn excuse(endpoint: &Endpoint, config: &DataServerConfig, why: String) {
     let mut telling = JoinSet::new();
-    for address in config.metadata.iter().copied() {
+    for address in endpoint.candidates(&config.metadata) {
         let (endpoint, why) = (endpoint.clone(), Some(why.clone()));
         telling.spawn_local(async move {
             let connection = endpoint.connect(address, Expect::role(Role::Metadata)).await.ok()?;
