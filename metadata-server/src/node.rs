@@ -43,7 +43,7 @@ impl Broadcast for Quorum {
     }
 
     fn membership(&self) -> (Membership, bool) {
-        (self.status().membership, self.is_membership_settled())
+        (self.resolved_membership(), self.is_membership_settled())
     }
 
     fn change_membership(&mut self, change: &MembershipChange) -> Result<Zxid, ChangeError> {
@@ -125,6 +125,12 @@ impl Node {
         let now = self.now();
         self.core.handle_tick(&mut self.quorum, now);
         self.carry_out();
+    }
+
+    /// Mistakes in the cluster's setup, if this server leads.
+    pub(crate) fn setup_warnings(&mut self) -> Vec<String> {
+        let now = self.now();
+        self.core.setup_warnings(&mut self.quorum, now)
     }
 
     /// So many bytes are free on the disk.

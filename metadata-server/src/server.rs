@@ -8,6 +8,7 @@
 //! | quorum driver | the core: applied transactions, the role |
 //! | one per channel of a connection | the core: requests |
 //! | the disk's watch | the core: whether the state may grow |
+//! | the setup check | nothing: it logs mistakes in addresses and failure domains |
 //! | the scrub | nothing: it reads the whole state now and then |
 //! | the core's clock | the core: expiry, placement, purging |
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
@@ -17,7 +18,7 @@ use crate::core::{Core, CoreConfig, Trim};
 use crate::damage::{self, Damage};
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
 use crate::node::{Node, NodeMachine};
-use crate::quorum::storage::random_bytes;
+use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
 use crate::trims;
 use bytes::Bytes;
@@ -25,11 +26,12 @@ use protocol::identity::{Identity, Role, Roles};
 use protocol::meta::{MetaRequest, MetaResponse, Push};
 use protocol::ticket::TicketSecret;
 use protocol::transport::rpc::{Gate, Responder, ServeLimits, serve_calls};
-use protocol::transport::{Connection, Endpoint, TransportConfig};
+use protocol::transport::{Connection, Endpoint, HostPort, TransportConfig};
 use protocol::{MetadataServerId, channel_kind};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,14 +89,40 @@ pub async fn run(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
+    run_with_addresses(config, BTreeMap::new(), ready, shutdown).await
+}
+
+/// The address that the membership stored in `dir` has for server `id`: `None` if the directory is new, or the server is no
+/// member.
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn stored_address(dir: &Path, id: MetadataServerId) -> Result<Option<HostPort>, ServerError> {
+    let membership = stored_membership(dir).map_err(|error| ServerError::Storage(error.to_string()))?;
+    Ok(membership.and_then(|membership| membership.addresses.get(&zab::PeerId(id.0))?.parse().ok()))
+}
+
+/// As [`run`], with the voters' `addresses` as they are announced. They take the place of those in
+/// [`voters`](MetadataServerConfig::voters), except that this server binds its own entry there. Host names are resolved again
+/// whenever a connection is lost.
+///
+/// # Errors
+/// As there.
+pub async fn run_with_addresses(
+    config: MetadataServerConfig,
+    addresses: BTreeMap<MetadataServerId, HostPort>,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
     let dir = config.dir.clone();
-    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config)?;
+    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &addresses)?;
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
     let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
     let tasks = [
         spawn_local(accept(node.clone(), quorum.clone(), endpoint.clone())),
         spawn_local(keep_time(node.clone())),
+        spawn_local(check_setup(node.clone())),
         spawn_local(watch_disk(node.clone(), dir)),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
@@ -140,6 +168,8 @@ const DAMAGE_LOOK_EVERY: Duration = Duration::from_millis(250);
 const YIELD_AT_START_MS: u64 = 3_000;
 /// Between two looks how much space the disk has.
 const DISK_LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Between two checks for mistakes in the setup.
+const SETUP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Between the end of one reading of the whole state and the next.
 const SCRUB_EVERY: Duration = Duration::from_secs(3600);
 /// Between two pieces of a quarter of a MiB: a million znodes take two minutes.
@@ -154,7 +184,10 @@ const REQUESTS_MAX: usize = 4096;
 const ALL_REQUESTS_MAX: usize = 2048;
 
 impl MetadataServer {
-    fn start(config: MetadataServerConfig) -> Result<Self, ServerError> {
+    fn start(
+        config: MetadataServerConfig,
+        addresses: &BTreeMap<MetadataServerId, HostPort>,
+    ) -> Result<Self, ServerError> {
         config.validate().map_err(ServerError::Config)?;
         let unusable = |why: String| ServerError::Identity { dir: config.identity.clone(), why };
         let identity = Identity::load(&config.identity).map_err(|e| unusable(e.to_string()))?;
@@ -167,6 +200,10 @@ impl MetadataServer {
         let transport = TransportConfig { accept_roles: Roles::ALL, ..TransportConfig::default() };
         let endpoint = Endpoint::bind(address, Arc::new(identity), transport)?;
         let storage_error = |error: &dyn std::fmt::Display| ServerError::Storage(error.to_string());
+        let announced = |(id, address): (&MetadataServerId, &SocketAddr)| {
+            (zab::PeerId(id.0), addresses.get(id).map_or_else(|| address.to_string(), HostPort::to_string))
+        };
+        let peers: BTreeMap<_, _> = config.voters.iter().map(announced).collect();
         let mut storage = Storage::open_or_create(
             &config.dir,
             &StorageOptions {
@@ -174,7 +211,7 @@ impl MetadataServer {
                 server: zab::PeerId(config.id.0),
                 log: LogOptions::default(),
             },
-            || first_membership(&config),
+            || first_membership(&peers),
         )
         .map_err(|e| storage_error(&e))?;
         if let Some(damage) = storage.damage() {
@@ -190,8 +227,6 @@ impl MetadataServer {
             tickets: TicketSecret(random_bytes().map_err(|e| storage_error(&e))?),
         };
         let (file, core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
-        let peers = config.voters.iter().map(|(id, address)| (zab::PeerId(id.0), address.to_string()));
-        let peers = peers.collect();
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
         settings.zab.lease_reads = config.leader_lease;
         // Unless an empty state has taken the damaged one's place just now.
@@ -279,6 +314,19 @@ async fn bear_damage(node: &RefCell<Node>, quorum: &Quorum) {
             }
             damage::Step::BeginAnew => return,
         }
+    }
+}
+
+/// Logs each mistake in the cluster's setup when it appears.
+async fn check_setup(node: Rc<RefCell<Node>>) {
+    let mut logged = Vec::new();
+    loop {
+        tokio::time::sleep(SETUP_CHECK_INTERVAL).await;
+        let warnings = node.borrow_mut().setup_warnings();
+        for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
+            tracing::warn!("{warning}");
+        }
+        logged = warnings;
     }
 }
 
@@ -383,13 +431,9 @@ async fn push(connection: Connection, mut waiting: mpsc::Receiver<Push>) {
 }
 
 /// Ids and addresses of metadata servers, as a cluster file lists them.
-pub type Voters = std::collections::BTreeMap<MetadataServerId, SocketAddr>;
+pub type Voters = BTreeMap<MetadataServerId, SocketAddr>;
 
 /// What a new directory knows of its cluster: what the cluster file says.
-fn first_membership(config: &MetadataServerConfig) -> zab::Membership {
-    let peer = |id: &MetadataServerId| zab::PeerId(id.0);
-    let mut membership = zab::Membership::unbound(config.voters.keys().map(peer));
-    membership.addresses =
-        config.voters.iter().map(|(id, address)| (peer(id), address.to_string())).collect();
-    membership
+fn first_membership(peers: &BTreeMap<zab::PeerId, String>) -> zab::Membership {
+    zab::Membership { addresses: peers.clone(), ..zab::Membership::unbound(peers.keys().copied()) }
 }

@@ -58,6 +58,7 @@ mod read_at;
 mod role;
 mod room;
 mod session;
+mod setup;
 mod status;
 
 pub(crate) use broadcast::refusals;

@@ -79,6 +79,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.placement_warnings(&crush),
                 self.group_warnings(),
                 self.vote_warnings(),
+                self.setup_warnings(&crush),
             ]
             .concat(),
             balance: self.balance_status(),

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -327,6 +328,20 @@ impl Quorum {
         all.into_iter()
             .filter_map(|(id, addresses)| addresses.into_iter().next().map(|one| (id, one)))
             .collect()
+    }
+
+    /// The committed membership, with the current IP address of each member that is known by a host name. Clients are told
+    /// socket addresses only.
+    pub(crate) fn resolved_membership(&self) -> Membership {
+        let mut membership = self.inner.peer.borrow().membership().clone();
+        for (id, known) in addresses(&self.inner.hints, &membership, None) {
+            if known.iter().any(|address| address.parse::<SocketAddr>().is_err())
+                && let Some(address) = self.inner.network.resolved_address(id)
+            {
+                membership.addresses.insert(id, address.to_string());
+            }
+        }
+        membership
     }
 
     /// Gives up leadership, if this server has it: the others elect at once.

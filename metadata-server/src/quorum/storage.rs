@@ -223,6 +223,18 @@ impl Storage {
     }
 }
 
+/// The membership in a directory's record; `None` for a new directory. Takes no lock and changes nothing.
+///
+/// # Errors
+/// The record is damaged, or the disk failed.
+pub(crate) fn stored_membership(path: &Path) -> Result<Option<Membership>, StorageError> {
+    if !path.join(RECORD).exists() {
+        return Ok(None);
+    }
+    let slots = SlotFile::open(&OsDirectory::new(path), RECORD, RECORD_SLOT_BYTES)?;
+    Ok(Some(decode(slots.newest().ok_or_else(|| no_record(path))?, path)?.record.membership))
+}
+
 /// The directory of a server that does not run, and cannot be started as long as this lives.
 pub(crate) struct Stopped {
     pub(crate) cluster: [u8; 16],

@@ -17,7 +17,8 @@
 //!   Snapshot    frames: header SnapshotFrame, payload the chunk; see `snapshot`
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ use bytes::Bytes;
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::transport::{
-    Channel, Connection, Endpoint, EndpointStats, Expect, FrameReceiver, FrameSender, TransportError,
+    Channel, Connection, Endpoint, EndpointStats, Expect, FrameReceiver, FrameSender, HostPort, Resolver,
+    TransportError,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc};
@@ -45,6 +47,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(320);
 /// One attempt to connect. Shorter than the transport's own: a server that starts meanwhile is found sooner by a
 /// new attempt than by the old one's repetitions, which come ever more slowly.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Different errors of one outage that are logged at level info.
+const ERRORS_LOGGED_MAX: usize = 8;
 /// Answers that wait for a peer that this server has no link to.
 const ANSWERS_MAX: usize = 16;
 /// A channel must say what it is for within this time.
@@ -186,6 +190,15 @@ impl Network {
     /// Counters of the socket.
     pub(super) fn transport(&self) -> EndpointStats {
         self.inner.endpoint.stats()
+    }
+
+    /// Where `peer` is now, if it is known by a host name: the address that answered last, else what the name resolves to.
+    /// This server itself is where it listens.
+    pub(super) fn resolved_address(&self, peer: PeerId) -> Option<SocketAddr> {
+        if peer == self.inner.me {
+            return Some(self.inner.endpoint.local_addr()).filter(|local| !local.ip().is_unspecified());
+        }
+        lock(&self.inner.links).get(&peer).and_then(|link| *lock(&link.queue.resolved))
     }
 
     /// The connection to a peer, for a snapshot.
@@ -398,6 +411,8 @@ impl Link {
 #[derive(Default)]
 struct Queue {
     addresses: Vec<String>,
+    /// See [`Network::resolved_address`].
+    resolved: Mutex<Option<SocketAddr>>,
     state: Mutex<QueueState>,
     filled: Notify,
     nudge: Notify,
@@ -458,26 +473,45 @@ struct Dialer {
 impl Dialer {
     async fn run(self) {
         let mut backoff = BACKOFF_MIN;
-        let mut was_told = false;
-        for address in self.queue.addresses.iter().cycle() {
-            match self.connect(address).await {
-                Ok((sender, answers)) => {
-                    tracing::debug!("Connected to metadata server {}.", self.peer);
-                    was_told = false;
-                    let since = Instant::now();
-                    let answers = tokio::spawn(read_answers(self.peer, answers, self.events.clone()));
-                    let lost = self.pump(sender).await;
-                    answers.abort();
-                    tracing::info!("Lost the connection to metadata server {}: {lost}.", self.peer);
-                    if self.events.send(NetworkEvent::Disconnected { peer: self.peer }).await.is_err() {
-                        return;
+        let given: Vec<HostPort> = self.queue.addresses.iter().filter_map(|text| text.parse().ok()).collect();
+        let resolver = Resolver::new(given.iter().cloned());
+        let mut logged = BTreeSet::new();
+        let mut has_connected = false;
+        let mut turn = 0;
+        loop {
+            let candidates: Vec<_> =
+                given.iter().filter_map(HostPort::literal).chain(resolver.addresses()).collect();
+            let mut errors: Vec<String> = resolver.errors().iter().map(ToString::to_string).collect();
+            if !has_connected {
+                *lock(&self.queue.resolved) = candidates.first().copied();
+            }
+            // There is none until the first lookup has succeeded.
+            if let Some(&address) = candidates.get(turn % candidates.len().max(1)) {
+                match self.connect(address).await {
+                    Ok((sender, answers)) => {
+                        tracing::debug!("Connected to metadata server {}.", self.peer);
+                        *lock(&self.queue.resolved) = Some(address);
+                        has_connected = true;
+                        logged.clear();
+                        let since = Instant::now();
+                        let answers = tokio::spawn(read_answers(self.peer, answers, self.events.clone()));
+                        let lost = self.pump(sender).await;
+                        answers.abort();
+                        tracing::info!("Lost the connection to metadata server {}: {lost}.", self.peer);
+                        if self.events.send(NetworkEvent::Disconnected { peer: self.peer }).await.is_err() {
+                            return;
+                        }
+                        backoff = if since.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { backoff };
                     }
-                    backoff = if since.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { backoff };
+                    Err(error) => errors.push(error.to_string()),
                 }
-                Err(error) if was_told => tracing::debug!("Still no metadata server {}: {error}.", self.peer),
-                Err(error) => {
+                turn += 1;
+            }
+            for error in errors {
+                if logged.len() < ERRORS_LOGGED_MAX && logged.insert(error.clone()) {
                     tracing::info!("Cannot reach metadata server {}: {error}. Trying on.", self.peer);
-                    was_told = true;
+                } else {
+                    tracing::debug!("Still no metadata server {}: {error}.", self.peer);
                 }
             }
             tokio::select! {
@@ -488,24 +522,16 @@ impl Dialer {
     }
 
     /// Opens the connection and the channel.
-    async fn connect(&self, address: &str) -> Result<(FrameSender, FrameReceiver), String> {
+    async fn connect(&self, address: SocketAddr) -> Result<(FrameSender, FrameReceiver), TransportError> {
         let attempt = async {
-            let mut resolved = tokio::net::lookup_host(address)
-                .await
-                .map_err(|error| format!("cannot resolve its address {address}: {error}"))?;
-            let socket =
-                resolved.next().ok_or_else(|| format!("its address {address} resolves to nothing"))?;
-            let expect = Expect::server(Role::Metadata, self.peer.0);
-            let connected = self.endpoint.connect(socket, expect).await;
-            let connection = connected.map_err(|error| error.to_string())?;
-            let channel =
-                connection.open_channel(channel_kind::ZAB).await.map_err(|error| error.to_string())?;
-            let (mut sender, receiver) = channel.split();
-            sender.send(&self.hello, Bytes::new()).await.map_err(|error| error.to_string())?;
+            let connection =
+                self.endpoint.connect(address, Expect::server(Role::Metadata, self.peer.0)).await?;
+            let (mut sender, receiver) = connection.open_channel(channel_kind::ZAB).await?.split();
+            sender.send(&self.hello, Bytes::new()).await?;
             Ok((sender, receiver))
         };
-        let timed_out = || format!("{address} did not answer within {CONNECT_TIMEOUT:?}");
-        timeout(CONNECT_TIMEOUT, attempt).await.map_err(|_| timed_out())?
+        let timed_out = TransportError::Unanswered { address, waited: CONNECT_TIMEOUT };
+        timeout(CONNECT_TIMEOUT, attempt).await.map_err(|_| timed_out)?
     }
 
     /// Sends until the connection is lost, and says why it was.
