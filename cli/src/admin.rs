@@ -34,7 +34,7 @@ impl Admin {
         let client = arguments.resolve(&["admin", "client"])?;
         let identity = Identity::load(&client.identity)
             .with_context(|| format!("cannot use the certificate in {}", client.identity.display()))?;
-        let endpoint = mount::bind(&client.metadata, identity)?;
+        let endpoint = mount::bind(&client.metadata, identity)?.with_resolver(client.resolver);
         Ok(Self { endpoint, metadata: client.metadata })
     }
 
@@ -43,9 +43,13 @@ impl Admin {
         &self.metadata
     }
 
+    fn candidates(&self) -> Vec<SocketAddr> {
+        self.endpoint.candidates(&self.metadata)
+    }
+
     /// The leader's answer.
     pub(crate) async fn ask(&self, request: &MetaRequest) -> anyhow::Result<MetaReply> {
-        ask_leader(&self.endpoint, &self.metadata, request, PATIENCE).await.map_err(|why| anyhow!(why))
+        ask_leader(&self.endpoint, &self.candidates(), request, PATIENCE).await.map_err(|why| anyhow!(why))
     }
 
     /// From now on the servers of `servers` are asked, too.
@@ -62,7 +66,7 @@ impl Admin {
     /// caller bounds the wait.
     pub(crate) async fn settled_after(&self, version: u64) -> Option<MetadataServers> {
         let mut asking = JoinSet::new();
-        for address in self.metadata.iter().copied() {
+        for address in self.candidates() {
             let endpoint = self.endpoint.clone();
             asking.spawn_local(async move {
                 loop {
@@ -80,11 +84,11 @@ impl Admin {
 
     /// Begins a backup.
     pub(crate) async fn backup(&self) -> anyhow::Result<BackupRows> {
-        BackupRows::begin(&self.endpoint, &self.metadata, PATIENCE).await.map_err(|why| anyhow!(why))
+        BackupRows::begin(&self.endpoint, &self.candidates(), PATIENCE).await.map_err(|why| anyhow!(why))
     }
 
     /// The state as the leader sees it.
     pub(crate) async fn status(&self) -> anyhow::Result<ClusterStatus> {
-        ask_cluster(&self.endpoint, &self.metadata, PATIENCE).await.map_err(|why| anyhow!(why))
+        ask_cluster(&self.endpoint, &self.candidates(), PATIENCE).await.map_err(|why| anyhow!(why))
     }
 }

@@ -1,9 +1,11 @@
 //! What every command that acts as a client takes: which cluster, and as whom.
 
-use crate::cluster_file::ClusterFile;
+use crate::address::Seeds;
+use crate::cluster_file::{ClusterFile, ServerEntry};
 use anyhow::{Context as _, bail};
 use clap::Args;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use protocol::transport::{HostPort, Resolver};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Which cluster, and as whom.
@@ -25,6 +27,10 @@ pub(crate) struct ClientArguments {
 pub(crate) struct ClientOf {
     /// Addresses of metadata servers.
     pub(crate) metadata: Vec<SocketAddr>,
+    /// Resolves their host names again on reconnect.
+    pub(crate) resolver: Resolver,
+    /// The data servers of the cluster file, if one was read.
+    pub(crate) data: Vec<ServerEntry<HostPort>>,
     /// The identity directory, absolute.
     pub(crate) identity: PathBuf,
 }
@@ -33,15 +39,28 @@ impl ClientArguments {
     /// Finds addresses and certificate. `roles` are sub-directories of the cluster's directory, in order of
     /// preference.
     pub(crate) fn resolve(&self, roles: &[&str]) -> anyhow::Result<ClientOf> {
-        let metadata = match (&self.dir, self.metadata.as_slice()) {
-            (Some(dir), []) => ClusterFile::load(&dir.join("cluster.json"))?.metadata_addresses(),
+        let (client, warnings) = self.resolve_with_warnings(roles)?;
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Ok(client)
+    }
+
+    /// As [`Self::resolve`], but returns the warnings about the cluster file and the names instead of logging them.
+    pub(crate) fn resolve_with_warnings(&self, roles: &[&str]) -> anyhow::Result<(ClientOf, Vec<String>)> {
+        let (given, data, mut warnings) = match (&self.dir, self.metadata.as_slice()) {
+            (Some(dir), []) => {
+                let (file, warnings) = ClusterFile::read_with_warnings(&dir.join("cluster.json"))?;
+                (file.metadata_addresses(), file.data, warnings)
+            }
             (None, []) => {
                 bail!("say which cluster: --dir CLUSTERDIR, or --metadata HOST:PORT[,…] --identity DIR")
             }
             (_, names) => {
-                names.iter().map(|name| address_of(name)).collect::<anyhow::Result<Vec<_>>>()?.concat()
+                (names.iter().map(|name| name.parse()).collect::<Result<_, _>>()?, Vec::new(), Vec::new())
             }
         };
+        let seeds = Seeds::resolve(&given);
+        seeds.ensure_any()?;
+        warnings.extend(seeds.warnings());
         let identity = match (&self.identity, &self.dir) {
             (Some(identity), _) => identity.clone(),
             (None, Some(dir)) => identity_in(dir, roles)?,
@@ -49,7 +68,7 @@ impl ClientArguments {
         };
         let identity = std::path::absolute(&identity)
             .with_context(|| format!("cannot resolve the path {}", identity.display()))?;
-        Ok(ClientOf { metadata, identity })
+        Ok((ClientOf { metadata: seeds.addresses, resolver: seeds.resolver, data, identity }, warnings))
     }
 }
 
@@ -62,11 +81,4 @@ fn identity_in(dir: &Path, roles: &[&str]) -> anyhow::Result<PathBuf> {
             bail!("there is no certificate in {}; 'zabfs cert issue' makes one", tried.join(" or "))
         }
     }
-}
-
-fn address_of(name: &str) -> anyhow::Result<Vec<SocketAddr>> {
-    let found = name
-        .to_socket_addrs()
-        .with_context(|| format!("cannot resolve the address '{name}'; it must be HOST:PORT"))?;
-    Ok(found.collect())
 }

@@ -1,13 +1,14 @@
 //! `zabfs data-server`.
 
+use crate::address::{self, Seeds};
 use crate::cluster_file::ClusterFile;
-use crate::runtime;
+use crate::{file_system, runtime};
 use anyhow::Context as _;
 use clap::Args;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
-use protocol::DataServerId;
-use std::net::SocketAddr;
+use protocol::transport::{HostPort, address_warnings};
+use protocol::{DataServerId, units};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -26,45 +27,51 @@ pub(crate) struct DataServerCommand {
     /// Directory with ca.pem, cert.pem and key.pem [default: DIR/tls]
     #[arg(long)]
     identity: Option<PathBuf>,
-    /// Where to listen [default: the cluster file's address for this number]
+    /// Where to listen, HOST:PORT [default: the cluster file's address for this number]
     #[arg(long)]
-    listen: Option<SocketAddr>,
+    listen: Option<HostPort>,
     /// Failure domain: replicas go to different ones [default: data-ID, so that each server counts as a host]
     #[arg(long)]
     host: Option<String>,
-    /// Bytes that it may hold [default: what the file system has free]
-    #[arg(long)]
+    /// Bytes that it may hold, or a size such as 10G [default: what the file system has free]
+    #[arg(long, value_parser = units::bytes::<u64>)]
     capacity: Option<u64>,
     /// Seconds of silence after which the cluster takes this server for dead
-    #[arg(long, default_value_t = DataServerConfig::SESSION_TIMEOUT_MS_DEFAULT / 1000)]
+    #[arg(long, default_value_t = DataServerConfig::SESSION_TIMEOUT_MS_DEFAULT / 1000, value_parser = units::seconds::<u32>)]
     session_timeout: u32,
     /// File that identifies the running kernel: if it changed, unsynced writes may be lost
     #[arg(long, env = "ZABFS_BOOT_ID", default_value = DataServerConfig::BOOT_ID_DEFAULT, hide = true)]
     boot_id: PathBuf,
     /// Memory of the chunk store in MiB: what is not in the index yet, and a cache of the index
-    #[arg(long, default_value_t = DataServerConfig::STORE_MEMORY_BYTES_DEFAULT >> 20, value_name = "MIB")]
+    #[arg(long, default_value_t = DataServerConfig::STORE_MEMORY_BYTES_DEFAULT >> 20, value_name = "MIB", value_parser = units::mebibytes::<usize>)]
     store_memory: usize,
     /// Compare the copies of each placement group this often; 0 for never by itself
-    #[arg(long, default_value_t = ScrubIntervals::default().light_s, value_name = "SECONDS")]
+    #[arg(long, default_value_t = ScrubIntervals::default().light_s, value_name = "SECONDS", value_parser = units::seconds::<u64>)]
     scrub_interval: u64,
     /// Read every block of every copy this often; 0 for never by itself
-    #[arg(long, default_value_t = ScrubIntervals::default().deep_s, value_name = "SECONDS")]
+    #[arg(long, default_value_t = ScrubIntervals::default().deep_s, value_name = "SECONDS", value_parser = units::seconds::<u64>)]
     deep_scrub_interval: u64,
 }
 
 impl DataServerCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let cluster = ClusterFile::load(&self.cluster)?;
+        let cluster = ClusterFile::read(&self.cluster)?;
         let listen = self.listen.or_else(|| cluster.data_address(self.id)).with_context(|| {
             format!("{} names no data server {}: give --listen ADDRESS:PORT", self.cluster.display(), self.id)
         })?;
+        let listen = address::to_listen_on(&listen)?;
+        let seeds = Seeds::resolve(&cluster.metadata_addresses());
+        let servers = cluster.literal_addresses_with(format!("data server {}", self.id), listen);
+        for warning in seeds.warnings().into_iter().chain(address_warnings(&servers)) {
+            tracing::warn!("{warning}");
+        }
         let config = DataServerConfig {
             id: DataServerId(self.id),
             identity: self.identity.unwrap_or_else(|| self.dir.join("tls")),
             dir: self.dir.join("store"),
             listen,
-            metadata: cluster.metadata_addresses(),
+            metadata: seeds.addresses,
             host: self.host.unwrap_or_else(|| format!("data-{}", self.id)),
             capacity_bytes: self.capacity,
             session_timeout_ms: self.session_timeout.saturating_mul(1000),
@@ -74,13 +81,42 @@ impl DataServerCommand {
         };
         std::fs::create_dir_all(&config.dir)
             .with_context(|| format!("cannot make the store's directory {}", config.dir.display()))?;
+        file_system::warn_if_unsupported(&config.dir);
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         runtime::block_on_local(async {
-            data_server::server::run(config, ready, runtime::termination())
+            data_server::server::run_with_resolver(config, seeds.resolver, ready, runtime::termination())
                 .await
                 .context("the data server stopped")
         })?;
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        command: DataServerCommand,
+    }
+
+    #[test]
+    fn flags_take_units_and_bare_numbers() {
+        for flags in [
+            "--capacity 10GiB --session-timeout 30s --store-memory 1G --scrub-interval 5m --deep-scrub-interval 1h",
+            "--capacity 10737418240 --session-timeout 30 --store-memory 1024 --scrub-interval 300 --deep-scrub-interval 3600",
+        ] {
+            let line = format!("zabfs --dir d --cluster c --id 1 {flags}");
+            let command = Line::try_parse_from(line.split(' ')).unwrap().command;
+            assert_eq!((command.capacity, command.store_memory), (Some(10 << 30), 1024));
+            assert_eq!(
+                (command.session_timeout, command.scrub_interval, command.deep_scrub_interval),
+                (30, 300, 3600)
+            );
+        }
     }
 }

@@ -2,14 +2,16 @@
 
 use crate::cluster_file::ClusterFile;
 use crate::init_command::InitCommand;
-use crate::runtime;
-use anyhow::{Context as _, bail};
+use crate::{file_system, runtime};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
 use fs_client::mount_options::MountConfig;
 use metadata_server::MetadataServerConfig;
+use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId};
+use std::fs::{File, TryLockError};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -53,19 +55,40 @@ impl DevCommand {
             (None, Some(temporary)) => temporary.0.clone(),
             (None, None) => bail!("no directory for the cluster"),
         };
+        let lock = lock_directory(&dir)?;
         if !dir.join("cluster.json").exists() {
+            ensure!(lock.is_some(), "another 'zabfs dev' is creating a cluster in {}", escape_path(&dir));
             InitCommand::for_one_machine(dir.clone(), free_ports()?).create()?;
         }
-        let mut config = MountConfig::new(
-            ClusterFile::load(&dir.join("cluster.json"))?.metadata_addresses(),
-            dir.join("client/tls"),
-            mountpoint.clone(),
-        );
+        let cluster = ClusterFile::load(&dir.join("cluster.json"))?;
+        let mut config =
+            MountConfig::new(cluster.metadata_addresses(), dir.join("client/tls"), mountpoint.clone());
         self.options.iter().try_for_each(|options| config.apply(options))?;
-        let servers = Servers::start(&dir)?;
+        if lock.is_none() {
+            tracing::warn!(
+                "another 'zabfs dev' is already running the cluster in {}: this one starts no servers, and its mount \
+                 works only while the other runs. Use another --dir for a separate cluster",
+                escape_path(&dir)
+            );
+            return serve(config, &dir, started).map(|()| ExitCode::SUCCESS);
+        }
+        file_system::warn_if_unsupported(&dir);
+        let servers = Servers::start(&dir, &cluster)?;
         let result = serve(config, &dir, started);
         let stopped = servers.stop();
         result.and(stopped).map(|()| ExitCode::SUCCESS)
+    }
+}
+
+/// Creates and locks the cluster's directory. `None` if another `zabfs dev` holds the lock.
+fn lock_directory(dir: &Path) -> anyhow::Result<Option<File>> {
+    let failed = || format!("cannot use the directory {}", escape_path(dir));
+    std::fs::create_dir_all(dir).with_context(failed)?;
+    let directory = File::open(dir).with_context(failed)?;
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => Ok(None),
+        // NFS does not lock directories. The servers' own locks still protect their data.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
     }
 }
 
@@ -77,9 +100,9 @@ fn serve(config: MountConfig, dir: &Path, started: Instant) -> anyhow::Result<()
             if became_ready.await.is_ok() {
                 println!(
                     "zabfs is mounted on {} after {:.1} s; the cluster is in {}. Ctrl-C ends it.",
-                    mountpoint.display(),
+                    escape_path(&mountpoint),
                     started.elapsed().as_secs_f64(),
-                    dir.display()
+                    escape_path(dir)
                 );
             }
             std::future::pending::<()>().await;
@@ -99,11 +122,10 @@ struct Servers {
 
 impl Servers {
     /// Starts all of them, or none.
-    fn start(dir: &Path) -> anyhow::Result<Self> {
-        let cluster = ClusterFile::load(&dir.join("cluster.json"))?;
+    fn start(dir: &Path, cluster: &ClusterFile) -> anyhow::Result<Self> {
         let (stop, stopping) = watch::channel(false);
         let mut servers = Self { stop, threads: Vec::new() };
-        match servers.start_all(dir, &cluster, &stopping) {
+        match servers.start_all(dir, cluster, &stopping) {
             Ok(()) => Ok(servers),
             Err(error) => {
                 if let Err(other) = servers.stop() {

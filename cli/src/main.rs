@@ -1,5 +1,6 @@
 //! The `zabfs` command.
 
+mod address;
 mod admin;
 mod balance_command;
 mod bench_command;
@@ -10,6 +11,7 @@ mod daemon;
 mod data_command;
 mod data_server_command;
 mod dev_command;
+mod file_system;
 mod fsck_command;
 mod init_command;
 mod logging;
@@ -25,6 +27,7 @@ mod recovery_command;
 mod runtime;
 mod scrub_command;
 mod status_command;
+mod status_probe;
 mod umount_command;
 
 use bench_command::BenchCommand;

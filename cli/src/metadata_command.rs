@@ -4,11 +4,12 @@ use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::metadata_backup_command::{BackupCommand, RestoreCommand};
 use crate::metadata_stat_command::StatCommand;
-use crate::runtime;
+use crate::{address, runtime};
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
-use protocol::MetadataServerId;
 use protocol::meta::{MetaReply, MetaRequest, MetadataChange, MetadataServers};
+use protocol::transport::HostPort;
+use protocol::{MetadataServerId, units};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -52,9 +53,9 @@ pub(crate) struct ListCommand {
 pub(crate) struct AddCommand {
     #[command(flatten)]
     server: ServerCommand,
-    /// Where it listens
+    /// Where it listens, HOST:PORT
     #[arg(value_name = "ADDRESS")]
-    address: SocketAddr,
+    address: HostPort,
 }
 
 /// Let a voter that lost its directory vote with its new one
@@ -64,7 +65,7 @@ pub(crate) struct ReplaceCommand {
     server: ServerCommand,
     /// Where it listens from now on [default: where it did]
     #[arg(long, value_name = "ADDRESS")]
-    address: Option<SocketAddr>,
+    address: Option<HostPort>,
 }
 
 /// One server
@@ -75,7 +76,7 @@ pub(crate) struct ServerCommand {
     /// Number of the metadata server
     id: u32,
     /// Seconds to wait at most until the change can be made, and again until it is on enough disks
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = units::seconds::<u64>)]
     timeout: u64,
 }
 
@@ -96,7 +97,8 @@ impl MetadataCommand {
                 Self::Stat(stat) => stat.run().await?,
                 Self::List(list) => list.run().await?,
                 Self::Add(add) => {
-                    let (id, address) = (MetadataServerId(add.server.id), add.address);
+                    let (id, address) =
+                        (MetadataServerId(add.server.id), address::resolve(&add.address).await?);
                     let is_done = move |now: &MetadataServers| address_of(now, id) == Some(address);
                     add.server.change(MetadataChange::Add { id, address }, is_done).await?;
                     println!("metadata server {id} observes; promote it when it is to vote");
@@ -121,17 +123,22 @@ impl MetadataCommand {
 
 impl ReplaceCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let (id, address) = (MetadataServerId(self.server.id), self.address);
-        let before = self.server.members().await?;
+        let id = MetadataServerId(self.server.id);
+        let address = match &self.address {
+            Some(address) => Some(address::resolve(address).await?),
+            None => None,
+        };
+        let mut admin = Admin::new(&self.server.client)?;
+        let before = members(&admin).await?;
         let moves = address.is_some() && address_of(&before, id) != address;
         if moves {
             let is_done = move |now: &MetadataServers| address_of(now, id) == address;
-            self.server.change(MetadataChange::Replace { id, address }, is_done).await?;
+            self.server.change_through(&mut admin, MetadataChange::Replace { id, address }, is_done).await?;
             println!("metadata server {id} is expected at its new address");
         }
         if votes(&before, id) {
             let change = MetadataChange::Replace { id, address: None };
-            match self.server.change(change, |_| true).await {
+            match self.server.change_through(&mut admin, change, |_| true).await {
                 Err(error) if moves && error.to_string().contains("nothing to replace") => {}
                 other => other?,
             }
@@ -142,14 +149,6 @@ impl ReplaceCommand {
 }
 
 impl ServerCommand {
-    async fn members(&self) -> anyhow::Result<MetadataServers> {
-        let admin = Admin::new(&self.client)?;
-        match admin.ask(&MetaRequest::MetadataServers).await? {
-            MetaReply::MetadataServers(servers) => Ok(servers),
-            _ => bail!(WRONG_KIND),
-        }
-    }
-
     /// Asks for a change until it is made, and waits until it is settled. `is_reached`: the members are as they are to
     /// be, for an answer that was lost.
     async fn change(
@@ -157,9 +156,17 @@ impl ServerCommand {
         change: MetadataChange,
         is_reached: impl Fn(&MetadataServers) -> bool,
     ) -> anyhow::Result<()> {
+        self.change_through(&mut Admin::new(&self.client)?, change, is_reached).await
+    }
+
+    async fn change_through(
+        &self,
+        admin: &mut Admin,
+        change: MetadataChange,
+        is_reached: impl Fn(&MetadataServers) -> bool,
+    ) -> anyhow::Result<()> {
         let (began, patience) = (Instant::now(), Duration::from_secs(self.timeout));
-        let mut admin = Admin::new(&self.client)?;
-        let mut first = self.members().await?.version;
+        let mut first = members(admin).await?.version;
         let mut told: Option<(String, Instant)> = None;
         loop {
             let reply = admin.ask(&MetaRequest::ChangeMetadataServers(change.clone())).await?;
@@ -211,6 +218,13 @@ impl ListCommand {
             println!("{:>4}  {:<22} {:<11} {zxid:>16}", server.id.0, server.address.to_string(), server.role);
         }
         Ok(())
+    }
+}
+
+async fn members(admin: &Admin) -> anyhow::Result<MetadataServers> {
+    match admin.ask(&MetaRequest::MetadataServers).await? {
+        MetaReply::MetadataServers(servers) => Ok(servers),
+        _ => bail!(WRONG_KIND),
     }
 }
 

@@ -1,12 +1,16 @@
 //! `zabfs status`.
 
 use crate::client_arguments::ClientArguments;
-use crate::runtime;
+use crate::{runtime, status_probe};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use fs_client::meta::status::ask_cluster;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
+use protocol::meta::ClusterStatus;
+use protocol::text::escape_message;
+use protocol::units;
+use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,29 +26,51 @@ pub(crate) struct StatusCommand {
     #[arg(long)]
     json: bool,
     /// Seconds to wait for an answer
-    #[arg(long, default_value_t = 5, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = units::seconds::<u64>)]
     wait: u64,
+}
+
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Json<'a> {
+    #[serde(flatten)]
+    status: &'a ClusterStatus,
+    /// No leader answered.
+    stale: bool,
 }
 
 impl StatusCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let client = self.client.resolve(&["admin", "client"])?;
+        let (client, notes) = self.client.resolve_with_warnings(&["admin", "client"])?;
         let identity = Identity::load(&client.identity)
             .with_context(|| format!("cannot use the certificate in {}", client.identity.display()))?;
-        let status = runtime::block_on_local(async {
+        let asked = runtime::block_on_local(async {
             let endpoint = mount::bind(&client.metadata, identity)?;
             let asked = ask_cluster(&endpoint, &client.metadata, Duration::from_secs(self.wait)).await;
+            let findings = match &asked {
+                // Scripts poll the JSON form, which must not wait for every server that has just died.
+                Ok(status) if !self.json => status_probe::run(&endpoint, status, &client.data).await,
+                _ => status_probe::Findings::default(),
+            };
             endpoint.close("the answer is there");
-            asked.map_err(|why| anyhow!(why))
-        })?;
+            Ok((asked.map_err(|why| anyhow!(why))?, findings))
+        });
+        let log = |notes: &[String]| notes.iter().for_each(|note| tracing::warn!("{note}"));
+        let (mut status, findings) = asked.inspect_err(|_| log(&notes))?;
+        status.warnings.extend(findings.problems);
+        let notes = [notes, findings.notes].concat();
         if self.check {
+            // Notes are about this host's files, and do not change the exit code.
+            log(&notes);
             let problems = status.problems();
-            problems.iter().for_each(|problem| println!("{problem}"));
+            problems.iter().for_each(|problem| println!("{}", escape_message(problem)));
             return Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
+        status.warnings.extend(notes);
         if self.json {
-            println!("{}", serde_json::to_string_pretty(&status)?);
+            let stale = status.leader != Some(status.answered_by);
+            println!("{}", serde_json::to_string_pretty(&Json { status: &status, stale })?);
         } else {
             print!("{}", status_text::render(&status));
         }
