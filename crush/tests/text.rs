@@ -117,6 +117,42 @@ fn weights_go_through_a_32_bit_float() {
     assert_eq!(["-1", "inf", "nan", "65536", "1x", ""].map(weight_from_text), [None; 6]);
 }
 
+#[test]
+fn a_byte_order_mark_and_any_line_end_read_the_same() {
+    let text = format!("# begin crush map\n{MAP}");
+    let expected = CrushMap::parse_text(&text).expect("the map is correct");
+    for (start, end) in [("", "\r\n"), ("", "\r"), ("\u{feff}", "\n"), ("\u{feff}", "\r\n")] {
+        let saved = format!("{start}{}", text.replace('\n', end));
+        assert_eq!(CrushMap::parse_text(&saved).as_ref(), Ok(&expected), "{start:?} {end:?}");
+        let error = error_of(&saved.replace("item osd.1", "item osd.9"));
+        assert_eq!((error.line, error.column), (13, 8), "{start:?} {end:?}");
+    }
+}
+
+/// crushtool 16.2.15 reads the two spellings of each row as the same number.
+#[test]
+fn numbers_are_spelled_as_crushtool_allows() {
+    let rows: [(&str, &str, &[&str]); 9] = [
+        ("weight 2.500", "weight 2.5", &["weight +2.5", "weight 002.5", "weight 25e-1", "weight +.25E+1"]),
+        ("weight 2.500", "weight 10", &["weight 1.e1", "weight +10."]),
+        ("weight 2.500", "weight 0", &["weight -0", "weight -0.0", "weight -0.000001", "weight 1e-60"]),
+        ("tries 50", "tries 50", &["tries 050"]),
+        ("hash 0", "hash 0", &["hash 00", "hash -0"]),
+        ("firstn 0", "firstn 0", &["firstn -0"]),
+        ("id -2", "id -10", &["id -010"]),
+        ("id -2", "", &["id -0"]),
+        ("[ 0 1 ]", "[ 0 1 ]", &["[ -0 +1e0 ]"]),
+    ];
+    for (from, plain, spellings) in rows {
+        let read = |to: &str| CrushMap::parse_text(&MAP.replacen(from, to, 1)).expect(to);
+        for spelling in spellings {
+            assert_eq!(read(spelling), read(plain), "{spelling}");
+        }
+    }
+    assert_eq!(["+", "+-1", "-0.001", "-inf", "+nan", "0x10", "2,5"].map(weight_from_text), [None; 7]);
+    assert!(error_after("id -2", "id 0").message.contains("a negative id"));
+}
+
 /// A text near a correct map: lines dropped, doubled, swapped, words replaced.
 fn mangled_map() -> impl Strategy<Value = String> {
     let edit = (0..4u8, any::<prop::sample::Index>(), any::<prop::sample::Index>(), word());

@@ -82,7 +82,8 @@ fn write_fullness(when: &str, fullness: Fullness, out: &mut impl Write) -> io::R
 }
 
 fn read_overrides(path: &Path) -> anyhow::Result<Overrides> {
-    let text = fs::read_to_string(path).with_context(|| format!("read the overrides {}", path.display()))?;
+    let text = fs::read(path).and_then(|bytes| protocol::text::decode(&bytes));
+    let text = text.with_context(|| format!("read the overrides {}", path.display()))?;
     let mut overrides = Overrides::new();
     for (number, line) in (1..).zip(text.lines()) {
         let words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
@@ -97,4 +98,17 @@ fn read_overrides(path: &Path) -> anyhow::Result<Overrides> {
         overrides.entry(group).or_default().push(pair);
     }
     Ok(overrides)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overrides_are_read_with_any_line_end() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, "\u{feff}# moves\r1 2 3\r4 5 6\r\n").expect("written");
+        let expected = Overrides::from([(1, vec![(2, 3)]), (4, vec![(5, 6)])]);
+        assert_eq!(read_overrides(file.path()).expect("overrides"), expected);
+    }
 }

@@ -13,13 +13,18 @@ pub(super) fn tokens(text: &str) -> (Vec<Token<'_>>, Token<'_>) {
     let mut tokens = Vec::new();
     let mut line = 0;
     let mut end = 1;
-    for content in text.split('\n') {
+    for content in lines(text) {
         line += 1;
         end = content.chars().count() as u32 + 1;
         let content = content.split('#').next().unwrap_or_default();
         tokens_of_line(content, line, &mut tokens);
     }
     (tokens, Token { text: "", line, column: end })
+}
+
+/// The lines of a text whose line ends are LF, CRLF or CR, without a byte order mark.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.trim_start_matches('\u{feff}').split("\r\n").flat_map(|part| part.split(['\n', '\r']))
 }
 
 fn tokens_of_line<'a>(content: &'a str, line: u32, tokens: &mut Vec<Token<'a>>) {

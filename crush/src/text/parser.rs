@@ -95,7 +95,9 @@ impl<'a> Parser<'a> {
     /// Consumes a whole number.
     pub(super) fn number<N: FromStr>(&mut self, wanted: &str) -> Result<N, ParseError> {
         let token = self.next(wanted)?;
-        token.text.parse().map_err(|_| unexpected(token, wanted))
+        let negative_zero =
+            token.text.strip_prefix('-').filter(|rest| rest.bytes().all(|digit| digit == b'0'));
+        negative_zero.unwrap_or(token.text).parse().map_err(|_| unexpected(token, wanted))
     }
 
     /// Consumes the name of an existing item; gives its id.

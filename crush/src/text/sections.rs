@@ -81,8 +81,9 @@ impl<'a> Parser<'a> {
             }
         }
         let id = match body.id {
+            // crushtool reads `id -0` as no id.
+            None | Some(0) => self.free_id(),
             Some(id) => id,
-            None => self.free_id(),
         };
         let items = in_position(body.items)?;
         let hash = body.hash.unwrap_or(0);
@@ -127,6 +128,9 @@ impl<'a> Parser<'a> {
             let class = self.next("a device class")?;
             body.class_ids.push((id, class, token));
             return Ok(false);
+        }
+        if id == 0 && !token.text.starts_with('-') {
+            return Err(unexpected(token, "a negative id"));
         }
         Ok(body.id.replace(id).is_some())
     }

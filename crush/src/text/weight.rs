@@ -8,14 +8,13 @@ const FRACTION_DIGITS_MAX: usize = 16;
 /// The 16.16 weight that `crushtool` makes of a decimal: rounded to a 32-bit float, then truncated.
 ///
 /// Going through a 64-bit float would differ in the last bits for many decimals. `None` if the text is not a
-/// decimal from 0 up to but not including 65536; the exponent form `1e1` is allowed.
+/// decimal from 0 up to but not including 65536; a sign and the exponent form `1e1` are allowed, and a
+/// negative number that truncates to 0 is 0.
 pub fn weight_from_text(text: &str) -> Option<u32> {
-    // The standard parser also knows `inf` and `nan`.
-    if !text.starts_with(|c: char| c.is_ascii_digit() || c == '.') {
-        return None;
-    }
     let value: f32 = text.parse().ok()?;
-    (value < 65536.0).then_some((value * WEIGHT_ONE as f32) as u32)
+    let scaled = value * WEIGHT_ONE as f32;
+    // The comparisons also reject `inf` and `nan`, which the standard parser accepts.
+    (scaled > -1.0 && value < 65536.0).then_some(scaled as u32)
 }
 
 /// The shortest decimal of at least three digits that reads back as `weight`; `None` if there is none.

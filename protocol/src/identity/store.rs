@@ -13,6 +13,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use super::certificate::{PROVIDER, expiry, sha256};
 use super::{IdentityError, PeerIdentity};
+use crate::text;
 
 pub(super) const CA_FILE: &str = "ca.pem";
 pub(super) const CERTIFICATE_FILE: &str = "cert.pem";
@@ -60,6 +61,7 @@ impl Identity {
 
     /// The same from the files' contents.
     pub fn from_pem(ca: &str, certificate: &str, key: &str) -> Result<Identity, IdentityError> {
+        let [ca, certificate, key] = [ca, certificate, key].map(text::normalize);
         let ca = certificate_from_pem(ca.as_bytes(), "the authority's certificate")?;
         let certificate = certificate_from_pem(certificate.as_bytes(), "the certificate")?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
@@ -100,6 +102,21 @@ impl Identity {
     }
 }
 
+impl PeerIdentity {
+    /// Whose identity directory `dir` is, by its certificate alone; `None` if it has neither a certificate nor a key.
+    ///
+    /// # Errors
+    /// It has one of the two, and the certificate is missing or damaged.
+    pub fn of_directory(dir: &Path) -> Result<Option<PeerIdentity>, IdentityError> {
+        let path = dir.join(CERTIFICATE_FILE);
+        if !path.exists() && !dir.join(KEY_FILE).exists() {
+            return Ok(None);
+        }
+        let certificate = certificate_from_pem(read_text(&path)?.as_bytes(), "the certificate")?;
+        PeerIdentity::from_certificate(&certificate).map(Some)
+    }
+}
+
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Identity").field("me", &self.me).finish_non_exhaustive()
@@ -119,7 +136,8 @@ pub(super) fn certificate_from_pem(pem: &[u8], what: &str) -> Result<Certificate
 }
 
 pub(super) fn read_text(path: &Path) -> Result<String, IdentityError> {
-    std::fs::read_to_string(path).map_err(|source| file_error("read", path, source))
+    let text = std::fs::read(path).and_then(|bytes| text::decode(&bytes));
+    text.map_err(|source| file_error("read", path, source))
 }
 
 pub(super) fn create_directory(dir: &Path) -> Result<(), IdentityError> {
@@ -209,5 +227,28 @@ mod tests {
         assert!(Identity::from_pem(&one.ca_pem, &one.certificate_pem, &one.key_pem).is_ok());
         assert!(Identity::from_pem(&one.ca_pem, &one.certificate_pem, &two.key_pem).is_err());
         assert!(Identity::from_pem(&one.ca_pem, "no certificate", &one.key_pem).is_err());
+    }
+
+    #[test]
+    fn pem_files_load_however_they_were_saved() {
+        let forms: [fn(&str) -> Vec<u8>; 3] = [
+            |pem| format!("\u{feff}{}", pem.replace('\n', "\r\n")).into(),
+            |pem| pem.trim_end().replace('\n', "\r").into(),
+            |pem| format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ];
+        for form in forms {
+            let dir = tempfile::tempdir().expect("a directory");
+            let save = |name: &str| {
+                let path = dir.path().join(name);
+                std::fs::write(&path, form(&read_text(&path).expect("reads"))).expect("writes");
+            };
+            Authority::create(dir.path(), ClusterId([1; 16])).expect("is made");
+            [CA_FILE, "ca.key"].into_iter().for_each(save);
+            let authority = Authority::open(dir.path()).expect("opens");
+            let issued = authority.issue(Role::Data, "data", 7, &Limits::NONE, HOUR).expect("issues");
+            issued.write_to(dir.path()).expect("writes");
+            [CA_FILE, CERTIFICATE_FILE, KEY_FILE].into_iter().for_each(save);
+            assert_eq!(Identity::load(dir.path()).expect("loads").me().id, 7);
+        }
     }
 }
