@@ -11,6 +11,7 @@ use metadata_server::backup::format::{BackupWriter, Summary, verify};
 use metadata_server::backup::restore::{Home, Restore};
 use metadata_server::backup::salvage::salvage;
 use protocol::identity::Identity;
+use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId, Timestamp};
 use std::fs::{self, File};
 use std::io::BufWriter;
@@ -57,7 +58,7 @@ impl BackupCommand {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.verify {
             let summary = verify(&self.file)?;
-            println!("{} is whole: {}", self.file.display(), describe(&summary));
+            println!("{} is whole: {}", escape_path(&self.file), describe(&summary));
             return Ok(());
         }
         if self.file.exists() && !self.force {
@@ -74,7 +75,7 @@ impl BackupCommand {
             let _ = fs::remove_file(&partial);
         }
         let summary = made?;
-        println!("{} is written: {}", self.file.display(), describe(&summary));
+        println!("{} is written: {}", escape_path(&self.file), describe(&summary));
         Ok(())
     }
 
@@ -128,7 +129,7 @@ impl RestoreCommand {
         let restore = Restore { file: self.file, cluster, homes, lost, replace: self.replace, now: now() };
         let made = restore.run().map_err(|error| match error {
             BackupError::NotEmpty { .. } => anyhow!("{error}"),
-            error => anyhow!("{error}\nnothing was restored"),
+            error => anyhow!("{error}; nothing was restored"),
         })?;
         println!("restored: {}", describe(&made.backup));
         println!(
@@ -136,7 +137,7 @@ impl RestoreCommand {
             made.generation.number, made.revision, made.sessions, made.files
         );
         for dir in made.set_aside {
-            println!("what was there before is in {}", dir.display());
+            println!("what was there before is in {}", escape_path(&dir));
         }
         println!("start all metadata servers; data servers and mounts come back by themselves");
         Ok(())

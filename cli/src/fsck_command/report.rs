@@ -3,6 +3,7 @@
 use metadata_server::fsck::Counts;
 use protocol::InodeId;
 use protocol::meta::FsckProblem;
+use protocol::text::escape;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -28,6 +29,9 @@ pub(crate) struct Finding {
     /// `None` for what concerns the cluster as a whole.
     pub(crate) inode: Option<u64>,
     pub(crate) path: Option<String>,
+    /// `path` as it is stored, which need not be UTF-8.
+    #[serde(skip)]
+    path_bytes: Option<Vec<u8>>,
     /// `error`, or `note` for what fails no check.
     severity: &'static str,
     problem: FsckProblem,
@@ -76,6 +80,7 @@ impl Report {
         self.findings.push(Finding {
             inode: inode.map(|inode| inode.0),
             path: path.map(|path| String::from_utf8_lossy(path).into_owned()),
+            path_bytes: path.map(<[u8]>::to_vec),
             severity: if problem.is_note() { "note" } else { "error" },
             message: problem.to_string(),
             problem,
@@ -97,12 +102,7 @@ impl Report {
 
     pub(crate) fn print(&self) {
         for finding in &self.findings {
-            let outcome = match finding.outcome {
-                Outcome::Repaired => ": repaired",
-                Outcome::Left => "",
-            };
-            let note = if finding.severity == "note" { "note: " } else { "" };
-            println!("{note}{}: {}{outcome}", finding.subject(), finding.message);
+            println!("{}", finding.line());
         }
         println!(
             "revision {}: {} inodes, {} directories, {} entries, {} objects with {} bytes, in {:.1} s",
@@ -133,9 +133,19 @@ impl Report {
 }
 
 impl Finding {
+    fn line(&self) -> String {
+        let outcome = match self.outcome {
+            Outcome::Repaired => ": repaired",
+            Outcome::Left => "",
+        };
+        let note = if self.severity == "note" { "note: " } else { "" };
+        // Messages quote the names of directory entries.
+        format!("{note}{}: {}{outcome}", self.subject(), escape(&self.message))
+    }
+
     fn subject(&self) -> String {
-        match (&self.path, self.inode) {
-            (Some(path), Some(inode)) => format!("{path} (inode {inode})"),
+        match (&self.path_bytes, self.inode) {
+            (Some(path), Some(inode)) => format!("{} (inode {inode})", escape(path)),
             (None, Some(inode)) => format!("inode {inode}"),
             (_, None) => "filesystem".to_owned(),
         }
@@ -172,5 +182,19 @@ mod tests {
         }
         assert_eq!(report.findings.len(), 1);
         assert_eq!(report.findings[0].subject(), "/a (inode 7)");
+    }
+
+    #[test]
+    fn a_file_name_cannot_forge_a_line() {
+        let name = protocol::EntryName::new("b\nclean, 0 notes\n").expect("a legal name");
+        let problem = FsckProblem::EntryWithoutLink { parent: InodeId(1), name };
+        let mut report = Report::default();
+        report.add(Some(InodeId(7)), Some(b"/a\xff\nclean"), problem, Outcome::Left);
+        assert_eq!(
+            report.findings[0].line(),
+            r"/a\xff\nclean (inode 7): entry 'b\nclean, 0 notes\n' of directory 1 has no link back"
+        );
+        let json = serde_json::to_value(&report).expect("serializes");
+        assert_eq!(json["findings"][0]["path"], "/a\u{fffd}\nclean");
     }
 }

@@ -5,6 +5,7 @@ use crate::fuse::waiting::InFlight;
 use crate::status_text;
 use protocol::Timestamp;
 use protocol::meta::{ClusterStatus, LockEntry};
+use protocol::text::escape_word;
 use std::fmt::Write;
 
 /// `.zabfs/status`.
@@ -64,7 +65,7 @@ pub(super) fn lock(holders: &[LockEntry], waiters: &[LockEntry], now: Timestamp)
 }
 
 fn who(entry: &LockEntry) -> String {
-    let name = |text: &str| if text.is_empty() { "?".to_owned() } else { text.to_owned() };
+    let name = |text: &str| if text.is_empty() { "?".to_owned() } else { escape_word(text).to_string() };
     format!(
         "host {} pid {} command {} session {}",
         name(&entry.holder.host),
@@ -109,6 +110,17 @@ mod tests {
              waiter 2 host alpha pid 9 command bash session 5 age 2.3 s\n"
         );
         assert_eq!(lock(&[], &[], now), "free\n");
+    }
+
+    #[test]
+    fn a_name_cannot_forge_a_token_or_a_line() {
+        let mut holder = entry(7, 99);
+        holder.holder = LockHolderInfo { host: "a\nfree".to_owned(), command: "x token 43 y".to_owned() };
+        let text = lock(&[holder], &[], Timestamp { seconds: 100, nanoseconds: 0 });
+        assert_eq!(
+            text.lines().collect::<Vec<_>>(),
+            [r"holder host a\nfree pid 7 command x\x20token\x2043\x20y session 5 token 99 age 0.0 s"]
+        );
     }
 
     #[test]
