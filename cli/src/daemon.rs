@@ -1,8 +1,11 @@
 //! A command that goes on in the background once it is ready.
 //!
-//! The command starts itself again as a child in a session of its own, and waits. The child says "ready" on its
+//! The command starts itself again as a child, and waits. The child says "ready" on its
 //! standard output, or ends with a sentence on standard error; either way the parent ends then, with the child's
 //! exit code if that ended. A new process rather than a fork: nothing of the parent's threads or locks is inherited.
+//!
+//! The child stays in the caller's process group until it is ready. autofs recognises its daemon by process group: any
+//! other process that touches the mountpoint waits for the automount, which would be waiting for the child.
 
 use anyhow::Context as _;
 use std::fs::{File, OpenOptions};
@@ -26,10 +29,14 @@ pub(crate) enum Process {
 /// The process in the background.
 pub(crate) struct Child(());
 
+/// Whether this process was started by [`start`].
+pub(crate) fn is_child() -> bool {
+    std::env::var_os(CHILD).is_some()
+}
+
 /// Splits in two.
 pub(crate) fn start() -> anyhow::Result<Process> {
-    if std::env::var_os(CHILD).is_some() {
-        detach();
+    if is_child() {
         return Ok(Process::Child(Child(())));
     }
     let program = std::env::current_exe().context("cannot find this program's own file")?;
@@ -56,8 +63,9 @@ pub(crate) fn start() -> anyhow::Result<Process> {
 }
 
 impl Child {
-    /// Lets the parent go. From now on standard error goes to `log`, or nowhere if that cannot be opened.
+    /// Starts a new session and lets the parent go. From now on standard error goes to `log`, or nowhere if that cannot be opened.
     pub(crate) fn ready(self, log: &Path) -> anyhow::Result<()> {
+        detach();
         let null = OpenOptions::new().write(true).open("/dev/null").context("cannot open /dev/null")?;
         let log = match OpenOptions::new().create(true).append(true).open(log) {
             Ok(file) => file,

@@ -1,12 +1,24 @@
 //! `zabfs mount`.
 
 use crate::client_arguments::ClientArguments;
-use crate::{daemon, runtime};
-use anyhow::Context as _;
+use crate::daemon;
+use crate::runtime::{self, Termination};
+use anyhow::{Context as _, bail};
 use clap::Args;
-use fs_client::mount_options::MountConfig;
+use fs_client::mount_flags::FlagChanges;
+use fs_client::mount_options::{MountConfig, OptionList};
+use fs_client::remount;
+use protocol::text::escape;
+use protocol::transport::Resolver;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::ExitCode;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// A new mount serves no request until its flags are set, so that `sync` covers the first write. Past this time it
+/// serves anyway, in case the remount waits for a process that waits for the mount.
+const FLAGS_HEAD_START: Duration = Duration::from_secs(2);
 
 /// Mount a cluster; returns when the mount is ready and goes on in the background
 #[derive(Debug, Args)]
@@ -14,10 +26,14 @@ pub(crate) struct MountCommand {
     #[command(flatten)]
     client: ClientArguments,
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
-    /// session_timeout=SECONDS, subtree=/PATH, noallow_other, nosuid, nodev, noexec
+    /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, noallow_other, and the generic options of mount(8) such as
+    /// nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
-    /// Stay in the foreground until the mount is taken away, or SIGTERM or SIGINT
+    /// Ignore unknown options, with a warning
+    #[arg(long, short)]
+    sloppy: bool,
+    /// Stay in the foreground until the mount is taken away, or SIGTERM, SIGINT or SIGHUP
     #[arg(long, short)]
     foreground: bool,
     /// Where the background process logs [default: /var/log/zabfs-mount-MOUNTPOINT.log]
@@ -30,6 +46,11 @@ pub(crate) struct MountCommand {
 impl MountCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let options = OptionList::new(self.options.iter().map(String::as_str), self.sloppy);
+        if options.is_remount() {
+            print_warnings(&remount::remount(&self.mountpoint, &options)?);
+            return Ok(ExitCode::SUCCESS);
+        }
         let client = self.client.resolve(&["client", "admin"])?;
         let mountpoint = std::path::absolute(&self.mountpoint)
             .with_context(|| format!("cannot resolve the mountpoint {}", self.mountpoint.display()))?;
@@ -38,39 +59,77 @@ impl MountCommand {
             // By which mount(8) knows that a line of fstab is mounted.
             config.options.source = std::path::absolute(dir)?.display().to_string();
         }
-        self.options.iter().try_for_each(|options| config.apply(options))?;
+        let remainder = options.for_mount(&mut config)?;
+        if !daemon::is_child() {
+            print_warnings(&remainder.warnings);
+        }
         let log_file = self.log_file.unwrap_or_else(|| default_log_file(&mountpoint));
         if self.foreground {
-            return serve(config, || Ok(()));
+            return serve(config, client.resolver, remainder.flags, || Ok(()));
         }
         match daemon::start()? {
             daemon::Process::Parent(exit) => Ok(exit),
-            daemon::Process::Child(child) => serve(config, move || child.ready(&log_file)),
+            daemon::Process::Child(child) => {
+                serve(config, client.resolver, remainder.flags, move || child.ready(&log_file))
+            }
         }
     }
 }
 
-fn serve(config: MountConfig, is_ready: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<ExitCode> {
+fn print_warnings(warnings: &[String]) {
+    warnings.iter().for_each(|warning| eprintln!("zabfs: warning: {}", escape(warning)));
+}
+
+fn serve(
+    config: MountConfig,
+    resolver: Resolver,
+    flags: FlagChanges,
+    is_ready: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<ExitCode> {
     // Before any other thread exists.
     if let Err(error) = fs_client::fuse::mount::set_io_flusher() {
         tracing::debug!(%error, "not marked as a process that writes file systems back");
     }
+    let mountpoint = config.mountpoint.clone();
     runtime::block_on_local(async {
-        let (ready, became_ready) = tokio::sync::oneshot::channel();
-        let announcing = async {
-            if became_ready.await.is_ok()
-                && let Err(error) = is_ready()
-            {
+        // Before mount(2): a signal's default action would leave a dead mount.
+        let mut termination = Termination::catch();
+        let (ready, became_ready) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let shutdown = async { drop(stopped.await) };
+        let mut running = pin!(fs_client::mount::run_with_resolver(config, resolver, ready, shutdown));
+        tokio::select! {
+            biased;
+            ended = &mut running => return Ok(ended?),
+            Ok(()) = became_ready => {}
+            () = termination.received() => bail!("stopped by a signal before the mount was ready"),
+        }
+        let flags_set = tokio::select! {
+            set = set_flags(mountpoint, flags) => set,
+            ended = async { tokio::time::sleep(FLAGS_HEAD_START).await; running.as_mut().await } => return Ok(ended?),
+        };
+        if flags_set.is_ok() {
+            if let Err(error) = is_ready() {
                 tracing::warn!("nobody learned that the mount is ready: {error:#}");
             }
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            ended = fs_client::mount::run(config, ready, runtime::termination()) => Ok(ended?),
-            () = announcing => Ok(()),
+            tokio::select! {
+                ended = &mut running => return Ok(ended?),
+                () = termination.received() => {}
+            }
         }
+        drop(stop);
+        running.await?;
+        flags_set
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Sets the flags that a [`MountConfig`] cannot carry on the new mount.
+async fn set_flags(mountpoint: PathBuf, flags: FlagChanges) -> anyhow::Result<()> {
+    if flags != FlagChanges::default() {
+        tokio::task::spawn_blocking(move || remount::set_flags(&mountpoint, flags)).await??;
+    }
+    Ok(())
 }
 
 fn default_log_file(mountpoint: &Path) -> PathBuf {

@@ -1,8 +1,9 @@
 //! The runtime that every long-running command uses: one thread, local tasks.
 
+use std::task::Poll;
 use std::time::Duration;
 use tokio::runtime::{Builder, LocalOptions};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What is still being done on other threads when everything else has ended is waited for so long: reading from a disk
 /// that does not answer, say.
@@ -31,15 +32,40 @@ pub(crate) fn end_on_panic() {
     }));
 }
 
-/// Ends at the first SIGTERM or SIGINT.
+/// Ends at the first SIGTERM, SIGINT or SIGHUP.
 pub(crate) async fn termination() {
-    let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        tracing::warn!("signals cannot be caught: only a kill ends this process");
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = term.recv() => {}
-        _ = int.recv() => {}
+    Termination::catch().received().await;
+}
+
+/// The signals that ask a process to stop. They are caught from the moment this value is made.
+pub(crate) struct Termination(Vec<Signal>);
+
+impl Termination {
+    /// Catches SIGTERM, SIGINT and, unless it is ignored as under nohup(1), SIGHUP.
+    pub(crate) fn catch() -> Self {
+        let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
+        let kinds = [SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup);
+        let signals = kinds.filter_map(|kind| {
+            signal(kind).inspect_err(|error| tracing::warn!(?kind, %error, "cannot catch a signal")).ok()
+        });
+        Self(signals.collect())
+    }
+
+    /// Waits for the next of them.
+    pub(crate) async fn received(&mut self) {
+        std::future::poll_fn(|context| {
+            let received = self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
+            if received { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
+
+#[allow(unsafe_code, reason = "sigaction(2) has no safe wrapper in our dependencies")]
+fn is_ignored(signal: libc::c_int) -> bool {
+    // SAFETY: all zeros is a valid `sigaction`, and with a null new action the call only writes to it.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
 }

@@ -8,6 +8,7 @@
 //! | [`special`] | the directory `.zabfs` |
 //! | [`fuse`] | the kernel's edge: mount, requests, replies |
 //! | [`mount`], [`mount_options`] | one mount from start to end; how it is asked for |
+//! | [`mount_flags`], [`remount`] | the options that the kernel implements; changing them on a live mount |
 //! | [`status_text`] | the state of the cluster as text |
 //!
 //! Everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
@@ -20,8 +21,10 @@ pub mod fuse;
 pub mod map_holder;
 pub mod meta;
 pub mod mount;
+pub mod mount_flags;
 pub mod mount_options;
 mod os;
+pub mod remount;
 pub mod sequence;
 pub mod special;
 pub mod status_text;

@@ -1,6 +1,8 @@
 //! How a mount is asked for, and the text after `-o`. Pure.
 
 use crate::fuse::MountOptions;
+use crate::mount_flags::FlagChanges;
+use protocol::units;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +12,10 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
     Duration::from_millis(protocol::meta::SESSION_TIMEOUT_MS_DEFAULT as u64);
 /// A mount is given up if no metadata server leads within this time.
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Options that a remount cannot change.
+const FIXED_AT_MOUNT: [&str; 7] =
+    ["timeout", "session_timeout", "subtree", "read_ahead", "allow_other", "noallow_other", "fsname"];
 
 /// Everything that a mount needs to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +40,8 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, allow_other, noallow_other, suid, nosuid, dev, nodev, exec, noexec"
+         subtree=/PATH, read_ahead=KIB, allow_other, noallow_other, fsname=NAME, and the generic options of \
+         mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
     /// A value that makes no sense.
@@ -65,7 +72,7 @@ impl MountConfig {
     /// # Errors
     /// The first option that is not known or has a wrong value.
     pub fn apply(&mut self, text: &str) -> Result<(), OptionError> {
-        text.split(',').filter(|option| !option.is_empty()).try_for_each(|option| self.apply_one(option))
+        split(text).try_for_each(|option| self.apply_one(option))
     }
 
     fn apply_one(&mut self, option: &str) -> Result<(), OptionError> {
@@ -93,23 +100,127 @@ impl MountConfig {
             }
             ("session_timeout", value) => self.session_timeout = seconds(option, value, 1..=300)?,
             ("read_ahead", value) => {
-                options.read_ahead_kib = value.and_then(|value| value.parse().ok()).ok_or_else(|| {
-                    OptionError::Value { option: option.to_owned(), wanted: "a number of KiB" }
-                })?;
+                let kib = value.and_then(|value| units::size_in(value, units::KIB).ok());
+                let wanted = "a number of KiB, or a size such as 4M";
+                options.read_ahead_kib =
+                    kib.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?;
             }
+            ("default_permissions", None) => options.default_permissions = true,
+            ("fsname", Some(name)) => options.source = name.to_owned(),
             ("subtree", Some(path)) if path.starts_with('/') => self.subtree = path.to_owned(),
             ("subtree", _) => {
                 let wanted = "an absolute path in the cluster";
                 return Err(OptionError::Value { option: option.to_owned(), wanted });
             }
             // For mount(8), fstab and systemd; they mean nothing here.
-            ("defaults" | "_netdev" | "nofail" | "auto" | "noauto" | "user" | "nouser" | "users", None)
-            | ("relatime" | "noatime" | "nodiratime" | "strictatime" | "async", None) => {}
-            (name, _) if name.starts_with("x-") => {}
+            ("defaults" | "_netdev" | "nofail" | "auto" | "noauto" | "bootwait" | "nobootwait", None)
+            | ("nouser" | "users" | "nousers" | "owner" | "noowner" | "group" | "nogroup", None)
+            | ("user" | "comment" | "helper" | "uhelper", _)
+            | ("silent" | "loud" | "iversion" | "noiversion" | "nomand" | "nonempty", None)
+            | ("relatime" | "noatime" | "nodiratime" | "strictatime" | "async", None)
+            | ("subtype", Some("zabfs")) => {}
+            (name, _) if name.starts_with("x-") || name.starts_with("X-") => {}
+            // Every change of a directory is on stable storage before it returns.
+            ("dirsync", None) => {}
             _ => return Err(OptionError::Unknown(option.to_owned())),
         }
         Ok(())
     }
+}
+
+/// The `-o` options of a command line. Besides what [`MountConfig::apply`] takes, they may be `remount` and any flag that
+/// the kernel implements.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OptionList<'a> {
+    options: Vec<&'a str>,
+    sloppy: bool,
+}
+
+/// What an [`OptionList`] asks for beyond a [`MountConfig`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Remainder {
+    /// For [`set_flags`](crate::remount::set_flags).
+    pub flags: FlagChanges,
+    /// One message for each option that has no effect.
+    pub warnings: Vec<String>,
+}
+
+impl<'a> OptionList<'a> {
+    /// Takes the text after each `-o`. With `sloppy`, unknown options are warnings instead of errors.
+    pub fn new(texts: impl IntoIterator<Item = &'a str>, sloppy: bool) -> Self {
+        Self { options: texts.into_iter().flat_map(split).collect(), sloppy }
+    }
+
+    /// Whether it asks to change an existing mount.
+    pub fn is_remount(&self) -> bool {
+        self.options.contains(&"remount")
+    }
+
+    /// Applies the options of a new mount.
+    ///
+    /// # Errors
+    /// The first option that is not known or has a wrong value.
+    pub fn for_mount(&self, config: &mut MountConfig) -> Result<Remainder, OptionError> {
+        let mut remainder = Remainder::default();
+        for option in &self.options {
+            if FlagChanges::is_in_mount_options(option) || !remainder.flags.apply(option) {
+                self.apply(option, config, &mut remainder)?;
+            }
+        }
+        Ok(remainder)
+    }
+
+    /// Reads the options of a remount. `current` are those that the kernel lists for the mount; mount(8) repeats them.
+    ///
+    /// # Errors
+    /// The first option that is not known or has a wrong value.
+    pub(crate) fn for_remount(&self, current: &[String]) -> Result<Remainder, OptionError> {
+        let mut remainder = Remainder::default();
+        let mut unused = MountConfig::new(Vec::new(), PathBuf::new(), PathBuf::new());
+        for option in self.options.iter().filter(|option| **option != "remount") {
+            if remainder.flags.apply(option) || current.iter().any(|other| other == option) {
+                continue;
+            }
+            self.apply(option, &mut unused, &mut remainder)?;
+            if FIXED_AT_MOUNT.contains(&option.split('=').next().unwrap_or_default()) {
+                remainder
+                    .warnings
+                    .push(format!("a remount does not change '{option}'; unmount and mount again"));
+            }
+        }
+        Ok(remainder)
+    }
+
+    fn apply(
+        &self,
+        option: &str,
+        config: &mut MountConfig,
+        remainder: &mut Remainder,
+    ) -> Result<(), OptionError> {
+        match config.apply_one(option) {
+            Err(OptionError::Unknown(_)) if self.sloppy => {
+                remainder.warnings.push(format!("ignoring the unknown mount option '{option}'"));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+}
+
+/// Splits at commas, except within a value in double quotes such as `comment="a,b"`.
+fn split(text: &str) -> impl Iterator<Item = &str> {
+    let mut rest = text;
+    let next = move || {
+        rest = rest.trim_start_matches(',');
+        let comma_from = |start: usize| rest[start..].find(',').map_or(rest.len(), |at| start + at);
+        let opening = rest[..comma_from(0)].find("=\"").map(|at| at + 2);
+        let closing = opening.and_then(|start| Some(start + rest[start..].find('"')?));
+        let option;
+        (option, rest) = rest.split_at(comma_from(closing.unwrap_or(0)));
+        (!option.is_empty()).then_some(option)
+    };
+    std::iter::from_fn(next)
 }
 
 fn seconds(
@@ -118,12 +229,15 @@ fn seconds(
     allowed: std::ops::RangeInclusive<u64>,
 ) -> Result<Duration, OptionError> {
     let wanted = if *allowed.start() == 0 {
-        "a number of seconds from 0 (no timeout) to 86400"
+        "a number of seconds from 0 (no timeout) to 86400, or a duration such as 5m"
     } else {
-        "a number of seconds from 1 to 300"
+        "a number of seconds from 1 to 300, or a duration such as 30s"
     };
-    let value = value.and_then(|value| value.parse().ok()).filter(|value| allowed.contains(value));
-    value.map(Duration::from_secs).ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })
+    let allowed = Duration::from_secs(*allowed.start())..=Duration::from_secs(*allowed.end());
+    let value = value.and_then(|value| units::duration(value, units::SECOND).ok());
+    value
+        .filter(|value| allowed.contains(value))
+        .ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })
 }
 
 #[cfg(test)]
@@ -151,5 +265,56 @@ mod tests {
             let error = config().apply(wrong).expect_err(wrong).to_string();
             assert!(error.contains(wrong), "{error}");
         }
+    }
+
+    #[test]
+    fn values_take_units() {
+        let mut mount = config();
+        mount.apply("timeout=1.5m,session_timeout=2500ms,read_ahead=8M").expect("all known");
+        assert_eq!(mount.options.request_timeout, Some(Duration::from_secs(90)));
+        assert_eq!(
+            (mount.session_timeout, mount.options.read_ahead_kib),
+            (Duration::from_millis(2500), 8192)
+        );
+        for wrong in ["timeout=2d", "session_timeout=500ms", "read_ahead=4s"] {
+            assert!(matches!(config().apply(wrong), Err(OptionError::Value { .. })), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn options_for_other_programs_change_nothing() {
+        let mut mount = config();
+        let text = r#"default_permissions,dirsync,comment=systemd.automount,comment="a,ro",user=alice,owner,X-mount.mkdir"#;
+        let remainder = OptionList::new([text], false).for_mount(&mut mount);
+        assert_eq!((mount, remainder), (config(), Ok(Remainder::default())));
+        assert_eq!(split(r#",a="b,c"#).collect::<Vec<_>>(), [r#"a="b"#, "c"]);
+    }
+
+    #[test]
+    fn flags_without_a_field_are_left_for_the_kernel() {
+        let mut mount = config();
+        let remainder = OptionList::new(["ro,sync", "lazytime,noexec"], false).for_mount(&mut mount);
+        assert!(mount.options.read_only && mount.options.no_exec);
+        let flags = remainder.expect("all known").flags.applied_to(&["relatime".to_owned()]);
+        assert_eq!(flags, libc::MS_SYNCHRONOUS | libc::MS_LAZYTIME | libc::MS_RELATIME);
+    }
+
+    #[test]
+    fn sloppy_ignores_unknown_options_but_not_wrong_values() {
+        let read = |text, sloppy| OptionList::new([text], sloppy).for_mount(&mut config());
+        assert_eq!(read("vers=4", false), Err(OptionError::Unknown("vers=4".to_owned())));
+        assert!(read("vers=4", true).expect("ignored").warnings[0].contains("'vers=4'"));
+        assert!(read("timeout=soon", true).is_err());
+    }
+
+    #[test]
+    fn a_remount_warns_of_what_it_cannot_change() {
+        let current = ["rw", "relatime", "user_id=0", "allow_other"].map(str::to_owned);
+        let list = OptionList::new(["ro,remount,user_id=0,allow_other,_netdev,timeout=5"], false);
+        assert!(list.is_remount());
+        let Remainder { flags, warnings } = list.for_remount(&current).expect("all known");
+        assert_eq!(flags.applied_to(&current), libc::MS_RDONLY | libc::MS_RELATIME);
+        assert!(matches!(&warnings[..], [warning] if warning.contains("'timeout=5'")), "{warnings:?}");
+        assert!(OptionList::new(["remount,speed=11"], false).for_remount(&current).is_err());
     }
 }

@@ -322,7 +322,7 @@ fn is_dead(error: &io::Error) -> bool {
 
 /// The path as mountinfo shows it: absolute, symbolic links resolved, its last component never touched if a dead
 /// mount may be there.
-fn resolve(mountpoint: &Path) -> Result<PathBuf, MountError> {
+pub(crate) fn resolve(mountpoint: &Path) -> Result<PathBuf, MountError> {
     let absolute = std::path::absolute(mountpoint).map_err(|cause| unusable(mountpoint, cause))?;
     let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name()) else {
         return absolute.canonicalize().map_err(|cause| unusable(mountpoint, cause));
@@ -344,7 +344,7 @@ fn mount_device(mountpoint: &Path, device: &File, options: &MountOptions) -> Res
         .map_err(failed(mountpoint, "call mount(2), which needs root"))
 }
 
-fn mount_syscall(
+pub(crate) fn mount_syscall(
     source: &CStr,
     target: &CStr,
     kind: &CStr,

@@ -33,6 +33,19 @@ pub fn all() -> io::Result<Vec<MountInfo>> {
     Ok(text.split(|b| *b == b'\n').filter_map(parse_line).collect())
 }
 
+/// The options of the topmost mount at exactly `mountpoint`: those of the mount, then those of its superblock.
+pub(crate) fn options_at(mountpoint: &Path) -> io::Result<Vec<String>> {
+    let text = std::fs::read("/proc/self/mountinfo")?;
+    let is_there = |line: &&[u8]| parse_line(line).is_some_and(|mount| mount.mountpoint == mountpoint);
+    Ok(text.split(|b| *b == b'\n').rfind(is_there).map(options_of).unwrap_or_default())
+}
+
+fn options_of(line: &[u8]) -> Vec<String> {
+    let line = String::from_utf8_lossy(line);
+    let lists = line.split(' ').nth(5).into_iter().chain(line.rsplit(' ').next());
+    lists.flat_map(|list| list.split(',')).map(str::to_owned).collect()
+}
+
 /// Format: proc(5). `36 35 98:0 /root /mountpoint options optional-fields - type source super-options`.
 fn parse_line(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|b| *b == b' ');
@@ -79,6 +92,7 @@ mod tests {
         assert_eq!((mount.major, mount.minor), (0, 57));
         assert_eq!(mount.mountpoint, Path::new(r"/mnt/a b\c"));
         assert_eq!((mount.kind.as_str(), mount.source.as_os_str()), ("fuse.zabfs", OsStr::new("h1,h2:/x")));
+        assert_eq!(options_of(line), ["rw", "nosuid", "rw", "fd=3"]);
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod local;
 mod locks;
 mod maintenance;
 mod membership;
+mod mount_command;
 mod pools;
 mod power;
 mod programs;
@@ -104,6 +105,7 @@ fn all() -> Vec<Test> {
         suites::TESTS,
         local::TESTS,
         install::TESTS,
+        mount_command::TESTS,
         coherence::TESTS,
         times::TESTS,
         appends::TESTS,
