@@ -1,13 +1,34 @@
 //! Logs: to standard error, for people or as JSON lines.
 
 use clap::{Args, ValueEnum};
+use protocol::text::{escape, escape_message};
+use std::fmt;
 use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+
+/// The crates that log. A bare word in a filter is a level, or a prefix of a module path in one of these.
+const TARGETS: [&str; 12] = [
+    "checked_file",
+    "crush",
+    "data_server",
+    "fs_client",
+    "metadata_server",
+    "protocol",
+    "quinn",
+    "quinn_proto",
+    "quinn_udp",
+    "rustls",
+    "zab",
+    "zabfs",
+];
 
 /// How to log.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// What to log: a level, or directives such as 'info,data_server=debug'
+    /// What to log: a level (off, error, warn, info, debug, trace), or directives such as 'info,data_server=debug'
     #[arg(long, global = true, env = "ZABFS_LOG", default_value = "info", value_name = "FILTER")]
     log: String,
     /// How to write logs
@@ -26,14 +47,125 @@ enum Format {
 impl Options {
     /// Installs the process's log writer.
     pub(crate) fn install(&self) {
-        let filter = EnvFilter::try_new(&self.log).unwrap_or_else(|error| {
-            eprintln!("zabfs: --log {}: {error}; logging at level info", self.log);
-            EnvFilter::new("info")
-        });
-        let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+        let (filter, warnings) = parse_filter(&self.log);
+        // The parent of a background process has printed them already.
+        if !crate::daemon::is_child() {
+            for warning in warnings {
+                eprintln!("zabfs: warning: --log {}: {}", escape(&self.log), escape_message(&warning));
+            }
+        }
+        let builder = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_writer(std::io::stderr)
+            // Reporting a failed write to standard error on standard error panics, as after a terminal's hangup.
+            .log_internal_errors(false);
         match self.log_format {
-            Format::Human => builder.with_ansi(std::io::stderr().is_terminal()).init(),
+            Format::Human => {
+                builder.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).init()
+            }
             Format::Json => builder.json().init(),
         }
+    }
+}
+
+/// The filter that `--log` asks for, and a warning for each part of it that had to be replaced.
+fn parse_filter(text: &str) -> (EnvFilter, Vec<String>) {
+    let mut warnings = Vec::new();
+    let mut directives = Vec::new();
+    let mut fallback = None;
+    for directive in text.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+        let (target, word) = match directive.rsplit_once('=') {
+            Some((target, word)) => (Some(target), word),
+            None => (None, directive),
+        };
+        let is_target =
+            target.is_none() && (word.contains("::") || TARGETS.iter().any(|t| t.starts_with(word)));
+        // Span and field filters, in brackets, have a syntax of their own.
+        if is_target || directive.contains(['[', ']']) || word.parse::<LevelFilter>().is_ok() {
+            directives.push(directive.to_owned());
+            continue;
+        }
+        let level = nearest_level(word);
+        warnings.push(format!(
+            "'{word}' is not a log level (off, error, warn, info, debug, trace); using {level}"
+        ));
+        match target {
+            Some(target) => directives.push(format!("{target}={level}")),
+            None => fallback = Some(level),
+        }
+    }
+    // First, so that a valid level in the text overrides it.
+    let directives: Vec<&str> = fallback.into_iter().chain(directives.iter().map(String::as_str)).collect();
+    match EnvFilter::try_new(directives.join(",")) {
+        Ok(filter) => (filter, warnings),
+        Err(error) => (EnvFilter::new("info"), vec![format!("{error}; logging at level info")]),
+    }
+}
+
+/// The level that another program's name for one stands for.
+fn nearest_level(word: &str) -> &'static str {
+    match word.to_ascii_lowercase().as_str() {
+        "err" | "errors" | "crit" | "critical" | "fatal" => "error",
+        "warning" | "warnings" => "warn",
+        "verbose" => "debug",
+        _ => "info",
+    }
+}
+
+/// Formats messages and fields with control characters escaped, so that one event is always one line.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        write!(writer, "{}", escape_message(&text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_level_is_replaced_with_a_warning() {
+        for (text, meant, word) in [
+            ("warning", "warn", "'warning'"),
+            ("CRITICAL", "error", "'CRITICAL'"),
+            ("inof", "info", "'inof'"),
+            ("debug,loud", "debug", "'loud'"),
+            ("error, data_server=warning", "error,data_server=warn", "'warning'"),
+            ("zab[", "info", "logging at level info"),
+        ] {
+            let (filter, warnings) = parse_filter(text);
+            assert_eq!(filter.to_string(), EnvFilter::new(meant).to_string(), "{text}");
+            assert!(matches!(&warnings[..], [warning] if warning.contains(word)), "{text}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn valid_filters_are_unchanged() {
+        for text in
+            ["", "WARN", "3", "info,data_server=debug", "fs_client", "zab::peer", "[span{id=1}]=trace"]
+        {
+            let (filter, warnings) = parse_filter(text);
+            assert_eq!(filter.to_string(), EnvFilter::try_new(text).expect("valid").to_string(), "{text}");
+            assert_eq!(warnings, [""; 0], "{text}");
+        }
+    }
+
+    #[test]
+    fn no_message_or_field_can_forge_a_line() {
+        let log = tempfile::NamedTempFile::new().expect("a file");
+        let writer = std::sync::Arc::new(log.reopen().expect("opens"));
+        let subscriber =
+            tracing_subscriber::fmt().with_ansi(false).fmt_fields(EscapedFields).with_writer(writer).finish();
+        let name = "a\nERROR b\x1b[2J";
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::info_span!("span", %name).in_scope(|| tracing::info!(%name, count = 2, "opened {name}"));
+        });
+        let text = std::fs::read_to_string(&log).expect("reads");
+        assert_eq!(text.matches(r"a\nERROR b\x1b[2J").count(), 3, "{text}");
+        assert!(text.lines().count() == 1 && text.ends_with(" count=2\n"), "{text}");
     }
 }
