@@ -1,7 +1,7 @@
 //! `zabfs bench`: measures parts of a running cluster.
 
 use crate::client_arguments::ClientArguments;
-use crate::runtime;
+use crate::{flag_values, runtime};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use fs_client::data::bench::{self, Plan, Row};
@@ -32,11 +32,11 @@ pub(crate) enum BenchCommand {
 pub(crate) struct DataBenchCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// Size of the file in MiB
-    #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    /// Size of the file: MiB, or a size such as 2G
+    #[arg(long, default_value_t = 256, value_name = "MIB", value_parser = flag_values::mebibytes(1..=65_536))]
     size: u32,
     /// Seconds for each row of small reads or writes
-    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=3600))]
+    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = flag_values::seconds(1..=3600))]
     seconds: u32,
     /// Pieces of 1 MiB under way at once in seq_write and seq_read
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=64))]
@@ -64,7 +64,7 @@ pub(crate) struct MetadataBenchCommand {
     #[command(flatten)]
     client: ClientArguments,
     /// Seconds for each row
-    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=3600))]
+    #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = flag_values::seconds(1..=3600))]
     seconds: u32,
     /// Znodes that sets and gets touch
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
@@ -76,7 +76,7 @@ pub(crate) struct MetadataBenchCommand {
     #[arg(long, value_name = "ROWS", value_delimiter = ',', value_parser = metadata::ROWS)]
     rows: Vec<String>,
     /// Then overload the cluster for so long: 40 sessions with 500 sets under way each
-    #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(0..=86_400))]
+    #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = flag_values::seconds(0..=86_400))]
     overload: u32,
     /// Leave the znodes where they are
     #[arg(long)]

@@ -50,15 +50,16 @@ pub(crate) enum DataCommand {
 pub(crate) struct RatioCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// Between 0 and 1
+    /// Between 0 and 1, or a percentage such as 90%
     #[arg(value_parser = parse_ratio)]
     ratio: u32,
 }
 
 /// In ten-thousandths.
 fn parse_ratio(text: &str) -> Result<u32, String> {
-    let ratio: f64 = text.parse().map_err(|_| format!("'{text}' is no number"))?;
-    let parts = (ratio * f64::from(FullRatios::ONE)).round();
+    let (number, whole) = text.strip_suffix('%').map_or((text, 1.0), |percent| (percent, 100.0));
+    let number: f64 = number.trim().parse().map_err(|_| format!("'{text}' is no number"))?;
+    let parts = (number / whole * f64::from(FullRatios::ONE)).round();
     if !(1.0..=f64::from(FullRatios::ONE)).contains(&parts) {
         return Err(format!("{text} is not between 0.0001 and 1"));
     }
@@ -110,8 +111,8 @@ pub(crate) struct ServerCommand {
 pub(crate) struct DrainCommand {
     #[command(flatten)]
     server: ServerCommand,
-    /// Seconds to wait at most; it stays out then [default: without end]
-    #[arg(long, value_name = "SECONDS")]
+    /// How long to wait at most: seconds, or a duration such as 5m; it stays out then [default: without end]
+    #[arg(long, value_name = "SECONDS", value_parser = protocol::units::seconds::<u64>)]
     timeout: Option<u64>,
 }
 
@@ -242,5 +243,16 @@ fn find(status: &ClusterStatus, id: DataServerId) -> anyhow::Result<&DataServerS
     match status.data.iter().find(|server| server.id == id) {
         Some(server) => Ok(server),
         None => bail!("there is no data server {id}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_is_a_fraction_or_a_percentage() {
+        assert_eq!(["0.95", "95%", "0.5%"].map(parse_ratio), [Ok(9500), Ok(9500), Ok(50)]);
+        assert!(["95", "101%", "%", "nan"].map(parse_ratio).iter().all(Result::is_err));
     }
 }

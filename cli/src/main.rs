@@ -12,6 +12,7 @@ mod data_command;
 mod data_server_command;
 mod dev_command;
 mod file_system;
+mod flag_values;
 mod fsck_command;
 mod init_command;
 mod logging;
@@ -42,6 +43,7 @@ use metadata_command::MetadataCommand;
 use metadata_server_command::MetadataServerCommand;
 use mount_command::MountCommand;
 use pool_command::PoolCommand;
+use protocol::text::escape_message;
 use protocol::transport::PROTOCOL_VERSION;
 use recovery_command::RecoveryCommand;
 use scrub_command::ScrubCommand;
@@ -162,7 +164,7 @@ fn main() -> ExitCode {
         Command::Scrub(command) => command.run(),
     };
     result.unwrap_or_else(|error| {
-        eprintln!("zabfs: {error:#}");
+        eprintln!("zabfs: {}", escape_message(&format!("{error:#}")));
         ExitCode::FAILURE
     })
 }

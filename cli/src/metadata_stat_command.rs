@@ -1,5 +1,6 @@
 //! `zabfs metadata stat`: attributes of a path, read from any metadata server.
 
+use crate::address;
 use crate::client_arguments::ClientArguments;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -7,8 +8,8 @@ use fs_client::meta::reader::Reader;
 use fs_client::mount;
 use protocol::identity::Identity;
 use protocol::meta::{ReadAnswer, ReadOp};
+use protocol::transport::HostPort;
 use protocol::{Attr, EntryName, InodeId};
-use std::net::SocketAddr;
 
 /// Show a path's attributes as any metadata server has them, followers included
 #[derive(Debug, Args)]
@@ -19,7 +20,7 @@ pub(crate) struct StatCommand {
     path: String,
     /// Ask only the server at this address
     #[arg(long, value_name = "ADDRESS")]
-    server: Option<SocketAddr>,
+    server: Option<HostPort>,
     /// Ask a quorum first: everything that was done before this command is seen
     #[arg(long)]
     sync: bool,
@@ -32,7 +33,10 @@ impl StatCommand {
         let identity = Identity::load(&client.identity)
             .with_context(|| format!("cannot use the certificate in {}", client.identity.display()))?;
         let endpoint = mount::bind(&client.metadata, identity)?;
-        let servers = self.server.map_or_else(|| client.metadata.clone(), |one| vec![one]);
+        let servers = match &self.server {
+            Some(server) => vec![address::resolve(server).await?],
+            None => client.metadata.clone(),
+        };
         let mut reader = Reader::new(endpoint, servers, client.metadata);
         if self.sync {
             reader.sync().await.map_err(|why| anyhow!(why))?;

@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
 use fs_client::status_text::{bytes, pool_text};
 use protocol::meta::{MetaReply, MetaRequest, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN};
+use protocol::units;
 use std::io::Read as _;
 use std::process::ExitCode;
 
@@ -72,11 +73,11 @@ pub(crate) struct CreateCommand {
     /// Take only devices of this class, see 'zabfs data class'
     #[arg(long)]
     class: Option<String>,
-    /// Bytes per chunk; a power of two, K and M may follow [default: 4M]
-    #[arg(long, value_parser = parse_bytes)]
+    /// Bytes per chunk; a power of two, such as 512K or 8MiB [default: 4M]
+    #[arg(long, value_parser = units::bytes::<u32>)]
     chunk_size: Option<u32>,
-    /// Largest file that stays in the namespace, in bytes, K and M may follow [default: 16K]
-    #[arg(long, value_parser = parse_bytes)]
+    /// Largest file that stays in the namespace, in bytes or as a size such as 8K [default: 16K]
+    #[arg(long, value_parser = units::bytes::<u32>)]
     inline_limit: Option<u32>,
 }
 
@@ -242,7 +243,7 @@ fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
     let mut settings = PoolSettings::default();
     for (name, value) in pairs {
         let number = || value.parse::<u32>().with_context(|| format!("{name} is a number, not '{value}'"));
-        let size = || parse_bytes(value).map_err(|why| anyhow!("{name}: {why}"));
+        let size = || units::bytes(value).map_err(|why| anyhow!("{name}: {why}"));
         match name {
             "size" => settings.size = Some(number()?),
             "min_size" => settings.min_size = Some(number()?),
@@ -261,19 +262,6 @@ fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
     Ok(settings)
 }
 
-/// A number of bytes that K or M may follow.
-fn parse_bytes(text: &str) -> Result<u32, String> {
-    let (digits, unit) = match text.strip_suffix(['K', 'k']) {
-        Some(digits) => (digits, 1 << 10),
-        None => match text.strip_suffix(['M', 'm']) {
-            Some(digits) => (digits, 1 << 20),
-            None => (text, 1),
-        },
-    };
-    let parsed = digits.parse::<u32>().ok().and_then(|number| number.checked_mul(unit));
-    parsed.ok_or_else(|| format!("'{text}' is no number of bytes: write for instance 65536, 64K or 4M"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -290,6 +278,8 @@ mod tests {
         let other = parse_settings(&words("failure_domain osd class none inline_limit 8K")).expect("others");
         assert_eq!(other.failure_domain.as_deref(), Some(SERVER_DOMAIN));
         assert_eq!((other.class, other.inline_limit), (Some(None), Some(8192)));
+        let sizes = parse_settings(&words("chunk_size=8MiB inline_limit=1.5k")).expect("sizes");
+        assert_eq!((sizes.chunk_size, sizes.inline_limit), (Some(8 << 20), Some(1536)));
         for wrong in ["size", "size x", "colour red", "inline_limit 5G"] {
             assert!(parse_settings(&words(wrong)).is_err(), "{wrong}");
         }

@@ -28,8 +28,8 @@ pub(crate) enum RecoveryCommand {
 pub(crate) struct WaitCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// Seconds to wait at most [default: without end]
-    #[arg(long, value_name = "SECONDS")]
+    /// How long to wait at most: seconds, or a duration such as 5m [default: without end]
+    #[arg(long, value_name = "SECONDS", value_parser = protocol::units::seconds::<u64>)]
     timeout: Option<u64>,
 }
 

@@ -21,6 +21,7 @@ use metadata_server::state::key;
 use metadata_server::state::record::Dentry;
 use protocol::data::LIST_MAX;
 use protocol::meta::{FSCK_NAMES_MAX, FsckFile, FsckMend, FsckProblem, FsckRequest, LEASE_MS};
+use protocol::text::escape_message;
 use protocol::{EntryName, InodeId, PgId, Revision};
 use report::{Outcome, Report};
 use spool::Spool;
@@ -56,8 +57,8 @@ pub(crate) struct FsckCommand {
     /// Compare the namespace with itself only
     #[arg(long)]
     no_objects: bool,
-    /// Memory for comparing, in MiB; what does not fit is gone through in more passes
-    #[arg(long, value_name = "MIB", default_value_t = 256)]
+    /// Memory for comparing, in MiB or as a size such as 2G; what does not fit is gone through in more passes
+    #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = protocol::units::mebibytes::<u64>)]
     memory: u64,
     /// Directory on a local disk for what is compared [default: $TMPDIR or /tmp]
     #[arg(long, value_name = "DIR")]
@@ -79,7 +80,7 @@ impl FsckCommand {
                 Ok(ExitCode::from(code))
             }
             Err(error) => {
-                eprintln!("zabfs: the filesystem was not checked: {error:#}");
+                eprintln!("zabfs: the filesystem was not checked: {}", escape_message(&format!("{error:#}")));
                 Ok(ExitCode::from(OPERATIONAL_ERROR))
             }
         }
