@@ -9,15 +9,18 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use crate::cluster_file::{ClusterFile, ServerEntry};
+use crate::flag_values;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use protocol::identity::{Authority, ClusterId, Identity, Limits, Role};
+use protocol::identity::{Authority, ClusterId, Limits, PeerIdentity, Role};
+use protocol::text::{self, escape_path};
+use protocol::transport::{Host, HostPort};
 
 /// Where the authority lives below the cluster's directory.
 const CA_DIRECTORY: &str = "ca";
@@ -43,18 +46,21 @@ pub(crate) struct InitCommand {
     /// How many data servers get a certificate
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(0..=9999))]
     data: u32,
-    /// For how many days the certificates are valid
-    #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
+    /// For how long the certificates are valid: days, or a duration such as 52w
+    #[arg(long, default_value_t = DAYS, value_parser = flag_values::days(1..=DAYS_MAX))]
     days: u32,
-    /// The address that all servers listen on (edit DIR/cluster.json for one per machine)
+    /// The IP address or host name that all servers listen on (edit DIR/cluster.json for one per machine)
     #[arg(long, default_value = "127.0.0.1")]
-    address: IpAddr,
+    address: Host,
     /// Metadata server N listens on this port + N, data server N on this port + 100 + N
     #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=55_000))]
     base_port: u16,
     /// Replicas of every chunk; without it as many as data servers, at most 3
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
+    /// Replace the keys of another cluster that are in DIR
+    #[arg(long)]
+    force: bool,
 }
 
 /// `zabfs cert …`
@@ -85,19 +91,22 @@ pub(crate) struct IssueCommand {
     /// One that was limited to reading may write from now on
     #[arg(long, conflicts_with = "read_only")]
     read_write: bool,
-    /// For how many days the certificate is valid
-    #[arg(long, default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
+    /// For how long the certificate is valid: days, or a duration such as 52w
+    #[arg(long, default_value_t = DAYS, value_parser = flag_values::days(1..=DAYS_MAX))]
     days: u32,
     /// Where to write ca.pem, cert.pem and key.pem; without it DIR/NAME/tls
     #[arg(long, value_name = "DIR2")]
     out: Option<PathBuf>,
+    /// Replace a key that belongs to another identity
+    #[arg(long)]
+    force: bool,
 }
 
 /// Ten years: nothing renews certificates by itself, and a cluster that stops on a forgotten day helps nobody.
 const DAYS: u32 = 3650;
 
 /// The authority's own validity.
-const DAYS_MAX: i64 = 7300;
+const DAYS_MAX: u32 = 7300;
 
 impl InitCommand {
     /// Creates the authority and the certificates of a whole cluster.
@@ -105,42 +114,57 @@ impl InitCommand {
         let cluster = self.create()?;
         println!(
             "Made cluster {cluster} in {}: certificates of {} metadata and {} data servers, an admin and a client.",
-            self.dir.display(),
+            escape_path(&self.dir),
             self.metadata,
             self.data,
         );
         println!(
             "Keep {} to yourself: whoever has it can be anyone in this cluster.",
-            self.dir.join(CA_DIRECTORY).join("ca.key").display()
+            escape_path(&self.dir.join(CA_DIRECTORY).join("ca.key"))
         );
         println!(
             "Back {} up: without it nobody can renew certificates or restore a backup.",
-            self.dir.join(CA_DIRECTORY).display()
+            escape_path(&self.dir.join(CA_DIRECTORY))
         );
         Ok(ExitCode::SUCCESS)
     }
 
     /// Three metadata and three data servers on the loopback address.
     pub(crate) fn for_one_machine(dir: PathBuf, base_port: u16) -> Self {
-        let address = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-        InitCommand { dir, metadata: 3, data: 3, days: DAYS, address, base_port, replicas: None }
+        let address = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST).into();
+        InitCommand {
+            dir,
+            metadata: 3,
+            data: 3,
+            days: DAYS,
+            address,
+            base_port,
+            replicas: None,
+            force: false,
+        }
     }
 
     /// Creates everything and returns the cluster's id.
     pub(crate) fn create(&self) -> anyhow::Result<ClusterId> {
         let cluster = ClusterId::random()?;
         let ca = self.dir.join(CA_DIRECTORY);
-        let authority = Authority::create(&ca, cluster)?;
-        let mut issuer = Issuer::open(&ca, authority, self.days)?;
         let servers = (1..=self.metadata).map(|id| (Role::Metadata, id));
         let servers = servers.chain((1..=self.data).map(|id| (Role::Data, id)));
-        for (role, id) in servers {
-            let name = format!("{role}-{id}");
-            issuer.issue(role, id, &name, &Limits::NONE, &self.dir.join(&name).join(TLS_DIRECTORY))?;
+        let holders: Vec<(Role, u32, String)> = servers
+            .map(|(role, id)| (role, id, format!("{role}-{id}")))
+            .chain([Role::Admin, Role::Client].map(|role| (role, 1, role.to_string())))
+            .collect();
+        let directory_of = |name: &str| self.dir.join(name).join(TLS_DIRECTORY);
+        // The authority may be kept offline, so its absence does not show that the directory is unused.
+        if !self.force && Authority::open(&ca).is_err() {
+            for (role, id, name) in &holders {
+                renewed_identity(&directory_of(name), (cluster, *role, *id, name))?;
+            }
         }
-        for role in [Role::Admin, Role::Client] {
-            let name = role.as_str();
-            issuer.issue(role, 1, name, &Limits::NONE, &self.dir.join(name).join(TLS_DIRECTORY))?;
+        let authority = Authority::create(&ca, cluster)?;
+        let mut issuer = Issuer::open(&ca, authority, self.days)?;
+        for (role, id, name) in &holders {
+            issuer.issue(*role, *id, name, &Limits::NONE, &directory_of(name))?;
         }
         self.cluster_file(cluster.to_string()).save(&self.dir.join(CLUSTER_FILE))?;
         Ok(cluster)
@@ -149,10 +173,10 @@ impl InitCommand {
 
 impl InitCommand {
     /// Where everything listens: metadata server N at the base port + N, data server N at the base port + 100 + N.
-    fn cluster_file(&self, cluster: String) -> ClusterFile {
+    fn cluster_file(&self, cluster: String) -> ClusterFile<HostPort> {
         let entry = |id: u32, offset: u32| ServerEntry {
             id,
-            address: SocketAddr::new(self.address, self.base_port.saturating_add((offset + id) as u16)),
+            address: HostPort::new(self.address.clone(), self.base_port.saturating_add((offset + id) as u16)),
         };
         ClusterFile {
             cluster,
@@ -188,7 +212,11 @@ impl IssueCommand {
         };
         let name = self.name.unwrap_or_else(|| format!("{}-{id}", self.role));
         let out = self.out.unwrap_or_else(|| self.dir.join(&name).join(TLS_DIRECTORY));
-        if !self.read_only && !self.read_write && is_read_only(&out) {
+        let renewed = match renewed_identity(&out, (issuer.authority.cluster(), self.role, id, &name)) {
+            Err(_) if self.force => None,
+            renewed => renewed?,
+        };
+        if !self.read_only && !self.read_write && renewed.is_some_and(|old| old.limits.read_only) {
             bail!(
                 "the certificate in {} is read-only; say --read-only to renew it like that, or --read-write to lift the limit",
                 out.display()
@@ -196,14 +224,36 @@ impl IssueCommand {
         }
         let limits = Limits { read_only: self.read_only };
         issuer.issue(self.role, id, &name, &limits, &out)?;
-        println!("Issued the certificate of {name} ({} {id}) into {}.", self.role, out.display());
+        println!("Issued the certificate of {name} ({} {id}) into {}.", self.role, escape_path(&out));
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// Whether the certificate that is in `dir`, if there is one, only lets its holder read.
-fn is_read_only(dir: &Path) -> bool {
-    Identity::load(dir).is_ok_and(|identity| identity.me().limits.read_only)
+/// The certificate in `dir` that issuing one for this identity would renew; `None` if `dir` holds no key.
+///
+/// # Errors
+/// `dir` holds the key of another identity, or one whose owner cannot be determined.
+fn renewed_identity(
+    dir: &Path,
+    (cluster, role, id, name): (ClusterId, Role, u32, &str),
+) -> anyhow::Result<Option<PeerIdentity>> {
+    let shown = dir.display();
+    match PeerIdentity::of_directory(dir) {
+        Err(error) => bail!("{shown} holds a key whose owner is unknown ({error}); --force replaces it"),
+        Ok(Some(old)) if old.cluster != cluster => bail!(
+            "{shown} holds the key of {old} in another cluster, {}; choose another directory, or replace the key \
+             with --force",
+            old.cluster
+        ),
+        Ok(Some(old)) if (old.role, old.id, old.name.as_str()) != (role, id, name) => bail!(
+            "{shown} holds the key of {old}, and this would replace it with one of {name} ({role} {id}); renew it \
+             with --role {} --id {} --name {}, choose another --name or --out, or replace it with --force",
+            old.role,
+            old.id,
+            old.name
+        ),
+        Ok(old) => Ok(old),
+    }
 }
 
 /// An authority with the list of what it issued, locked against other issuers.
@@ -226,8 +276,9 @@ impl Issuer {
         list.lock().with_context(|| format!("lock {}", path.display()))?;
         let mut text = String::new();
         list.read_to_string(&mut text).with_context(|| format!("read {}", path.display()))?;
-        let issued = text
+        let issued = text::normalize(&text)
             .lines()
+            .filter(|line| !line.trim().is_empty())
             .map(|line| {
                 parse_issued(line).with_context(|| {
                     format!(
@@ -237,6 +288,10 @@ impl Issuer {
                 })
             })
             .collect::<anyhow::Result<_>>()?;
+        // An editor may have dropped the last line end, and new entries are appended.
+        if !text.is_empty() && !text.ends_with(['\n', '\r']) {
+            writeln!(list).with_context(|| format!("write {}", path.display()))?;
+        }
         Ok(Issuer { authority, validity: Duration::from_secs(u64::from(days) * 86_400), list, issued })
     }
 
@@ -278,7 +333,7 @@ impl Issuer {
 }
 
 fn parse_issued(line: &str) -> Option<(Role, u32, String)> {
-    let mut words = line.split(' ');
+    let mut words = line.split_whitespace();
     let (role, id, name) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?);
     words.next().is_none().then(|| (role, id, name.to_owned()))
 }
@@ -287,6 +342,7 @@ fn parse_issued(line: &str) -> Option<(Role, u32, String)> {
 mod tests {
     use super::*;
     use clap::Parser;
+    use protocol::identity::Identity;
 
     #[derive(Parser)]
     enum Cli {
@@ -304,7 +360,7 @@ mod tests {
         Ok(())
     }
 
-    fn load(dir: &Path, name: &str) -> protocol::identity::PeerIdentity {
+    fn load(dir: &Path, name: &str) -> PeerIdentity {
         Identity::load(&dir.join(name).join("tls")).expect("loads").me().clone()
     }
 
@@ -351,5 +407,73 @@ mod tests {
         assert!(run(dir.path(), "cert issue --role data --read-only").is_err());
         let nowhere = run(&dir.path().join("none"), "cert issue --role client").unwrap_err().to_string();
         assert!(nowhere.contains("holds no certificate authority"), "{nowhere}");
+    }
+
+    #[test]
+    fn another_identitys_key_is_replaced_only_by_force() {
+        let dir = tempfile::tempdir().expect("a directory");
+        run(dir.path(), "init --metadata 1 --data 1").expect("it is done");
+        let state = || {
+            ["admin/tls/key.pem", "data-1/tls/key.pem", "ca/issued"]
+                .map(|file| fs::read(dir.path().join(file)).expect("it is there"))
+        };
+        let before = state();
+        let out = format!("--role client --name laptop --out {}/admin/tls", dir.path().display());
+        for flags in [
+            "--role client --name admin",
+            "--role client --name data-1",
+            "--role data --id 2 --name data-1",
+            &out,
+        ] {
+            let refused = run(dir.path(), &format!("cert issue {flags}")).unwrap_err().to_string();
+            assert!(refused.contains("holds the key of") && refused.contains("--force"), "{refused}");
+            assert!(state() == before, "{flags} changed a file");
+        }
+
+        run(dir.path(), "cert issue --role admin --name admin --days 2w").expect("a renewal");
+        let renewed = Identity::load(&dir.path().join("admin/tls")).expect("loads");
+        assert_eq!(
+            (renewed.me().id, renewed.days_left(std::time::SystemTime::now() + Duration::from_secs(1))),
+            (1, 13)
+        );
+        run(dir.path(), "cert issue --role client --name admin --force").expect("it is done");
+        assert_eq!(load(dir.path(), "admin").role, Role::Client);
+
+        fs::remove_file(dir.path().join("data-1/tls/cert.pem")).expect("removed");
+        let refused = run(dir.path(), "cert issue --role data --id 1").unwrap_err().to_string();
+        assert!(refused.contains("owner is unknown"), "{refused}");
+    }
+
+    #[test]
+    fn init_keeps_the_keys_of_a_cluster_whose_authority_is_offline() {
+        let dir = tempfile::tempdir().expect("a directory");
+        run(dir.path(), "init --metadata 1 --data 1").expect("it is done");
+        let cluster = load(dir.path(), "admin").cluster;
+        fs::remove_dir_all(dir.path().join("ca")).expect("removed");
+        let refused = run(dir.path(), "init").unwrap_err().to_string();
+        assert!(refused.contains("in another cluster"), "{refused}");
+        assert_eq!(load(dir.path(), "admin").cluster, cluster);
+        run(dir.path(), "init --force").expect("it is done");
+        assert_ne!(load(dir.path(), "admin").cluster, cluster);
+    }
+
+    #[test]
+    fn the_list_of_issued_certificates_survives_an_editor() {
+        let dir = tempfile::tempdir().expect("a directory");
+        run(dir.path(), "init --metadata 1 --data 1").expect("it is done");
+        fs::write(dir.path().join("ca/issued"), "\u{feff}data 1 data-1\r\n\r\ndata 2  old \rdata 3 other")
+            .expect("written");
+        for id in [4, 5] {
+            run(dir.path(), "cert issue --role data").expect("it is done");
+            assert_eq!(load(dir.path(), &format!("data-{id}")).id, id);
+        }
+    }
+
+    #[test]
+    fn a_host_name_is_written_to_the_cluster_file_unresolved() {
+        let dir = tempfile::tempdir().expect("a directory");
+        run(dir.path(), "init --metadata 1 --data 1 --address localhost").expect("it is done");
+        let file = ClusterFile::read(&dir.path().join(CLUSTER_FILE)).expect("reads");
+        assert_eq!(file.metadata[0].address.to_string(), "localhost:7101");
     }
 }
