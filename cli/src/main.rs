@@ -17,6 +17,8 @@ mod fsck_command;
 mod init_command;
 mod logging;
 mod lost_command;
+#[cfg(test)]
+mod manual_tests;
 mod metadata_backup_command;
 mod metadata_command;
 mod metadata_server_command;
