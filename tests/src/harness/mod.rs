@@ -14,7 +14,7 @@ pub use cluster::{Cluster, MountCall, Options, Server, ServerRole, Settings, Tar
 pub use cut_disk::{CutDisk, Power, clean_up_cut_disk};
 pub use layout::{Layout, log_tails};
 pub use mounts::{detach, is_mounted, mounts_below};
-pub use netns::Namespace;
+pub use netns::{Namespace, isolate_network};
 pub use ports::{free_ports, is_free};
 pub use process::{ProcessRef, Signal, spawn_logged};
 pub use status::{DataServer, MetadataServer, Status};

@@ -68,6 +68,17 @@ impl Drop for Namespace {
     }
 }
 
+/// Moves the calling thread into a new network namespace that has only a loopback interface. Threads and processes that
+/// it starts afterwards inherit the namespace, and every port in it is free.
+#[allow(unsafe_code, reason = "unshare(2) is not in std")]
+pub fn isolate_network() -> anyhow::Result<()> {
+    // SAFETY: takes a number, touches no memory of ours.
+    if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
+        return Err(std::io::Error::last_os_error()).context("create a network namespace (needs root)");
+    }
+    ip("link set lo up")
+}
+
 fn ip(line: &str) -> anyhow::Result<()> {
     let output = Command::new("ip").args(line.split(' ')).output().context("run ip (package iproute2)")?;
     if !output.status.success() {

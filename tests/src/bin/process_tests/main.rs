@@ -1,8 +1,10 @@
 //! The process tests: real programs and real faults on a cluster of real processes.
 //!
-//! Each test runs in a process of its own, below a directory of its own, with a deadline. However it ends,
+//! Each test has a process, a directory, a network namespace and a deadline of its own. However it ends,
 //! every mount below that directory is taken out of the tree and every process that it started is ended, by
 //! pid. `process-tests` runs the set that CI runs; `--full` takes the sizes and durations of a soak.
+//!
+//! Tests run concurrently, `--jobs` at a time, except those that [`schedule`] lists.
 
 mod appends;
 mod backup;
@@ -26,21 +28,23 @@ mod power;
 mod programs;
 mod recovery;
 mod scene;
+mod schedule;
 mod security;
 mod space;
 mod suites;
 mod times;
 
 use std::fs;
+use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
-use cluster_tests::harness::{Cluster, clean_up_cut_disk, detach, log_tails, mounts_below};
+use cluster_tests::harness::{Cluster, clean_up_cut_disk, detach, isolate_network, log_tails, mounts_below};
 use cluster_tests::programs::kill_group;
 
 use scene::{PATIENCE, Scene};
@@ -54,11 +58,21 @@ struct Test {
     run: fn(&Scene) -> anyhow::Result<()>,
 }
 
+impl Test {
+    /// Its deadline in seconds on an ordinary machine, which is also the estimate of its length.
+    fn seconds(&self, cli: &Cli) -> u64 {
+        if cli.full { self.limit.1 } else { self.limit.0 }
+    }
+}
+
 /// Lines of each log that a failure prints.
 const TAIL_LINES: usize = 40;
 
 /// In a test's directory: why it failed, in the words of its own process.
 const FAILURE: &str = "failure";
+
+/// In a test's directory: what its process prints.
+const OUTPUT: &str = "test-output";
 
 /// Where the tests' directories go: on a disk, and short, since the path of a unix socket on a mount below
 /// has at most 107 bytes.
@@ -76,6 +90,9 @@ struct Cli {
     /// The sizes and durations of a soak instead of those of CI
     #[arg(long)]
     full: bool,
+    /// How many tests run at once; those that need the machine to themselves always run alone
+    #[arg(long, short, env = "ZABFS_TEST_JOBS", default_value = "2")]
+    jobs: NonZeroUsize,
     /// Seed of every random choice
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -142,7 +159,8 @@ fn run_here(tests: &[Test], name: &str, cli: &Cli) -> ExitCode {
         return ExitCode::FAILURE;
     };
     let scene = Scene::new(dir, cli.full, cli.seed);
-    match (test.run)(&scene) {
+    // No other test can then take one of its ports, even while the server that owns the port is down.
+    match isolate_network().and_then(|()| (test.run)(&scene)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let text = format!("{error:#}");
@@ -163,28 +181,34 @@ fn run_all(tests: &[Test], cli: &Cli) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let root = cli.dir.clone().unwrap_or_else(|| PathBuf::from(ROOT));
-    let (mut passed, mut failed) = (0, Vec::new());
-    for (number, test) in chosen {
-        let start = Instant::now();
-        let result = run_guarded(test, cli, &root.join(directory_name(number, test)));
-        let seconds = start.elapsed().as_secs_f64();
-        match result {
-            Ok(()) => {
-                passed += 1;
-                println!("test {} ... ok ({seconds:.1} s)", test.name);
-            }
-            Err(error) => {
-                failed.push((test.name, error.root_cause().to_string()));
-                println!("test {} ... FAILED ({seconds:.1} s)\n{error:#}\n", test.name);
-            }
-        }
-    }
-    for (name, cause) in &failed {
-        println!("failed: {name}: {cause}");
+    let length = |(_, test): &(usize, &Test)| test.seconds(cli);
+    let run = |(number, test)| run_and_report(test, cli, &root.join(directory_name(number, test)));
+    let (alone, concurrent) = chosen.partition(|(_, test)| schedule::runs_alone(test.name));
+    let mut results = schedule::longest_first(concurrent, cli.jobs, length, run);
+    results.extend(schedule::longest_first(alone, NonZeroUsize::MIN, length, run));
+    let passed = results.iter().filter(|result| result.is_ok()).count();
+    let failed: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    for failure in &failed {
+        println!("failed: {failure}");
     }
     let verdict = if failed.is_empty() { "ok" } else { "FAILED" };
     println!("test result: {verdict}. {passed} passed; {} failed", failed.len());
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs a test, then prints its output, verdict and time in one piece. The error is its name and the cause.
+fn run_and_report(test: &Test, cli: &Cli, dir: &Path) -> Result<(), String> {
+    let start = Instant::now();
+    let mut output = String::new();
+    let result = run_guarded(test, cli, dir, &mut output);
+    let alone = if schedule::runs_alone(test.name) { ", alone" } else { "" };
+    // scripts/test reads the times from these lines.
+    let time = format!("({:.1} s{alone})", start.elapsed().as_secs_f64());
+    match &result {
+        Ok(()) => println!("{output}test {} ... ok {time}", test.name),
+        Err(error) => println!("{output}test {} ... FAILED {time}\n{error:#}\n", test.name),
+    }
+    result.map_err(|error| format!("{}: {}", test.name, error.root_cause()))
 }
 
 /// Short and distinct: the test's number and module.
@@ -192,14 +216,16 @@ fn directory_name(number: usize, test: &Test) -> String {
     format!("{:02}-{}", number + 1, test.name.split("::").next().unwrap_or_default())
 }
 
-/// Runs a test in a process of its own, and leaves nothing of it behind.
-fn run_guarded(test: &Test, cli: &Cli, dir: &Path) -> anyhow::Result<()> {
+/// Runs a test in a process of its own, and leaves nothing of it behind but what it printed, in `output`.
+fn run_guarded(test: &Test, cli: &Cli, dir: &Path, output: &mut String) -> anyhow::Result<()> {
     clean_up(dir)?;
     if dir.exists() {
         fs::remove_dir_all(dir).with_context(|| format!("remove {}", dir.display()))?;
     }
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let result = run_child(test, cli, dir);
+    let printed = fs::read(dir.join(OUTPUT)).unwrap_or_default();
+    output.extend(String::from_utf8_lossy(&printed).lines().flat_map(|line| [line, "\n"]));
     let tails = if result.is_err() { cluster_logs(dir) } else { String::new() };
     clean_up(dir)?;
     match result {
@@ -214,13 +240,15 @@ fn run_guarded(test: &Test, cli: &Cli, dir: &Path) -> anyhow::Result<()> {
 }
 
 fn run_child(test: &Test, cli: &Cli, dir: &Path) -> anyhow::Result<()> {
-    let limit = Duration::from_secs(if cli.full { test.limit.1 } else { test.limit.0 }) * PATIENCE;
+    let limit = Duration::from_secs(test.seconds(cli)) * PATIENCE;
     let own = std::env::current_exe().context("find this program")?;
     let mut command = Command::new(own);
     command.args(["--only", test.name, "--seed", &cli.seed.to_string(), "--dir"]).arg(dir);
     if cli.full {
         command.arg("--full");
     }
+    let output = fs::File::create(dir.join(OUTPUT)).context("create the file for the test's output")?;
+    command.stdin(Stdio::null()).stderr(output.try_clone().context("duplicate a descriptor")?).stdout(output);
     // A backtrace says nothing about a failure of the programs under test.
     let mut child = command.env("RUST_BACKTRACE", "0").process_group(0).spawn().context("start the test")?;
     let deadline = Instant::now() + limit;
