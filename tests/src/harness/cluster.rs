@@ -171,18 +171,24 @@ pub struct Cluster {
 impl Cluster {
     /// Makes the certificates and the list of servers of a new cluster, on free ports. Starts nothing.
     pub fn create(dir: &Path, options: &Options) -> anyhow::Result<Cluster> {
-        let cluster = Cluster { layout: Layout::new(dir), zabfs: programs::zabfs_binary()? };
-        let mut init = Command::new(&cluster.zabfs);
+        let mut init = Command::new(programs::zabfs_binary()?);
         init.arg("init").arg("--dir").arg(dir);
         init.args(["--metadata", &options.metadata.to_string(), "--data", &options.data.to_string()]);
         programs::run(&mut init, Duration::from_secs(30))?.success()?;
+        let cluster = Cluster::adopt(dir, &options.settings)?;
+        cluster.place(options)?;
+        Ok(cluster)
+    }
+
+    /// Takes over a directory that `zabfs init` made, with the addresses that it has. Starts nothing.
+    pub fn adopt(dir: &Path, settings: &Settings) -> anyhow::Result<Cluster> {
+        let cluster = Cluster::open(dir)?;
         for path in [cluster.layout.logs(), cluster.layout.run()] {
             fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
         }
         let path = cluster.layout.settings_file();
-        let text = serde_json::to_string(&options.settings).context("write the settings as JSON")?;
+        let text = serde_json::to_string(settings).context("write the settings as JSON")?;
         fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
-        cluster.place(options)?;
         Ok(cluster)
     }
 

@@ -27,6 +27,7 @@ mod pools;
 mod power;
 mod programs;
 mod recovery;
+mod released;
 mod scene;
 mod schedule;
 mod security;
@@ -138,6 +139,7 @@ fn all() -> Vec<Test> {
         recovery::TESTS,
         membership::TESTS,
         backup::TESTS,
+        released::TESTS,
         fsck::TESTS,
         space::TESTS,
         failover::TESTS,
