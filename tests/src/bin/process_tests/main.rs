@@ -15,6 +15,7 @@ mod coherence;
 mod crash;
 mod disks;
 mod failover;
+mod first_day;
 mod fsck;
 mod install;
 mod load;
@@ -124,6 +125,7 @@ fn all() -> Vec<Test> {
         local::TESTS,
         install::TESTS,
         mount_command::TESTS,
+        first_day::TESTS,
         coherence::TESTS,
         times::TESTS,
         appends::TESTS,
