@@ -131,15 +131,19 @@ impl ReplaceCommand {
         let mut admin = Admin::new(&self.server.client)?;
         let before = members(&admin).await?;
         let moves = address.is_some() && address_of(&before, id) != address;
-        if moves {
+        // A server that has a host name is listed where it is now, while the membership may still store its old address.
+        let sets_address = moves || (address.is_some() && votes(&before, id));
+        if sets_address {
             let is_done = move |now: &MetadataServers| address_of(now, id) == address;
             self.server.change_through(&mut admin, MetadataChange::Replace { id, address }, is_done).await?;
+        }
+        if moves {
             println!("metadata server {id} is expected at its new address");
         }
         if votes(&before, id) {
             let change = MetadataChange::Replace { id, address: None };
             match self.server.change_through(&mut admin, change, |_| true).await {
-                Err(error) if moves && error.to_string().contains("nothing to replace") => {}
+                Err(error) if sets_address && error.to_string().contains("nothing to replace") => {}
                 other => other?,
             }
         }

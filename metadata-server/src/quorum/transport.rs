@@ -473,7 +473,11 @@ struct Dialer {
 impl Dialer {
     async fn run(self) {
         let mut backoff = BACKOFF_MIN;
-        let given: Vec<HostPort> = self.queue.addresses.iter().filter_map(|text| text.parse().ok()).collect();
+        let parse = |text: &String| {
+            let parsed = text.parse();
+            parsed.inspect_err(|error| tracing::warn!("Metadata server {}: {error}.", self.peer)).ok()
+        };
+        let given: Vec<HostPort> = self.queue.addresses.iter().filter_map(parse).collect();
         let resolver = Resolver::new(given.iter().cloned());
         let mut logged = BTreeSet::new();
         let mut has_connected = false;
