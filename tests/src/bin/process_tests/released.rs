@@ -49,7 +49,7 @@ fn unpack(scene: &Scene, state: &str) -> anyhow::Result<Cluster> {
     Cluster::adopt(&scene.dir().join("cluster"), &settings())
 }
 
-/// Files, pools and the CRUSH map are as the release described them, and `zabfs fsck` finds no error.
+/// Files, pools and the CRUSH map are as the release described them, and `zabfs fsck` finds no error. Unmounts `mnt`.
 fn verify(scene: &Scene, cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
     let mut describe = Command::new(recorded("describe-state"));
     describe.arg(mnt).env("ZABFS_BIN", zabfs_binary()?).env("ZABFS_DIR", cluster.layout().dir());
@@ -58,12 +58,14 @@ fn verify(scene: &Scene, cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
     scene
         .bash(20, "diff expected.txt found.txt")
         .context("the state differs from what the release stored")?;
+    cluster.umount(mnt)?;
     zabfs(cluster, &["fsck"], LIMIT)?.success()?;
     Ok(())
 }
 
 /// Old files take new writes, and both are there after a crash.
 fn use_further(scene: &Scene, cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
+    cluster.mount(&MountCall::at(mnt))?;
     let mut wanted = Vec::new();
     for name in ["first-data/size-9000", "first-data/truncated", "first-small/regrown"] {
         let old = fs::read(mnt.join(name))?;
