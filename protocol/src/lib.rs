@@ -29,7 +29,7 @@ pub mod locks;
 pub mod map;
 pub mod meta;
 // The same switch as in zab, which sees nothing of this crate: for those who see this one and not zab.
-#[path = "../../zab/src/mutant.rs"]
+// The file is a symbolic link, which `cargo package` follows.
 pub mod mutant;
 pub mod name;
 pub mod replication;

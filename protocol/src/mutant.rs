@@ -1,0 +1,1 @@
+../../zab/src/mutant.rs

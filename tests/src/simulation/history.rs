@@ -1,0 +1,1 @@
+../../../zab/tests/simulation/history.rs
