@@ -10,6 +10,7 @@ use metadata_server::quorum::PeerStatus;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
 use metadata_server::state::record::Purge;
+use metadata_server::state::txn::Txn;
 use protocol::identity::{ClusterId, Fingerprint, Limits, PeerIdentity, Role as Certificate};
 use protocol::meta::{
     LEASE_MS, MetaError, MetaReply, MetaRequest, MetaResponse, NewNode, Push, ReadOp, Refusals, WriteOp,
@@ -533,4 +534,19 @@ fn the_last_close_gives_an_unlinked_file_back() {
     let close = MetaRequest::CloseFile { inode, handle: 1, release_hold: false };
     rig.answer(owner.connection, close).expect("it was open");
     assert_eq!(rig.rows(key::PIN), 0);
+}
+
+/// A backup waits for a checkpoint of the newest revision.
+#[test]
+fn a_transaction_that_changes_no_row_is_checkpointed() {
+    let mut rig = Rig::new();
+    let (writes, _) = rig.core.checkpoint().expect("the cluster was formed");
+    let rows = writes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
+    rig.core.checkpointed(rows);
+    assert!(rig.core.checkpoint().is_none());
+    let revision = rig.core.machine().progress().revision + 1;
+    let txn = Txn { revision, time: rig.now().wall, writes: Default::default(), pushes: Vec::new() };
+    rig.quorum.propose(txn.encode()).expect("it leads");
+    rig.commit();
+    assert!(rig.core.checkpoint().is_some());
 }

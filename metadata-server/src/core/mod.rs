@@ -390,7 +390,7 @@ impl<D: Disk, T> Core<D, T> {
     /// Freezes the committed state: what to write below, and the zxid that it ends at. `None` if nothing changed
     /// since the last checkpoint, or that one is still being written.
     pub fn checkpoint(&mut self) -> Option<(Arc<Writes>, Zxid)> {
-        if self.machine.is_freezing() || self.machine.checkpoint_bytes() == 0 {
+        if self.machine.is_freezing() || !self.machine.needs_checkpoint() {
             return None;
         }
         let zxid = self.applied_zxid();

@@ -26,6 +26,8 @@ pub struct Machine<D> {
     layers: Layers<D>,
     /// Of the committed state.
     progress: Progress,
+    /// Of the last checkpoint that was begun.
+    frozen_revision: u64,
     /// Revision and time of the newest proposal, or of the committed state if there is none.
     proposed: (u64, Timestamp),
     /// Proposals under way, oldest first, with their wire form: what comes back from the log need not be decoded.
@@ -94,7 +96,15 @@ impl<D: Disk> Machine<D> {
         let map = load_map(&state)?;
         let proposed = (progress.revision, progress.time);
         let under_way = VecDeque::new();
-        Ok(Self { layers, progress, proposed, under_way, map, open: OpenTable::default() })
+        Ok(Self {
+            layers,
+            progress,
+            frozen_revision: progress.revision,
+            proposed,
+            under_way,
+            map,
+            open: OpenTable::default(),
+        })
     }
 
     /// Position and digest of the committed state.
@@ -138,6 +148,12 @@ impl<D: Disk> Machine<D> {
     /// Whether an uncommitted change stands on `key`.
     pub fn is_speculative(&self, key: &[u8]) -> bool {
         self.layers.is_speculative(key)
+    }
+
+    /// Whether a checkpoint would differ from the last. A transaction that changes no row still raises the revision, which a backup
+    /// waits for.
+    pub(crate) fn needs_checkpoint(&self) -> bool {
+        self.checkpoint_bytes() > 0 || self.progress.revision > self.frozen_revision
     }
 
     /// Bytes that a checkpoint would write.
@@ -230,6 +246,7 @@ impl<D: Disk> Machine<D> {
     pub fn freeze(&mut self) -> (Arc<Writes>, Progress) {
         let record = Writes::from([(key::system("progress"), Some(encode(&self.progress)))]);
         self.layers.commit(0, record);
+        self.frozen_revision = self.progress.revision;
         let mut writes = self.layers.freeze();
         if mutant!("checkpoint-without-sessions") {
             Arc::make_mut(&mut writes).retain(|key, _| key.first() != Some(&key::SESSION));
