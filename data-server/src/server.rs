@@ -255,7 +255,7 @@ async fn serve(driver: Rc<Driver>, connection: Connection) {
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, peer.role) {
-            (channel_kind::DATA, Role::Client | Role::Admin | Role::Metadata) => {
+            (channel_kind::DATA | channel_kind::MASKED_DATA, Role::Client | Role::Admin | Role::Metadata) => {
                 let (driver, unread) = (driver.clone(), unread.clone());
                 let handler = move |peer: Arc<_>, mut request: DataRequest, payload| {
                     let (driver, unread) = (driver.clone(), unread.clone());
@@ -263,7 +263,13 @@ async fn serve(driver: Rc<Driver>, connection: Connection) {
                         *near &= is_here;
                     }
                     let room = unread::room_for(&request);
-                    async move { unread.answer(room, driver.answer(&peer, request, payload)).await }
+                    let answer = async move {
+                        match kind {
+                            channel_kind::MASKED_DATA => driver.answer_masked(&peer, request, payload).await,
+                            _ => driver.answer(&peer, request, payload).await,
+                        }
+                    };
+                    async move { unread.answer(room, answer).await }
                 };
                 channels.push(spawn_local(async move {
                     let limits =

@@ -6,6 +6,7 @@
 //! | [`id`], [`name`], [`attr`], [`errno`] | the vocabulary |
 //! | [`meta`] | client and data server → metadata cluster |
 //! | [`data`] | client → data server |
+//! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ends`] | what a client remembers of groups' orders |
 //! | [`replication`] | data server ↔ data server |
 //! | [`channel_kind`] | what the channels of a connection are for |
@@ -27,6 +28,7 @@ pub mod id;
 pub mod identity;
 pub mod locks;
 pub mod map;
+pub mod mask;
 pub mod meta;
 // The same switch as in zab, which sees nothing of this crate: for those who see this one and not zab.
 // The file is a symbolic link, which `cargo package` follows.
@@ -53,6 +55,8 @@ pub mod channel_kind {
     pub const PEER: u8 = 4;
     /// Frames between metadata servers.
     pub const ZAB: u8 = 5;
+    /// Calls to a data server as on [`DATA`], all of them [masked writes](crate::mask).
+    pub const MASKED_DATA: u8 = 6;
 }
 
 pub use attr::{Attr, FileKind, FileView, Layout, Timestamp, Truncation};

@@ -4,7 +4,7 @@
 use super::Driver;
 use crate::store::{BLOCK_BYTES, ObjectKey};
 use protocol::PgId;
-use protocol::data::DataRequest;
+use protocol::data::ObjectContext;
 use std::time::Duration;
 
 /// Reads that wait for the disk at once; more wait for these.
@@ -16,15 +16,14 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Driver {
     /// Returns when the bytes that a request reads are in memory.
-    pub(super) async fn warm_up(&self, pg: PgId, request: &DataRequest) {
-        // A reader that is near takes the bytes from the disk itself.
-        let DataRequest::Read { context, offset, length: length @ 1.., near: false, .. } = request else {
+    pub(super) async fn warm_up(&self, pg: PgId, context: &ObjectContext, offset: u32, length: u32) {
+        if length == 0 {
             return;
-        };
+        }
         let key = ObjectKey { pg: pg.to_u64(), inode: context.object.inode.0, chunk: context.object.chunk };
-        let cold = || self.store.cold(key, (*offset).into(), (*length).into());
+        let cold = || self.store.cold(key, offset.into(), length.into());
         // The first look sets the disk to work on a block, and a fast one is done before a thread is awake.
-        if *length as usize <= BLOCK_BYTES {
+        if length as usize <= BLOCK_BYTES {
             for _ in 0..LOOKS_MAX {
                 if cold().is_none() {
                     return;

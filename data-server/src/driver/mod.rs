@@ -35,6 +35,7 @@ use disk_watch::DiskWatch;
 use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
+use protocol::mask::WriteMask;
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
 use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
@@ -297,12 +298,22 @@ impl Driver {
         body: DataRequest,
         payload: Bytes,
     ) -> oneshot::Receiver<(DataResponse, Bytes)> {
+        self.submit_masked(pg, body, payload, None)
+    }
+
+    fn submit_masked(
+        self: &Rc<Self>,
+        pg: PgId,
+        body: DataRequest,
+        payload: Bytes,
+        mask: Option<WriteMask>,
+    ) -> oneshot::Receiver<(DataResponse, Bytes)> {
         let token = RequestToken(self.next_token.get());
         self.next_token.set(token.0 + 1);
         let (answer, answered) = oneshot::channel();
         self.waiting.borrow_mut().insert(token, answer);
         self.last_request.set(now());
-        if !self.step(pg, |replica, cx| replica.handle_request(cx, token, body, payload)) {
+        if !self.step(pg, |replica, cx| replica.handle_masked_request(cx, token, body, payload, mask)) {
             // The receiver says "dropped", which its owner turns into "not the primary".
             self.waiting.borrow_mut().remove(&token);
         }

@@ -9,6 +9,7 @@ use protocol::data::{
 };
 use protocol::identity::PeerIdentity;
 use protocol::map::CHUNK_SIZE_MAX;
+use protocol::mask::WriteMask;
 use protocol::replication::Position;
 use protocol::split::Extent;
 use protocol::{InodeId, PgId};
@@ -28,19 +29,50 @@ impl Driver {
         request: DataRequest,
         payload: Bytes,
     ) -> (DataResponse, Bytes) {
+        self.admit_and_serve(peer, request, payload, None).await
+    }
+
+    /// Answers one [masked write](protocol::mask).
+    pub(crate) async fn answer_masked(
+        self: Rc<Self>,
+        peer: &PeerIdentity,
+        request: DataRequest,
+        payload: Bytes,
+    ) -> (DataResponse, Bytes) {
+        match unmask(&request, payload) {
+            Ok((data, mask)) => self.admit_and_serve(peer, request, data, Some(mask)).await,
+            Err(error) => {
+                self.admission.note(peer, &error);
+                (Err(error), Bytes::new())
+            }
+        }
+    }
+
+    async fn admit_and_serve(
+        self: Rc<Self>,
+        peer: &PeerIdentity,
+        request: DataRequest,
+        payload: Bytes,
+        mask: Option<WriteMask>,
+    ) -> (DataResponse, Bytes) {
         if let Err(error) = self.admission.admit(peer, &request) {
             return (Err(error), Bytes::new());
         }
         // Who asks another member than the primary knows that.
         let is_for_primary = !matches!(request, DataRequest::Read { floor: Some(_), .. });
-        let (response, bytes) = self.serve(request, payload).await;
+        let (response, bytes) = self.serve(request, payload, mask).await;
         if is_for_primary && matches!(response, Err(DataError::NotPrimary { .. })) {
             self.outdated.set(self.outdated.get() + 1);
         }
         (response.inspect_err(|error| self.admission.note(peer, error)), bytes)
     }
 
-    async fn serve(self: &Rc<Self>, request: DataRequest, payload: Bytes) -> (DataResponse, Bytes) {
+    async fn serve(
+        self: &Rc<Self>,
+        request: DataRequest,
+        payload: Bytes,
+        mask: Option<WriteMask>,
+    ) -> (DataResponse, Bytes) {
         if let Err(error) = check(&request, &payload) {
             return (Err(error), Bytes::new());
         }
@@ -63,12 +95,21 @@ impl Driver {
             Ok(pg) => pg,
             Err(error) => return (Err(error), Bytes::new()),
         };
-        self.warm_up(pg, &request).await;
+        match &request {
+            // A reader that is near takes the bytes from the disk itself.
+            DataRequest::Read { context, offset, length, near: false, .. } => {
+                self.warm_up(pg, context, *offset, *length).await;
+            }
+            DataRequest::Write { context, offset, .. } if mask.is_some() => {
+                self.warm_up(pg, context, *offset, payload.len() as u32).await;
+            }
+            _ => {}
+        }
         let bytes = payload.len();
         if !self.write_room.take(pg, bytes) {
             return (Err(DataError::Overloaded), Bytes::new());
         }
-        let answer = self.submit(pg, request, payload).await;
+        let answer = self.submit_masked(pg, request, payload, mask).await;
         self.write_room.give_back(pg, bytes);
         answer.unwrap_or_else(|_| (Err(self.not_primary(pg)), Bytes::new()))
     }
@@ -183,6 +224,18 @@ impl Driver {
                 Err(DataError::Malformed("a request for several groups has no one group".into()))
             }
         }
+    }
+}
+
+/// Checks a masked write's payload, which the store never sees, and splits it into data and mask.
+fn unmask(request: &DataRequest, payload: Bytes) -> Result<(Bytes, WriteMask), DataError> {
+    let malformed = |cause: &str| DataError::Malformed(cause.to_owned());
+    match request {
+        DataRequest::Write { crc, .. } if *crc == crc32c(&payload) => {
+            WriteMask::decode(payload).ok_or_else(|| malformed("the mask of a write has the wrong length"))
+        }
+        DataRequest::Write { .. } => Err(malformed("a masked write does not match its checksum")),
+        _ => Err(malformed("only writes can have a mask")),
     }
 }
 

@@ -40,6 +40,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use protocol::data::DataRequest;
+use protocol::mask::WriteMask;
 use protocol::meta::PgReport;
 use protocol::replication::{Holding, PeerMessage, Position};
 use protocol::{DataServerId, PgId, mutant};
@@ -244,9 +245,21 @@ impl Replica {
         body: DataRequest,
         payload: Bytes,
     ) {
+        self.handle_masked_request(cx, token, body, payload, None);
+    }
+
+    /// As [`Self::handle_request`]; a write changes only the bytes that `mask` selects.
+    pub(crate) fn handle_masked_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        token: RequestToken,
+        body: DataRequest,
+        payload: Bytes,
+        mask: Option<WriteMask>,
+    ) {
         match &mut self.role {
             Role::Primary(primary) => {
-                primary.handle_request(&mut self.group, cx, Request { token, body, payload });
+                primary.handle_request(&mut self.group, cx, Request { token, body, payload, mask });
             }
             Role::Member(member) => {
                 let is_behind = !self.inbox.is_empty();

@@ -1,6 +1,7 @@
 //! One operation: found a primary, sent, judged, sent again.
 
 use super::servers::ServerKey;
+use super::write_data::Payload;
 use super::{DataClient, DataFailure};
 use crate::backoff::Backoff;
 use bytes::Bytes;
@@ -56,13 +57,13 @@ impl DataClient {
         generation: u64,
         target: Target,
         request: &DataRequest,
-        payload: Bytes,
+        payload: impl Into<Payload>,
     ) -> Result<(DataReply, Bytes), DataFailure> {
         let mut generations = self.meta.generations();
         generations.mark_unchanged();
         tokio::select! {
             biased;
-            result = self.attempts(generation, &target, request, payload) => result,
+            result = self.attempts(generation, &target, request, payload.into()) => result,
             _ = generations.changed() => Err(DataFailure::SessionLost),
         }
     }
@@ -72,7 +73,7 @@ impl DataClient {
         generation: u64,
         target: &Target,
         request: &DataRequest,
-        payload: Bytes,
+        payload: Payload,
     ) -> Result<(DataReply, Bytes), DataFailure> {
         let mut backoff = Backoff::new(Duration::from_millis(3), RETRY_MAX);
         let mut changes = self.map.changes();
@@ -109,7 +110,7 @@ impl DataClient {
                 Verdict::WaitForMap(why) => (RETRY_MAX, why),
                 Verdict::WaitALittle(why) => (backoff.step(), why),
             };
-            let pause = if patience.is_long() && !payload.is_empty() { RETRY_BYTES } else { pause };
+            let pause = if patience.is_long() && !payload.bytes.is_empty() { RETRY_BYTES } else { pause };
             patience.complain(request, &why);
             // A changed map is worth a try at once.
             let _ = timeout(pause, changes.changed()).await;
@@ -122,12 +123,13 @@ impl DataClient {
         route: Route,
         target: &Target,
         request: &DataRequest,
-        payload: Bytes,
+        payload: Payload,
         changes: &mut watch::Receiver<MapEpoch>,
     ) -> Result<(Verdict, Bytes), String> {
         let trying = async {
             let rpc = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
-            let answer = rpc.call(request, payload).await;
+            let rpc = if payload.is_masked { self.servers.masked(route.key.id, &rpc) } else { rpc };
+            let answer = rpc.call(request, payload.bytes).await;
             if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
                 self.servers.discard(route.key).await;
             }

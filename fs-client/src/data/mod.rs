@@ -19,10 +19,12 @@ pub mod policy;
 mod reading;
 mod servers;
 mod window;
+mod write_data;
 
 pub use error::DataFailure;
 pub use plan::{ChunkedFile, Piece, Shape};
 pub use reading::{ReadBytes, ReadCounts, Source, Stamp};
+pub(crate) use write_data::WriteData;
 
 use crate::map_holder::MapHolder;
 use crate::meta::MetaClient;
@@ -49,6 +51,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use window::Window;
+use write_data::Payload;
 
 /// Payload bytes in flight in one direction; further operations wait. Writes that wait for a server keep no reads waiting.
 pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
@@ -208,8 +211,19 @@ impl DataClient {
         piece: Piece,
         data: Bytes,
     ) -> Result<i64, DataFailure> {
+        self.write_data(basis, piece, data.into()).await
+    }
+
+    /// As [`write`](Self::write), perhaps of only some bytes of the piece.
+    pub(crate) async fn write_data(
+        self: &Rc<Self>,
+        basis: &Basis,
+        piece: Piece,
+        data: WriteData,
+    ) -> Result<i64, DataFailure> {
         let room = room(&self.writing_kib, piece.length).await;
-        let crc = crc32c(&data);
+        let data = Payload::from(data);
+        let crc = crc32c(&data.bytes);
         let writing = self.change(basis, piece, data, |request, context| DataRequest::Write {
             request,
             context,
@@ -221,7 +235,7 @@ impl DataClient {
 
     /// Makes one piece zero. Returns the change of allocated bytes.
     pub async fn zero(self: &Rc<Self>, basis: &Basis, piece: Piece) -> Result<i64, DataFailure> {
-        self.change(basis, piece, Bytes::new(), |request, context| DataRequest::Zero {
+        self.change(basis, piece, Bytes::new().into(), |request, context| DataRequest::Zero {
             request,
             context,
             offset: piece.offset,
@@ -290,7 +304,7 @@ impl DataClient {
         self: &Rc<Self>,
         basis: &Basis,
         piece: Piece,
-        data: Bytes,
+        data: Payload,
         request: impl FnOnce(RequestId, ObjectContext) -> DataRequest,
     ) -> Result<i64, DataFailure> {
         let number = self.begin(basis.generation, piece.object).await?;

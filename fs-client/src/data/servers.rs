@@ -32,6 +32,8 @@ pub(super) struct Servers {
     slots: RefCell<BTreeMap<DataServerId, Rc<Slot>>>,
     /// Servers whose outage is in the log.
     unreachable: RefCell<BTreeSet<DataServerId>>,
+    /// Second channels on those connections, opened for the first masked write.
+    masked: RefCell<BTreeMap<DataServerId, DataRpc>>,
 }
 
 /// The lock makes callers share one handshake.
@@ -40,7 +42,12 @@ struct Slot(Mutex<Option<(ServerKey, DataRpc)>>);
 
 impl Servers {
     pub(super) fn new(endpoint: Endpoint) -> Self {
-        Self { endpoint, slots: RefCell::default(), unreachable: RefCell::default() }
+        Self {
+            endpoint,
+            slots: RefCell::default(),
+            unreachable: RefCell::default(),
+            masked: RefCell::default(),
+        }
     }
 
     /// The connection to a server; an older start's is closed.
@@ -68,6 +75,16 @@ impl Servers {
         let rpc = DataRpc::new(&connection, channel_kind::DATA);
         *held = Some((key, rpc.clone()));
         Ok(rpc)
+    }
+
+    /// The channel for masked writes on the connection of `plain`. A connection is closed before it is replaced.
+    pub(super) fn masked(&self, id: DataServerId, plain: &DataRpc) -> DataRpc {
+        let mut masked = self.masked.borrow_mut();
+        masked.retain(|_, rpc| !rpc.connection().is_closed());
+        masked
+            .entry(id)
+            .or_insert_with(|| DataRpc::new(plain.connection(), channel_kind::MASKED_DATA))
+            .clone()
     }
 
     /// The connection to a server, if there is one.

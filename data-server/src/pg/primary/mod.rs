@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use protocol::data::{DataError, DataRequest};
 use protocol::map::{Member, PgChange, PgConfig};
+use protocol::mask::WriteMask;
 use protocol::meta::PgReport;
 use protocol::replication::PeerMessage;
 use protocol::{DataServerId, mutant};
@@ -60,6 +61,8 @@ pub(super) struct Request {
     pub(super) token: RequestToken,
     pub(super) body: DataRequest,
     pub(super) payload: Bytes,
+    /// Of a write that changes only some bytes of its range.
+    pub(super) mask: Option<WriteMask>,
 }
 
 #[derive(Debug)]

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, IO_MAX, ObjectContext};
+use protocol::mask::WriteMask;
 use protocol::replication::{GroupObject, LogEntry, LogOp, Position, Room, StreamBody, Unit};
 use protocol::{InodeId, RequestId, Truncation, mutant};
 
@@ -112,10 +114,10 @@ impl Primary {
                     return Err(DataError::Malformed(why).into());
                 }
                 let bytes = OpBytes { bytes: request.payload.clone(), crc: *crc };
-                self.modify(g, cx, token, *id, context, (*offset, length), Some(bytes))
+                self.modify(g, cx, token, *id, context, (*offset, length), Some(bytes), request.mask.as_ref())
             }
             DataRequest::Zero { request: id, context, offset, length } => {
-                self.modify(g, cx, token, *id, context, (*offset, *length), None)
+                self.modify(g, cx, token, *id, context, (*offset, *length), None, None)
             }
             DataRequest::Sync { written, .. } => {
                 let is_there =
@@ -220,6 +222,7 @@ impl Primary {
         context: &ObjectContext,
         (offset, length): (u32, u32),
         bytes: Option<OpBytes>,
+        mask: Option<&WriteMask>,
     ) -> Judged<()> {
         self.catch_up(g, context)?;
         if offset.checked_add(length).is_none_or(|end| end > context.chunk_size) {
@@ -251,6 +254,10 @@ impl Primary {
             info.size.min(cut.map_or(u64::MAX, u64::from)) as u32
         });
         self.check_window(g, bytes.as_ref().map_or(0, |data| data.bytes.len()))?;
+        let bytes = match (bytes, mask) {
+            (Some(data), Some(mask)) => Some(merge(g, cx, context, offset, &data.bytes, mask)?),
+            (bytes, _) => bytes,
+        };
         let op = match &bytes {
             Some(_) => LogOp::Write { object, cut, truncate_seq: newest, offset, length },
             None => LogOp::Zero { object, cut, truncate_seq: newest, offset, length },
@@ -416,6 +423,26 @@ struct Asked {
     /// Bytes here that its file does not count any more.
     forgotten: i64,
     token: RequestToken,
+}
+
+/// Turns a masked write into a plain one. It is ordered in the same step, so no other write comes between the read and it, and
+/// the members and the log never see a mask.
+fn merge(
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    context: &ObjectContext,
+    offset: u32,
+    data: &[u8],
+    mask: &WriteMask,
+) -> Judged<OpBytes> {
+    let span = (offset, data.len() as u32);
+    let current = match read::look(g, cx, context, span, false) {
+        Ok(found) => found.payload,
+        Err(read::Failure::Refused(error)) => return Err(error.into()),
+        Err(read::Failure::Store(error)) => return Err(trouble(g, read::object(context), span, error)),
+    };
+    let bytes = mask.merge(&current, data);
+    Ok(OpBytes { crc: crc32c(&bytes), bytes })
 }
 
 /// Whether a write up to `end` may need space: not in an object without holes that has all of it already.

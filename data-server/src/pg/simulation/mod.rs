@@ -17,6 +17,7 @@
 
 mod check;
 mod clients;
+mod masks;
 mod member;
 mod meta;
 mod moments;

@@ -537,7 +537,10 @@ impl World {
                     node.syncs.insert(token, (pg, replica.position().sequence));
                 }
                 node.tokens.insert(token, (client, attempt));
-                self.with(server, pg, |replica, cx| replica.handle_request(cx, token, body, payload));
+                let (body, payload, mask) = super::masks::widen(body, payload);
+                self.with(server, pg, |replica, cx| {
+                    replica.handle_masked_request(cx, token, body, payload, mask)
+                });
             }
             Event::Answer { client, attempt, response, payload } => {
                 if self.faults.split && matches!(response, Err(DataError::NotPrimary { .. })) {
