@@ -295,6 +295,8 @@ impl Prep<'_> {
     fn written(&mut self, inode: &mut Inode, kill: bool) -> Result<()> {
         if kill {
             self.kill_privileges(inode)?;
+        } else {
+            self.drop_capabilities(inode)?;
         }
         self.touch(inode);
         self.put_inode(inode);

@@ -23,6 +23,7 @@ impl Prep<'_> {
         self.check_deferral(session, &inode)?;
         if let Some(size) = change.size {
             self.resize(session, &mut inode, size)?;
+            self.drop_capabilities(&inode)?;
         }
         if change.kill_privileges {
             self.kill_privileges(&mut inode)?;
@@ -116,6 +117,11 @@ impl Prep<'_> {
         if inode.attr.mode & libc::S_IXGRP != 0 {
             inode.attr.mode &= !libc::S_ISGID;
         }
+        self.drop_capabilities(inode)
+    }
+
+    /// Every change of a file's bytes takes its capabilities, also one by root.
+    pub(super) fn drop_capabilities(&mut self, inode: &Inode) -> Result<()> {
         let capabilities = key::xattr(inode.attr.inode, CAPABILITIES_XATTR);
         if self.draft.get(&capabilities)?.is_some() {
             self.draft.delete(capabilities);
