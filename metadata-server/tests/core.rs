@@ -24,6 +24,8 @@ use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Ro
 mod deferral;
 #[path = "core/leases.rs"]
 mod leases;
+#[path = "core/locks.rs"]
+mod locks;
 
 const TIMEOUT_MS: u32 = 4_000;
 

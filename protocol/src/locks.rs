@@ -18,7 +18,8 @@ pub struct LockTable {
     pub holders: Vec<LockEntry>,
     /// Who waits, first in line first.
     pub waiters: Vec<LockEntry>,
-    /// The session that keeps it to itself: it alone knows who holds it, and nobody waits.
+    /// The session that keeps it to itself: it alone knows who holds it, and nobody waits. Of a named lock: the
+    /// session of its holder, if the lock is broken and the holder has not confirmed that.
     pub kept_by: Option<SessionId>,
 }
 

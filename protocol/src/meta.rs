@@ -387,7 +387,8 @@ pub enum WriteOp {
         /// As in [`MetaReply::Queued`].
         waiter: u64,
     },
-    /// Breaks a named lock, whoever holds it → [`MetaReply::Done`]
+    /// Breaks a named lock, whoever holds it → [`MetaReply::Done`]. The holder gets [`Push::ReturnLocks`]. The lock is granted again
+    /// when the holder has unlocked it or its session has ended; until then [`ReadOp::TestLock`] says [`MetaError::Busy`].
     BreakLock {
         /// Name under `.zabfs/locks`.
         name: EntryName,
@@ -799,6 +800,8 @@ pub enum Push {
     /// nothing else.
     Settle(InodeId),
     /// Somebody else wants one of the locks that this session keeps: say who holds them. This waits for nothing else.
+    /// Also sent when a named lock of this session is broken, and to a mount before another session is refused one of its locks:
+    /// it answers [`WriteOp::ReturnLocks`] once it has released the locks of descriptors that are closed.
     ReturnLocks(LockResource),
 }
 

@@ -1,13 +1,18 @@
 //! Changes of files and locks, exactly once, and the handles that keep unlinked files.
 
 use super::flow::{Flow, Next, Step};
+use super::inquiries::Verdict;
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::load;
 use crate::state::read::{may_open, opened};
-use protocol::meta::{MetaError, MetaReply, REPLIES_MAX, WriteOp};
+use protocol::locks::LockTable;
+use protocol::meta::{
+    LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
+};
 use protocol::{Errno, InodeId, SessionId};
+use std::collections::BTreeSet;
 use zab::mutant;
 
 /// Old replies that one transaction forgets at most, so that none grows without bound.
@@ -43,7 +48,63 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             self.note_opened(session, op, reply);
         }
+        let result = match op {
+            WriteOp::Lock { resource, request, wait: false, .. } => {
+                self.inquire(session, resource, request, result)
+            }
+            WriteOp::ReturnLocks { resource, .. } => {
+                self.core.leader.inquiries.answered(resource, session);
+                result
+            }
+            _ => result,
+        };
         Ok(Next::Applied(zxid, Step::Say(result)))
+    }
+
+    /// Turns the refusal of a lock into a retry while the holders' mounts are [asked](super::inquiries).
+    fn inquire(
+        &mut self,
+        session: SessionId,
+        resource: &LockResource,
+        request: &LockRequest,
+        result: MetaResponse,
+    ) -> MetaResponse {
+        let requester = (resource.clone(), session, request.owner);
+        if result == Err(Errno::EAGAIN.into()) {
+            let mut holders = self.conflicting_mounts(resource, request)?;
+            holders.remove(&session);
+            if let Verdict::Retry(to_ask) = self.core.leader.inquiries.judge(self.now.ms, &requester, holders)
+            {
+                self.send_pushes(
+                    to_ask.into_iter().map(|holder| (holder, Push::ReturnLocks(resource.clone()))),
+                );
+                return Err(MetaError::Busy);
+            }
+        }
+        self.core.leader.inquiries.finish(&requester);
+        result
+    }
+
+    /// Other clients than mounts release their locks before they report them released, and would not answer.
+    fn conflicting_mounts(
+        &mut self,
+        resource: &LockResource,
+        wish: &LockRequest,
+    ) -> Result<BTreeSet<SessionId>, MetaError> {
+        let table = load::<LockTable>(&self.core.machine.proposed(), &key::lock(resource));
+        let table = self.core.stored(table)?.unwrap_or_default();
+        let conflicts = |held: &LockRequest| {
+            held.start <= wish.end && wish.start <= held.end && (held.exclusive || wish.exclusive)
+        };
+        let is_mount = |session: &SessionId| {
+            self.core
+                .leader
+                .clocks
+                .get(session)
+                .is_some_and(|clock| clock.session.info.mountpoint.starts_with('/'))
+        };
+        let holders = table.holders.iter().filter(|held| conflicts(&held.request));
+        Ok(holders.map(|held| held.session).filter(is_mount).collect())
     }
 
     /// The handle counts from here: an unlink that is prepared next must see it.

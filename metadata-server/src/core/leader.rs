@@ -2,6 +2,7 @@
 //!
 //! Pure bookkeeping with time as an argument, in milliseconds of the server's monotonic clock.
 
+use super::inquiries::Inquiries;
 use super::leases::Leases;
 use crate::state::planner::Positions;
 use crate::state::record::{Session, SessionKind};
@@ -92,6 +93,7 @@ pub struct LeaderMemory {
     pub down_since: BTreeMap<DataServerId, u64>,
     /// What clients may remember.
     pub leases: Leases,
+    pub(super) inquiries: Inquiries,
     last_tick: u64,
 }
 

@@ -49,6 +49,7 @@ mod data_server;
 mod dispatch;
 mod flow;
 mod fsck;
+mod inquiries;
 pub mod leader;
 mod leases;
 mod membership;

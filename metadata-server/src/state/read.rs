@@ -4,6 +4,7 @@ use super::key;
 use super::layers::{StoreError, View};
 use super::prep::data;
 use super::prep::load;
+use super::prep::lock::is_broken;
 use super::record::{Counters, Dentry, Inode};
 use protocol::locks::{LockTable, conflict};
 use protocol::map::Pool;
@@ -123,7 +124,8 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
         }
         ReadOp::LockState(resource) => {
             let table: LockTable = load(state, &key::lock(resource))?.unwrap_or_default();
-            Ok(MetaReply::LockState { holders: table.holders, waiters: table.waiters })
+            let holders = if is_broken(resource, &table) { Vec::new() } else { table.holders };
+            Ok(MetaReply::LockState { holders, waiters: table.waiters })
         }
         ReadOp::NamedLocks => {
             let prefix = [key::LOCK, key::LOCK_NAMED];
@@ -137,7 +139,12 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
                 return Ok(MetaReply::Granted { token: held.token, fence });
             }
             let waits = table.waiters.iter().any(|e| e.session == session && e.token == *waiter);
-            if waits { Ok(MetaReply::Queued { waiter: *waiter }) } else { Err(Errno::ENOENT.into()) }
+            match table.kept_by {
+                _ if !waits => Err(Errno::ENOENT.into()),
+                // It waits for a broken lock, whose holder may not have heard.
+                Some(keeper) => Err(ReadError::Kept { keeper, resource: resource.clone() }),
+                None => Ok(MetaReply::Queued { waiter: *waiter }),
+            }
         }
         ReadOp::Path(id) => path(state, *id),
     }

@@ -241,8 +241,14 @@ fn check_sessions(tables: &Tables) {
 }
 
 fn check_locks(tables: &Tables) {
-    for (_, value) in tables.of(key::LOCK) {
-        let table: LockTable = decode(value);
+    for (key, value) in tables.of(key::LOCK) {
+        let mut table: LockTable = decode(value);
+        if let Some(session) = table.kept_by.take_if(|_| key[1] == key::LOCK_NAMED) {
+            assert!(
+                matches!(&table.holders[..], [held] if held.session == session),
+                "a broken lock has its holder"
+            );
+        }
         assert!(!table.holders.is_empty() || table.kept_by.is_some(), "nobody waits for what is free");
         assert!(
             table.kept_by.is_none() || table.holders.is_empty() && table.waiters.is_empty(),

@@ -239,7 +239,7 @@ fn who_ends_last_is_fenced_whatever_its_number() {
 }
 
 #[test]
-fn a_broken_lock_goes_to_the_next_in_line() {
+fn a_broken_lock_goes_to_the_next_in_line_once_its_holder_has_confirmed() {
     let mut bench = Bench::new(3);
     let name = EntryName::new("n").expect("legal");
     let broken = WriteOp::BreakLock { name };
@@ -247,9 +247,27 @@ fn a_broken_lock_goes_to_the_next_in_line() {
     assert!(is_granted(&bench.lock(0, &named(), WHOLE, true)));
     wait_number(&bench.lock(1, &named(), WHOLE, true));
     assert_eq!(bench.execute(bench.sessions[2], broken), Ok(MetaReply::Done));
+    assert_eq!(bench.holders(&named()), [], "its holder can see that it is lost");
+    let answer = WriteOp::ReturnLocks { resource: named(), holders: vec![] };
+    assert_eq!(bench.execute(bench.sessions[0], answer), Ok(MetaReply::Done));
+    wait_number(&bench.lock(2, &named(), WHOLE, true));
+    assert_eq!(bench.granted(), [], "it may still be writing");
+    bench.unlock(0, &named(), WHOLE);
     assert_eq!(bench.granted(), [bench.sessions[1]]);
     bench.unlock(0, &named(), WHOLE);
     assert_eq!(bench.holders(&named())[0].0, bench.sessions[1], "who lost it cannot release it");
+}
+
+#[test]
+fn a_broken_lock_goes_to_the_next_in_line_once_its_holder_is_fenced() {
+    let mut bench = Bench::new(2);
+    assert!(is_granted(&bench.lock(0, &named(), WHOLE, true)));
+    let broken = WriteOp::BreakLock { name: EntryName::new("n").expect("legal") };
+    assert_eq!(bench.execute(bench.sessions[1], broken), Ok(MetaReply::Done));
+    wait_number(&bench.lock(1, &named(), WHOLE, true));
+    bench.world.end_session(bench.sessions[0], true);
+    bench.world.settle();
+    assert_eq!(bench.holders(&named())[0].0, bench.sessions[1]);
 }
 
 #[test]

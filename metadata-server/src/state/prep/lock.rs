@@ -5,6 +5,9 @@
 //! before it; the owner's own locks never conflict. POSIX ranges split, merge and replace as fcntl(2) says;
 //! flock and named locks are whole-resource. A flock that converts and has to wait lets go of what it had, as
 //! flock(2) says: otherwise two who convert would wait for each other for ever.
+//!
+//! A named lock that is broken stays with its holder, who may still be writing, until that unlocks or its session ends. The table
+//! says so by naming the holder's session as its keeper; readers of the lock's state no longer see the holder.
 
 use super::{Prep, Result, load};
 use crate::state::key;
@@ -45,6 +48,13 @@ impl Prep<'_> {
         }
         let (token, since, holder) = (self.revision, self.time, shortened(holder));
         let entry = LockEntry { session, request, holder, token, waiter: 0, since };
+        if let Some(holder) = table.kept_by {
+            // The first message may have been lost with a leader.
+            self.pushes.push((holder, Push::ReturnLocks(resource.clone())));
+            // An owner that asks again has given its broken lock up.
+            table.holders.retain(|held| !same_owner(held, &entry));
+            table.kept_by = table.kept_by.filter(|_| !table.holders.is_empty());
+        }
         let obstacle = obstacle(&table.holders, &table.waiters, &entry);
         let is_posix = matches!(resource, LockResource::Posix(_));
         match obstacle {
@@ -136,12 +146,10 @@ impl Prep<'_> {
     pub(super) fn break_lock(&mut self, name: &EntryName) -> Result<MetaReply> {
         let resource = LockResource::Named(name.clone());
         let mut table = self.lock_table(&resource)?;
-        if table.holders.is_empty() {
-            return Err(Errno::ENOENT.into());
-        }
-        let sessions: Vec<_> = table.holders.drain(..).map(|e| e.session).collect();
-        self.promote(&resource, &mut table)?;
-        self.put_lock_table(&resource, &table, sessions);
+        let holder = table.holders.first().ok_or(Errno::ENOENT)?.session;
+        table.kept_by = Some(holder);
+        self.pushes.push((holder, Push::ReturnLocks(resource.clone())));
+        self.put_lock_table(&resource, &table, [holder]);
         Ok(MetaReply::Done)
     }
 
@@ -183,7 +191,7 @@ impl Prep<'_> {
         holders: &[LockEntry],
     ) -> Result<MetaReply> {
         let mut table = self.lock_table(resource)?;
-        if table.kept_by != Some(session) {
+        if keeper(resource, &table) != Some(session) {
             return Ok(MetaReply::Done);
         }
         if holders.len() > ENTRIES_MAX {
@@ -215,7 +223,7 @@ impl Prep<'_> {
     /// The table, if it is for the cluster to decide; else its keeper is asked for it, and the client asks again.
     fn decidable(&mut self, resource: &LockResource) -> Result<LockTable> {
         let table = self.lock_table(resource)?;
-        match table.kept_by {
+        match keeper(resource, &table) {
             Some(keeper) if !mutant!("kept-locks-are-granted") => {
                 self.pushes.push((keeper, Push::ReturnLocks(resource.clone())));
                 Err(MetaError::Busy.into())
@@ -228,7 +236,7 @@ impl Prep<'_> {
     /// for none, and an unlock that had to wait for the keeper could come behind the next lock of its owner.
     fn releasable(&mut self, session: SessionId, resource: &LockResource) -> Result<Option<LockTable>> {
         let table = self.lock_table(resource)?;
-        match table.kept_by {
+        match keeper(resource, &table) {
             None => Ok(Some(table)),
             Some(keeper) if keeper != session => Ok(None),
             Some(_) => self.decidable(resource).map(Some),
@@ -264,6 +272,9 @@ impl Prep<'_> {
     /// Grants what has become free, first in line first. A grant can free something too, when it turns a part
     /// of what its owner held into a shared lock: then those before it in the line are looked at again.
     fn promote(&mut self, resource: &LockResource, table: &mut LockTable) -> Result<()> {
+        if is_broken(resource, table) && table.holders.is_empty() {
+            table.kept_by = None;
+        }
         let fence = self.fence()?;
         loop {
             let mut still_waiting: Vec<LockEntry> = Vec::new();
@@ -323,6 +334,16 @@ impl Prep<'_> {
         }
         Ok(false)
     }
+}
+
+/// Whether this is a named lock that was broken, and whose holder has not confirmed that.
+pub(crate) fn is_broken(resource: &LockResource, table: &LockTable) -> bool {
+    matches!(resource, LockResource::Named(_)) && table.kept_by.is_some()
+}
+
+/// The session that decides about the locks in the cluster's place.
+fn keeper(resource: &LockResource, table: &LockTable) -> Option<SessionId> {
+    table.kept_by.filter(|_| !is_broken(resource, table))
 }
 
 /// A request with a range that makes sense: whole-resource locks have no other.
