@@ -108,7 +108,8 @@ pub async fn run_with_resolver(
     options.read_only |= me.limits.read_only;
     let fs_config = FsConfig {
         root,
-        read_only: options.read_only,
+        // The kernel enforces `ro`, so that a remount can lift it.
+        read_only: me.limits.read_only,
         host: os::host_name(),
         mountpoint: config.mountpoint.display().to_string(),
     };

@@ -73,6 +73,13 @@ fn generic_options(scene: &Scene) -> anyhow::Result<()> {
     ensure_synced(&mnt).context("after remount,ro")?;
     run("fails Read-only write; helper -o rw,remount; write; zabfs umount mnt")?;
 
+    cluster.mount(&MountCall { options: Some("ro".to_owned()), ..MountCall::at(&mnt) })?;
+    run("fails Read-only write
+        fails Read-only touch mnt/.zabfs/locks/lock
+        zabfs mount -o remount,rw mnt
+        write
+        zabfs umount mnt")?;
+
     cluster.mount(&MountCall { identity: "reader".to_owned(), ..MountCall::at(&mnt) })?;
     run("fails 'stays read-only' zabfs mount -o remount,rw mnt; has ro
         fails 'not the mountpoint of a zabfs' zabfs mount -o remount,ro bin")?;
