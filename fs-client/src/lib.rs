@@ -24,6 +24,7 @@ pub mod mount;
 pub mod mount_flags;
 pub mod mount_options;
 mod os;
+mod processes;
 pub mod remount;
 pub mod sequence;
 pub mod special;

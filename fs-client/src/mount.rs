@@ -120,7 +120,7 @@ pub async fn run_with_resolver(
     // On a thread of its own: looking at a mount that is there already may take seconds.
     let mounting = tokio::task::spawn_blocking(move || Mount::establish(&mountpoint, &options));
     let mount = mounting.await.map_err(std::io::Error::other)??;
-    fs.set_notifier(mount.notifier()?);
+    fs.set_mount(&mount)?;
     let dispatcher = Dispatcher::new(&mount, fs.clone(), waiting, timeout)?;
     // Nobody may wait for it.
     let _ = ready.send(());

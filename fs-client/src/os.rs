@@ -48,6 +48,11 @@ pub(crate) fn is_running(thread: u32) -> bool {
     status_field(thread, "State:").is_some_and(|state| !state.starts_with(['Z', 'X']))
 }
 
+/// Whether the thread runs or waits for a processor.
+pub(crate) fn is_runnable(thread: u32) -> bool {
+    status_field(thread, "State:").is_some_and(|state| state.starts_with('R'))
+}
+
 /// User and group that this process acts as.
 pub(crate) fn own_ids() -> (u32, u32) {
     #[allow(unsafe_code, reason = "geteuid(2) and getegid(2) have no safe wrapper in our dependencies")]
@@ -57,7 +62,7 @@ pub(crate) fn own_ids() -> (u32, u32) {
     }
 }
 
-fn status_field(thread: u32, field: &str) -> Option<String> {
+pub(crate) fn status_field(thread: u32, field: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;
     Some(line[field.len()..].trim().to_owned())

@@ -4,9 +4,8 @@ use super::node::Node;
 use super::write::{Job, Round, pieces_of};
 use super::write_plan::Range;
 use super::{Answer, ZabFs};
-use crate::data::{Basis, DataFailure};
-use crate::fuse::{Reply, RequestHeader};
-use bytes::Bytes;
+use crate::data::{Basis, DataFailure, WriteData};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
 use protocol::meta::{self, MetaReply, WriteOp};
 use protocol::{Attr, Errno, FileView, Layout};
 use std::rc::Rc;
@@ -57,12 +56,12 @@ impl ZabFs {
         offset: u64,
         length: u64,
         mode: u32,
+        caller: &Interrupt,
     ) -> Answer {
         self.check_writable()?;
-        let id = request.node;
+        let (id, generation) = (request.node, self.meta.generation());
         self.outlast_changes(id).await;
         let file = self.handles.file(handle)?;
-        let generation = self.meta.generation();
         file.check_change()?;
         let wish = Wish::of(mode)?;
         let end = offset.checked_add(length).filter(|end| *end <= i64::MAX as u64).ok_or(Errno::EFBIG)?;
@@ -84,6 +83,10 @@ impl ZabFs {
             } else {
                 end
             };
+        }
+        if wish.zero {
+            // The kernel zeroes parts of pages in place, and their baselines would not know.
+            self.refresh_pages(&node, offset..end, caller).await;
         }
         if wish.extend && self.fetch_view(&node, 0).await?.attr.size < end {
             self.extend(&node, end, generation).await?;
@@ -129,7 +132,7 @@ impl ZabFs {
             }
             let mut job = Job {
                 range: Range { offset, length: end - offset, append: false },
-                data: Bytes::new(),
+                data: WriteData::default(),
                 kill_privileges: false,
                 generation,
                 allocated,

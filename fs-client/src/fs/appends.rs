@@ -212,9 +212,7 @@ impl ZabFs {
         {
             let appends = &node.deferral.appends;
             appends.reach.set(reach.max(appends.reach.get()));
-            if kill_privileges {
-                node.privileges.taken(moment);
-            }
+            node.privileges.taken(moment, kill_privileges);
         }
         Ok(())
     }

@@ -1,10 +1,11 @@
 //! Attributes of inodes and of the whole file system.
 
+use super::mappings::WHOLE_FILE;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs, expect_attr};
 use crate::backoff::Backoff;
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
-use crate::fuse::{Reply, RequestHeader};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use protocol::meta::{self, MetaReply, ReadOp, SetTime, Space, WriteOp};
 use protocol::name::NAME_MAX;
@@ -19,23 +20,20 @@ const STATFS_PATIENCE: Duration = Duration::from_secs(1);
 /// Without a metadata server, the root's attributes are answered from memory after this time: a little more than
 /// it takes to find out, or a quarter of it once that is known.
 const ROOT_PATIENCE: Duration = Duration::from_millis(420);
-/// A change of times waits for pages of mappings, and looks so often whether anybody waits for it.
-const PAGES_LOOK_EVERY: Duration = Duration::from_millis(100);
-/// So many times.
-const PAGES_LOOKS: u32 = 100;
+/// A change of times waits this long for pages of mappings.
+const PAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unit in which space is shown.
 const BLOCK_SIZE: u32 = 4096;
 
 impl ZabFs {
-    pub(super) async fn getattr(self: &Rc<Self>, node: u64) -> Answer {
-        Ok(Reply::Attributes(self.attr(node).await?, UNCACHED))
+    /// Attributes at a moment when the kernel [believes the size](super::truncations).
+    pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
+        let attr = self.attr(request.node).await?;
+        self.truncations.wait(request.node, request.pid).await;
+        Ok(attr)
     }
 
-    pub(super) async fn statx(self: &Rc<Self>, node: u64) -> Answer {
-        Ok(Reply::Statx(self.attr(node).await?, UNCACHED))
-    }
-
-    async fn attr(self: &Rc<Self>, node: u64) -> Result<Attr, Errno> {
+    pub(super) async fn attr(self: &Rc<Self>, node: u64) -> Result<Attr, Errno> {
         if node == ROOT_NODE {
             return self.root_attr().await;
         }
@@ -71,17 +69,23 @@ impl ZabFs {
         }
     }
 
-    pub(super) async fn setattr(self: &Rc<Self>, request: RequestHeader, change: SetAttr) -> Answer {
+    pub(super) async fn setattr(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        change: SetAttr,
+        caller: &Interrupt,
+    ) -> Answer {
         self.check_writable()?;
         let node = request.node;
-        let generation = self.meta.generation();
+        let (generation, binding) = (self.meta.generation(), self.binding());
         let handle = change.handle.and_then(|number| self.handles.file(number).ok());
         if let Some(handle) = &handle {
             handle.check_change()?;
         }
         let size = change.size;
+        let _truncating = size.map(|_| self.truncations.begin(node, request.pid));
         if size.is_none() && change.mtime.is_some() {
-            self.fetch_mapped_pages(request).await?;
+            self.fetch_mapped_pages(node, caller).await?;
         }
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;
@@ -95,7 +99,7 @@ impl ZabFs {
             None => {
                 let op = WriteOp::Setattr { inode: self.inode(node), change };
                 // What is asked of an open file ends with the session that it was asked in.
-                let generation = handle.is_some().then_some(generation);
+                let generation = handle.is_some().then_some(generation).or(binding);
                 expect_attr(self.meta.write_in(generation, op).await?, "a setattr")?
             }
         };
@@ -107,23 +111,18 @@ impl ZabFs {
 
     /// Has the kernel write back what programs changed through mappings: later that would get a later time than the one that is
     /// set now.
-    async fn fetch_mapped_pages(&self, request: RequestHeader) -> Result<(), Errno> {
-        let node = request.node;
-        let is_mapped = self.nodes.find(self.inode(node)).is_some_and(|node| node.cached_pages.are_there());
-        let Some(notifier) = self.notifier.get().filter(|_| is_mapped).cloned() else { return Ok(()) };
-        // It waits for WRITEs that this thread serves.
-        let mut fetching = tokio::task::spawn_blocking(move || notifier.inval_inode(node, 0, 0));
-        for _ in 0..PAGES_LOOKS {
-            let is_fetched = tokio::time::timeout(PAGES_LOOK_EVERY, &mut fetching).await.is_ok();
-            // Whoever is gone waits for nothing: what comes later, and these pages, would wait for him.
-            if self.waiting.goes_on(&[request.unique]) {
-                return Err(Errno::EINTR);
-            }
-            if is_fetched {
-                break;
-            }
-        }
-        Ok(())
+    pub(super) async fn fetch_mapped_pages(
+        self: &Rc<Self>,
+        node: u64,
+        caller: &Interrupt,
+    ) -> Result<(), Errno> {
+        let Some(node) = self.nodes.find(self.inode(node)).filter(|node| node.cached_pages.are_there())
+        else {
+            return Ok(());
+        };
+        let _ = tokio::time::timeout(PAGES_TIMEOUT, self.refresh_pages(&node, WHOLE_FILE, caller)).await;
+        // Whoever is gone waits for nothing: what comes later, and these pages, would wait for him.
+        if caller.is_abandoned() { Err(Errno::EINTR) } else { Ok(()) }
     }
 
     /// Changes the size, and whatever else, when no write of this mount is on its way. `generation`: when it was asked for.

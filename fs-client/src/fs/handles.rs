@@ -1,7 +1,7 @@
 //! Open files, directories and special files of one mount.
 
+use super::fence::{Loss, LostHandles};
 use super::node::Node;
-use super::ranges::Ranges;
 use crate::special::SpecialHandle;
 use protocol::meta::DirEntry;
 use protocol::{Errno, InodeId, mutant};
@@ -46,9 +46,17 @@ pub(crate) struct FileHandle {
     /// Pages that a mapping changed were taken and could not be written, or it lost writes beside its locks: fsync and close
     /// say so.
     pub(crate) lost_bytes: Cell<bool>,
-    /// Byte ranges that were locked through it (the whole file by flock), in this session.
-    pub(crate) locked: RefCell<Ranges>,
     pub(crate) flocked: Cell<bool>,
+    /// The thread that opened it and the process that locked through it last. `flock(1)` locks a descriptor of its parent.
+    pub(crate) users: Cell<[u32; 2]>,
+    /// Reads and writes go through the kernel's page cache.
+    pub(crate) is_cached: Cell<bool>,
+    /// The mount's count of filled pages when it was opened.
+    pub(crate) opened_at_fill: Cell<u64>,
+    /// Dirty pages were dropped because of a lost lock or session: close says EIO, until an fsync has.
+    pub(crate) dropped_pages: Cell<bool>,
+    /// Lost locks of processes that may have mapped the file through it.
+    pub(crate) tainted_by: RefCell<LostHandles>,
     /// Owners of byte-range locks that were taken through it and that no FLUSH has named since. Those that are left
     /// when it is released own open-file-description locks: of those the kernel says nothing at their end.
     pub(crate) lock_owners: RefCell<BTreeSet<u64>>,
@@ -65,8 +73,12 @@ impl FileHandle {
             dirty: Cell::new(false),
             lost: Cell::new(Lost::Nothing),
             lost_bytes: Cell::new(false),
-            locked: RefCell::default(),
             flocked: Cell::new(false),
+            users: Cell::default(),
+            is_cached: Cell::new(false),
+            opened_at_fill: Cell::new(0),
+            dropped_pages: Cell::new(false),
+            tainted_by: RefCell::default(),
             lock_owners: RefCell::default(),
             sequence: Cell::default(),
         };
@@ -74,7 +86,15 @@ impl FileHandle {
         if handle.may_write() {
             handle.node.writers.set(handle.node.writers.get() + 1);
         }
+        if handle.may_map() {
+            handle.node.mappers.set(handle.node.mappers.get() + 1);
+        }
         Rc::new(handle)
+    }
+
+    /// Whether the file can be mapped for writing through it.
+    pub(crate) fn may_map(&self) -> bool {
+        self.flags & libc::O_ACCMODE == libc::O_RDWR
     }
 
     pub(crate) fn may_write(&self) -> bool {
@@ -114,11 +134,11 @@ impl FileHandle {
         }
     }
 
-    /// The session is lost.
-    pub(crate) fn lose_session(&self) {
-        let locked = self.flocked.replace(false) || !self.locked.borrow().is_empty();
-        self.locked.borrow_mut().clear();
-        self.lock_owners.borrow_mut().clear();
+    /// The session is lost, and with it the locks that were held through this handle, if any.
+    pub(crate) fn lose_session(&self) -> Option<Loss> {
+        let owners = self.lock_owners.take();
+        let locked =
+            self.flocked.replace(false) || owners.iter().any(|owner| self.node.posix_owners.holds(*owner));
         if self.lost.get() == Lost::Nothing {
             match (locked, self.dirty.get()) {
                 (true, _) => self.lost.set(Lost::Locks),
@@ -126,6 +146,7 @@ impl FileHandle {
                 (false, _) => {}
             }
         }
+        locked.then(|| Loss { handle: self.number, inode: self.node.inode, users: self.users.get().to_vec() })
     }
 }
 
@@ -192,10 +213,23 @@ impl Handles {
         self.table.borrow().values().filter_map(file).collect()
     }
 
-    /// Whether a program has the file open that lost a lock on it, or the file itself: pages that it changed may lie in
+    /// Every open regular or special file, with its inode.
+    pub(crate) fn inodes(&self) -> Vec<(u64, InodeId)> {
+        let inode = |(number, handle): (&u64, &Handle)| match handle {
+            Handle::File(file) => Some((*number, file.node.inode)),
+            Handle::Special(special) => Some((*number, special.inode)),
+            Handle::Directory(_) => None,
+        };
+        self.table.borrow().iter().filter_map(inode).collect()
+    }
+
+    /// Whether a program that lost a lock, or the file itself, may have mapped the file: pages that it changed may lie in
     /// the kernel's cache, and nobody knows which they are.
     pub(crate) fn has_lost_locks(&self, inode: InodeId) -> bool {
-        let is_lost = |file: &FileHandle| matches!(file.lost.get(), Lost::Locks | Lost::File);
+        let is_lost = |file: &FileHandle| match file.lost.get() {
+            Lost::File => true,
+            lost => file.may_map() && (lost == Lost::Locks || !file.tainted_by.borrow().is_empty()),
+        };
         self.table
             .borrow()
             .values()

@@ -29,6 +29,9 @@ const STREAK: u32 = 3;
 /// After somebody else was interested, or a process waited, they are not asked for again for so long.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// A request that does not wait for a lock waits this long for a pending release, which may wait for data servers.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Who decides about the locks of one file, of one kind.
 #[derive(Default)]
 pub(crate) struct KeptLocks {
@@ -127,11 +130,32 @@ impl KeptLocks {
 
     /// Waits until nothing that was sent for this owner earlier can take away what it locks now.
     pub(super) async fn settled(&self, owner: u64) {
+        self.wait_until(|| !self.may_lose(owner)).await;
+    }
+
+    /// Waits until the releases that are pending now have ended, for [`RELEASE_TIMEOUT`] at most.
+    pub(super) async fn releases_finished(&self) {
+        let mut owners: Vec<u64> = self.under_way.borrow().iter().map(|(owner, _)| *owner).collect();
+        owners.retain(|owner| self.may_lose(*owner));
+        if !owners.is_empty() {
+            let finished = self.wait_until(|| {
+                owners.retain(|owner| self.may_lose(*owner));
+                owners.is_empty()
+            });
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, finished).await;
+        }
+    }
+
+    async fn decided(&self) {
+        self.wait_until(|| !matches!(&*self.decider.borrow(), Decider::Changing)).await;
+    }
+
+    async fn wait_until(&self, mut is_reached: impl FnMut() -> bool) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.may_lose(owner) {
+            if is_reached() {
                 return;
             }
             changed.await;
@@ -245,10 +269,24 @@ impl ZabFs {
         node: &Rc<Node>,
         flock: bool,
         request: LockRequest,
+        users: &[u32],
     ) -> Result<(), Errno> {
         let _under_way = UnderWay::new(node, flock, request.owner, None);
         self.outlast_changes(self.node_id(node.inode)).await;
-        self.settle_pages_before_unlocking().await;
+        self.flush_before_unlocking(Some(node), users).await;
+        let released = self.release_range(node, flock, request).await;
+        if !flock {
+            self.release_idle_claim(node).await;
+        }
+        released
+    }
+
+    pub(super) async fn release_range(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        flock: bool,
+        request: LockRequest,
+    ) -> Result<(), Errno> {
         loop {
             // Whatever the session: what is released here was taken here, and is gone with it.
             if node.locks(flock).release(&self.lock_entry(request, LockHolderInfo::default())) {
@@ -316,36 +354,40 @@ impl ZabFs {
     pub(super) async fn stop_keeping(self: &Rc<Self>, node: &Rc<Node>) {
         for flock in [false, true] {
             self.return_locks(node, flock);
-            let locks = node.locks(flock);
-            loop {
-                let changed = locks.changed.notified();
-                tokio::pin!(changed);
-                changed.as_mut().enable();
-                if !matches!(&*locks.decider.borrow(), Decider::Changing) {
-                    break;
-                }
-                changed.await;
-            }
+            node.locks(flock).decided().await;
         }
     }
 
-    /// The cluster asks for them.
+    /// The cluster asks for them, or wants to hear of pending releases before it refuses another mount.
     pub(super) fn return_for_others(self: &Rc<Self>, resource: &LockResource) {
         let (inode, flock) = match resource {
             LockResource::Posix(inode) => (*inode, false),
             LockResource::Flock(inode) => (*inode, true),
-            LockResource::Named(_) => return,
+            LockResource::Named(name) => {
+                tokio::task::spawn_local(self.clone().answer_for_named(name.clone()));
+                return;
+            }
         };
         let node = self.nodes.get(inode);
         let locks = node.locks(flock);
         locks.asked.set(locks.asked.get() + 1);
         locks.pause();
-        let is_cluster = matches!(&*locks.decider.borrow(), Decider::Cluster);
-        match is_cluster {
-            // An answer all the same, or the cluster would ask for ever.
-            true => self.send_locks(&node, flock, self.meta.generation(), Vec::new()),
-            false => self.return_locks(&node, flock),
+        if matches!(&*locks.decider.borrow(), Decider::Mount(..)) {
+            return self.return_locks(&node, flock);
         }
+        let fs = self.clone();
+        tokio::task::spawn_local(async move {
+            let locks = node.locks(flock);
+            fs.kernel.drain_requests().await;
+            locks.releases_finished().await;
+            locks.decided().await;
+            let is_cluster = matches!(&*locks.decider.borrow(), Decider::Cluster);
+            match is_cluster {
+                // An answer all the same, or the cluster would ask for ever.
+                true => fs.send_locks(&node, flock, fs.meta.generation(), Vec::new()),
+                false => fs.return_locks(&node, flock),
+            }
+        });
     }
 }
 

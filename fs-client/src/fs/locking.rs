@@ -2,6 +2,7 @@
 
 use super::kept_locks::{Place, Refusal, UnderWay, resource_of};
 use super::node::Node;
+use super::sharing::{CLAIM, Claimant};
 use super::{Answer, FileHandle, ZabFs};
 use crate::fuse::operation::{FileLock, LockKind, LockRequest as KernelRequest};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
@@ -17,17 +18,30 @@ const KERNEL_END: u64 = i64::MAX as u64;
 impl ZabFs {
     pub(super) async fn getlk(self: &Rc<Self>, node: u64, wanted: KernelRequest) -> Answer {
         let node = self.nodes.get(self.inode(node));
-        let resource = resource_of(node.inode, wanted.flock);
-        let request = request(&wanted);
-        let _remote = match self.lock_place(&node, wanted.flock, false).await {
+        node.locks(wanted.flock).releases_finished().await;
+        // SQLite tests a lock before it takes one, and gives up at once only if the test fails.
+        let needs_claim = !wanted.flock && node.sharing.is_shared_memory() && !node.sharing.is_claimed();
+        if needs_claim && self.test_lock(&node, false, CLAIM).await?.is_some() {
+            return Err(self.refuse_second_machine(&node).await);
+        }
+        let conflict = self.test_lock(&node, wanted.flock, request_on(&node, &wanted)).await?;
+        Ok(Reply::Lock(shown(conflict, wanted.lock)))
+    }
+
+    async fn test_lock(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        flock: bool,
+        request: LockRequest,
+    ) -> Result<Option<LockEntry>, Errno> {
+        let _remote = match self.lock_place(node, flock, false).await {
             Place::Here => {
-                let wish = self.lock_entry(request, LockHolderInfo::default());
-                return Ok(Reply::Lock(shown(node.locks(wanted.flock).conflict(&wish), wanted.lock)));
+                return Ok(node.locks(flock).conflict(&self.lock_entry(request, LockHolderInfo::default())));
             }
             Place::Cluster(remote) => remote,
         };
-        match self.meta.read(ReadOp::TestLock { resource, request }).await? {
-            MetaReply::Conflict(conflict) => Ok(Reply::Lock(shown(conflict, wanted.lock))),
+        match self.meta.read(ReadOp::TestLock { resource: resource_of(node.inode, flock), request }).await? {
+            MetaReply::Conflict(conflict) => Ok(conflict),
             _ => Err(MetaFailure::Unexpected("a lock test").into()),
         }
     }
@@ -40,48 +54,100 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         let file = self.handles.file(wanted.handle)?;
-        let node = file.node.clone();
-        let request = request(&wanted);
+        let node = &file.node;
         if wanted.lock.kind == LockKind::Unlock {
+            let request = request(&wanted);
             note_unlocked(&file, &wanted, request);
-            self.unlock(&node, wanted.flock, request).await?;
+            self.unlock(node, wanted.flock, request, &[file.users.get()[0], header.pid]).await?;
             return Ok(Reply::Done);
         }
         file.check_read()?;
-        let generation = self.meta.generation();
-        let ask = LockAsk {
-            resource: resource_of(node.inode, wanted.flock),
-            request,
-            holder: LockHolderInfo { host: self.config.host.clone(), command: os::command_of(header.pid) },
-            generation: Some(generation),
-        };
-        let had = if wanted.flock {
-            file.flocked.get()
-        } else {
-            node.posix_owners.borrow().contains(&request.owner)
-        };
-        if !wanted.flock {
-            // Before it is held: the FLUSH or RELEASE of a process that dies meanwhile must find it.
-            note_owner(&file, request.owner);
+        let claimant = (!wanted.flock).then(|| Claimant::new(node));
+        let taken =
+            self.take_file_lock(&file, header.pid, &wanted, claimant.as_ref(), wait, &interrupt).await;
+        drop(claimant);
+        if taken.is_err() {
+            self.release_idle_claim(node).await;
         }
-        let waiting = wait.then_some(&interrupt);
+        taken.map(|()| Reply::Done)
+    }
+
+    async fn take_file_lock(
+        self: &Rc<Self>,
+        file: &Rc<FileHandle>,
+        thread: u32,
+        wanted: &KernelRequest,
+        claimant: Option<&Claimant>,
+        wait: bool,
+        interrupt: &Interrupt,
+    ) -> Result<(), Errno> {
+        let (node, flock, generation) = (&file.node, wanted.flock, self.meta.generation());
+        let users = [file.users.get()[0], wanted.lock.pid];
+        let claim = async || match claimant {
+            Some(claimant) => self.claim(claimant, request(wanted), interrupt).await,
+            None => Ok(()),
+        };
+        let had = if flock { file.flocked.get() } else { node.posix_owners.contains(wanted.owner) };
+        if !flock {
+            // Before it is held: the FLUSH or RELEASE of a process that dies meanwhile must find it.
+            note_owner(file, wanted.owner);
+        }
+        let waiting = wait.then_some(interrupt);
         tokio::select! {
             biased;
-            () = node.locks(wanted.flock).settled(request.owner) => {}
+            () = node.locks(flock).settled(wanted.owner) => {}
             () = signal(waiting) => return Err(Errno::EINTR),
         }
-        let _under_way = UnderWay::new(&node, wanted.flock, request.owner, Some(interrupt.clone()));
-        self.acquire_lock(&node, wanted.flock, ask, waiting).await?;
-        if interrupt.is_abandoned() && !(had && self.will_release(&file, &wanted)) {
-            self.unlock(&node, wanted.flock, request).await?;
-            return Err(Errno::EINTR);
+        let _under_way = UnderWay::new(node, flock, wanted.owner, Some(interrupt.clone()));
+        if !wait {
+            node.locks(flock).releases_finished().await;
+        }
+        if wanted.lock.kind == LockKind::Read
+            && (if flock { had } else { node.posix_owners.holds(wanted.owner) })
+        {
+            // It may replace an exclusive lock, and let readers in.
+            self.flush_before_unlocking(Some(node), &users).await;
+        }
+        claim().await?;
+        let request = request_on(node, wanted);
+        let ask =
+            LockAsk { generation: Some(generation), ..self.file_lock_ask(node, flock, request, thread) };
+        self.acquire_lock(node, flock, ask, waiting).await?;
+        // Again: the file may have become shared memory during the wait.
+        let claimed = claim().await;
+        if claimed.is_ok() {
+            self.fence.lifts_finished().await;
+            self.refresh_after_locking(Some(node), &users, interrupt).await;
+        }
+        if claimed.is_err() || (interrupt.is_abandoned() && !(had && self.will_release(file, wanted))) {
+            self.unlock(node, flock, request, &users).await?;
+            return claimed.and(Err(Errno::EINTR));
         }
         if self.meta.generation() != generation {
             // Lost with its session before anybody heard of it.
             return Err(Errno::EIO);
         }
-        note_locked(&file, &wanted, request);
-        Ok(Reply::Done)
+        file.users.set(users);
+        note_locked(file, wanted, request);
+        if self.handles.get(file.number).is_some() {
+            self.fence.note_locked(file.number);
+        }
+        Ok(())
+    }
+
+    pub(super) fn file_lock_ask(
+        &self,
+        node: &Node,
+        flock: bool,
+        request: LockRequest,
+        thread: u32,
+    ) -> LockAsk {
+        LockAsk {
+            resource: resource_of(node.inode, flock),
+            request,
+            holder: LockHolderInfo { host: self.config.host.clone(), command: os::command_of(thread) },
+            generation: Some(self.meta.generation()),
+        }
     }
 
     /// Whether the end of a descriptor will release what this owner locks. If the caller has gone on without an answer, and had locks
@@ -92,7 +158,7 @@ impl ZabFs {
     }
 
     /// Takes a lock, here if its file's are kept. With `waiting` until it is free or a signal comes, else EAGAIN.
-    async fn acquire_lock(
+    pub(super) async fn acquire_lock(
         self: &Rc<Self>,
         node: &Rc<Node>,
         flock: bool,
@@ -146,7 +212,7 @@ async fn signal(waiting: Option<&Interrupt>) {
 
 /// Whoever closes the file has to release what this owner locked.
 fn note_owner(file: &FileHandle, owner: u64) {
-    file.node.posix_owners.borrow_mut().insert(owner);
+    file.node.posix_owners.add(owner);
     file.lock_owners.borrow_mut().insert(owner);
 }
 
@@ -156,7 +222,7 @@ fn note_locked(file: &FileHandle, wanted: &KernelRequest, request: LockRequest) 
     } else {
         // Again: another thread may have closed a descriptor of the file while this one waited.
         note_owner(file, request.owner);
-        file.locked.borrow_mut().add(request.start, request.end);
+        file.node.posix_owners.note_locked(request.owner, request.start, request.end);
     }
 }
 
@@ -164,7 +230,17 @@ fn note_unlocked(file: &FileHandle, wanted: &KernelRequest, request: LockRequest
     if wanted.flock {
         file.flocked.set(false);
     } else {
-        file.locked.borrow_mut().remove(request.start, request.end);
+        file.node.posix_owners.note_unlocked(request.owner, request.start, request.end);
+    }
+}
+
+/// On a file that is shared memory "to the end" leaves out the mount's [`CLAIM`].
+fn request_on(node: &Node, wanted: &KernelRequest) -> LockRequest {
+    let request = request(wanted);
+    if node.sharing.is_shared_memory() {
+        LockRequest { end: request.end.min(KERNEL_END), ..request }
+    } else {
+        request
     }
 }
 

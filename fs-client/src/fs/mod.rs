@@ -9,6 +9,8 @@
 //! | [`read`], [`write`], [`write_back`], [`allocate`], [`sync`] | READ, WRITE, FALLOCATE, FSYNC |
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
+//! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
+//! | `fence` | processes that lost a lock |
 //! | [`session`] | recalled holds, lost sessions |
 //! | [`vanished`] | what the kernel names and is gone |
 //! | [`special`](crate::special) | everything below `.zabfs` |
@@ -27,46 +29,60 @@
 mod allocate;
 mod appends;
 mod attributes;
-mod cached_pages;
 mod commits;
 mod deferral;
 mod directory;
+mod fence;
 mod handles;
 mod kept_locks;
+mod kernel;
 mod locking;
+mod mappings;
 mod names;
 mod node;
 mod open;
+mod posix_owners;
 mod privileges;
 mod ranges;
 mod read;
 mod seals;
 mod session;
+mod sharing;
 mod sync;
 #[cfg(test)]
 pub(crate) mod testing;
+mod truncations;
 mod vanished;
 mod write;
 mod write_back;
 mod write_plan;
 mod xattrs;
 
+pub(crate) use fence::Loss;
 pub(crate) use handles::{FileHandle, Handle};
+pub(crate) use kept_locks::RELEASE_TIMEOUT;
 
 use crate::backoff::Backoff;
 use crate::data::DataClient;
-use crate::fuse::{Entry, Filesystem, Interrupt, Notifier, Operation, Reply, RequestHeader, Waiting};
+use crate::fuse::{Entry, Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::{MetaClient, MetaFailure};
+use crate::processes::HANDLE_IOCTL;
 use crate::special::Special;
+use bytes::Bytes;
+use fence::{Effect, Fence};
 use handles::Handles;
+use kernel::Kernel;
+use mappings::Mappings;
 use node::Nodes;
 use protocol::meta::{MetaReply, Space};
 use protocol::{Attr, Errno, InodeId};
-use std::cell::{Cell, OnceCell, RefCell};
+use sharing::Usages;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use truncations::Truncations;
 use vanished::{Named, Vanished};
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 use write_back::PageRoom;
@@ -107,8 +123,11 @@ pub struct ZabFs {
     pub(crate) special: Special,
     vanished: Vanished,
     page_room: PageRoom,
-    /// To the kernel, once it is mounted.
-    notifier: OnceCell<Notifier>,
+    pub(crate) kernel: Kernel,
+    pub(crate) fence: Fence,
+    mappings: Mappings,
+    usages: Usages,
+    truncations: Truncations,
     /// Files that lost bytes, of which no fsync has told; at most [`sync::UNSYNCED_MAX`].
     untold_losses: RefCell<BTreeSet<InodeId>>,
     /// Any file did, since everything was synced last.
@@ -139,7 +158,11 @@ impl ZabFs {
             special: Special::default(),
             vanished: Vanished::default(),
             page_room: PageRoom::default(),
-            notifier: OnceCell::new(),
+            kernel: Kernel::default(),
+            fence: Fence::default(),
+            mappings: Mappings::default(),
+            usages: Usages::default(),
+            truncations: Truncations::default(),
             untold_losses: RefCell::default(),
             has_losses: Cell::new(false),
             unsynced: RefCell::default(),
@@ -162,14 +185,22 @@ impl ZabFs {
 
     /// It is mounted, and the kernel can be told something.
     pub fn set_notifier(&self, notifier: Notifier) {
-        // There is one mount.
-        let _ = self.notifier.set(notifier);
+        self.kernel.set_notifier(notifier);
+    }
+
+    /// As [`set_notifier`](Self::set_notifier), and tells the mount's device number and the kernel's capabilities. Without
+    /// these a lost lock stops only its own descriptor, not the whole process.
+    ///
+    /// # Errors
+    /// The mount's device cannot be duplicated.
+    pub fn set_mount(&self, mount: &Mount) -> std::io::Result<()> {
+        self.kernel.set_mount(mount)
     }
 
     /// Keeps what is shown when servers are gone: never ends.
     pub async fn keep_last_known(self: Rc<Self>) {
         loop {
-            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.getattr(ROOT_NODE)).await;
+            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
             self.meta.cluster_status(REFRESH_PATIENCE).await;
             tokio::time::sleep(REFRESH_EVERY).await;
         }
@@ -192,6 +223,14 @@ impl ZabFs {
     pub(crate) async fn outlast(&self, operations: Vec<u64>) {
         let mut backoff = Backoff::short();
         while self.waiting.goes_on(&operations) {
+            backoff.wait().await;
+        }
+    }
+
+    /// Waits until these operations have ended, whether or not their callers are still there.
+    pub(crate) async fn outlast_all(&self, operations: Vec<u64>) {
+        let mut backoff = Backoff::short();
+        while self.waiting.is_running(&operations) {
             backoff.wait().await;
         }
     }
@@ -240,11 +279,23 @@ impl ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Answer {
+        if let Operation::Ioctl { handle, command: HANDLE_IOCTL, .. } = operation {
+            return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
+        }
         if InodeId::LOCAL_BASE <= request.node {
             return self.special_operation(request, operation, interrupt).await;
         }
+        let mut lost = BTreeSet::new();
+        match Effect::of(&operation) {
+            Effect::Changes => self.check_fence(request.pid, &interrupt).await?,
+            Effect::MayMap => lost = self.lost_handles_of(request.pid, &interrupt).await?,
+            Effect::Harmless => {}
+        }
         let named = Named::by(request.node, &operation);
         let answer = self.answer_here(request, operation, interrupt).await;
+        if let Ok(Reply::Opened(opened)) = &answer {
+            self.taint(opened.handle, lost);
+        }
         self.vanished.judge(request.pid, named, answer)
     }
 
@@ -257,9 +308,9 @@ impl ZabFs {
         let node = request.node;
         match operation {
             Operation::Lookup { name } => self.lookup(request, name).await,
-            Operation::GetAttr { .. } => self.getattr(node).await,
-            Operation::Statx { .. } => self.statx(node).await,
-            Operation::SetAttr(change) => self.setattr(request, change).await,
+            Operation::GetAttr { .. } => Ok(Reply::Attributes(self.stat(request).await?, UNCACHED)),
+            Operation::Statx { .. } => Ok(Reply::Statx(self.stat(request).await?, UNCACHED)),
+            Operation::SetAttr(change) => self.setattr(request, change, &interrupt).await,
             Operation::ReadLink => self.readlink(node).await,
             Operation::Symlink { name, target } => self.symlink(request, name, target).await,
             Operation::MkNod { name, mode, rdev, umask } => {
@@ -278,10 +329,13 @@ impl ZabFs {
             }
             Operation::TmpFile { flags, mode, umask } => self.tmpfile(request, flags, mode & !umask).await,
             Operation::Read { handle, offset, size, lock_owner, .. } => {
-                // The kernel names one unless it reads for its page cache.
-                self.read(node, handle, offset, size, lock_owner.is_none()).await
+                match lock_owner {
+                    Some(_) => self.read(node, handle, offset, size).await.map(Reply::DataParts),
+                    // The kernel names one unless it reads for its page cache.
+                    None => self.read_pages(node, handle, offset, size, &interrupt).await,
+                }
             }
-            Operation::Write(write) => self.write(node, write).await,
+            Operation::Write(write) => self.write(node, write, &interrupt).await,
             Operation::StatFs => self.statfs(self.inode(node)).await,
             Operation::Release { handle, lock_owner, flock_unlock, .. } => {
                 self.release(handle, flock_unlock.then_some(lock_owner))
@@ -290,7 +344,7 @@ impl ZabFs {
             Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
             Operation::SetXattr { name, value, flags, .. } => self.setxattr(node, name, &value, flags).await,
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
-            Operation::ListXattr { size } => self.listxattr(node, size).await,
+            Operation::ListXattr { size } => self.listxattr(request, size).await,
             Operation::RemoveXattr { name } => self.removexattr(node, name).await,
             Operation::OpenDir { .. } => self.opendir(),
             Operation::ReadDir { handle, offset, size, plus } => {
@@ -305,7 +359,7 @@ impl ZabFs {
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
             Operation::Fallocate { handle, offset, length, mode } => {
-                self.fallocate(request, handle, offset, length, mode).await
+                self.fallocate(request, handle, offset, length, mode, &interrupt).await
             }
             Operation::SyncFs => self.syncfs().await,
             Operation::Ioctl { .. } => Err(Errno::ENOTTY),

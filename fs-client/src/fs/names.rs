@@ -15,6 +15,9 @@ impl ZabFs {
             return Ok(Reply::Entry(self.special_root()));
         }
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
+        if name != b"." {
+            self.usages.note_name(attr.inode, &name);
+        }
         Ok(Reply::Entry(self.entry(attr)))
     }
 
@@ -79,7 +82,7 @@ impl ZabFs {
     async fn make(self: &Rc<Self>, parent: u64, name: Vec<u8>, node: NewNode) -> Answer {
         let name = self.new_name(parent, name)?;
         let op = WriteOp::Create { parent: self.inode(parent), name, node, handle: None };
-        let attr = expect_attr(self.meta.write(op).await?, "a creation")?;
+        let attr = expect_attr(self.change(op).await?, "a creation")?;
         Ok(Reply::Entry(self.entry(attr)))
     }
 
@@ -89,19 +92,19 @@ impl ZabFs {
         }
         let name = self.new_name(parent, name)?;
         let op = WriteOp::Link { inode: self.inode(source), parent: self.inode(parent), name };
-        let attr = expect_attr(self.meta.write(op).await?, "a link")?;
+        let attr = expect_attr(self.change(op).await?, "a link")?;
         Ok(Reply::Entry(self.entry(attr)))
     }
 
     pub(super) async fn unlink(self: &Rc<Self>, parent: u64, name: Vec<u8>) -> Answer {
         let name = self.new_name(parent, name)?;
-        self.meta.write(WriteOp::Unlink { parent: self.inode(parent), name }).await?;
+        self.change(WriteOp::Unlink { parent: self.inode(parent), name }).await?;
         Ok(Reply::Done)
     }
 
     pub(super) async fn rmdir(self: &Rc<Self>, parent: u64, name: Vec<u8>) -> Answer {
         let name = self.new_name(parent, name)?;
-        self.meta.write(WriteOp::Rmdir { parent: self.inode(parent), name }).await?;
+        self.change(WriteOp::Rmdir { parent: self.inode(parent), name }).await?;
         Ok(Reply::Done)
     }
 
@@ -129,7 +132,7 @@ impl ZabFs {
             new_parent: self.inode(new_parent),
             mode,
         };
-        self.meta.write(op).await?;
+        self.change(op).await?;
         Ok(Reply::Done)
     }
 

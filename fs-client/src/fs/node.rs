@@ -1,16 +1,18 @@
 //! What a mount knows about one inode while it has something to do with it.
 
-use super::cached_pages::CachedPages;
 use super::commits::Commits;
 use super::deferral::Deferral;
 use super::kept_locks::KeptLocks;
+use super::mappings::CachedPages;
+use super::posix_owners::PosixOwners;
 use super::privileges::Privileges;
 use super::seals::Seals;
+use super::sharing::Sharing;
 use super::sync::SyncHabit;
 use super::write_back::WriteBacks;
 use protocol::{Attr, FileView, InodeId, Layout, PoolId};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use tokio::sync::RwLock;
 use tokio::time::Instant;
@@ -36,8 +38,10 @@ pub(crate) struct Node {
     pub(crate) writers: Cell<u32>,
     /// Open handles of this mount.
     pub(crate) opened: Cell<u32>,
-    /// Owners that took POSIX locks here and have not closed a descriptor since.
-    pub(crate) posix_owners: RefCell<BTreeSet<u64>>,
+    /// Handles through which it can be mapped for writing.
+    pub(super) mappers: Cell<u32>,
+    pub(super) posix_owners: PosixOwners,
+    pub(super) sharing: Sharing,
     /// Commits of overwrites on their way.
     pub(crate) commits: Commits,
     /// Overwrites whose times are committed later.
@@ -68,7 +72,9 @@ impl Node {
             members_answer: Cell::new(false),
             writers: Cell::new(0),
             opened: Cell::new(0),
-            posix_owners: RefCell::default(),
+            mappers: Cell::new(0),
+            posix_owners: PosixOwners::default(),
+            sharing: Sharing::default(),
             commits: Commits::default(),
             deferral: Deferral::default(),
             privileges: Privileges::default(),

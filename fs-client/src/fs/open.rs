@@ -1,6 +1,7 @@
 //! Opening, creating and closing.
 
 use super::handles::{DirectoryHandle, FileHandle, Handle};
+use super::kept_locks::UnderWay;
 use super::names::new_node;
 use super::node::Node;
 use super::{Answer, ZabFs, expect_attr};
@@ -12,13 +13,25 @@ use protocol::{Attr, EntryName, Errno, FileKind, FileView};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
-/// Every regular file bypasses the page cache: another mount may change it at any time.
+/// Regular files bypass the page cache: another mount may change it at any time.
 const FILE_FLAGS: u32 = fopen::DIRECT_IO | fopen::PARALLEL_DIRECT_WRITES;
 /// How often in a row others may make and remove the name that a call creates.
 const RACES_MAX: u32 = 100;
 /// close(2) waits this long for its locks to be released; then that goes on by itself.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
+
+/// An open(2) on its way.
+#[derive(Clone, Copy)]
+struct Opening {
+    request: RequestHeader,
+    flags: u32,
+    /// A truncation takes setuid and setgid.
+    kill: bool,
+    /// Of the session when it began.
+    generation: u64,
+}
 
 impl ZabFs {
     pub(super) async fn open(self: &Rc<Self>, request: RequestHeader, flags: u32, kill: bool) -> Answer {
@@ -26,38 +39,31 @@ impl ZabFs {
         if truncate || flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
             self.check_writable()?;
         }
-        let number = self.open_inode(request.unique, request.node, flags, truncate, kill).await?;
-        Ok(Reply::Opened(Opened { handle: number, flags: FILE_FLAGS }))
+        let opening = Opening { request, flags, kill, generation: self.meta.generation() };
+        Ok(Reply::Opened(self.open_inode(request.node, opening).await?))
     }
 
     /// Opens an existing file; the handle is in the table afterwards.
-    async fn open_inode(
-        self: &Rc<Self>,
-        unique: u64,
-        node: u64,
-        flags: u32,
-        truncate: bool,
-        kill: bool,
-    ) -> Result<u64, Errno> {
-        let (inode, generation) = (self.inode(node), self.meta.generation());
+    async fn open_inode(self: &Rc<Self>, node: u64, opening: Opening) -> Result<Opened, Errno> {
+        let (inode, Opening { request, flags, kill, generation }) = (self.inode(node), opening);
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         let number = self.handles.number();
         let view = self.meta.open_file(inode, number).await?;
-        self.register(number, flags, view);
-        if truncate {
+        let opened = self.register(request, number, flags, view);
+        if flags as i32 & libc::O_TRUNC != 0 {
             let change = meta::SetAttr {
                 size: Some(0),
                 mtime: Some(SetTime::Now),
                 kill_privileges: kill,
                 ..meta::SetAttr::default()
             };
-            if let Err(errno) = self.resize(unique, node, change, generation).await {
+            if let Err(errno) = self.resize(request.unique, node, change, generation).await {
                 self.close_handle(number);
                 return Err(errno);
             }
         }
-        Ok(number)
+        Ok(opened)
     }
 
     pub(super) async fn create(
@@ -69,6 +75,7 @@ impl ZabFs {
         kill: bool,
     ) -> Answer {
         let name = self.new_name(request.node, name)?;
+        let opening = Opening { request, flags, kill, generation: self.meta.generation() };
         for _ in 0..RACES_MAX {
             let number = self.handles.number();
             let op = WriteOp::Create {
@@ -77,12 +84,15 @@ impl ZabFs {
                 node: new_node(request, FileKind::File, mode),
                 handle: Some(number),
             };
-            match self.meta.write_opening(self.meta.generation(), number, op).await {
-                Ok(view) => return Ok(self.created(number, flags, view)),
+            match self.meta.write_opening(opening.generation, number, op).await {
+                Ok(view) => {
+                    self.usages.note_name(view.attr.inode, name.as_bytes());
+                    return Ok(self.created(request, number, flags, view));
+                }
                 Err(MetaFailure::Errno(Errno::EEXIST)) if flags as i32 & libc::O_EXCL == 0 => {}
                 Err(failure) => return Err(failure.into()),
             }
-            match self.open_raced(request, name.clone(), flags, kill).await {
+            match self.open_raced(name.clone(), opening).await {
                 // It was removed again.
                 Err(Errno::ENOENT) => {}
                 opened => return opened,
@@ -92,15 +102,11 @@ impl ZabFs {
     }
 
     /// Another mount made the name between the kernel's lookup and this creation.
-    async fn open_raced(
-        self: &Rc<Self>,
-        request: RequestHeader,
-        name: EntryName,
-        flags: u32,
-        kill: bool,
-    ) -> Answer {
-        let lookup = ReadOp::Lookup { parent: self.inode(request.node), name };
+    async fn open_raced(self: &Rc<Self>, name: EntryName, opening: Opening) -> Answer {
+        let Opening { request, flags, .. } = opening;
+        let lookup = ReadOp::Lookup { parent: self.inode(request.node), name: name.clone() };
         let attr = expect_attr(self.meta.read(lookup).await?, "a lookup")?;
+        self.usages.note_name(attr.inode, name.as_bytes());
         // The kernel checked nothing about this file. What is not plainly allowed it is to look at again.
         if attr.kind != FileKind::File || !is_plainly_allowed(&attr, request, flags) {
             return Err(Errno::ESTALE);
@@ -111,9 +117,9 @@ impl ZabFs {
         if truncate && self.vanished.comes_first(request.pid) {
             return Err(Errno::ESTALE);
         }
-        let number = self.open_inode(request.unique, self.node_id(attr.inode), flags, truncate, kill).await?;
+        let opened = self.open_inode(self.node_id(attr.inode), opening).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
-        Ok(Reply::Created(self.entry(attr), Opened { handle: number, flags: FILE_FLAGS }))
+        Ok(Reply::Created(self.entry(attr), opened))
     }
 
     pub(super) async fn tmpfile(self: &Rc<Self>, request: RequestHeader, flags: u32, mode: u32) -> Answer {
@@ -122,22 +128,32 @@ impl ZabFs {
         let node = new_node(request, FileKind::File, mode);
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
         let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
-        Ok(self.created(number, flags, view))
+        Ok(self.created(request, number, flags, view))
     }
 
-    fn created(&self, number: u64, flags: u32, view: FileView) -> Reply {
+    fn created(&self, request: RequestHeader, number: u64, flags: u32, view: FileView) -> Reply {
         let entry = self.entry(view.attr);
-        self.register(number, flags, view);
-        Reply::Created(entry, Opened { handle: number, flags: FILE_FLAGS })
+        Reply::Created(entry, self.register(request, number, flags, view))
     }
 
-    fn register(&self, number: u64, flags: u32, view: FileView) {
+    fn register(&self, request: RequestHeader, number: u64, flags: u32, view: FileView) -> Opened {
         let node = self.nodes.get(view.attr.inode);
         // The answer to an opening may have been overtaken by a change of this mount; reads check it anyway.
         if !node.hold.get() {
             node.note_view(view);
         }
-        self.handles.insert(number, Handle::File(FileHandle::new(number, node, flags)));
+        let usage = self.usages.of(node.inode);
+        if !node.sharing.is_shared_memory() {
+            node.sharing.usage.set(usage);
+        }
+        // Such a kernel maps only what goes through the page cache, where a write is not atomic and a read may be stale.
+        let is_cached = self.kernel.limitations().no_shared_mappings && usage.is_on_one_machine();
+        let file = FileHandle::new(number, node, flags);
+        file.users.set([request.pid; 2]);
+        file.is_cached.set(is_cached);
+        file.opened_at_fill.set(self.fill_clock());
+        self.handles.insert(number, Handle::File(file));
+        Opened { handle: number, flags: if is_cached { 0 } else { FILE_FLAGS } }
     }
 
     pub(super) fn opendir(&self) -> Answer {
@@ -149,28 +165,34 @@ impl ZabFs {
 
     /// Answers at once; the rest happens behind it and is repeated until it is acknowledged.
     pub(super) fn release(self: &Rc<Self>, number: u64, flock_owner: Option<u64>) -> Answer {
-        if let Ok(file) = self.handles.file(number)
-            && let Some(owner) = flock_owner.filter(|_| file.flocked.get())
-        {
-            self.unlock_behind(&file.node, true, whole_file(owner));
-        }
         if let Ok(file) = self.handles.file(number) {
+            if let Some(owner) = flock_owner.filter(|_| file.flocked.get()) {
+                self.unlock_behind(&file.node, true, owner, file.users.get().to_vec());
+            }
             for owner in file.lock_owners.take() {
-                file.node.posix_owners.borrow_mut().remove(&owner);
-                self.unlock_behind(&file.node, false, whole_file(owner));
+                file.node.posix_owners.remove(owner);
+                self.unlock_behind(&file.node, false, owner, file.users.get().to_vec());
             }
         }
         self.close_handle(number);
         Ok(Reply::Done)
     }
 
-    fn unlock_behind(self: &Rc<Self>, node: &Rc<Node>, flock: bool, request: LockRequest) {
-        let (fs, node) = (self.clone(), node.clone());
+    /// Releases an owner's locks in a task of its own. The very next request finds the release pending.
+    fn unlock_behind(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        flock: bool,
+        owner: u64,
+        users: Vec<u32>,
+    ) -> JoinHandle<()> {
+        let (fs, node, pending) = (self.clone(), node.clone(), UnderWay::new(node, flock, owner, None));
         tokio::task::spawn_local(async move {
-            if let Err(errno) = fs.unlock(&node, flock, request).await {
+            let _pending = pending;
+            if let Err(errno) = fs.unlock(&node, flock, whole_file(owner), &users).await {
                 tracing::warn!(%errno, "a lock of a closed file was not released");
             }
-        });
+        })
     }
 
     pub(super) fn close_handle(self: &Rc<Self>, number: u64) {
@@ -180,6 +202,11 @@ impl ZabFs {
         if file.may_write() {
             file.node.writers.set(file.node.writers.get() - 1);
         }
+        if file.may_map() {
+            file.node.mappers.set(file.node.mappers.get() - 1);
+        }
+        self.release_pages(&file.node);
+        self.lift_fence(number);
         self.closings.set(self.closings.get() + 1);
         let fs = self.clone();
         tokio::task::spawn_local(async move {
@@ -215,24 +242,25 @@ impl ZabFs {
     pub(super) async fn flush(self: &Rc<Self>, node: u64, handle: u64, owner: u64) -> Answer {
         let (node, file) = (self.nodes.get(self.inode(node)), self.handles.file(handle));
         // First, or the owner's number may be that of another process when its locks are released.
-        if node.posix_owners.borrow_mut().remove(&owner) {
+        if node.posix_owners.remove(owner) {
             self.drop_posix_locks(&node, owner).await;
         }
         node.write_backs.settle(0..u64::MAX).await;
-        if file.is_ok_and(|file| file.lost_bytes.get()) { Err(Errno::EIO) } else { Ok(Reply::Done) }
+        if file.is_ok_and(|file| file.lost_bytes.get() || file.dropped_pages.get()) {
+            Err(Errno::EIO)
+        } else {
+            Ok(Reply::Done)
+        }
     }
 
     async fn drop_posix_locks(self: &Rc<Self>, node: &Rc<Node>, owner: u64) {
+        let mut users = Vec::new();
         for file in self.handles.files().iter().filter(|file| file.node.inode == node.inode) {
-            let mut owners = file.lock_owners.borrow_mut();
-            // Processes that share a descriptor have their own locks.
-            if owners.remove(&owner) && owners.is_empty() {
-                file.locked.borrow_mut().clear();
+            if file.lock_owners.borrow_mut().remove(&owner) {
+                users.extend(file.users.get());
             }
         }
-        let (fs, node) = (self.clone(), node.clone());
-        let unlocking =
-            tokio::task::spawn_local(async move { fs.unlock(&node, false, whole_file(owner)).await });
+        let unlocking = self.unlock_behind(node, false, owner, users);
         // Bounded: when no server is there, the request stays in order before whatever this mount locks next.
         let _ = tokio::time::timeout(FLUSH_PATIENCE, unlocking).await;
     }

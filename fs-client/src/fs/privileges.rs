@@ -1,4 +1,4 @@
-//! Privileges of files: setuid, setgid and capabilities. A write by anybody but root takes them.
+//! Privileges of files: setuid, setgid and capabilities. Every write takes the capabilities, and one by anybody but root the rest.
 //!
 //! Only the metadata leader can, and the kernel asks for it with each such write, as it does not know whether there is
 //! anything to take. But while this mount has the right to [defer](super::deferral) nobody else gives the file privileges:
@@ -12,8 +12,9 @@ use std::cell::Cell;
 pub(crate) struct Privileges {
     /// How often this mount may have given it some.
     given: Cell<u64>,
-    /// How it was when they were taken.
+    /// How it was when the capabilities were taken, and when setuid and setgid were.
     taken: Cell<Option<Moment>>,
+    set_id_taken: Cell<Option<Moment>>,
 }
 
 /// It is the same as long as nobody can have given the file privileges.
@@ -36,13 +37,17 @@ impl Privileges {
     }
 
     /// A write took them, in a time with the right to defer that began no later than `moment`.
-    pub(super) fn taken(&self, moment: Moment) {
+    pub(super) fn taken(&self, moment: Moment, with_set_id: bool) {
         self.taken.set(Some(moment));
+        if with_set_id {
+            self.set_id_taken.set(Some(moment));
+        }
     }
 
     /// Whether there is surely nothing to take.
-    pub(super) fn are_gone(&self, deferral: &Deferral) -> bool {
-        deferral.is_granted() && self.taken.get() == Some(self.moment(deferral.returned()))
+    pub(super) fn are_gone(&self, deferral: &Deferral, with_set_id: bool) -> bool {
+        let taken = if with_set_id { &self.set_id_taken } else { &self.taken };
+        deferral.is_granted() && taken.get() == Some(self.moment(deferral.returned()))
     }
 }
 
@@ -53,16 +58,19 @@ mod tests {
     #[test]
     fn they_are_gone_until_somebody_may_have_given_new_ones() {
         let (privileges, deferral) = (Privileges::default(), Deferral::default());
-        privileges.taken(privileges.moment(deferral.returned()));
-        assert!(!privileges.are_gone(&deferral), "others may give it some at any time");
+        privileges.taken(privileges.moment(deferral.returned()), true);
+        assert!(!privileges.are_gone(&deferral, true), "others may give it some at any time");
         assert!(deferral.take_right(deferral.returned()));
-        assert!(privileges.are_gone(&deferral));
+        assert!(privileges.are_gone(&deferral, true));
         let before = privileges.moment(deferral.returned());
         privileges.given();
-        assert!(!privileges.are_gone(&deferral));
-        privileges.taken(before);
-        assert!(!privileges.are_gone(&deferral), "the write may have come first");
-        privileges.taken(privileges.moment(deferral.returned()));
-        assert!(privileges.are_gone(&deferral));
+        assert!(!privileges.are_gone(&deferral, true));
+        privileges.taken(before, true);
+        assert!(!privileges.are_gone(&deferral, true), "the write may have come first");
+        privileges.taken(privileges.moment(deferral.returned()), true);
+        assert!(privileges.are_gone(&deferral, true));
+        privileges.given();
+        privileges.taken(privileges.moment(deferral.returned()), false);
+        assert!(privileges.are_gone(&deferral, false) && !privileges.are_gone(&deferral, true), "root wrote");
     }
 }

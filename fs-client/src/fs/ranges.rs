@@ -9,10 +9,6 @@ impl Ranges {
         self.0.is_empty()
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.0.clear();
-    }
-
     /// Adds `start..=end`.
     pub(crate) fn add(&mut self, start: u64, end: u64) {
         let touches = |&(s, e): &(u64, u64)| s <= end.saturating_add(1) && start <= e.saturating_add(1);

@@ -18,7 +18,7 @@ use super::write_plan::shows_several;
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
 use crate::data::{Basis, DataFailure, Piece, ReadBytes, Source};
-use crate::fuse::Reply;
+use crate::fuse::{Interrupt, Reply};
 use crate::os;
 use bytes::Bytes;
 use protocol::data::IO_MAX;
@@ -59,8 +59,7 @@ impl ZabFs {
         handle: u64,
         offset: u64,
         size: u32,
-        for_cache: bool,
-    ) -> Answer {
+    ) -> Result<Vec<Bytes>, Errno> {
         // The page cache may name any handle, or one that is closed by now.
         let file = self.handles.file(handle).ok();
         file.as_ref().map_or(Ok(()), |file| file.check_read())?;
@@ -70,15 +69,34 @@ impl ZabFs {
         if run > 0 {
             self.read_ahead(&node, (offset.saturating_add(size.into()), size), run).await;
         }
-        let parts = self.read_node(&node, offset, size).await?;
-        if for_cache {
-            let given: usize = parts.iter().map(Bytes::len).sum();
-            node.cached_pages.note_read(offset, size.into(), given as u64);
+        self.read_node(&node, offset, size).await
+    }
+
+    /// A READ that fills the kernel's page cache.
+    pub(super) async fn read_pages(
+        self: &Rc<Self>,
+        id: u64,
+        handle: u64,
+        offset: u64,
+        size: u32,
+        caller: &Interrupt,
+    ) -> Answer {
+        let node = self.nodes.get(self.inode(id));
+        self.begin_fill(&node).await;
+        let parts = self.read(id, handle, offset, size).await?;
+        // Otherwise the kernel never gets these bytes, and may have newer ones by now.
+        if !caller.is_abandoned() {
+            self.finish_fill(&node, offset, size, &parts);
         }
         Ok(Reply::DataParts(parts))
     }
 
-    async fn read_node(self: &Rc<Self>, node: &Node, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
+    pub(super) async fn read_node(
+        self: &Rc<Self>,
+        node: &Node,
+        offset: u64,
+        size: u32,
+    ) -> Result<Vec<Bytes>, Errno> {
         let mut backoff = Backoff::short();
         let end = offset.saturating_add(size.into());
         let mut fresh: Option<Confirmed> = None;

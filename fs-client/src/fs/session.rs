@@ -44,7 +44,10 @@ impl ZabFs {
         }
     }
 
-    fn lose_session(&self) {
+    fn lose_session(self: &Rc<Self>) {
+        let mut losses: Vec<_> = self.handles.files().iter().filter_map(|file| file.lose_session()).collect();
+        losses.extend(self.handles.specials().iter().filter_map(|special| special.lose()));
+        self.lose_all_locks(losses);
         for node in self.nodes.all() {
             node.hold.set(false);
             node.deferral.lose();
@@ -52,11 +55,10 @@ impl ZabFs {
             node.locks(false).lose();
             node.locks(true).lose();
             node.forget_view();
-            node.posix_owners.borrow_mut().clear();
+            node.posix_owners.clear();
+            node.sharing.lose();
         }
         self.special.lose_session();
-        self.handles.files().iter().for_each(|file| file.lose_session());
-        self.handles.specials().iter().for_each(|special| special.lose_session());
     }
 
     /// Opens files that are still good in the new session, so that they outlive their last name again.

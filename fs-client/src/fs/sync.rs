@@ -95,7 +95,9 @@ impl ZabFs {
     fn report_losses(&self, file: &FileHandle) -> Result<(), Errno> {
         self.tell_losses();
         let is_untold = self.untold_losses.borrow_mut().remove(&file.node.inode);
-        let has_lost = file.lost_bytes.get() || matches!(file.lost.get(), Lost::Writes | Lost::File);
+        let has_lost = file.dropped_pages.take()
+            || file.lost_bytes.get()
+            || matches!(file.lost.get(), Lost::Writes | Lost::File);
         if is_untold || has_lost { Err(Errno::EIO) } else { Ok(()) }
     }
 

@@ -15,9 +15,9 @@ use super::node::Node;
 use super::write_plan::{Range, Way, way};
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
-use crate::data::{Basis, ChunkedFile, DataFailure, Piece, Shape};
-use crate::fuse::Reply;
+use crate::data::{Basis, ChunkedFile, DataFailure, Piece, Shape, WriteData};
 use crate::fuse::operation::Write;
+use crate::fuse::{Interrupt, Reply};
 use crate::meta::MetaFailure;
 use bytes::Bytes;
 use protocol::data::IO_MAX;
@@ -38,7 +38,7 @@ pub(super) const YIELD: Duration = Duration::from_millis(25);
 /// A write on its way.
 pub(super) struct Job {
     pub(super) range: Range,
-    pub(super) data: Bytes,
+    pub(super) data: WriteData,
     pub(super) kill_privileges: bool,
     /// Of the session when it began.
     pub(super) generation: u64,
@@ -53,7 +53,7 @@ pub(super) struct Job {
 impl Job {
     /// Whether the metadata leader may have privileges to take from the file.
     pub(super) fn takes_privileges(&self, node: &Node) -> bool {
-        self.kill_privileges && !node.privileges.are_gone(&node.deferral)
+        !node.privileges.are_gone(&node.deferral, self.kill_privileges)
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) enum Round {
 }
 
 impl ZabFs {
-    pub(super) async fn write(self: &Rc<Self>, node: u64, write: Write) -> Answer {
+    pub(super) async fn write(self: &Rc<Self>, node: u64, write: Write, caller: &Interrupt) -> Answer {
         self.check_writable()?;
         if write.from_cache {
             // It may carry any opener's handle: pages are the inode's.
@@ -78,9 +78,12 @@ impl ZabFs {
         // Those of this write: fcntl(2) may have changed the file's since it was opened.
         let has = |flag: i32| write.flags as i32 & flag == flag;
         let (append, synchronous) = (has(libc::O_APPEND), has(libc::O_DSYNC));
+        if file.is_cached.get() {
+            self.note_write_through(&file.node, write.offset, &write.data);
+        }
         let mut job = Job {
             range: Range { offset: write.offset, length: length.into(), append },
-            data: write.data,
+            data: write.data.into(),
             kill_privileges: write.kill_suid_gid,
             generation: self.meta.generation(),
             allocated: 0,
@@ -92,6 +95,11 @@ impl ZabFs {
         let written = self.write_node(&node, &mut job).await;
         if job.reached_chunks {
             file.dirty.set(true);
+        }
+        if !file.is_cached.get() {
+            // The kernel may be wrong about where an append went.
+            let end = if append { u64::MAX } else { write.offset.saturating_add(length.into()) };
+            self.refresh_pages(&node, write.offset..end, caller).await;
         }
         written?;
         if synchronous {
@@ -150,7 +158,7 @@ impl ZabFs {
     async fn crop(&self, node: &Node, job: &mut Job) -> Result<bool, Errno> {
         let size = self.fetch_view(node, 0).await?.attr.size;
         job.range.length = job.range.length.min(size.saturating_sub(job.range.offset));
-        job.data.truncate(job.range.length as usize);
+        job.data = job.data.slice(0..job.range.length as usize);
         Ok(!job.data.is_empty())
     }
 
@@ -173,10 +181,19 @@ impl ZabFs {
     }
 
     async fn write_inline(self: &Rc<Self>, node: &Node, job: &Job) -> Result<Round, Errno> {
+        let data = match job.data.mask() {
+            None => job.data.bytes.clone(),
+            Some(mask) => {
+                // Only write-backs have masks, and they hold the exclusive gate and the hold: nobody else writes meanwhile.
+                let view = self.fetch_view(node, 0).await?;
+                let Layout::Inline(bytes) = &view.layout else { return Ok(Round::Again) };
+                mask.merge(bytes.get(job.range.offset as usize..).unwrap_or_default(), &job.data.bytes)
+            }
+        };
         let op = WriteOp::WriteInline {
             inode: node.inode,
             offset: (!job.range.append).then_some(job.range.offset),
-            data: job.data.to_vec(),
+            data: data.to_vec(),
             kill_privileges: job.kill_privileges,
         };
         match self.meta.write_in(Some(job.generation), op).await {
@@ -386,13 +403,14 @@ impl ZabFs {
         self: &Rc<Self>,
         view: &FileView,
         start: u64,
-        mut data: Bytes,
+        data: WriteData,
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         let chunk_size = u64::from(self.data.shape(view).await.chunk_size);
         let end = start + data.len() as u64;
         let border = ((end - 1) / chunk_size * chunk_size).max(start);
-        let last = data.split_off((border - start) as usize);
+        let split = (border - start) as usize;
+        let (data, last) = (data.slice(0..split), data.slice(split..data.len()));
         let (allocated, written) = self.write_chunks(view, border, last, generation).await;
         if written.is_err() || data.is_empty() {
             return (allocated, written);
@@ -406,11 +424,11 @@ impl ZabFs {
         self: &Rc<Self>,
         view: &FileView,
         offset: u64,
-        data: Bytes,
+        data: impl Into<WriteData>,
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         self.note_unsynced(view.attr.inode);
-        let written = self.write_pieces(view, offset, data, generation).await;
+        let written = self.write_pieces(view, offset, data.into(), generation).await;
         // Again: an fsync that began meanwhile does not cover it.
         self.note_unsynced(view.attr.inode);
         written
@@ -420,7 +438,7 @@ impl ZabFs {
         self: &Rc<Self>,
         view: &FileView,
         offset: u64,
-        data: Bytes,
+        data: WriteData,
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         let basis = Basis::new(generation, view);
@@ -430,7 +448,7 @@ impl ZabFs {
             Err(error) => return (0, Err(DataFailure::Rejected(error.to_string()))),
         };
         if let [piece] = pieces.as_slice() {
-            return match self.data.write(&basis, *piece, data).await {
+            return match self.data.write_data(&basis, *piece, data).await {
                 Ok(allocated) => (allocated, Ok(())),
                 Err(failure) => (0, Err(failure)),
             };
@@ -439,7 +457,7 @@ impl ZabFs {
         for piece in pieces {
             let (client, basis) = (self.data.clone(), basis.clone());
             let bytes = data.slice(piece.at as usize..piece.at as usize + piece.length as usize);
-            writing.spawn_local(async move { client.write(&basis, piece, bytes).await });
+            writing.spawn_local(async move { client.write_data(&basis, piece, bytes).await });
         }
         // All of them, also after a failure: what goes on behind a redone write could undo it.
         let (mut allocated, mut result) = (0, Ok(()));
@@ -464,7 +482,8 @@ impl ZabFs {
         allocated: i64,
         job: &Job,
     ) -> Result<Round, Errno> {
-        if allocated != 0 || job.kill_privileges {
+        // With the right to defer, one commit of its own spares the next writes theirs.
+        if allocated != 0 || job.kill_privileges || node.deferral.is_granted() {
             return self.commit_write(node, view, end, allocated, job).await;
         }
         let basis = CommitBasis { generation: job.generation, truncate_seq: view.truncate_seq() };
@@ -519,8 +538,8 @@ impl ZabFs {
         let has_right = node.deferral.is_granted();
         let moment = node.privileges.moment(node.deferral.returned());
         let round = self.send_commit(node, job.generation, op).await?;
-        if job.kill_privileges && has_right && round == Round::Done {
-            node.privileges.taken(moment);
+        if has_right && round == Round::Done {
+            node.privileges.taken(moment, job.kill_privileges);
         }
         Ok(round)
     }

@@ -34,8 +34,6 @@ use tokio::time::timeout;
 const ROOM_BYTES: usize = 64 << 20;
 /// How long a write-back waits for room, and the end of a mount for all of them.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-/// So long the release of a lock waits for pages of other files: others wait for the lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 /// A write-back that takes longer is answered before it is done.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
@@ -135,12 +133,15 @@ impl ZabFs {
         let length = write.data.len() as u32;
         let node = self.nodes.get(self.inode(id));
         let inode = node.inode;
-        if self.handles.has_lost_locks(inode) {
-            return Err(Errno::EIO);
+        let changes = self.take_changes(inode, write.offset, &write.data);
+        if changes.is_empty() {
+            return Ok(Reply::Written(length));
         }
+        let generation = node.cached_pages.generation(self.meta.generation());
         let earlier = self.waiting.changes_to(id);
-        let write_back = WriteBack::begin(node, write.offset..write.offset.saturating_add(length.into()));
-        let generation = self.meta.generation();
+        let range = write.offset..write.offset.saturating_add(length.into());
+        let filled = self.last_fill(inode, range.clone());
+        let write_back = WriteBack::begin(node, range);
         let Some(room) = self.page_room.take(length).await else {
             self.has_losses.set(true);
             tracing::error!(%inode, "changed pages of a mapping are lost: no server took any for {PATIENCE:?}; msync and fsync say EIO");
@@ -148,14 +149,18 @@ impl ZabFs {
         };
         let fs = self.clone();
         let mut writing = Box::pin(async move {
+            fs.fence.searches_finished().await;
+            if fs.handles.has_lost_locks(inode) {
+                fs.drop_pages(inode, filled);
+                return Ok(());
+            }
             fs.outlast(earlier).await;
             write_back.turn().await;
             let mut written = Ok(());
-            for part in write_back.node.cached_pages.changed(write.offset, &write.data) {
-                let offset = write.offset + part.start as u64;
+            for (offset, data) in changes {
                 let mut job = Job {
-                    range: Range { offset, length: part.len() as u64, append: false },
-                    data: write.data.slice(part),
+                    range: Range { offset, length: data.len() as u64, append: false },
+                    data,
                     kill_privileges: write.kill_suid_gid,
                     generation,
                     allocated: 0,
@@ -163,6 +168,10 @@ impl ZabFs {
                     from_cache: true,
                 };
                 written = written.and(fs.write_node(&write_back.node, &mut job).await);
+            }
+            if written.is_err() && fs.meta.generation() != generation {
+                fs.drop_pages(inode, filled);
+                written = Ok(());
             }
             drop((write_back, room));
             written
@@ -193,9 +202,16 @@ impl ZabFs {
         }
     }
 
-    /// As [`settle_pages`](Self::settle_pages), before a lock is released.
-    pub(crate) async fn settle_pages_before_unlocking(&self) {
-        let _ = timeout(LOCK_PATIENCE, self.settle_pages()).await;
+    /// Reports pages that may not be written any more to the descriptors that can have mapped them. An error to the kernel would
+    /// fail the next read or close of any process, the lock's new holder among them.
+    fn drop_pages(&self, inode: InodeId, filled: u64) {
+        self.has_losses.set(true);
+        for file in self.handles.files() {
+            let may_be_its = file.node.inode == inode && file.may_map() && file.opened_at_fill.get() < filled;
+            if may_be_its && !file.dropped_pages.replace(true) {
+                tracing::error!(%inode, "changed pages of a mapping are dropped after the loss of a lock or the session; msync says EIO");
+            }
+        }
     }
 
     fn lose_pages(&self, inode: InodeId, errno: Errno) {

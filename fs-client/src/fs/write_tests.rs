@@ -53,7 +53,7 @@ fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
         node.hold.set(true);
         let mut job = Job {
             range: Range { offset: 20_000, length: 1, append: false },
-            data: Bytes::from_static(b"x"),
+            data: Bytes::from_static(b"x").into(),
             kill_privileges: false,
             generation: 0,
             allocated: 0,

@@ -1,8 +1,9 @@
 //! Extended attributes.
 
 use super::{Answer, ZabFs};
-use crate::fuse::Reply;
+use crate::fuse::{Reply, RequestHeader};
 use crate::meta::MetaFailure;
+use crate::processes;
 use bytes::Bytes;
 use protocol::Errno;
 use protocol::meta::{MetaReply, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
@@ -28,8 +29,14 @@ impl ZabFs {
             libc::XATTR_REPLACE => XattrMode::Replace,
             _ => return Err(Errno::EINVAL),
         };
+        let binding = self.binding();
+        if name == b"security.capability" {
+            // The commit of an earlier write would take it away again.
+            self.outlast_changes(node).await;
+            self.settle_inode(self.inode(node)).await;
+        }
         let op = WriteOp::Setxattr { inode: self.inode(node), name, value: value.to_vec(), mode };
-        self.meta.write(op).await?;
+        self.meta.write_in(binding, op).await?;
         self.nodes.get(self.inode(node)).privileges.given();
         Ok(Reply::Done)
     }
@@ -42,9 +49,14 @@ impl ZabFs {
         }
     }
 
-    pub(super) async fn listxattr(&self, node: u64, size: u32) -> Answer {
-        match self.meta.read(ReadOp::Listxattr(self.inode(node))).await? {
-            MetaReply::Names(names) => {
+    pub(super) async fn listxattr(&self, request: RequestHeader, size: u32) -> Answer {
+        match self.meta.read(ReadOp::Listxattr(self.inode(request.node))).await? {
+            MetaReply::Names(mut names) => {
+                // The kernel checks who reads a trusted attribute, and leaves the listing to the file system.
+                let is_trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
+                if names.iter().any(is_trusted) && !self.is_administrator(request) {
+                    names.retain(|name| !is_trusted(name));
+                }
                 let mut list = Vec::new();
                 for name in names {
                     list.extend_from_slice(&name);
@@ -56,10 +68,17 @@ impl ZabFs {
         }
     }
 
+    fn is_administrator(&self, request: RequestHeader) -> bool {
+        self.kernel
+            .device()
+            .and_then(|_| processes::is_administrator(request.pid))
+            .unwrap_or(request.uid == 0)
+    }
+
     pub(super) async fn removexattr(self: &Rc<Self>, node: u64, name: Vec<u8>) -> Answer {
         self.check_writable()?;
         check_name(&name)?;
-        self.meta.write(WriteOp::Removexattr { inode: self.inode(node), name }).await?;
+        self.change(WriteOp::Removexattr { inode: self.inode(node), name }).await?;
         Ok(Reply::Done)
     }
 }

@@ -7,8 +7,9 @@ pub const ROOT_NODE: u64 = 1;
 /// Largest READ or WRITE in bytes.
 pub const IO_SIZE_MAX: usize = 1 << 20;
 
-/// Pages that the largest READ or WRITE touches in a program's memory, if it does not begin on a page boundary.
-pub const IO_PAGES_MAX: u16 = (IO_SIZE_MAX / 4096) as u16 + 1;
+/// Pages that the largest READ or WRITE touches in a program's memory. Each of the up to 1,024 segments of a `writev` can begin
+/// and end inside a page of its own.
+pub const IO_PAGES_MAX: u16 = (IO_SIZE_MAX / 4096) as u16 + 2 * 1024;
 
 /// Opcodes of requests.
 #[allow(missing_docs, reason = "the kernel's names")]

@@ -28,7 +28,7 @@ use super::operation::{Operation, RequestHeader};
 use super::parse::{self, Request, expects_reply};
 use super::reply::{Opened, Reply};
 use super::waiting::{Finished, Pending, Signalled, Suspect, Waiting};
-use super::{Filesystem, Interrupt};
+use super::{Filesystem, Interrupt, submounts};
 use crate::buffer::{Buffer, Buffers};
 use bytes::Bytes;
 use protocol::Errno;
@@ -36,6 +36,7 @@ use std::fs::File;
 use std::future::Future;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -97,6 +98,8 @@ struct Shared<F> {
     device: File,
     waiting: Waiting,
     proc_is_ours: bool,
+    /// Where it is mounted, if a LOOKUP that fails would detach the mounts below its name.
+    fragile_mountpoint: Option<PathBuf>,
 }
 
 impl<F: Filesystem> Dispatcher<F> {
@@ -109,8 +112,13 @@ impl<F: Filesystem> Dispatcher<F> {
         waiting: Waiting,
         timeout: Option<Duration>,
     ) -> io::Result<Self> {
-        let shared =
-            Shared { filesystem, device: mount.device()?, waiting, proc_is_ours: fatal::proc_is_ours() };
+        let shared = Shared {
+            filesystem,
+            device: mount.device()?,
+            waiting,
+            proc_is_ours: fatal::proc_is_ours(),
+            fragile_mountpoint: mount.granted().may_detach_submounts().then(|| mount.mountpoint().to_owned()),
+        };
         Ok(Self {
             device: Rc::new(register(mount.device()?)?),
             shared: Rc::new(shared),
@@ -240,6 +248,7 @@ impl<F: Filesystem> Dispatcher<F> {
             // What would pass its time before the next patrol is answered now, so that the promise is kept.
             let limit = timeout.saturating_sub(PATROL_EVERY).max(timeout / 2);
             for unique in waiting.overdue(limit, now) {
+                waiting.note_timeout(unique, now);
                 self.shared.let_go(unique, Errno::ETIMEDOUT);
             }
         }
@@ -258,7 +267,11 @@ impl<F: Filesystem> Shared<F> {
             );
             return self.send(&error(Errno::EAGAIN, header.unique));
         }
-        let interrupt = self.waiting.register(header, &operation, opcode, Instant::now());
+        let now = Instant::now();
+        if self.waiting.has_timed_out_behind(&header, &operation, opcode, now) {
+            return self.fail(header.unique, operation.looked_up(), Errno::ETIMEDOUT);
+        }
+        let interrupt = self.waiting.register(header, &operation, opcode, now);
         let shared = self.clone();
         let mut running = Guarded(Box::pin(operation_of(&self.filesystem, header, operation, interrupt)));
         // Once here, and as a task only if it has to wait. A task is always polled when it starts, so that a
@@ -329,8 +342,22 @@ impl<F: Filesystem> Shared<F> {
     fn let_go(&self, unique: u64, errno: Errno) {
         if let Some(pending) = self.waiting.abandon(unique) {
             tracing::debug!(operation = pending.name, node = pending.header.node, %errno, "caller let go");
-            self.send(&error(errno, unique));
+            self.fail(unique, pending.looked_up.as_deref(), errno);
         }
+    }
+
+    /// Answers a request that the file system has not answered. `looked_up`: the name, if it is a LOOKUP.
+    fn fail(&self, unique: u64, looked_up: Option<&[u8]>, mut errno: Errno) {
+        if let Some((mountpoint, name)) = self.fragile_mountpoint.as_ref().zip(looked_up)
+            && submounts::lie_below(mountpoint, name)
+        {
+            tracing::warn!(
+                "the lookup of {} fails with ENOMEM instead of {errno}, which would make the kernel detach the mounts below it",
+                protocol::text::escape(name)
+            );
+            errno = Errno::ENOMEM;
+        }
+        self.send(&error(errno, unique));
     }
 
     fn undo(self: &Rc<Self>, pending: &Pending, reply: Reply) {

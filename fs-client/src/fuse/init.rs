@@ -2,8 +2,8 @@
 //!
 //! `fuser` talks to a socket instead of the device, because one field of its answer has to be changed on the way: it
 //! derives `max_pages` from the largest request, 256 pages for 1 MiB. A buffer of 1 MiB that does not begin on a page
-//! boundary, as malloc(3) gives them, touches 257, and the kernel would cut every such read or write into two
-//! requests, one after the other.
+//! boundary, as malloc(3) gives them, touches 257, and each segment of a `writev` takes at least one. The kernel would cut
+//! such a call into several requests, and another mount's append could come between them.
 
 use super::abi::{IO_PAGES_MAX, IO_SIZE_MAX};
 use crate::buffer::BUFFER_BYTES;
@@ -75,10 +75,72 @@ impl Granted {
         self.granted.contains(InitFlags::FUSE_SETXATTR_EXT)
     }
 
+    /// Whether a failed LOOKUP may [detach mounts](super::submounts): on every kernel but those known to keep them.
+    pub(super) fn may_detach_submounts(&self) -> bool {
+        self.version <= (7, 45) || !self.missing().is_empty()
+    }
+
     /// Wanted but not offered: an older kernel.
     pub fn missing(&self) -> InitFlags {
         wanted() & !self.granted
     }
+}
+
+/// Capabilities to do without, as on an older kernel: their names, separated by commas. For tests.
+const WITHOUT: &str = "ZABFS_FUSE_WITHOUT";
+
+/// What programs notice of an older kernel.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limitations {
+    /// `MAP_SHARED` fails on descriptors that bypass the page cache.
+    pub(crate) no_shared_mappings: bool,
+    /// Most pages in one request, if that is fewer than [`IO_PAGES_MAX`].
+    pub(crate) request_pages: Option<u16>,
+    /// Capabilities that were asked for and not granted.
+    pub(crate) missing: u64,
+}
+
+impl Limitations {
+    /// Of a mount that has just been made.
+    pub(crate) fn of(granted: &Granted) -> Self {
+        // Linux 6.13 made the limit a setting.
+        let setting = std::fs::read_to_string("/proc/sys/fs/fuse/max_pages_limit").ok();
+        let limit = setting.and_then(|text| text.trim().parse().ok()).unwrap_or(256);
+        let pages = if granted.granted.contains(InitFlags::FUSE_MAX_PAGES) { limit } else { 32 };
+        Self {
+            no_shared_mappings: !granted.granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP),
+            request_pages: Some(pages).filter(|pages| *pages < IO_PAGES_MAX),
+            missing: granted.missing().bits(),
+        }
+    }
+
+    /// Lines for `.zabfs/status`.
+    pub(crate) fn describe(&self) -> String {
+        let mut text = String::new();
+        if self.no_shared_mappings {
+            text += "  kernel: MAP_SHARED fails with ENODEV, except on the files of SQLite's WAL mode and LMDB (needs Linux 6.6)\n";
+        }
+        if let Some(pages) = self.request_pages {
+            text += &format!(
+                "  kernel: a read or write whose buffers touch more than {pages} pages is split and not atomic \
+                 (needs Linux 6.13 and fs.fuse.max_pages_limit={IO_PAGES_MAX})\n"
+            );
+        }
+        let missing: Vec<&str> =
+            InitFlags::from_bits_truncate(self.missing).iter_names().map(|(name, _)| name).collect();
+        if !missing.is_empty() {
+            text += &format!("  kernel: lacks {}\n", missing.join(", "));
+        }
+        if text.is_empty() { "  kernel: has every capability that zabfs uses\n".to_owned() } else { text }
+    }
+}
+
+fn masked() -> io::Result<InitFlags> {
+    let names = std::env::var(WITHOUT).unwrap_or_default();
+    names.split(',').filter(|name| !name.is_empty()).try_fold(InitFlags::empty(), |masked, name| {
+        let unknown = || io::Error::other(format!("{WITHOUT} names {name:?}, which is no FUSE capability"));
+        Ok(masked | InitFlags::from_name(name).ok_or_else(unknown)?)
+    })
 }
 
 /// Where `max_pages` (u16) is in the answer to INIT: behind `fuse_out_header` and 28 bytes of `fuse_init_out`.
@@ -129,7 +191,7 @@ impl fuser::Filesystem for Negotiator {
         config
             .set_max_background(BACKGROUND_MAX)
             .map_err(|nearest| refused("the number of background requests", nearest.into()))?;
-        let offered = config.capabilities();
+        let offered = config.capabilities() - masked()?;
         let granted = wanted() & offered;
         config
             .add_capabilities(granted)

@@ -38,8 +38,17 @@ impl Interrupt {
     /// For waits that are indefinite by nature; the operation then answers EINTR.
     pub async fn any_signal(&self) {
         self.0.listening.set(true);
+        self.until(Self::is_signalled).await;
+    }
+
+    /// Resolves once the request was answered without its operation.
+    pub(crate) async fn abandoned(&self) {
+        self.until(Self::is_abandoned).await;
+    }
+
+    async fn until(&self, has_happened: fn(&Self) -> bool) {
         poll_fn(|context| {
-            if self.is_signalled() {
+            if has_happened(self) {
                 return Poll::Ready(());
             }
             let mut wakers = self.0.wakers.borrow_mut();

@@ -13,6 +13,7 @@
 //! | [`interrupt`], [`fatal`] | who wants to stop waiting, and who must |
 //! | [`dispatch`], [`waiting`] | the loop: one thread, any number of requests in flight; which those are |
 //! | [`notify`] | invalidations; blocking, for threads that serve no requests |
+//! | `watchdog` | aborts the connection if the process is killed during an invalidation |
 //! | [`mount`], [`mountinfo`], [`init`] | mount(2), dead mounts, read-ahead, capabilities |
 //!
 //! Invariants:
@@ -26,6 +27,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 pub mod abi;
+mod convoys;
 pub mod dispatch;
 pub mod encode;
 pub mod fatal;
@@ -37,7 +39,9 @@ pub mod notify;
 pub mod operation;
 pub mod parse;
 pub mod reply;
+mod submounts;
 pub mod waiting;
+pub(crate) mod watchdog;
 
 pub use dispatch::{Dispatcher, Ended};
 pub use interrupt::Interrupt;

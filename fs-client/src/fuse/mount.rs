@@ -387,7 +387,7 @@ fn data_of(device: &File, options: &MountOptions) -> String {
     data
 }
 
-/// Lets requests have a page more than the kernel's default of 256, see [`init`](super::init). Applies to mounts made
+/// Lets requests have more pages than the kernel's default of 256, see [`init`](super::init). Applies to mounts made
 /// after it. Kernels before 6.13 have no such setting, and unprivileged mounts may not change it: then large reads
 /// and writes of unaligned buffers are cut in two.
 fn raise_page_limit() {

@@ -10,6 +10,7 @@ use super::encode::{Encoded, Writer};
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 /// Sends notifications of one mount. Cheap to clone, usable from any thread.
@@ -63,6 +64,15 @@ impl Notifier {
         let mut writer = Writer::notification(notify::POLL);
         writer.u64(poll_handle);
         self.send(&writer.finish(Vec::new())).map(|_| ())
+    }
+
+    /// Whether the kernel has queued requests that the dispatcher has not read.
+    pub(crate) fn has_unread_requests(&self) -> bool {
+        let mut device = libc::pollfd { fd: self.0.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        #[allow(unsafe_code, reason = "poll(2) has no safe wrapper in our dependencies")]
+        // SAFETY: the pointer is to one live pollfd, whose descriptor is open as long as `self` is borrowed.
+        let ready = unsafe { libc::poll(&raw mut device, 1, 0) };
+        ready > 0 && device.revents & libc::POLLIN != 0
     }
 
     fn send(&self, message: &Encoded) -> io::Result<Known> {

@@ -204,6 +204,11 @@ pub struct LockRequest {
 }
 
 impl Operation {
+    /// The name that a LOOKUP asks for.
+    pub(super) fn looked_up(&self) -> Option<&[u8]> {
+        if let Self::Lookup { name } = self { Some(name) } else { None }
+    }
+
     /// The kernel's name of the operation, for logs.
     pub fn name(&self) -> &'static str {
         match self {

@@ -2,8 +2,10 @@
 //! at for a fatal signal. No I/O and no clock: `now` is an argument.
 
 use super::abi::opcode;
+use super::convoys::Convoys;
 use super::interrupt::Interrupt;
 use super::operation::{Operation, RequestHeader};
+use protocol::InodeId;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -21,6 +23,25 @@ pub const ABANDONED_BYTES_MAX: usize = 256 << 20;
 /// I/O the kernel waits uninterruptibly and sends none. So does a FLUSH at the end of a program.
 pub const WATCH_AFTER: Duration = Duration::from_millis(500);
 
+/// Requests that change the tree, beside an OPEN that truncates.
+const CHANGING: [u32; 15] = [
+    opcode::WRITE,
+    opcode::SETATTR,
+    opcode::FALLOCATE,
+    opcode::SETXATTR,
+    opcode::REMOVEXATTR,
+    opcode::CREATE,
+    opcode::TMPFILE,
+    opcode::MKNOD,
+    opcode::MKDIR,
+    opcode::SYMLINK,
+    opcode::LINK,
+    opcode::UNLINK,
+    opcode::RMDIR,
+    opcode::RENAME,
+    opcode::RENAME2,
+];
+
 /// The table, shared with whoever shows it (`.zabfs/waiting`). One thread only.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting(Rc<RefCell<Table>>);
@@ -30,6 +51,7 @@ struct Table {
     in_flight: BTreeMap<u64, Pending>,
     abandoned: BTreeMap<u64, Pending>,
     early: Early,
+    convoys: Convoys,
     /// Where the last look at callers ended.
     cursor: u64,
 }
@@ -55,10 +77,14 @@ pub(crate) struct Pending {
     pub(super) name: &'static str,
     pub(super) opcode: u32,
     pub(super) header: RequestHeader,
+    /// What a LOOKUP asks for.
+    pub(super) looked_up: Option<Vec<u8>>,
     started: Instant,
     interrupt: Interrupt,
     signalled: Option<Instant>,
     patience: Patience,
+    /// The kernel may hold the inode's lock until it is answered.
+    locks_inode: bool,
     /// What a WRITE carries.
     bytes: usize,
     /// Process of the caller, once it was seen.
@@ -156,6 +182,44 @@ impl Waiting {
         changes.filter(|(_, pending)| is_meant(pending)).map(|(unique, _)| *unique).collect()
     }
 
+    /// Operations, answered or not, that may still change something in the cluster's tree.
+    pub(crate) fn changes(&self) -> Vec<u64> {
+        let table = self.0.borrow();
+        let is_change = |pending: &Pending| {
+            pending.header.node < InodeId::LOCAL_BASE
+                && (CHANGING.contains(&pending.opcode) || pending.opcode == opcode::OPEN)
+        };
+        let all = table.in_flight.iter().chain(&table.abandoned);
+        all.filter(|(_, pending)| is_change(pending)).map(|(unique, _)| *unique).collect()
+    }
+
+    /// Whether one of these operations, answered or not, has not ended.
+    pub(crate) fn is_running(&self, operations: &[u64]) -> bool {
+        self.goes_on(operations)
+            || operations.iter().any(|unique| self.0.borrow().in_flight.contains_key(unique))
+    }
+
+    /// The request is about to be answered ETIMEDOUT.
+    pub(super) fn note_timeout(&self, unique: u64, now: Instant) {
+        let table = &mut *self.0.borrow_mut();
+        if let Some(pending) = table.in_flight.get(&unique).filter(|pending| pending.locks_inode) {
+            table.convoys.timed_out(&pending.header, now);
+        }
+    }
+
+    /// Whether a new request has spent its timeout in the kernel, behind one that timed out and is still stuck.
+    pub(super) fn has_timed_out_behind(
+        &self,
+        header: &RequestHeader,
+        operation: &Operation,
+        opcode: u32,
+        now: Instant,
+    ) -> bool {
+        let table = &mut *self.0.borrow_mut();
+        let is_stuck = |unique| table.abandoned.contains_key(&unique);
+        table.convoys.has_waited(header, locks_inode(operation, opcode), is_stuck, now)
+    }
+
     /// Whether one of these abandoned operations has not ended.
     pub fn goes_on(&self, operations: &[u64]) -> bool {
         operations.iter().any(|unique| self.0.borrow().abandoned.contains_key(unique))
@@ -191,10 +255,12 @@ impl Waiting {
             name: operation.name(),
             opcode,
             header,
+            looked_up: operation.looked_up().map(<[u8]>::to_vec),
             started: now,
             interrupt: interrupt.clone(),
             signalled: early.then_some(now),
             patience: patience(operation),
+            locks_inode: locks_inode(operation, opcode),
             bytes: if let Operation::Write(write) = operation { write.data.len() } else { 0 },
             process: None,
         };
@@ -289,6 +355,15 @@ impl Pending {
             signalled_for: self.signalled.map(|at| now.saturating_duration_since(at)),
             closing_for: (self.opcode == opcode::FLUSH).then(|| now.saturating_duration_since(self.started)),
         }
+    }
+}
+
+fn locks_inode(operation: &Operation, opcode: u32) -> bool {
+    match operation {
+        Operation::Write(write) => !write.from_cache,
+        // `.zabfs` has to stay reachable while servers are away.
+        Operation::Lookup { name } => name != crate::special::NAME,
+        _ => CHANGING.contains(&opcode) || opcode == opcode::FSYNC,
     }
 }
 

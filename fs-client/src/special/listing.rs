@@ -38,7 +38,7 @@ impl ZabFs {
             _ => return Err(Errno::ENOTDIR),
         }
         let number = self.handles.number();
-        self.special_opened(number, What::Directory(items));
+        self.special_opened(number, node, What::Directory(items));
         Ok(Reply::Opened(Opened { handle: number, flags: 0 }))
     }
 

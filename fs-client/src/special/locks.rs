@@ -7,17 +7,18 @@
 
 use super::listing::Item;
 use super::{LOCK_BASE, now, text};
-use crate::fs::{Handle, ZabFs};
+use crate::fs::{Handle, Loss, RELEASE_TIMEOUT, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use crate::meta::{LockAsk, LockWait, MetaFailure};
 use crate::os;
 use bytes::Bytes;
-use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp, WriteOp};
-use protocol::{EntryName, Errno};
-use std::cell::{Cell, RefCell};
+use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp};
+use protocol::{EntryName, Errno, InodeId};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// An interrupted wait keeps its place in the queue for this long, if its process lives on.
 const PARKED_FOR: Duration = Duration::from_secs(5);
@@ -25,18 +26,24 @@ const PARKED_FOR: Duration = Duration::from_secs(5);
 const PARKED_LOOK: Duration = Duration::from_millis(50);
 /// Most waits that keep their place; further ones give it up at once.
 const PARKED_MAX: usize = 1024;
-/// With `O_NONBLOCK`, a lock that this mount itself is about to release (the kernel reports the close just after it
-/// returned) is tried again this often, this far apart.
-const OWN_RELEASE_TRIES: u32 = 4;
-const OWN_RELEASE_PAUSE: Duration = Duration::from_millis(5);
 
 /// An open special file.
 pub(crate) struct SpecialHandle {
+    pub(super) number: u64,
+    pub(crate) inode: InodeId,
     pub(super) what: What,
     /// What its reader gets.
     pub(super) text: RefCell<Bytes>,
-    /// It was a lock, and is one no more.
-    lost: Cell<bool>,
+    standing: watch::Sender<Standing>,
+}
+
+/// What has become of a handle's lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Held,
+    Releasing,
+    /// Released, broken, or lost with the session.
+    Gone,
 }
 
 /// What is open.
@@ -57,21 +64,33 @@ pub(super) enum What {
 
 impl SpecialHandle {
     pub(super) fn new(what: What) -> Self {
-        Self { what, text: RefCell::default(), lost: Cell::new(false) }
+        let standing = watch::Sender::new(Standing::Held);
+        Self { number: 0, inode: InodeId(0), what, text: RefCell::default(), standing }
+    }
+
+    /// As handle `number` of a file.
+    pub(super) fn on(self, number: u64, node: u64) -> Self {
+        Self { number, inode: InodeId(node), ..self }
     }
 
     pub(super) fn check(&self) -> Result<(), Errno> {
-        if self.lost.get() { Err(Errno::ESTALE) } else { Ok(()) }
+        if *self.standing.borrow() == Standing::Gone { Err(Errno::ESTALE) } else { Ok(()) }
     }
 
-    pub(crate) fn lose_session(&self) {
-        if matches!(self.what, What::Lock { .. }) {
-            self.lost.set(true);
+    /// The lock is taken away. `None` if the handle held none.
+    pub(crate) fn lose(&self) -> Option<Loss> {
+        let What::Lock { process, .. } = self.what else { return None };
+        let loss = Loss { handle: self.number, inode: self.inode, users: vec![process] };
+        self.leave(Standing::Gone).then_some(loss)
+    }
+
+    /// Whether the lock was held until now.
+    fn leave(&self, next: Standing) -> bool {
+        let is_held = *self.standing.borrow() == Standing::Held;
+        if is_held {
+            self.standing.send_replace(next);
         }
-    }
-
-    fn holds(&self, wanted: &EntryName) -> bool {
-        matches!(&self.what, What::Lock { name, .. } if name == wanted) && !self.lost.get()
+        is_held
     }
 }
 
@@ -132,12 +151,13 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Result<Reply, Errno> {
         let name = EntryName::new(name)?;
+        let node = self.special.locks.borrow_mut().lookup(name.clone());
         let opened = if flags as i32 & libc::O_ACCMODE == libc::O_RDONLY {
-            self.special_opened(self.handles.number(), What::LockState(name.clone()))
+            Ok(self.special_opened(self.handles.number(), node, What::LockState(name)))
         } else {
-            self.take_lock(request, name.clone(), flags, interrupt).await?
+            self.take_lock(request, node, name, flags, interrupt).await
         };
-        let node = self.special.locks.borrow_mut().lookup(name);
+        let opened = opened.inspect_err(|_| self.special.forget(node, 1))?;
         Ok(Reply::Created(self.special.entry(node), opened))
     }
 
@@ -145,14 +165,16 @@ impl ZabFs {
     pub(super) async fn take_lock(
         self: &Rc<Self>,
         request: RequestHeader,
+        node: u64,
         name: EntryName,
         flags: u32,
         interrupt: Interrupt,
     ) -> Result<Opened, Errno> {
         let number = self.handles.number();
-        let process = os::process_of(request.pid);
+        let (process, generation) = (os::process_of(request.pid), self.meta.generation());
         let (owner, token) = if flags as i32 & libc::O_NONBLOCK != 0 {
-            (number, self.try_named(self.lock_ask(&name, number, process)).await?)
+            self.named_releases_finished(&name).await;
+            (number, self.meta.try_lock(self.lock_ask(&name, number, process)).await?)
         } else {
             let (owner, mut wait) = self.unpark(&name, process).unwrap_or_else(|| {
                 let ask = self.lock_ask(&name, number, process);
@@ -167,25 +189,41 @@ impl ZabFs {
                 }
             }
         };
-        Ok(self.special_opened(number, What::Lock { name, owner, token, process }))
-    }
-
-    async fn try_named(self: &Rc<Self>, ask: LockAsk) -> Result<u64, Errno> {
-        let LockResource::Named(name) = &ask.resource else { return Err(Errno::EINVAL) };
-        let mut tries = 0;
-        loop {
-            match self.meta.try_lock(ask.clone()).await {
-                Err(Errno::EAGAIN) if tries < OWN_RELEASE_TRIES && self.holds_lock(name) => {
-                    tries += 1;
-                    tokio::time::sleep(OWN_RELEASE_PAUSE).await;
-                }
-                other => return other,
-            }
+        let opened = self.special_opened(number, node, What::Lock { name, owner, token, process });
+        self.fence.note_locked(number);
+        // The grant may be of the session before.
+        if self.meta.generation() != generation
+            && self.confirm_held(&self.special_handle(number)?).await.is_err()
+        {
+            self.special_release(number).await?;
+            return Err(Errno::EIO);
         }
+        self.fence.lifts_finished().await;
+        self.refresh_after_locking(None, &[process], &interrupt).await;
+        Ok(opened)
     }
 
-    fn holds_lock(&self, name: &EntryName) -> bool {
-        self.handles.specials().iter().any(|special| special.holds(name))
+    /// Handles of this mount on the lock.
+    fn handles_on(&self, wanted: &EntryName, standing: Standing) -> Vec<Rc<SpecialHandle>> {
+        let mut specials = self.handles.specials();
+        specials.retain(|special| {
+            matches!(&special.what, What::Lock { name, .. } if name == wanted)
+                && *special.standing.borrow() == standing
+        });
+        specials
+    }
+
+    pub(super) fn holders_of(&self, name: &EntryName) -> Vec<Rc<SpecialHandle>> {
+        self.handles_on(name, Standing::Held)
+    }
+
+    /// Waits for a pending release of the lock by this mount: the kernel reports a close just after it has returned.
+    pub(super) async fn named_releases_finished(&self, name: &EntryName) {
+        for special in self.handles_on(name, Standing::Releasing) {
+            let mut standing = special.standing.subscribe();
+            let _ =
+                tokio::time::timeout(RELEASE_TIMEOUT, standing.wait_for(|now| *now == Standing::Gone)).await;
+        }
     }
 
     fn lock_ask(&self, name: &EntryName, owner: u64, process: u32) -> LockAsk {
@@ -225,47 +263,26 @@ impl ZabFs {
     /// Answered when the lock is released: nobody waits for the answer, and what this mount asks for later is
     /// ordered behind it. Until then the mount counts as the holder.
     pub(super) async fn special_release(self: &Rc<Self>, handle: u64) -> Result<Reply, Errno> {
+        self.lift_fence(handle);
         let released = match self.handles.get(handle) {
-            Some(Handle::Special(special)) if !special.lost.get() => match &special.what {
-                What::Lock { name, owner, process, .. } => self.unlock_named(name, *owner, *process).await,
-                _ => Ok(()),
-            },
+            Some(Handle::Special(special)) => self.release_named(&special).await,
             _ => Ok(()),
         };
         self.handles.remove(handle);
         released.map(|()| Reply::Done)
     }
 
-    /// Releases a lock once nobody writes any more who may have relied on it.
-    async fn unlock_named(&self, name: &EntryName, owner: u64, process: u32) -> Result<(), Errno> {
-        self.outlast(self.waiting.changes_by(process)).await;
-        self.settle_pages_before_unlocking().await;
-        self.meta.unlock(LockResource::Named(name.clone()), whole(owner, process)).await
-    }
-
-    /// Removing a lock: the holder releases it, anybody else who may remove it breaks it.
-    pub(super) async fn remove_lock(
-        self: &Rc<Self>,
-        request: RequestHeader,
-        name: Vec<u8>,
-    ) -> Result<Reply, Errno> {
-        let name = EntryName::new(name)?;
-        let caller = os::process_of(request.pid);
-        let held = self.handles.specials().into_iter().find(|special| {
-            special.holds(&name) && matches!(special.what, What::Lock { process, .. } if process == caller)
-        });
-        match held.as_ref().map(|special| (special, &special.what)) {
-            Some((special, What::Lock { owner, process, .. })) => {
-                self.unlock_named(&name, *owner, *process).await?;
-                special.lost.set(true);
-            }
-            _ => {
-                self.meta.write(WriteOp::BreakLock { name: name.clone() }).await?;
-                let broken = self.handles.specials().into_iter().filter(|special| special.holds(&name));
-                broken.for_each(|special| special.lost.set(true));
-            }
+    /// Releases a handle's lock, if it has one, once nobody writes any more who may have relied on it.
+    pub(super) async fn release_named(self: &Rc<Self>, special: &SpecialHandle) -> Result<(), Errno> {
+        let What::Lock { name, owner, process, .. } = &special.what else { return Ok(()) };
+        if !special.leave(Standing::Releasing) {
+            return Ok(());
         }
-        Ok(Reply::Done)
+        self.outlast(self.waiting.changes_by(*process)).await;
+        self.flush_before_unlocking(None, &[*process]).await;
+        let released = self.meta.unlock(LockResource::Named(name.clone()), whole(*owner, *process)).await;
+        special.standing.send_replace(Standing::Gone);
+        released
     }
 
     pub(super) async fn lock_text(&self, name: &EntryName) -> Result<String, Errno> {
@@ -274,28 +291,9 @@ impl ZabFs {
             _ => Err(MetaFailure::Unexpected("a lock's state").into()),
         }
     }
-
-    /// The token, if the lock is still held: another mount may have broken it.
-    pub(super) async fn token_text(
-        &self,
-        special: &SpecialHandle,
-        name: &EntryName,
-        token: u64,
-    ) -> Result<String, Errno> {
-        match self.meta.read(ReadOp::LockState(LockResource::Named(name.clone()))).await? {
-            MetaReply::LockState { holders, .. } if holders.iter().any(|holder| holder.token == token) => {
-                Ok(format!("{token}\n"))
-            }
-            MetaReply::LockState { .. } => {
-                special.lost.set(true);
-                Err(Errno::ESTALE)
-            }
-            _ => Err(MetaFailure::Unexpected("a lock's state").into()),
-        }
-    }
 }
 
-fn whole(owner: u64, pid: u32) -> LockRequest {
+pub(super) fn whole(owner: u64, pid: u32) -> LockRequest {
     LockRequest { owner, exclusive: true, start: 0, end: u64::MAX, pid }
 }
 

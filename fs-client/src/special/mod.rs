@@ -10,6 +10,7 @@
 //! Its node ids are outside the cluster's range ([`InodeId::LOCAL_BASE`] and up). It cannot be renamed or removed,
 //! and nobody can create a `.zabfs` at the root of a mount: EPERM.
 
+mod broken;
 mod listing;
 mod locks;
 mod text;
@@ -19,6 +20,7 @@ pub(crate) use locks::SpecialHandle;
 use crate::fs::{Handle, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::{Entry, Interrupt, Opened, Operation, Reply, RequestHeader};
+use crate::meta::status::into_stale;
 use crate::os;
 use bytes::Bytes;
 use locks::{LockNames, Parked, What};
@@ -141,7 +143,7 @@ impl ZabFs {
                 }
                 self.create_lock(request, name, flags, interrupt).await
             }
-            Operation::Unlink { name } if node == LOCKS => self.remove_lock(request, name).await,
+            Operation::Unlink { name } if node == LOCKS => self.remove_lock(request, name, &interrupt).await,
             Operation::Read { handle, offset, size, .. } => self.special_read(handle, offset, size).await,
             Operation::Write(write) => {
                 // The lock is the message; what is written to it is not kept.
@@ -217,7 +219,7 @@ impl ZabFs {
             node => {
                 let name = self.special.locks.borrow().name(node).ok_or(Errno::ESTALE)?;
                 if flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
-                    return self.take_lock(request, name, flags, interrupt).await.map(Reply::Opened);
+                    return self.take_lock(request, node, name, flags, interrupt).await.map(Reply::Opened);
                 }
                 What::LockState(name)
             }
@@ -225,11 +227,11 @@ impl ZabFs {
         if flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
             return Err(Errno::EACCES);
         }
-        Ok(Reply::Opened(self.special_opened(self.handles.number(), what)))
+        Ok(Reply::Opened(self.special_opened(self.handles.number(), request.node, what)))
     }
 
-    fn special_opened(&self, number: u64, what: What) -> Opened {
-        self.handles.insert(number, Handle::Special(Rc::new(SpecialHandle::new(what))));
+    fn special_opened(&self, number: u64, node: u64, what: What) -> Opened {
+        self.handles.insert(number, Handle::Special(Rc::new(SpecialHandle::new(what).on(number, node))));
         Opened { handle: number, flags: fopen::DIRECT_IO | fopen::NOFLUSH }
     }
 
@@ -253,7 +255,10 @@ impl ZabFs {
                     "everything that this mount wrote is on stable storage\n".to_owned()
                 }
                 What::LockState(name) => self.lock_text(name).await?,
-                What::Lock { name, token, .. } => self.token_text(&special, name, *token).await?,
+                What::Lock { token, .. } => {
+                    self.confirm_held(&special).await?;
+                    format!("{token}\n")
+                }
                 What::Directory(_) => return Err(Errno::EISDIR),
             };
             special.text.replace(Bytes::from(text));
@@ -268,8 +273,9 @@ impl ZabFs {
         let patience = if self.meta.is_reachable() { STATUS_PATIENCE } else { UNREACHED_PATIENCE };
         let status = self.meta.cluster_status(patience).await;
         let reached = status.is_some();
-        let cluster = text::status(reached, status.or_else(|| self.meta.last_status()).as_ref());
-        cluster + &text::reads(self.data.read_counts())
+        let cluster =
+            text::status(reached, status.or_else(|| self.meta.last_status().map(into_stale)).as_ref());
+        cluster + &text::reads(self.data.read_counts()) + &self.kernel.limitations().describe()
     }
 
     fn waiting_text(&self) -> String {

@@ -1,0 +1,81 @@
+//! The file system's way back to the kernel: invalidations, and what is known about the mount.
+
+use crate::backoff::Backoff;
+use crate::fuse::init::Limitations;
+use crate::fuse::watchdog::Watchdog;
+use crate::fuse::{Mount, Notifier, fatal};
+use crate::processes::Device;
+use std::cell::{Cell, OnceCell};
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// A kernel that sends requests without a pause for so long has handed over those that were queued at the start.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Empty until the file system is mounted.
+#[derive(Default)]
+pub(crate) struct Kernel {
+    notifier: OnceCell<Notifier>,
+    device: Cell<Option<Device>>,
+    sees_processes: Cell<bool>,
+    limitations: Cell<Limitations>,
+    watchdog: OnceCell<Option<Watchdog>>,
+}
+
+impl Kernel {
+    pub(super) fn set_notifier(&self, notifier: Notifier) {
+        // There is one mount.
+        let _ = self.notifier.set(notifier);
+    }
+
+    pub(super) fn set_mount(&self, mount: &Mount) -> io::Result<()> {
+        self.set_notifier(mount.notifier()?);
+        self.device.set(Some(mount.device_number()));
+        self.sees_processes.set(fatal::proc_is_ours());
+        self.limitations.set(Limitations::of(&mount.granted()));
+        Ok(())
+    }
+
+    /// The number by which `/proc` names the mount; `None` if `/proc` does not show its callers.
+    pub(super) fn device(&self) -> Option<Device> {
+        self.device.get().filter(|_| self.sees_processes.get())
+    }
+
+    pub(crate) fn limitations(&self) -> Limitations {
+        self.limitations.get()
+    }
+
+    /// To be called before another thread of this process waits inside the kernel for one of the mount's requests.
+    pub(super) fn start_watchdog(&self) {
+        let Some((_, connection)) = self.device.get() else { return };
+        self.watchdog.get_or_init(|| {
+            let warn = |error: &io::Error| {
+                tracing::warn!(%error, "no watchdog: if this process is killed, the mount may hang until 'umount -f'");
+            };
+            Watchdog::start(connection).inspect_err(warn).ok()
+        });
+    }
+
+    /// Has the kernel write back and drop the node's pages that touch `range`.
+    pub(super) async fn invalidate(&self, node: u64, range: Range<u64>) -> io::Result<()> {
+        let Some(notifier) = self.notifier.get().cloned() else { return Ok(()) };
+        self.start_watchdog();
+        let length = if range.end > i64::MAX as u64 { 0 } else { range.end - range.start };
+        spawn_blocking(move || notifier.inval_inode(node, range.start, length)).await?.map(drop)
+    }
+
+    /// Returns when the dispatcher has read the requests that the kernel has queued so far.
+    pub(crate) async fn drain_requests(&self) {
+        let Some(notifier) = self.notifier.get() else { return };
+        let draining = async {
+            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(4));
+            while notifier.has_unread_requests() {
+                backoff.wait().await;
+            }
+        };
+        let _ = timeout(DRAIN_TIMEOUT, draining).await;
+    }
+}

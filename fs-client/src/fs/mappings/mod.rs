@@ -1,0 +1,270 @@
+//! The kernel's page cache, which only mappings and `sendfile` use: what is in it, and when it is flushed and dropped.
+//!
+//! | event | pages that are written back and dropped |
+//! |---|---|
+//! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared |
+//! | this mount writes or zeroes a range | that range: a fault may have read the old bytes meanwhile |
+//! | [`baselines`] exceed [`BASELINE_BYTES_MAX`] | the next ones in turn |
+//!
+//! FUSE has one tool for both: an invalidation first writes dirty pages back. It blocks on READs and WRITEs that this thread
+//! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
+
+mod baselines;
+
+use super::ZabFs;
+use super::node::Node;
+use crate::data::WriteData;
+use crate::fuse::Interrupt;
+use crate::processes;
+use baselines::Baselines;
+use bytes::Bytes;
+use protocol::InodeId;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::time::timeout;
+
+/// Memory for the baselines of one mount. Eviction begins an eighth below.
+const BASELINE_BYTES_MAX: usize = 256 << 20;
+/// What one invalidation evicts.
+const EVICTION_BYTES: usize = 8 << 20;
+/// At the limit, a READ waits this long for eviction. No longer: the eviction may be waiting for this READ's page.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Threads that invalidate at once; more invalidations wait.
+const THREADS_MAX: usize = 32;
+/// How long the release of a lock waits for pages while servers are away: others wait for the lock.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `/proc` does not show a process during its `exec`, which may be waiting for this very unlock.
+const PROC_TIMEOUT: Duration = Duration::from_millis(250);
+
+pub(super) const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+
+/// The mapped pages of one mount.
+pub(super) struct Mappings {
+    baselines: RefCell<Baselines>,
+    /// Open files that were read into the page cache.
+    files: RefCell<BTreeSet<InodeId>>,
+    threads: Semaphore,
+    is_evicting: Cell<bool>,
+    evicted: Notify,
+}
+
+impl Default for Mappings {
+    fn default() -> Self {
+        Self {
+            baselines: RefCell::default(),
+            files: RefCell::default(),
+            threads: Semaphore::new(THREADS_MAX),
+            is_evicting: Cell::new(false),
+            evicted: Notify::new(),
+        }
+    }
+}
+
+/// Whether the kernel may have pages of one file.
+#[derive(Default)]
+pub(crate) struct CachedPages {
+    /// Requests that filled pages, and how many of them had begun before the last invalidation of the whole file.
+    fills: Cell<u64>,
+    dropped: Cell<u64>,
+    /// The session generation in which each running invalidation began.
+    invalidations: RefCell<Vec<u64>>,
+}
+
+impl CachedPages {
+    pub(super) fn are_there(&self) -> bool {
+        self.fills.get() > self.dropped.get()
+    }
+
+    /// The generation that a write-back belongs to. Pages that an unlock flushes must not outlive the lock's session.
+    pub(super) fn generation(&self, current: u64) -> u64 {
+        self.invalidations.borrow().iter().copied().fold(current, u64::min)
+    }
+}
+
+impl ZabFs {
+    /// The kernel is about to fill pages of the file.
+    pub(super) async fn begin_fill(&self, node: &Node) {
+        self.note_fill(node);
+        if node.mappers.get() > 0 && self.mappings.baselines.borrow().bytes() >= BASELINE_BYTES_MAX {
+            let _ = timeout(EVICTION_TIMEOUT, self.mappings.evicted.notified()).await;
+        }
+    }
+
+    fn note_fill(&self, node: &Node) {
+        node.cached_pages.fills.set(node.cached_pages.fills.get() + 1);
+        if node.opened.get() > 0 {
+            self.mappings.files.borrow_mut().insert(node.inode);
+        }
+    }
+
+    /// The kernel gets `parts` for `length` bytes of its pages. Pages that were filled before the file was opened for reading
+    /// and writing need no baseline: every open drops them.
+    pub(super) fn finish_fill(self: &Rc<Self>, node: &Node, offset: u64, length: u32, parts: &[Bytes]) {
+        if node.mappers.get() > 0 {
+            self.mappings.baselines.borrow_mut().fill(node.inode, offset, length as usize, parts);
+            self.start_eviction();
+        }
+    }
+
+    /// A `write` on a descriptor that uses the page cache.
+    pub(super) fn note_write_through(self: &Rc<Self>, node: &Node, offset: u64, data: &[u8]) {
+        self.note_fill(node);
+        if node.mappers.get() > 0 {
+            self.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
+            self.start_eviction();
+        }
+    }
+
+    /// What a mapping changed in pages that the kernel writes back.
+    pub(super) fn take_changes(&self, inode: InodeId, offset: u64, data: &Bytes) -> Vec<(u64, WriteData)> {
+        self.mappings.baselines.borrow_mut().take_changes(inode, offset, data)
+    }
+
+    /// Moves with every page that is filled.
+    pub(super) fn fill_clock(&self) -> u64 {
+        self.mappings.baselines.borrow().clock()
+    }
+
+    /// The descriptors through which these pages can have been dirtied are those that were opened before this moment of the
+    /// [`fill_clock`](Self::fill_clock): every open drops the file's pages.
+    pub(super) fn last_fill(&self, inode: InodeId, range: Range<u64>) -> u64 {
+        self.mappings.baselines.borrow().last_fill(inode, range)
+    }
+
+    /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
+    pub(super) fn release_pages(&self, node: &Node) {
+        if node.mappers.get() == 0 {
+            self.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
+        }
+        if node.opened.get() == 0 {
+            self.mappings.files.borrow_mut().remove(&node.inode);
+        }
+    }
+
+    /// Returns when the kernel has written back and dropped its pages in `range`, or the caller is gone.
+    pub(super) async fn refresh_pages(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        range: Range<u64>,
+        caller: &Interrupt,
+    ) {
+        if node.cached_pages.are_there() {
+            tokio::select! {
+                _ = self.invalidate(node.clone(), range) => {}
+                () = caller.abandoned() => {}
+            }
+        }
+    }
+
+    /// After a grant: mappings show what earlier holders wrote. `locked` is `None` for a named lock.
+    pub(crate) async fn refresh_after_locking(
+        self: &Rc<Self>,
+        locked: Option<&Rc<Node>>,
+        users: &[u32],
+        caller: &Interrupt,
+    ) {
+        tokio::select! {
+            biased;
+            () = self.invalidate_covered(locked, users) => {}
+            () = caller.abandoned() => {}
+        }
+    }
+
+    /// Before a release: what was stored under the lock is in the files, and so are all pages that are on their way.
+    pub(crate) async fn flush_before_unlocking(self: &Rc<Self>, locked: Option<&Rc<Node>>, users: &[u32]) {
+        let flushing = async {
+            self.invalidate_covered(locked, users).await;
+            self.settle_pages().await;
+        };
+        let _ = timeout(UNLOCK_TIMEOUT, flushing).await;
+    }
+
+    /// Invalidates the files that a lock may protect: `locked` and those that the processes `users` map shared.
+    async fn invalidate_covered(self: &Rc<Self>, locked: Option<&Rc<Node>>, users: &[u32]) {
+        if self.mappings.files.borrow().is_empty() || locked.is_some_and(|node| node.sharing.is_claimed()) {
+            return;
+        }
+        let generation = self.meta.generation();
+        let nodes: Vec<_> =
+            self.mappings.files.borrow().iter().filter_map(|inode| self.nodes.find(*inode)).collect();
+        let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
+            .into_iter()
+            .filter(|node| node.cached_pages.are_there() && !node.sharing.is_claimed())
+            .partition(|node| locked.is_some_and(|locked| Rc::ptr_eq(locked, node)));
+        if !others.is_empty() {
+            if let Some(mapped) = self.mapped_by(users).await {
+                others.retain(|node| mapped.contains(&node.inode));
+            }
+            covered.extend(others);
+        }
+        let running: Vec<_> =
+            covered.into_iter().map(|node| self.invalidate_in(generation, node, WHOLE_FILE)).collect();
+        for invalidation in running {
+            let _ = invalidation.await;
+        }
+    }
+
+    /// Files of this mount that these processes map shared; `None` if one of them cannot be seen.
+    async fn mapped_by(&self, users: &[u32]) -> Option<BTreeSet<InodeId>> {
+        let (device, users) = (self.kernel.device()?, BTreeSet::from_iter(users.iter().copied()));
+        let read = move || {
+            let each = users.into_iter().map(|pid| processes::shared_mappings(pid, device));
+            each.collect::<Option<Vec<_>>>().map(|sets| sets.into_iter().flatten().collect())
+        };
+        timeout(PROC_TIMEOUT, spawn_blocking(read)).await.ok()?.ok()?
+    }
+
+    /// Has the kernel write back and drop the pages that touch `range`. It goes on if the handle is dropped.
+    pub(super) fn invalidate(self: &Rc<Self>, node: Rc<Node>, range: Range<u64>) -> JoinHandle<()> {
+        self.invalidate_in(self.meta.generation(), node, range)
+    }
+
+    fn invalidate_in(self: &Rc<Self>, generation: u64, node: Rc<Node>, range: Range<u64>) -> JoinHandle<()> {
+        let fs = self.clone();
+        node.cached_pages.invalidations.borrow_mut().push(generation);
+        spawn_local(async move {
+            let (pages, _thread) = (&node.cached_pages, fs.mappings.threads.acquire().await);
+            let (fills, clock) = (pages.fills.get(), fs.mappings.baselines.borrow().clock());
+            match fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await {
+                Ok(()) => {
+                    fs.mappings.baselines.borrow_mut().forget(node.inode, &range, clock);
+                    if range == WHOLE_FILE {
+                        pages.dropped.set(pages.dropped.get().max(fills));
+                    }
+                }
+                Err(error) => tracing::debug!(inode = %node.inode, %error, "pages were not invalidated"),
+            }
+            let mut running = pages.invalidations.borrow_mut();
+            if let Some(index) = running.iter().position(|other| *other == generation) {
+                running.swap_remove(index);
+            }
+        })
+    }
+
+    fn start_eviction(self: &Rc<Self>) {
+        let is_over = |fs: &Self| fs.mappings.baselines.borrow().bytes() > BASELINE_BYTES_MAX / 8 * 7;
+        if !is_over(self) || self.mappings.is_evicting.replace(true) {
+            return;
+        }
+        let fs = self.clone();
+        spawn_local(async move {
+            // One round at most, in case the kernel refuses; the next fill starts another.
+            for _ in 0..BASELINE_BYTES_MAX / 4096 {
+                let victims = fs.mappings.baselines.borrow_mut().next_victims(EVICTION_BYTES);
+                let Some((inode, range)) = victims else { break };
+                let _ = fs.invalidate(fs.nodes.get(inode), range).await;
+                fs.mappings.evicted.notify_waiters();
+                if !is_over(&fs) {
+                    break;
+                }
+            }
+            fs.mappings.is_evicting.set(false);
+        });
+    }
+}

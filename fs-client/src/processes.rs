@@ -1,0 +1,114 @@
+//! What `/proc` says about the mount's callers: their descriptors, mappings and privileges.
+//!
+//! Reading descriptors and mappings can block on a process that waits for the mount, so it is done on threads that serve no
+//! requests. A process in another pid namespace has the pid 0 and cannot be seen.
+
+use protocol::InodeId;
+use rustix::fd::AsFd;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::AsRawFd;
+
+/// Major and minor number of a mount.
+pub(crate) type Device = (u32, u32);
+
+/// `_IOR('z', 1, __u64)`: the mount answers with the number of the descriptor's handle.
+pub(crate) const HANDLE_IOCTL: u32 = 0x8008_7a01;
+
+/// Every process.
+pub(crate) fn all() -> Vec<u32> {
+    numbered_entries("/proc")
+}
+
+/// The process's descriptors of files on `device`.
+pub(crate) fn descriptors(pid: u32, device: Device) -> Vec<(u32, InodeId)> {
+    let directory = format!("/proc/{pid}/fd");
+    let with_inode = |fd: u32| Some((fd, inode_on(device, CWD, &format!("{directory}/{fd}"))?));
+    numbered_entries(&directory).into_iter().filter_map(with_inode).collect()
+}
+
+/// Asks the mount on `device` which handle a descriptor of another process is. `None` without the right to trace the process.
+pub(crate) fn handle_of(pid: u32, fd: u32, device: Device) -> Option<u64> {
+    let process = Pid::from_raw(crate::os::process_of(pid) as i32)?;
+    let process = pidfd_open(process, PidfdFlags::empty()).ok()?;
+    let copy = pidfd_getfd(process, fd as i32, PidfdGetfdFlags::empty()).ok()?;
+    // The process may have put another file under this number since.
+    let handle = inode_on(device, &copy, "").and_then(|_| {
+        let mut handle = [0_u8; 8];
+        #[allow(unsafe_code, reason = "ioctl(2) has no safe wrapper in our dependencies")]
+        // SAFETY: the descriptor is one of our mount, which writes 8 bytes for this command.
+        let status = unsafe { libc::ioctl(copy.as_raw_fd(), HANDLE_IOCTL as _, handle.as_mut_ptr()) };
+        (status == 0).then(|| u64::from_le_bytes(handle))
+    });
+    // Closing may wait for the inode's lock, which the process holds until it has the answer that depends on this one.
+    let _ = std::thread::Builder::new().spawn(move || drop(copy));
+    handle
+}
+
+/// Files on `device` that the process maps with `MAP_SHARED`; none if it is gone, `None` if it cannot be seen.
+pub(crate) fn shared_mappings(pid: u32, device: Device) -> Option<BTreeSet<InodeId>> {
+    match std::fs::read(format!("/proc/{pid}/maps")) {
+        Ok(maps) => Some(parse_shared_mappings(&String::from_utf8_lossy(&maps), device)),
+        Err(error) if pid != 0 && error.kind() != io::ErrorKind::PermissionDenied => Some(BTreeSet::new()),
+        Err(_) => None,
+    }
+}
+
+/// Whether the thread has `CAP_SYS_ADMIN` in this process's user namespace; `None` if it cannot be seen.
+pub(crate) fn is_administrator(thread: u32) -> Option<bool> {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    let effective = u64::from_str_radix(&crate::os::status_field(thread, "CapEff:")?, 16).ok()?;
+    // Readable by everyone, unlike the link to the namespace itself.
+    let users = |pid: &str| std::fs::read(format!("/proc/{pid}/uid_map")).ok();
+    Some(effective & CAP_SYS_ADMIN != 0 && users(&thread.to_string()) == users("self"))
+}
+
+fn numbered_entries(directory: &str) -> Vec<u32> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+/// From the kernel's memory: no file system is asked.
+fn inode_on(device: Device, directory: impl AsFd, path: &str) -> Option<InodeId> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH;
+    let found = statx(directory, path, flags, StatxFlags::INO).ok()?;
+    ((found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
+}
+
+/// proc_pid_maps(5): `address permissions offset major:minor inode path`.
+fn parse_shared_mappings(maps: &str, (major, minor): Device) -> BTreeSet<InodeId> {
+    let device = format!("{major:02x}:{minor:02x}");
+    let inode = |line: &str| match line.split_whitespace().take(5).collect::<Vec<_>>()[..] {
+        [_, permissions, _, on, inode] if permissions.ends_with('s') && on == device => inode.parse().ok(),
+        _ => None,
+    };
+    maps.lines().filter_map(inode).map(InodeId).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn only_shared_mappings_of_the_device_count() {
+        let maps = "7f00-7f01 rw-s 00000000 00:2f 17    /mnt/a b\n7f01-7f02 r--s 00000000 00:2f 18 /mnt/c\n\
+                    7f02-7f03 r-xp 00000000 00:2f 19 /mnt/lib.so\n7f03-7f04 rw-s 00000000 fe:00 20 /d\n7f04-7f05 rw-p\n";
+        assert_eq!(parse_shared_mappings(maps, (0, 47)), BTreeSet::from([InodeId(17), InodeId(18)]));
+    }
+
+    #[test]
+    fn descriptors_and_mappings_of_this_process_are_found() {
+        let file = tempfile::tempfile().unwrap();
+        let metadata = file.metadata().unwrap();
+        let device = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
+        let own = std::process::id();
+        assert!(descriptors(own, device).contains(&(file.as_raw_fd() as u32, InodeId(metadata.ino()))));
+        assert!(all().contains(&own));
+        assert_eq!(shared_mappings(u32::MAX, device), Some(BTreeSet::new()), "it is gone");
+        assert_eq!(shared_mappings(0, device), None, "it is in another pid namespace");
+        assert_eq!(is_administrator(0), None);
+    }
+}
