@@ -29,6 +29,7 @@ mod power;
 mod programs;
 mod recovery;
 mod released;
+mod scenarios;
 mod scene;
 mod schedule;
 mod security;
@@ -130,6 +131,7 @@ fn all() -> Vec<Test> {
         times::TESTS,
         appends::TESTS,
         locks::TESTS,
+        scenarios::TESTS,
         security::TESTS,
         bounds::TESTS,
         bit_rot::TESTS,

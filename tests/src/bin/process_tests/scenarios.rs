@@ -1,0 +1,151 @@
+//! Mappings, fencing and the kernel's side of the mount: the Python programs in `tests/scenarios`, on two mounts.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use cluster_tests::harness::{MountCall, Server, Target, log_tails};
+use cluster_tests::programs;
+
+use crate::Row;
+use crate::scene::{PATIENCE, Scene, TestCluster};
+
+pub(crate) const TESTS: &[Row] = &[
+    ("scenarios::a_mapping_writes_back_only_what_it_changed", (120, 120), differences),
+    ("scenarios::mapped_pages_are_evicted_without_a_loss", (180, 180), eviction),
+    ("scenarios::locks_are_points_of_coherence_for_mappings", (120, 120), coherence),
+    ("scenarios::shared_memory_databases_run_on_one_mount_at_a_time", (120, 120), databases),
+    ("scenarios::a_holder_whose_session_expired_is_fenced", (120, 120), expiry),
+    ("scenarios::a_holder_whose_lock_was_broken_is_fenced", (120, 120), breaking),
+    ("scenarios::closes_appends_and_attributes_behave_as_on_a_disk", (120, 120), calls),
+    ("scenarios::timeouts_and_kills_leave_nobody_waiting", (120, 120), waits),
+    ("scenarios::an_old_kernel_runs_databases_and_keeps_submounts", (120, 120), old_kernel),
+];
+
+const TIMEOUT_SECONDS: &str = "3";
+
+fn differences(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("mappings", "write_beside_a_mapping", &[])?;
+    stage.play("mappings", "another_mount_writes_and_truncates", &[])?;
+    stage.play("mappings", "two_mounts_store_to_alternate_bytes", &[])?;
+    stage.play("mappings", "a_store_into_a_punched_hole_is_kept", &[])
+}
+
+fn eviction(scene: &Scene) -> anyhow::Result<()> {
+    Stage::new(scene, None)?.play("mappings", "a_mapping_larger_than_the_baselines_loses_nothing", &[])
+}
+
+fn coherence(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("mappings", "a_counter_is_exact_under_every_kind_of_lock", &[])?;
+    stage.play("mappings", "a_downgrade_shows_what_was_stored", &[])
+}
+
+fn databases(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("mappings", "sqlite_in_wal_mode_runs_on_one_mount_at_a_time", &[])?;
+    let logs = log_tails(&stage.cluster.layout().logs(), 100);
+    ensure!(logs.contains("db-shm are refused with ENOLCK"), "no log names the cause:\n{logs}");
+    stage.play("mappings", "lmdb_runs_on_one_mount_at_a_time", &[])?;
+    stage.play("mappings", "only_shared_memory_is_kept_to_one_mount", &[])
+}
+
+fn expiry(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("fencing", "a_frozen_mount", &[&stage.first_mount()?])
+}
+
+fn breaking(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, Some("session_timeout=60"))?;
+    stage.play("fencing", "a_lock_broken_from_another_mount", &[])?;
+    stage.play("fencing", "a_lock_broken_on_its_own_mount", &[])?;
+    stage.play("fencing", "a_holder_that_removes_its_lock_goes_on", &[])?;
+    stage.play("fencing", "a_broken_lock_waits_for_its_frozen_holder", &[&stage.first_mount()?])
+}
+
+fn calls(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("kernel", "a_lock_is_free_once_close_has_returned", &[])?;
+    stage.play("kernel", "a_writev_is_appended_as_a_whole", &[])?;
+    stage.play("kernel", "every_write_drops_capabilities", &[])?;
+    stage.play("kernel", "trusted_attributes_are_listed_to_administrators_only", &[])
+}
+
+fn waits(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, Some(&format!("timeout={TIMEOUT_SECONDS}")))?;
+    let data_servers = stage.servers(Server::data)?;
+    stage.play("kernel", "queued_appenders_share_one_timeout", &[TIMEOUT_SECONDS, &data_servers])?;
+    // On the mount without a timeout.
+    let stage = Stage { mounts: [stage.mounts[1].clone(), stage.mounts[0].clone()], ..stage };
+    stage.play(
+        "kernel",
+        "a_mount_killed_while_it_flushes_pages_lets_go",
+        &[&stage.first_mount()?, &data_servers],
+    )
+}
+
+fn old_kernel(scene: &Scene) -> anyhow::Result<()> {
+    #[allow(unsafe_code, reason = "the mounts inherit it")]
+    // SAFETY: each test has a process of its own, which has started no thread yet.
+    unsafe {
+        std::env::set_var("ZABFS_FUSE_WITHOUT", "FUSE_DIRECT_IO_ALLOW_MMAP,FUSE_HAS_EXPIRE_ONLY");
+    }
+    let stage = Stage::new(scene, None)?;
+    stage.play("mappings", "other_files_cannot_be_mapped_on_an_old_kernel", &[])?;
+    stage.play("mappings", "sqlite_in_wal_mode_runs_on_one_mount_at_a_time", &[])?;
+    stage.play("mappings", "lmdb_runs_on_one_mount_at_a_time", &["directory"])?;
+    let impatient = mount(scene, &stage.cluster, "c", Some(&format!("timeout={TIMEOUT_SECONDS}")))?;
+    let stage = Stage { mounts: [impatient, stage.mounts[1].clone()], ..stage };
+    stage.play("kernel", "a_timeout_leaves_mounts_below_the_name", &[&stage.servers(Server::metadata)?])
+}
+
+/// A cluster with two mounts.
+struct Stage {
+    cluster: TestCluster,
+    mounts: [PathBuf; 2],
+}
+
+impl Stage {
+    /// `options` are those of the first mount.
+    fn new(scene: &Scene, options: Option<&str>) -> anyhow::Result<Stage> {
+        let cluster = scene.cluster()?;
+        let mounts = [mount(scene, &cluster, "a", options)?, mount(scene, &cluster, "b", None)?];
+        Ok(Stage { cluster, mounts })
+    }
+
+    /// Runs the function `case` of `tests/scenarios/FILE.py` in a new directory.
+    fn play(&self, file: &str, case: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        let [a, b] = self.mounts.each_ref().map(|mount| mount.join(case));
+        fs::create_dir(&a)?;
+        let script = programs::workspace().join("tests/scenarios").join(file).with_extension("py");
+        let mut command = Command::new("python3");
+        command.arg("-B").arg(script).arg(case).args([a, b]).args(arguments);
+        let output =
+            programs::run(&mut command, Duration::from_secs(100) * PATIENCE).context(case.to_owned())?;
+        output.success().map(drop)
+    }
+
+    /// Its pid.
+    fn first_mount(&self) -> anyhow::Result<String> {
+        self.pid(&Target::Mount(self.mounts[0].clone()))
+    }
+
+    /// The pids of the three servers of one kind, separated by commas.
+    fn servers(&self, kind: fn(u32) -> Server) -> anyhow::Result<String> {
+        let pids: anyhow::Result<Vec<_>> = (1..=3).map(|id| self.pid(&Target::Server(kind(id)))).collect();
+        Ok(pids?.join(","))
+    }
+
+    fn pid(&self, target: &Target) -> anyhow::Result<String> {
+        Ok(self.cluster.find(target)?.1.pid().to_string())
+    }
+}
+
+fn mount(scene: &Scene, cluster: &TestCluster, name: &str, options: Option<&str>) -> anyhow::Result<PathBuf> {
+    let mountpoint = scene.scratch(name)?;
+    cluster.mount(&MountCall { options: options.map(str::to_owned), ..MountCall::at(&mountpoint) })?;
+    Ok(mountpoint)
+}
