@@ -102,6 +102,10 @@ impl Fence {
         self.lockers.borrow_mut().insert(handle);
     }
 
+    pub(super) fn losses(&self) -> u64 {
+        self.losses.get()
+    }
+
     fn may_hold_locks(&self) -> bool {
         !self.lockers.borrow().is_empty()
     }
@@ -254,7 +258,9 @@ impl ZabFs {
     /// A fenced process has opened `handle` for reading and writing.
     pub(super) fn taint(self: &Rc<Self>, handle: u64, mut lost: LostHandles) {
         lost.retain(|handle| self.fence.lost.borrow().contains_key(handle));
-        if let Some(Handle::File(file)) = self.handles.get(handle) {
+        if let Some(Handle::File(file)) = self.handles.get(handle)
+            && file.may_map()
+        {
             file.tainted_by.borrow_mut().extend(lost);
         }
     }

@@ -12,6 +12,7 @@
 //! nobody decides: whoever wants a lock waits for that.
 
 use super::ZabFs;
+use super::mappings::Unlocking;
 use super::node::Node;
 use crate::fuse::Interrupt;
 use crate::os;
@@ -269,11 +270,11 @@ impl ZabFs {
         node: &Rc<Node>,
         flock: bool,
         request: LockRequest,
-        users: &[u32],
+        unlocking: &Unlocking,
     ) -> Result<(), Errno> {
         let _under_way = UnderWay::new(node, flock, request.owner, None);
         self.outlast_changes(self.node_id(node.inode)).await;
-        self.flush_before_unlocking(Some(node), users).await;
+        self.flush_before_unlocking(Some(node), unlocking).await;
         let released = self.release_range(node, flock, request).await;
         if !flock {
             self.release_idle_claim(node).await;

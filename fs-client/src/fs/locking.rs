@@ -58,7 +58,8 @@ impl ZabFs {
         if wanted.lock.kind == LockKind::Unlock {
             let request = request(&wanted);
             note_unlocked(&file, &wanted, request);
-            self.unlock(node, wanted.flock, request, &[file.users.get()[0], header.pid]).await?;
+            let unlocking = self.unlocking(&[file.users.get()[0], header.pid], Some(&interrupt));
+            self.unlock(node, wanted.flock, request, &unlocking).await?;
             return Ok(Reply::Done);
         }
         file.check_read()?;
@@ -106,7 +107,7 @@ impl ZabFs {
             && (if flock { had } else { node.posix_owners.holds(wanted.owner) })
         {
             // It may replace an exclusive lock, and let readers in.
-            self.flush_before_unlocking(Some(node), &users).await;
+            self.flush_before_unlocking(Some(node), &self.unlocking(&users, Some(interrupt))).await;
         }
         claim().await?;
         let request = request_on(node, wanted);
@@ -120,7 +121,7 @@ impl ZabFs {
             self.refresh_after_locking(Some(node), &users, interrupt).await;
         }
         if claimed.is_err() || (interrupt.is_abandoned() && !(had && self.will_release(file, wanted))) {
-            self.unlock(node, flock, request, &users).await?;
+            self.unlock(node, flock, request, &self.unlocking(&users, None)).await?;
             return claimed.and(Err(Errno::EINTR));
         }
         if self.meta.generation() != generation {

@@ -292,8 +292,13 @@ impl ZabFs {
             Effect::Harmless => {}
         }
         let named = Named::by(request.node, &operation);
-        let answer = self.answer_here(request, operation, interrupt).await;
-        if let Ok(Reply::Opened(opened)) = &answer {
+        let losses = self.fence.losses();
+        let answer = self.answer_here(request, operation, interrupt.clone()).await;
+        if let Ok(Reply::Opened(opened) | Reply::Created(_, opened)) = &answer {
+            if self.fence.losses() != losses {
+                // The search that followed the loss could not see this descriptor.
+                lost.extend(self.lost_handles_of(request.pid, &interrupt).await.unwrap_or_default());
+            }
             self.taint(opened.handle, lost);
         }
         self.vanished.judge(request.pid, named, answer)
@@ -342,7 +347,9 @@ impl ZabFs {
             }
             Operation::Flush { handle, lock_owner } => self.flush(node, handle, lock_owner).await,
             Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
-            Operation::SetXattr { name, value, flags, .. } => self.setxattr(node, name, &value, flags).await,
+            Operation::SetXattr { name, value, flags, .. } => {
+                self.setxattr(node, name, &value, flags, &interrupt).await
+            }
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(request, size).await,
             Operation::RemoveXattr { name } => self.removexattr(node, name).await,

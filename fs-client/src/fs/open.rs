@@ -167,11 +167,11 @@ impl ZabFs {
     pub(super) fn release(self: &Rc<Self>, number: u64, flock_owner: Option<u64>) -> Answer {
         if let Ok(file) = self.handles.file(number) {
             if let Some(owner) = flock_owner.filter(|_| file.flocked.get()) {
-                self.unlock_behind(&file.node, true, owner, file.users.get().to_vec());
+                self.unlock_behind(&file.node, true, owner, &file.users.get());
             }
             for owner in file.lock_owners.take() {
                 file.node.posix_owners.remove(owner);
-                self.unlock_behind(&file.node, false, owner, file.users.get().to_vec());
+                self.unlock_behind(&file.node, false, owner, &file.users.get());
             }
         }
         self.close_handle(number);
@@ -184,12 +184,13 @@ impl ZabFs {
         node: &Rc<Node>,
         flock: bool,
         owner: u64,
-        users: Vec<u32>,
+        users: &[u32],
     ) -> JoinHandle<()> {
         let (fs, node, pending) = (self.clone(), node.clone(), UnderWay::new(node, flock, owner, None));
+        let unlocking = self.unlocking(users, None);
         tokio::task::spawn_local(async move {
             let _pending = pending;
-            if let Err(errno) = fs.unlock(&node, flock, whole_file(owner), &users).await {
+            if let Err(errno) = fs.unlock(&node, flock, whole_file(owner), &unlocking).await {
                 tracing::warn!(%errno, "a lock of a closed file was not released");
             }
         })
@@ -260,7 +261,7 @@ impl ZabFs {
                 users.extend(file.users.get());
             }
         }
-        let unlocking = self.unlock_behind(node, false, owner, users);
+        let unlocking = self.unlock_behind(node, false, owner, &users);
         // Bounded: when no server is there, the request stays in order before whatever this mount locks next.
         let _ = tokio::time::timeout(FLUSH_PATIENCE, unlocking).await;
     }

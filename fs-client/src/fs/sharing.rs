@@ -8,6 +8,7 @@
 //! lock on it. Pages are refreshed and flushed when the claim begins and ends, not at each lock.
 
 use super::ZabFs;
+use super::handles::Lost;
 use super::mappings::WHOLE_FILE;
 use super::node::Node;
 use crate::fuse::Interrupt;
@@ -145,6 +146,19 @@ impl ZabFs {
         if sharing.is_claimed() {
             return Ok(());
         }
+        if self
+            .handles
+            .files()
+            .iter()
+            .any(|file| file.node.inode == node.inode && file.lost.get() == Lost::Locks)
+        {
+            // They share the kernel's pages with whoever would lock now, and hold no locks against it.
+            tracing::warn!(
+                inode = %node.inode,
+                "locks on a shared-memory file are refused with ENOLCK until the processes that lost theirs have closed it"
+            );
+            return Err(Errno::ENOLCK);
+        }
         let ask = self.file_lock_ask(node, false, CLAIM, std::process::id());
         let generation = ask.generation;
         match self.acquire_lock(node, false, ask, None).await {
@@ -166,7 +180,7 @@ impl ZabFs {
         let _turn = sharing.turn.lock().await;
         if is_idle() {
             sharing.is_claimed.set(false);
-            self.flush_before_unlocking(Some(node), &[]).await;
+            self.flush_before_unlocking(Some(node), &self.unlocking(&[], None)).await;
             if let Err(errno) = self.release_range(node, false, CLAIM).await {
                 tracing::warn!(inode = %node.inode, %errno, "a shared-memory file was not released for other machines");
             }

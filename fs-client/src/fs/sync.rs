@@ -59,6 +59,9 @@ impl ZabFs {
     pub(super) async fn fsync(self: &Rc<Self>, node: u64, handle: u64) -> Answer {
         let file = self.handles.file(handle)?;
         file.node.write_backs.settle(0..u64::MAX).await;
+        if file.dropped_pages.get() {
+            self.revert_pages(&file.node).await;
+        }
         let generation = self.meta.generation();
         let node = self.nodes.get(self.inode(node));
         node.sync_habit.note_sync();

@@ -75,6 +75,11 @@ impl WriteBacks {
         self.begun.get()
     }
 
+    /// How many have finished.
+    pub(super) fn finished(&self) -> u64 {
+        self.begun() - self.under_way.borrow().len() as u64
+    }
+
     /// Waits for those that began so far and touch `range`.
     pub(super) async fn settle(&self, range: ops::Range<u64>) {
         self.outlast(self.begun(), &range).await;
@@ -134,7 +139,7 @@ impl ZabFs {
         let node = self.nodes.get(self.inode(id));
         let inode = node.inode;
         let changes = self.take_changes(inode, write.offset, &write.data);
-        if changes.is_empty() {
+        if changes.writes.is_empty() {
             return Ok(Reply::Written(length));
         }
         let generation = node.cached_pages.generation(self.meta.generation());
@@ -144,20 +149,22 @@ impl ZabFs {
         let write_back = WriteBack::begin(node, range);
         let Some(room) = self.page_room.take(length).await else {
             self.has_losses.set(true);
+            self.roll_back_changes(changes.rollback);
             tracing::error!(%inode, "changed pages of a mapping are lost: no server took any for {PATIENCE:?}; msync and fsync say EIO");
             return Err(Errno::EIO);
         };
         let fs = self.clone();
         let mut writing = Box::pin(async move {
             fs.fence.searches_finished().await;
-            if fs.handles.has_lost_locks(inode) {
-                fs.drop_pages(inode, filled);
+            // A claim is granted only when those who lost it have closed the file.
+            if fs.handles.has_lost_locks(inode) && !write_back.node.sharing.is_claimed() {
+                fs.drop_pages(&write_back, filled);
                 return Ok(());
             }
             fs.outlast(earlier).await;
             write_back.turn().await;
             let mut written = Ok(());
-            for (offset, data) in changes {
+            for (offset, data) in changes.writes {
                 let mut job = Job {
                     range: Range { offset, length: data.len() as u64, append: false },
                     data,
@@ -170,8 +177,10 @@ impl ZabFs {
                 written = written.and(fs.write_node(&write_back.node, &mut job).await);
             }
             if written.is_err() && fs.meta.generation() != generation {
-                fs.drop_pages(inode, filled);
+                fs.drop_pages(&write_back, filled);
                 written = Ok(());
+            } else if written.is_err() {
+                fs.roll_back_changes(changes.rollback);
             }
             drop((write_back, room));
             written
@@ -204,7 +213,10 @@ impl ZabFs {
 
     /// Reports pages that may not be written any more to the descriptors that can have mapped them. An error to the kernel would
     /// fail the next read or close of any process, the lock's new holder among them.
-    fn drop_pages(&self, inode: InodeId, filled: u64) {
+    fn drop_pages(self: &Rc<Self>, write_back: &WriteBack, filled: u64) {
+        let inode = write_back.node.inode;
+        // The pages and their baselines now differ from the file.
+        self.invalidate(write_back.node.clone(), write_back.range.clone());
         self.has_losses.set(true);
         for file in self.handles.files() {
             let may_be_its = file.node.inode == inode && file.may_map() && file.opened_at_fill.get() < filled;
@@ -292,6 +304,21 @@ mod tests {
             setup.world.borrow().released.notify_waiters();
             assert_eq!(fs.fsync(FILE, number).await, Err(Errno::EIO), "it was told that they are written");
             assert_eq!(fs.flush(FILE, number, 0).await, Err(Errno::EIO), "close(2) says so, too");
+        });
+    }
+
+    #[test]
+    fn pages_that_were_refused_are_written_when_the_program_repeats_its_stores() {
+        run(async {
+            let setup = setup().await;
+            let (fs, node) = held_file(&setup);
+            let _file = FileHandle::new(fs.handles.number(), node.clone(), libc::O_RDWR as u32);
+            fs.finish_fill(&node, 0, 4096, &[]);
+            setup.world.borrow_mut().errors.push_back(DataError::Full);
+            assert_eq!(fs.write_back(FILE, pages(0, 1)).await, Err(Errno::ENOSPC));
+            let before = setup.world.borrow().writes();
+            assert_eq!(fs.write_back(FILE, pages(0, 1)).await, Ok(Reply::Written(4096)));
+            assert_eq!(setup.world.borrow().writes(), before + 1);
         });
     }
 

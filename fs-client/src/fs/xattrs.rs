@@ -1,7 +1,7 @@
 //! Extended attributes.
 
 use super::{Answer, ZabFs};
-use crate::fuse::{Reply, RequestHeader};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use crate::processes;
 use bytes::Bytes;
@@ -17,6 +17,7 @@ impl ZabFs {
         name: Vec<u8>,
         value: &[u8],
         flags: u32,
+        caller: &Interrupt,
     ) -> Answer {
         self.check_writable()?;
         check_name(&name)?;
@@ -32,6 +33,7 @@ impl ZabFs {
         let binding = self.binding();
         if name == b"security.capability" {
             // The commit of an earlier write would take it away again.
+            self.fetch_mapped_pages(node, caller).await?;
             self.outlast_changes(node).await;
             self.settle_inode(self.inode(node)).await;
         }

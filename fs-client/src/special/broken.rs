@@ -31,7 +31,7 @@ impl ZabFs {
         // The clean-up of a holder that lost the lock must not break its successor's.
         self.check_fence(request.pid, caller).await?;
         if let Some(Handle::Special(special)) = own.first().and_then(|handle| self.handles.get(*handle)) {
-            self.release_named(&special).await?;
+            self.release_named(&special, Some(caller)).await?;
             return Ok(Reply::Done);
         }
         self.change(WriteOp::BreakLock { name: name.clone() }).await?;

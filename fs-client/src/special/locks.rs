@@ -265,7 +265,7 @@ impl ZabFs {
     pub(super) async fn special_release(self: &Rc<Self>, handle: u64) -> Result<Reply, Errno> {
         self.lift_fence(handle);
         let released = match self.handles.get(handle) {
-            Some(Handle::Special(special)) => self.release_named(&special).await,
+            Some(Handle::Special(special)) => self.release_named(&special, None).await,
             _ => Ok(()),
         };
         self.handles.remove(handle);
@@ -273,13 +273,18 @@ impl ZabFs {
     }
 
     /// Releases a handle's lock, if it has one, once nobody writes any more who may have relied on it.
-    pub(super) async fn release_named(self: &Rc<Self>, special: &SpecialHandle) -> Result<(), Errno> {
+    pub(super) async fn release_named(
+        self: &Rc<Self>,
+        special: &SpecialHandle,
+        caller: Option<&Interrupt>,
+    ) -> Result<(), Errno> {
         let What::Lock { name, owner, process, .. } = &special.what else { return Ok(()) };
         if !special.leave(Standing::Releasing) {
             return Ok(());
         }
+        let unlocking = self.unlocking(&[*process], caller);
         self.outlast(self.waiting.changes_by(*process)).await;
-        self.flush_before_unlocking(None, &[*process]).await;
+        self.flush_before_unlocking(None, &unlocking).await;
         let released = self.meta.unlock(LockResource::Named(name.clone()), whole(*owner, *process)).await;
         special.standing.send_replace(Standing::Gone);
         released

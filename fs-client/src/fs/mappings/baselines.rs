@@ -4,7 +4,7 @@
 //! and writing them would undo every write since. So a page's *baseline* is kept, and only the difference is written.
 //!
 //! Invariant: a page that a program can dirty has a baseline, equal to the page as it was last clean. The kernel does not tell
-//! when it drops a page, so a baseline is forgotten only after the mount has invalidated its page, or when no descriptor is left
+//! when it drops a page, so a baseline is forgotten only after the mount has evicted its page, or when no descriptor is left
 //! that could map the file for writing.
 
 use crate::data::WriteData;
@@ -35,6 +35,22 @@ struct Baseline {
     /// `None`: all zeros.
     bytes: Option<Box<[u8]>>,
     filled_at: u64,
+}
+
+/// What a mapping changed in written-back pages.
+pub(crate) struct Changes {
+    /// One write, with its offset, for each run of changed pages.
+    pub(crate) writes: Vec<(u64, WriteData)>,
+    pub(crate) rollback: Rollback,
+}
+
+/// How to take [`Changes`] out of the baselines again if they cannot be written.
+pub(crate) struct Rollback {
+    inode: InodeId,
+    offset: u64,
+    before: Bytes,
+    after: Bytes,
+    clock: u64,
 }
 
 impl Baseline {
@@ -88,14 +104,8 @@ impl Baselines {
         }
     }
 
-    /// Takes written-back pages as the new baselines, and returns what the mapping changed in them: one write, with its offset,
-    /// for each run of changed pages.
-    pub(super) fn take_changes(
-        &mut self,
-        inode: InodeId,
-        offset: u64,
-        data: &Bytes,
-    ) -> Vec<(u64, WriteData)> {
+    /// Takes written-back pages as the new baselines, and returns what the mapping changed in them.
+    pub(super) fn take_changes(&mut self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
         let mut before = Vec::with_capacity(data.len());
         let mut spans: Vec<Range<usize>> = Vec::new();
         for (start, page) in (0..).step_by(PAGE).zip(data.chunks(PAGE)) {
@@ -116,7 +126,25 @@ impl Baselines {
         let write = |span: Range<usize>| {
             (offset + span.start as u64, WriteData::difference(data.slice(span.clone()), before.slice(span)))
         };
-        spans.into_iter().map(write).collect()
+        let writes = spans.into_iter().map(write).collect();
+        Changes {
+            writes,
+            rollback: Rollback { inode, offset, before, after: data.clone(), clock: self.clock },
+        }
+    }
+
+    /// The changes were not written, so the next write-back of their pages must contain them again. Pages that were filled since,
+    /// and bytes that were changed again, keep their baselines.
+    pub(super) fn roll_back(&mut self, Rollback { inode, offset, before, after, clock }: Rollback) {
+        for (at, (before, after)) in (offset..).step_by(PAGE).zip(before.chunks(PAGE).zip(after.chunks(PAGE)))
+        {
+            let Some(baseline) = self.pages.get(&(inode, at)).filter(|page| page.filled_at <= clock) else {
+                continue;
+            };
+            let bytes = baseline.bytes().iter().zip(before.iter().zip(after));
+            let page: Vec<u8> = bytes.map(|(now, (old, new))| if now == new { *old } else { *now }).collect();
+            self.patch((inode, at), 0, &page);
+        }
     }
 
     /// The [`clock`](Self::clock) just after the youngest page in `range` was filled.
@@ -193,10 +221,25 @@ mod tests {
         baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 100])]);
         let mut pages = vec![0; 2 * PAGE];
         pages[..100].fill(7);
-        assert_eq!(baselines.take_changes(FILE, 0, &pages.clone().into()), []);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.clone().into()).writes, []);
         pages[50] = 0;
-        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.clone().into())), [(50, 1)]);
-        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()), [], "a change is written once");
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.clone().into()).writes), [(50, 1)]);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, [], "a change is written once");
+    }
+
+    #[test]
+    fn a_change_that_was_not_written_is_a_change_again() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 2 * PAGE, &[]);
+        let mut pages = vec![0; 2 * PAGE];
+        (pages[5], pages[9], pages[PAGE]) = (1, 1, 1);
+        let failed = baselines.take_changes(FILE, 0, &pages.clone().into());
+        // Meanwhile one byte is changed again and written, and the second page is read anew.
+        pages[9] = 2;
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.clone().into()).writes), [(9, 1)]);
+        baselines.fill(FILE, PAGE as u64, PAGE, &[Bytes::from(vec![1])]);
+        baselines.roll_back(failed.rollback);
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.into()).writes), [(5, 1)]);
     }
 
     #[test]
@@ -206,7 +249,7 @@ mod tests {
         let mut pages = vec![0; 4 * PAGE];
         pages[8..2 * PAGE].iter_mut().step_by(8).for_each(|byte| *byte = 1);
         pages[3 * PAGE + 5] = 1;
-        let changes = baselines.take_changes(FILE, 0, &pages.into());
+        let changes = baselines.take_changes(FILE, 0, &pages.into()).writes;
         assert_eq!(spans(&changes), [(8, 2 * PAGE - 15), (3 * PAGE as u64 + 5, 1)]);
     }
 
@@ -218,7 +261,7 @@ mod tests {
         baselines.fill(FILE, 0, PAGE, &[Bytes::from(vec![8; PAGE])]);
         baselines.forget(FILE, &(0..u64::MAX), clock);
         assert_eq!(baselines.bytes(), PAGE + ENTRY_BYTES);
-        assert_eq!(baselines.take_changes(FILE, 0, &vec![8; PAGE].into()), []);
+        assert_eq!(baselines.take_changes(FILE, 0, &vec![8; PAGE].into()).writes, []);
     }
 
     #[test]
@@ -228,7 +271,7 @@ mod tests {
         baselines.write_through(FILE, 10, &[1; 2 * PAGE]);
         let mut pages = vec![1; 2 * PAGE];
         pages[..10].fill(0);
-        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()), []);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, []);
     }
 
     #[test]
@@ -259,7 +302,7 @@ mod tests {
                 match kind {
                     0 => (pages[2 * pair], expected[2 * pair]) = (value, value),
                     1 => (file[2 * pair + 1], expected[2 * pair + 1]) = (value, value),
-                    _ => apply(&mut file, baselines.take_changes(FILE, 0, &pages.clone().into())),
+                    _ => apply(&mut file, baselines.take_changes(FILE, 0, &pages.clone().into()).writes),
                 }
                 if kind == 3 {
                     pages.clone_from(&file);

@@ -13,15 +13,15 @@ mod baselines;
 
 use super::ZabFs;
 use super::node::Node;
-use crate::data::WriteData;
 use crate::fuse::Interrupt;
 use crate::processes;
-use baselines::Baselines;
+use baselines::{Baselines, Changes, Rollback};
 use bytes::Bytes;
 use protocol::InodeId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
@@ -36,7 +36,7 @@ const EVICTION_BYTES: usize = 8 << 20;
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Threads that invalidate at once; more invalidations wait.
 const THREADS_MAX: usize = 32;
-/// How long the release of a lock waits for pages while servers are away: others wait for the lock.
+/// How long the release of a lock without a caller waits for the next page to be written: others wait for the lock.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `/proc` does not show a process during its `exec`, which may be waiting for this very unlock.
@@ -64,6 +64,16 @@ impl Default for Mappings {
             evicted: Notify::new(),
         }
     }
+}
+
+/// The release of a lock, as far as it concerns pages.
+pub(crate) struct Unlocking {
+    /// Processes that relied on the lock.
+    users: Vec<u32>,
+    /// The session generation in which the release began.
+    generation: u64,
+    /// The request that waits for the release. There is none if a descriptor was closed.
+    caller: Option<Interrupt>,
 }
 
 /// Whether the kernel may have pages of one file.
@@ -122,8 +132,18 @@ impl ZabFs {
     }
 
     /// What a mapping changed in pages that the kernel writes back.
-    pub(super) fn take_changes(&self, inode: InodeId, offset: u64, data: &Bytes) -> Vec<(u64, WriteData)> {
+    pub(super) fn take_changes(&self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
         self.mappings.baselines.borrow_mut().take_changes(inode, offset, data)
+    }
+
+    /// Changes could not be written. The program may store the same bytes again.
+    pub(super) fn roll_back_changes(&self, rollback: Rollback) {
+        self.mappings.baselines.borrow_mut().roll_back(rollback);
+    }
+
+    /// Makes mappings show the file again after their changes were dropped.
+    pub(super) async fn revert_pages(self: &Rc<Self>, node: &Rc<Node>) {
+        let _ = timeout(UNLOCK_TIMEOUT, self.invalidate(node.clone(), WHOLE_FILE)).await;
     }
 
     /// Moves with every page that is filled.
@@ -169,28 +189,74 @@ impl ZabFs {
         users: &[u32],
         caller: &Interrupt,
     ) {
+        let refreshing = async {
+            let generation = self.meta.generation();
+            self.invalidate_all(generation, &self.covered_by_lock(locked, users).await).await;
+        };
         tokio::select! {
             biased;
-            () = self.invalidate_covered(locked, users) => {}
+            () = refreshing => {}
             () = caller.abandoned() => {}
         }
     }
 
-    /// Before a release: what was stored under the lock is in the files, and so are all pages that are on their way.
-    pub(crate) async fn flush_before_unlocking(self: &Rc<Self>, locked: Option<&Rc<Node>>, users: &[u32]) {
-        let flushing = async {
-            self.invalidate_covered(locked, users).await;
-            self.settle_pages().await;
-        };
-        let _ = timeout(UNLOCK_TIMEOUT, flushing).await;
+    /// Begins the release of a lock that the processes `users` relied on.
+    pub(crate) fn unlocking(&self, users: &[u32], caller: Option<&Interrupt>) -> Unlocking {
+        Unlocking { users: users.to_vec(), generation: self.meta.generation(), caller: caller.cloned() }
     }
 
-    /// Invalidates the files that a lock may protect: `locked` and those that the processes `users` map shared.
-    async fn invalidate_covered(self: &Rc<Self>, locked: Option<&Rc<Node>>, users: &[u32]) {
-        if self.mappings.files.borrow().is_empty() || locked.is_some_and(|node| node.sharing.is_claimed()) {
-            return;
+    /// Before a release: what was stored under the lock is in the files, and so are all pages that are on their way.
+    ///
+    /// The wait for the covered files has no limit while the caller lives or pages get written.
+    pub(crate) async fn flush_before_unlocking(
+        self: &Rc<Self>,
+        locked: Option<&Rc<Node>>,
+        unlocking: &Unlocking,
+    ) {
+        let covered = self.covered_by_lock(locked, &unlocking.users).await;
+        let is_flushed = Cell::new(false);
+        let mut flushing = pin!(async {
+            self.invalidate_all(unlocking.generation, &covered).await;
+            for node in &covered {
+                self.settle_invalidated(node).await;
+            }
+            is_flushed.set(true);
+            self.settle_pages().await;
+        });
+        let finished = || covered.iter().map(|node| node.write_backs.finished()).sum::<u64>();
+        loop {
+            let before = finished();
+            if timeout(UNLOCK_TIMEOUT, &mut flushing).await.is_ok() || is_flushed.get() {
+                return;
+            }
+            if finished() == before && unlocking.caller.as_ref().is_none_or(Interrupt::is_abandoned) {
+                return;
+            }
         }
-        let generation = self.meta.generation();
+    }
+
+    /// Waits for the write-backs of pages that were just invalidated. Kernels that write back from a copy of the page may still
+    /// have some queued then, and queue more as those are answered.
+    async fn settle_invalidated(&self, node: &Node) {
+        for _ in 0..2 {
+            self.kernel.drain_requests().await;
+            node.write_backs.settle(WHOLE_FILE).await;
+        }
+    }
+
+    async fn invalidate_all(self: &Rc<Self>, generation: u64, nodes: &[Rc<Node>]) {
+        let running: Vec<_> =
+            nodes.iter().map(|node| self.invalidate_in(generation, node.clone(), WHOLE_FILE)).collect();
+        for invalidation in running {
+            let _ = invalidation.await;
+        }
+    }
+
+    /// The cached files that a lock may protect: `locked` and those that the processes `users` map shared.
+    async fn covered_by_lock(&self, locked: Option<&Rc<Node>>, users: &[u32]) -> Vec<Rc<Node>> {
+        if locked.is_some_and(|node| node.sharing.is_claimed()) {
+            return Vec::new();
+        }
         let nodes: Vec<_> =
             self.mappings.files.borrow().iter().filter_map(|inode| self.nodes.find(*inode)).collect();
         let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
@@ -203,11 +269,7 @@ impl ZabFs {
             }
             covered.extend(others);
         }
-        let running: Vec<_> =
-            covered.into_iter().map(|node| self.invalidate_in(generation, node, WHOLE_FILE)).collect();
-        for invalidation in running {
-            let _ = invalidation.await;
-        }
+        covered
     }
 
     /// Files of this mount that these processes map shared; `None` if one of them cannot be seen.
@@ -220,30 +282,34 @@ impl ZabFs {
         timeout(PROC_TIMEOUT, spawn_blocking(read)).await.ok()?.ok()?
     }
 
-    /// Has the kernel write back and drop the pages that touch `range`. It goes on if the handle is dropped.
-    pub(super) fn invalidate(self: &Rc<Self>, node: Rc<Node>, range: Range<u64>) -> JoinHandle<()> {
+    /// Has the kernel write back and drop the pages that touch `range`. It goes on if the handle is dropped. False if
+    /// the kernel refused.
+    pub(super) fn invalidate(self: &Rc<Self>, node: Rc<Node>, range: Range<u64>) -> JoinHandle<bool> {
         self.invalidate_in(self.meta.generation(), node, range)
     }
 
-    fn invalidate_in(self: &Rc<Self>, generation: u64, node: Rc<Node>, range: Range<u64>) -> JoinHandle<()> {
+    fn invalidate_in(
+        self: &Rc<Self>,
+        generation: u64,
+        node: Rc<Node>,
+        range: Range<u64>,
+    ) -> JoinHandle<bool> {
         let fs = self.clone();
         node.cached_pages.invalidations.borrow_mut().push(generation);
         spawn_local(async move {
             let (pages, _thread) = (&node.cached_pages, fs.mappings.threads.acquire().await);
-            let (fills, clock) = (pages.fills.get(), fs.mappings.baselines.borrow().clock());
-            match fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await {
-                Ok(()) => {
-                    fs.mappings.baselines.borrow_mut().forget(node.inode, &range, clock);
-                    if range == WHOLE_FILE {
-                        pages.dropped.set(pages.dropped.get().max(fills));
-                    }
-                }
+            let fills = pages.fills.get();
+            let result = fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await;
+            match &result {
+                Ok(()) if range == WHOLE_FILE => pages.dropped.set(pages.dropped.get().max(fills)),
+                Ok(()) => {}
                 Err(error) => tracing::debug!(inode = %node.inode, %error, "pages were not invalidated"),
             }
             let mut running = pages.invalidations.borrow_mut();
             if let Some(index) = running.iter().position(|other| *other == generation) {
                 running.swap_remove(index);
             }
+            result.is_ok()
         })
     }
 
@@ -258,7 +324,11 @@ impl ZabFs {
             for _ in 0..BASELINE_BYTES_MAX / 4096 {
                 let victims = fs.mappings.baselines.borrow_mut().next_victims(EVICTION_BYTES);
                 let Some((inode, range)) = victims else { break };
-                let _ = fs.invalidate(fs.nodes.get(inode), range).await;
+                let (node, clock) = (fs.nodes.get(inode), fs.fill_clock());
+                if fs.invalidate(node.clone(), range.clone()).await.unwrap_or(false) {
+                    fs.settle_invalidated(&node).await;
+                    fs.mappings.baselines.borrow_mut().forget(inode, &range, clock);
+                }
                 fs.mappings.evicted.notify_waiters();
                 if !is_over(&fs) {
                     break;
