@@ -23,5 +23,9 @@ fn a_masked_write_leaves_the_other_bytes_and_bad_ones_are_refused() {
         let (answer, _) = masked.call(&write(crc32c(&payload)), payload).await.unwrap();
         assert!(matches!(answer, Ok(DataReply::Written { .. })), "{answer:?}");
         assert_eq!(world.client.read(&world.stub, object, 0, 20).await, &b"0123a56b89\0c"[..]);
+        // This also makes the block capture all of `world`, whose servers would otherwise be dropped at once.
+        for id in 1..=3 {
+            world.stop(DataServerId(id), Stop::Clean).await;
+        }
     });
 }
