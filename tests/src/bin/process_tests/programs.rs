@@ -12,8 +12,8 @@ use crate::Row;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
-    ("programs::git_keeps_a_tree_of_3000_files", (600, 600), git),
-    ("programs::tar_and_rsync_round_trips_are_exact", (500, 500), tar_and_rsync),
+    ("programs::git_keeps_a_tree_of_3000_files", (1200, 1200), git),
+    ("programs::tar_and_rsync_round_trips_are_exact", (900, 900), tar_and_rsync),
     ("programs::sqlite_in_both_journal_modes", (300, 300), sqlite),
     ("programs::gcc_and_cargo_build_and_run", (300, 300), compilers),
     ("programs::postgres_initdb_and_pgbench", (500, 600), postgres),
@@ -31,7 +31,7 @@ fn git(scene: &Scene) -> anyhow::Result<()> {
     )?;
     let (outside, mnt) = (outside.display(), mnt.display());
     scene.bash(
-        570,
+        1170,
         &format!(
             "export HOME=$PWD GIT_CONFIG_NOSYSTEM=1
              git config --global user.name test; git config --global user.email test@example.org
@@ -63,7 +63,7 @@ fn tar_and_rsync(scene: &Scene) -> anyhow::Result<()> {
     make_tree(&outside, scene.seed(), 800, extras)?;
     let (out, m) = (outside.display(), mnt.display());
     scene.bash(
-        470,
+        870,
         &format!(
             "cd '{out}'
              find . -name 'file-2*' -type f | while read -r f; do

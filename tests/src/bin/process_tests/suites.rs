@@ -123,14 +123,13 @@ fn fsx(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// No shared mappings, whose coherence is not promised yet.
 const FSX_CONFIG: &str = r#"
 [opsize]
 max = 65536
 [weights]
 close_open = 1.0
-mapread = 0.0
-mapwrite = 0.0
+mapread = 2.0
+mapwrite = 2.0
 read = 5.0
 write = 5.0
 truncate = 2.0
