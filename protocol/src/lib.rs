@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`id`], [`name`], [`attr`], [`errno`] | the vocabulary |
 //! | [`meta`] | client and data server → metadata cluster |
+//! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ends`] | what a client remembers of groups' orders |
@@ -19,6 +20,7 @@
 //! Architecture invariant: nothing here decides anything about the namespace, replication or placement.
 
 pub mod attr;
+pub mod call;
 pub mod crc32c;
 pub mod data;
 pub mod ends;
@@ -26,6 +28,7 @@ pub mod errno;
 pub mod frame;
 pub mod id;
 pub mod identity;
+pub mod lease;
 pub mod locks;
 pub mod map;
 pub mod mask;
@@ -57,6 +60,10 @@ pub mod channel_kind {
     pub const ZAB: u8 = 5;
     /// Calls to a data server as on [`DATA`], all of them [masked writes](crate::mask).
     pub const MASKED_DATA: u8 = 6;
+    /// Calls of a session to a metadata server: [`Call`](crate::call::Call) → [`Response`](crate::call::Response).
+    pub const CALLS: u8 = 7;
+    /// Frames of [`Notice`](crate::call::Notice), opened by a metadata server on a connection that uses [`CALLS`].
+    pub const NOTICES: u8 = 8;
 }
 
 pub use attr::{Attr, FileKind, FileView, Layout, Timestamp, Truncation};

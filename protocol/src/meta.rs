@@ -46,8 +46,7 @@ pub use status::{
 
 /// Default session timeout in milliseconds.
 pub const SESSION_TIMEOUT_MS_DEFAULT: u32 = 10_000;
-/// For so many milliseconds from when it asked, a client may count on [a lease](MetaReply::Seen) by the leader's clock; by its
-/// own it takes a fifth off.
+/// Milliseconds that a lease in [`MetaReply::Seen`] would last. No server grants one: see [`lease`](crate::lease).
 pub const LEASE_MS: u64 = 50;
 /// Most replies that a session may leave unacknowledged.
 pub const REPLIES_MAX: u64 = 4096;

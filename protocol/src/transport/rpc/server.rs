@@ -138,6 +138,15 @@ pub struct Responder<Resp> {
     response: PhantomData<fn(Resp)>,
 }
 
+impl<Resp> Responder<Resp> {
+    /// The same call as one that is answered with another type, for a server that keeps the calls of several kinds of
+    /// channel together.
+    pub fn cast<Other>(self) -> Responder<Other> {
+        let Self { id, lanes, connection, held, passed, .. } = self;
+        Responder { id, lanes, connection, held, passed, response: PhantomData }
+    }
+}
+
 impl<Resp: Serialize> Responder<Resp> {
     /// Queues the answer. It goes nowhere if the channel has ended.
     pub fn send(self, response: &Resp, payload: Bytes) {

@@ -1,0 +1,141 @@
+//! The extensible protocol between a client session and the metadata leader.
+//!
+//! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A connection that
+//! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
+
+use crate::id::{InodeId, SessionId};
+use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
+use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
+use serde::{Deserialize, Serialize};
+
+/// A request, and its place in a queue if it has waited before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Call {
+    /// The request.
+    pub request: Request,
+    /// From [`Reply::Queued`].
+    pub ticket: Option<QueueTicket>,
+}
+
+impl Call {
+    /// A call with these fields.
+    pub fn new(request: Request, ticket: Option<QueueTicket>) -> Self {
+        Self { request, ticket }
+    }
+}
+
+impl From<Request> for Call {
+    fn from(request: Request) -> Self {
+        Self::new(request, None)
+    }
+}
+
+impl From<MetaRequest> for Call {
+    fn from(request: MetaRequest) -> Self {
+        Request::Meta(request).into()
+    }
+}
+
+/// What a session asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Request {
+    /// Any but backups and reads at a revision → [`Reply::Meta`]; a write → [`Reply::Changed`] or [`Reply::Queued`].
+    Meta(MetaRequest),
+    /// The read leases that the session still relies on → [`Reply::Renewed`]. It must follow every attachment: the
+    /// leader holds changes back until it arrives, and grants no lease before.
+    Reassert(Vec<(InodeId, Parts)>),
+    /// A heartbeat that also extends the session's read leases → [`Reply::Renewed`]
+    Renew {
+        /// As in [`MetaRequest::Heartbeat`].
+        low_water: u64,
+    },
+    /// A read whose result may be leased → [`Reply::Fetched`] or [`Reply::Queued`]
+    Fetch(Fetch),
+    /// Gives up read leases → [`MetaReply::Done`]
+    Release(Release),
+    /// Acquires, changes or returns a write lease, exactly once → [`Reply::Leased`] or [`Reply::Queued`]
+    ChangeLease {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The change.
+        change: LeaseChange,
+    },
+}
+
+/// A successful answer to a [`Call`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
+pub enum Reply {
+    /// The answer to a [`MetaRequest`].
+    Meta(MetaReply),
+    /// The answer to a write, and what it did to the session's own read leases. The update is missing if the write was
+    /// executed by an earlier attempt: then it may have changed anything.
+    Changed(MetaReply, Option<Update>),
+    /// The write lease after a [`Request::ChangeLease`], and an update as in [`Self::Changed`].
+    Leased(WriteGrant, Option<Update>),
+    /// The session and its read leases go on.
+    Renewed(Renewed),
+    /// What was fetched.
+    Fetched(Fetched),
+    /// Nothing was done, because a lease is in the way. Repeat the call with the ticket after [`Notice::Retry`].
+    Queued(Queued),
+}
+
+/// What travels back.
+pub type Response = Result<Reply, MetaError>;
+
+/// What a metadata server sends without being asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Notice {
+    /// A push. [`Push::Settle`] asks for an exclusive lease to be downgraded, [`Push::RecallHold`] for any write lease
+    /// to be returned.
+    Meta(Push),
+    /// Stop using a read lease, and confirm that with a [`Request::Release`].
+    Recall(Recall),
+    /// It is this call's turn. The notice may overtake the [`Reply::Queued`] that names the ticket.
+    Retry(QueueTicket),
+    /// This server has become the leader and waits for sessions to attach.
+    Leading,
+}
+
+/// A place in the queue of an inode. It is void on any other attachment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct QueueTicket {
+    /// The inode; 0 while the leader waits for a session to reassert its leases.
+    pub inode: InodeId,
+    /// Rises in order of arrival.
+    pub number: u64,
+}
+
+impl QueueTicket {
+    /// A ticket with these fields.
+    pub fn new(inode: InodeId, number: u64) -> Self {
+        Self { inode, number }
+    }
+}
+
+/// Why a call has to wait.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Queued {
+    /// Its place.
+    pub ticket: QueueTicket,
+    /// The session that it waits for.
+    pub session: SessionId,
+    /// That session's client; empty if the session has ended.
+    pub client: ClientInfo,
+}
+
+impl Queued {
+    /// An answer with these fields.
+    pub fn new(ticket: QueueTicket, session: SessionId, client: ClientInfo) -> Self {
+        Self { ticket, session, client }
+    }
+}
