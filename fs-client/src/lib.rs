@@ -23,11 +23,15 @@ pub mod meta;
 pub mod mount;
 pub mod mount_flags;
 pub mod mount_options;
+mod net;
 mod os;
 mod processes;
 pub mod remount;
 pub mod sequence;
+#[doc(hidden)]
+pub mod simulation;
 pub mod special;
 pub mod status_text;
 #[cfg(test)]
 mod testing;
+mod watch;

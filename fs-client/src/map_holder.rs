@@ -1,10 +1,10 @@
 //! The newest cluster map that this process knows, and a way to wait for a newer one.
 
+use crate::watch;
 use protocol::map::{ClusterMap, MapDelta, MapGap};
 use protocol::{MapEpoch, mutant};
 use std::cell::RefCell;
 use std::rc::Rc;
-use tokio::sync::watch;
 
 /// Shared by the metadata session, which feeds it, and the data client, which routes by it.
 #[derive(Debug)]
@@ -58,7 +58,12 @@ impl MapHolder {
     }
 
     /// Resolves at every change from now on.
-    pub fn changes(&self) -> watch::Receiver<MapEpoch> {
+    pub fn changes(&self) -> tokio::sync::watch::Receiver<MapEpoch> {
+        self.epoch.subscribe_unordered()
+    }
+
+    /// As [`changes`](Self::changes), for use within the client.
+    pub(crate) fn watch_epoch(&self) -> watch::Receiver<MapEpoch> {
         self.epoch.subscribe()
     }
 }

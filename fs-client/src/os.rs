@@ -1,20 +1,36 @@
 //! What the operating system is asked for: clocks, randomness, names of processes.
 
+use crate::simulation::machine;
 use std::time::Duration;
 
 /// Time since boot, suspended time included. Sessions go on while a machine sleeps, so their validity is counted
 /// on this clock and on no other.
 pub(crate) fn boottime() -> Duration {
+    machine().map_or_else(|| clock(libc::CLOCK_BOOTTIME), |machine| machine.boottime())
+}
+
+/// How long the machine has been suspended since boot. Kernel timeouts do not run meanwhile. Two clocks are read one after
+/// the other, so the result is too low by the time between the readings, and never too high.
+#[allow(dead_code, reason = "for the kernel's caches")]
+pub(crate) fn suspended() -> Duration {
+    let real = || clock(libc::CLOCK_BOOTTIME).saturating_sub(clock(libc::CLOCK_MONOTONIC));
+    machine().map_or_else(real, |machine| machine.suspended())
+}
+
+fn clock(id: libc::clockid_t) -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     #[allow(unsafe_code, reason = "clock_gettime(2) has no safe wrapper in our dependencies")]
     // SAFETY: the pointer is to a live timespec.
-    let status = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
+    let status = unsafe { libc::clock_gettime(id, &raw mut now) };
     debug_assert_eq!(status, 0, "CLOCK_BOOTTIME exists since Linux 2.6.39");
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
 /// Random bits that nobody can guess.
 pub(crate) fn random_u128() -> u128 {
+    if let Some(machine) = machine() {
+        return machine.random();
+    }
     let mut bytes = [0_u8; 16];
     #[allow(unsafe_code, reason = "getrandom(2) has no safe wrapper in our dependencies")]
     // SAFETY: the pointer and length are those of a live array; 16 bytes are never given piecewise.
@@ -25,6 +41,9 @@ pub(crate) fn random_u128() -> u128 {
 
 /// This machine's name, for people.
 pub(crate) fn host_name() -> String {
+    if machine().is_some() {
+        return "simulated".to_owned();
+    }
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
         "" => "unknown".to_owned(),
@@ -34,6 +53,9 @@ pub(crate) fn host_name() -> String {
 
 /// Command name of a process or thread, for people; empty if it is gone.
 pub(crate) fn command_of(pid: u32) -> String {
+    if let Some(machine) = machine() {
+        return machine.status_field(pid, "Name:").unwrap_or_default();
+    }
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     name.trim_end().to_owned()
 }
@@ -63,6 +85,9 @@ pub(crate) fn own_ids() -> (u32, u32) {
 }
 
 pub(crate) fn status_field(thread: u32, field: &str) -> Option<String> {
+    if let Some(machine) = machine() {
+        return machine.status_field(thread, field);
+    }
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;
     Some(line[field.len()..].trim().to_owned())

@@ -89,6 +89,32 @@ fn cores_have_no_io_clock_randomness_or_tasks() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
+/// The simulator runs these parts of the client, and one seed must be one run.
+#[test]
+fn the_client_decides_nothing_at_random() {
+    let mut faults = Vec::new();
+    for part in ["core", "data", "fs", "meta"] {
+        for path in files_below(&root().join("fs-client/src").join(part), &["rs"]) {
+            if path.to_string_lossy().contains("/bench") {
+                continue;
+            }
+            let text = fs::read_to_string(&path).unwrap();
+            for pair in production_lines(&path, &text).windows(2) {
+                let [(number, line), (_, next)] = pair else { continue };
+                let why = match line {
+                    _ if line.contains("select! {") && next.trim() != "biased;" => "select! must be biased",
+                    _ if line.starts_with("use tokio::sync") && line.contains("watch") => "use crate::watch",
+                    _ if line.contains("std::time") && line.contains("Instant") => "use tokio's Instant",
+                    _ if line.contains("HashMap") || line.contains("HashSet") => "use a B-tree",
+                    _ => continue,
+                };
+                faults.push(format!("{}:{number}: {why}", shown(&path)));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
+}
+
 #[test]
 fn no_file_is_too_long() {
     let mut faults = Vec::new();

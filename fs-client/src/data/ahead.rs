@@ -15,15 +15,15 @@
 use super::reading::{ReadBytes, Source, Stamp};
 use super::{Basis, ChunkedFile, DataClient, DataFailure, Piece};
 use crate::os;
+use crate::watch;
 use bytes::Bytes;
 use protocol::data::{IO_MAX, LEASE_MS};
 use protocol::{InodeId, MapEpoch, ObjectId, mutant};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Bytes that are on their way ahead of a reader, once it has read as many.
 const AHEAD_BYTES: u64 = 8 << 20;
@@ -165,7 +165,8 @@ impl DataClient {
         spawn_local(async move {
             let reading = timeout(UNUSED_MAX, client.fetch(&asked, piece, Source::Any, lease));
             tokio::select! {
-                read = reading => drop(sender.send(read.ok().and_then(Result::ok))),
+                biased;
+                read = reading => sender.send_replace(read.ok().and_then(Result::ok)),
                 () = sender.closed() => {}
             }
         });

@@ -4,6 +4,7 @@ use super::servers::ServerKey;
 use super::write_data::Payload;
 use super::{DataClient, DataFailure};
 use crate::backoff::Backoff;
+use crate::watch;
 use bytes::Bytes;
 use protocol::data::{DataError, DataReply, DataRequest, DataResponse};
 use protocol::map::ClusterMap;
@@ -11,9 +12,8 @@ use protocol::split::Extent;
 use protocol::transport::rpc::RpcError;
 use protocol::{DataServerId, MapEpoch, ObjectId, PgId, mutant};
 use std::borrow::Cow;
-use std::time::{Duration, Instant};
-use tokio::sync::watch;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// Without a change of the map, a group that cannot be reached is tried again after this time at most.
 const RETRY_MAX: Duration = Duration::from_millis(200);
@@ -59,7 +59,7 @@ impl DataClient {
         request: &DataRequest,
         payload: impl Into<Payload>,
     ) -> Result<(DataReply, Bytes), DataFailure> {
-        let mut generations = self.meta.generations();
+        let mut generations = self.meta.watch_generation();
         generations.mark_unchanged();
         tokio::select! {
             biased;
@@ -76,7 +76,7 @@ impl DataClient {
         payload: Payload,
     ) -> Result<(DataReply, Bytes), DataFailure> {
         let mut backoff = Backoff::new(Duration::from_millis(3), RETRY_MAX);
-        let mut changes = self.map.changes();
+        let mut changes = self.map.watch_epoch();
         let mut patience = Patience::new();
         loop {
             changes.mark_unchanged();

@@ -28,6 +28,7 @@ pub(crate) use write_data::WriteData;
 
 use crate::map_holder::MapHolder;
 use crate::meta::MetaClient;
+use crate::net::Network;
 use crate::os;
 use ahead::ReadAhead;
 use bytes::Bytes;
@@ -47,9 +48,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use window::Window;
 use write_data::Payload;
 
@@ -145,11 +147,15 @@ impl Basis {
 impl DataClient {
     /// A client that routes by `map` and acts for `meta`'s session.
     pub fn new(endpoint: Endpoint, meta: Rc<MetaClient>, map: Rc<MapHolder>) -> Rc<Self> {
+        Self::new_on(Network::Quic(endpoint), meta, map)
+    }
+
+    pub(crate) fn new_on(network: Network, meta: Rc<MetaClient>, map: Rc<MapHolder>) -> Rc<Self> {
         Rc::new(Self {
             window: RefCell::new(SessionWindow { generation: meta.generation(), numbers: Window::default() }),
             meta,
             map,
-            servers: Servers::new(endpoint),
+            servers: Servers::new(network),
             progress: Notify::new(),
             reading_kib: Semaphore::new(IN_FLIGHT_BYTES_MAX >> 10),
             writing_kib: Semaphore::new(IN_FLIGHT_BYTES_MAX >> 10),
@@ -183,7 +189,7 @@ impl DataClient {
         if let Some(limit) = known() {
             return limit;
         }
-        let mut changes = self.map.changes();
+        let mut changes = self.map.watch_epoch();
         loop {
             changes.mark_unchanged();
             if let Some(limit) = known() {
@@ -452,8 +458,9 @@ impl DataClient {
                     return Ok(Numbered { client: self.clone(), generation, request });
                 }
             }
-            let mut generations = self.meta.generations();
+            let mut generations = self.meta.watch_generation();
             tokio::select! {
+                biased;
                 () = progress => {}
                 _ = generations.changed() => {}
             }

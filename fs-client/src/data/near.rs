@@ -11,6 +11,7 @@
 //! failures in a row (this process may not open the files, say) nothing is read like this for [`PAUSE`].
 
 use crate::buffer::{Buffer, Buffers};
+use crate::simulation;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{IO_MAX, PLACED_BLOCK_BYTES, Placement};
@@ -80,12 +81,16 @@ impl Default for NearReads {
 impl NearReads {
     /// Whether a server on this machine may say where so many bytes are.
     pub(super) fn are_wanted(&self, now: Duration, bytes: u32) -> bool {
-        bytes >= BYTES_MIN && now >= self.trust.get().paused_until
+        bytes >= BYTES_MIN && now >= self.trust.get().paused_until && simulation::machine().is_none()
     }
 
     /// Whether a server with this address is on this machine.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
-        *self.own.borrow_mut().entry(address).or_insert_with(|| is_own_address(address))
+        *self
+            .own
+            .borrow_mut()
+            .entry(address)
+            .or_insert_with(|| simulation::machine().is_none() && is_own_address(address))
     }
 
     /// The bytes; `None` if they have to be asked for.

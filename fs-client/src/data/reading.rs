@@ -13,8 +13,9 @@ use protocol::transport::rpc::RpcError;
 use protocol::{DataServerId, MapEpoch, PgId, mutant};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::{JoinSet, spawn_local};
+use tokio::time::Instant;
 
 /// Reads whose bytes arrive damaged are repeated this often.
 const DAMAGED_READS_MAX: u32 = 3;
@@ -303,7 +304,7 @@ impl DataClient {
         plan: Plan,
     ) -> Result<(DataReply, Bytes), DataFailure> {
         let piece = wanted.piece;
-        let mut generations = self.meta.generations();
+        let mut generations = self.meta.watch_generation();
         generations.mark_unchanged();
         let primary = self.ask_primary(generation, wanted);
         let member_request = wanted.request(Some(plan.floor));
@@ -314,7 +315,7 @@ impl DataClient {
         let first = plan.choice.primary_first;
         let (mut primary_since, mut member_since) = (first.then_some(began), (!first).then_some(began));
         let (mut hedged, mut referred) = (false, false);
-        let mut look = tokio::time::Instant::from_std(began) + delay;
+        let mut look = began + delay;
         loop {
             let (ask_primary, ask_member) = (primary_since.is_some(), member_since.is_some() && !referred);
             let may_hedge = !hedged && (primary_since.is_none() || member_since.is_none());

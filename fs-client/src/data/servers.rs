@@ -1,11 +1,11 @@
 //! Connections to data servers.
 
+use crate::net::{Network, Rpc};
 use protocol::DataServerId;
 use protocol::channel_kind;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
-use protocol::transport::rpc::RpcClient;
-use protocol::transport::{Endpoint, Expect, TransportError};
+use protocol::transport::{Expect, TransportError};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 /// Opening a connection is given up after this time, and begun anew by whoever still wants it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) type DataRpc = RpcClient<DataRequest, DataResponse>;
+pub(super) type DataRpc = Rpc<DataRequest, DataResponse>;
 
 /// Which start of which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) struct ServerKey {
 
 /// One connection per server, opened when first needed.
 pub(super) struct Servers {
-    endpoint: Endpoint,
+    network: Network,
     slots: RefCell<BTreeMap<DataServerId, Rc<Slot>>>,
     /// Servers whose outage is in the log.
     unreachable: RefCell<BTreeSet<DataServerId>>,
@@ -41,9 +41,9 @@ pub(super) struct Servers {
 struct Slot(Mutex<Option<(ServerKey, DataRpc)>>);
 
 impl Servers {
-    pub(super) fn new(endpoint: Endpoint) -> Self {
+    pub(super) fn new(network: Network) -> Self {
         Self {
-            endpoint,
+            network,
             slots: RefCell::default(),
             unreachable: RefCell::default(),
             masked: RefCell::default(),
@@ -61,7 +61,7 @@ impl Servers {
             rpc.connection().close("the data server was started anew");
             *held = None;
         }
-        let connecting = self.endpoint.connect(key.address, Expect::server(Role::Data, key.id.0));
+        let connecting = self.network.connect(key.address, Expect::server(Role::Data, key.id.0));
         let timed_out = TransportError::Unanswered { address: key.address, waited: CONNECT_TIMEOUT };
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(timed_out));
         let connection = connected.inspect_err(|error| {
@@ -83,7 +83,7 @@ impl Servers {
         masked.retain(|_, rpc| !rpc.connection().is_closed());
         masked
             .entry(id)
-            .or_insert_with(|| DataRpc::new(plain.connection(), channel_kind::MASKED_DATA))
+            .or_insert_with(|| DataRpc::new(&plain.connection(), channel_kind::MASKED_DATA))
             .clone()
     }
 

@@ -15,13 +15,13 @@ use crate::backoff::Backoff;
 use crate::fuse::{Interrupt, Operation};
 use crate::meta::MetaFailure;
 use crate::processes::{self, Device};
+use crate::watch;
 use protocol::meta::{MetaReply, WriteOp};
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{Instant, timeout};
 

@@ -2,12 +2,15 @@
 
 use crate::backoff::Backoff;
 use crate::fuse::init::Limitations;
+use crate::fuse::notify::Known;
 use crate::fuse::watchdog::Watchdog;
 use crate::fuse::{Mount, Notifier, fatal};
 use crate::processes::Device;
+use crate::simulation;
 use std::cell::{Cell, OnceCell};
 use std::io;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -19,6 +22,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(crate) struct Kernel {
     notifier: OnceCell<Notifier>,
+    /// Stands for the notifier in a simulation.
+    model: OnceCell<Rc<dyn simulation::Kernel>>,
     device: Cell<Option<Device>>,
     sees_processes: Cell<bool>,
     limitations: Cell<Limitations>,
@@ -29,6 +34,10 @@ impl Kernel {
     pub(super) fn set_notifier(&self, notifier: Notifier) {
         // There is one mount.
         let _ = self.notifier.set(notifier);
+    }
+
+    pub(crate) fn set_model(&self, model: Rc<dyn simulation::Kernel>) {
+        let _ = self.model.set(model);
     }
 
     pub(super) fn set_mount(&self, mount: &Mount) -> io::Result<()> {
@@ -61,10 +70,51 @@ impl Kernel {
 
     /// Has the kernel write back and drop the node's pages that touch `range`.
     pub(super) async fn invalidate(&self, node: u64, range: Range<u64>) -> io::Result<()> {
-        let Some(notifier) = self.notifier.get().cloned() else { return Ok(()) };
-        self.start_watchdog();
+        if let Some(model) = self.model.get() {
+            model.invalidate_pages(node, range).await;
+            return Ok(());
+        }
         let length = if range.end > i64::MAX as u64 { 0 } else { range.end - range.start };
-        spawn_blocking(move || notifier.inval_inode(node, range.start, length)).await?.map(drop)
+        self.notify_blocking(move |notifier| notifier.inval_inode(node, range.start, length)).await.map(drop)
+    }
+
+    /// Has the kernel drop the node's attributes; never blocks. It fails only when the mount is gone, and with it the cache.
+    #[allow(dead_code, reason = "for the kernel's caches")]
+    pub(super) fn invalidate_attributes(&self, node: u64) -> Known {
+        if let Some(model) = self.model.get() {
+            return model.invalidate_attributes(node);
+        }
+        self.notifier.get().and_then(|notifier| notifier.inval_attributes(node).ok()).unwrap_or(Known::No)
+    }
+
+    /// Has the kernel drop a name, and detach what is mounted on it. Waits for the directory's lock.
+    #[allow(dead_code, reason = "for the kernel's caches")]
+    pub(super) async fn invalidate_entry(&self, parent: u64, name: &[u8]) -> io::Result<Known> {
+        if let Some(model) = self.model.get() {
+            return Ok(model.invalidate_entry(parent, name, false).await);
+        }
+        let name = name.to_vec();
+        self.notify_blocking(move |notifier| notifier.inval_entry(parent, &name)).await
+    }
+
+    /// Has the kernel look a name up again at its next use. Waits for the directory's lock.
+    #[allow(dead_code, reason = "for the kernel's caches")]
+    pub(super) async fn expire_entry(&self, parent: u64, name: &[u8]) -> io::Result<Known> {
+        if let Some(model) = self.model.get() {
+            return Ok(model.invalidate_entry(parent, name, true).await);
+        }
+        let name = name.to_vec();
+        self.notify_blocking(move |notifier| notifier.expire_entry(parent, &name)).await
+    }
+
+    /// Sends a notification that may wait for one of the mount's requests.
+    async fn notify_blocking(
+        &self,
+        send: impl FnOnce(Notifier) -> io::Result<Known> + Send + 'static,
+    ) -> io::Result<Known> {
+        let Some(notifier) = self.notifier.get().cloned() else { return Ok(Known::No) };
+        self.start_watchdog();
+        spawn_blocking(move || send(notifier)).await?
     }
 
     /// Returns when the dispatcher has read the requests that the kernel has queued so far.

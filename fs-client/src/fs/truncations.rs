@@ -5,10 +5,10 @@
 //! truncation. Nothing tells when the caller has taken its answer: it has if it sleeps again, and very likely after a moment.
 
 use crate::os;
+use crate::watch;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A `stat` waits this long for a truncation, which may be waiting for data servers.

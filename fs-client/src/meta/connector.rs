@@ -137,13 +137,14 @@ fn detach(client: &MetaClient, link: &Rc<MetaLink>) {
 
 /// Watches over the attached link; returns when it is of no use any more, with its successor if there is one.
 async fn supervise(client: &Rc<MetaClient>, link: &Rc<MetaLink>) -> Option<Found> {
-    let mut generations = client.generations();
+    let mut generations = client.watch_generation();
     generations.mark_unchanged();
     let mut beaten = Instant::now();
     let mut asking_others: Option<Search> = None;
     loop {
         client.session()?;
         tokio::select! {
+            biased;
             () = link.broken() => return None,
             _ = generations.changed() => return None,
             found = poll_search(&mut asking_others) => return Some(found),
@@ -208,13 +209,14 @@ async fn search(client: Rc<MetaClient>, except: Option<SocketAddr>) -> Found {
     let mut asked = BTreeSet::new();
     let mut probes: JoinSet<Option<Found>> = JoinSet::new();
     loop {
-        let addresses = client.endpoint.candidates(&client.state.borrow().addresses);
+        let addresses = client.network.candidates(&client.state.borrow().addresses);
         for address in addresses {
             if Some(address) != except && asked.insert(address) {
                 probes.spawn_local(probe(client.clone(), address));
             }
         }
         tokio::select! {
+            biased;
             Some(ended) = probes.join_next() => match ended {
                 Ok(Some(found)) => return found,
                 // The session expired, or a probe panicked: everybody is asked anew, for a new session.
@@ -306,7 +308,7 @@ async fn link_to(client: &Rc<MetaClient>, address: SocketAddr) -> Option<Rc<Meta
         return Some(link);
     }
     let pushed = Rc::downgrade(client);
-    let opening = MetaLink::open(&client.endpoint, address, move |push| {
+    let opening = MetaLink::open(&client.network, address, move |push| {
         if let Some(client) = pushed.upgrade() {
             client.pushed(push);
         }

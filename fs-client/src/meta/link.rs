@@ -1,16 +1,18 @@
 //! One connection to one metadata server.
 
+use crate::net::{Connection, Network, Rpc};
 use bytes::Bytes;
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::meta::{MetaRequest, MetaResponse, Push};
-use protocol::transport::rpc::{RpcClient, RpcError};
-use protocol::transport::{Connection, Endpoint, Expect, TransportError};
+use protocol::transport::rpc::RpcError;
+use protocol::transport::{Expect, TransportError};
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::rc::{Rc, Weak};
-use std::time::{Duration, Instant};
+use std::rc::Rc;
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Opening a connection is given up and begun anew after this time, so that a server that starts meanwhile is
 /// found at once.
@@ -20,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct MetaLink {
     pub(super) address: SocketAddr,
     connection: Connection,
-    rpc: RpcClient<MetaRequest, MetaResponse>,
+    rpc: Rpc<MetaRequest, MetaResponse>,
     flight: RefCell<Flight>,
     broken: Cell<bool>,
     breaking: Notify,
@@ -48,16 +50,17 @@ impl Flight {
 impl MetaLink {
     /// Connects. What the server pushes goes to `push` as long as the link lives.
     pub(super) async fn open(
-        endpoint: &Endpoint,
+        network: impl Into<Network>,
         address: SocketAddr,
         push: impl Fn(Push) + 'static,
     ) -> Result<Rc<Self>, TransportError> {
-        let connecting = endpoint.connect(address, Expect::role(Role::Metadata));
+        let network = network.into();
+        let connecting = network.connect(address, Expect::role(Role::Metadata));
         let connection = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(connected) => connected?,
             Err(_) => return Err(TransportError::Unanswered { address, waited: CONNECT_TIMEOUT }),
         };
-        let rpc = RpcClient::new(&connection, channel_kind::META);
+        let rpc = Rpc::new(&connection, channel_kind::META);
         let link = Rc::new(Self {
             address,
             connection: connection.clone(),
@@ -66,7 +69,13 @@ impl MetaLink {
             broken: Cell::new(false),
             breaking: Notify::new(),
         });
-        tokio::task::spawn_local(accept_pushes(connection, Rc::downgrade(&link), Rc::new(push)));
+        let listener = Rc::downgrade(&link);
+        tokio::task::spawn_local(connection.receive(channel_kind::PUSH, move |message| {
+            if let Some(link) = listener.upgrade() {
+                link.flight.borrow_mut().heard();
+                push(message);
+            }
+        }));
         Ok(link)
     }
 
@@ -145,8 +154,9 @@ impl MetaLink {
             return;
         }
         tokio::select! {
+            biased;
             () = breaking => {}
-            _ = self.connection.closed() => {}
+            () = self.connection.closed() => {}
         }
     }
 }
@@ -170,24 +180,5 @@ impl<'a> InFlight<'a> {
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().unanswered -= 1;
-    }
-}
-
-/// Takes every channel that the server opens, for as long as the connection lasts.
-async fn accept_pushes(connection: Connection, link: Weak<MetaLink>, push: Rc<dyn Fn(Push)>) {
-    while let Ok((kind, accepted)) = connection.accept_channel().await {
-        if kind != channel_kind::PUSH {
-            tracing::debug!(kind, "a metadata server opened a channel of a kind that clients do not serve");
-            continue;
-        }
-        let (push, link) = (push.clone(), link.clone());
-        tokio::task::spawn_local(async move {
-            let (_sender, mut receiver) = accepted.split();
-            while let Ok(Some((message, _))) = receiver.recv::<Push>().await {
-                let Some(link) = link.upgrade() else { return };
-                link.flight.borrow_mut().heard();
-                push(message);
-            }
-        });
     }
 }

@@ -220,6 +220,7 @@ async fn request(
             Ok(MetaReply::Queued { waiter }) => return Ok(Asked::Queued(waiter)),
             Ok(_) => return Err(MetaFailure::Unexpected("a lock")),
             Err(MetaError::Busy) => tokio::select! {
+                biased;
                 () = backoff.wait() => {}
                 () = wish.closed() => return Ok(Asked::Nothing),
             },
@@ -240,6 +241,7 @@ async fn wait_for(
     attachments.mark_unchanged();
     loop {
         tokio::select! {
+            biased;
             token = &mut grant => return token.map_or(Waited::Lost, Waited::Granted),
             () = wish.closed() => {
                 if let Ok(token) = grant.try_recv() {
@@ -261,6 +263,7 @@ async fn wait_for(
         }
         let state = ReadOp::WaitState { resource: resource.clone(), waiter };
         let asked = tokio::select! {
+            biased;
             asked = client.read(state) => asked,
             token = &mut grant => return token.map_or(Waited::Lost, Waited::Granted),
             // Handled at the top.

@@ -36,8 +36,10 @@ pub use locks::{LockAsk, LockWait};
 
 use crate::backoff::Backoff;
 use crate::map_holder::MapHolder;
+use crate::net::Network;
 use crate::os;
 use crate::sequence::SequenceWindow;
+use crate::watch;
 use leases::Leases;
 use link::MetaLink;
 use ordered::{ORDERED_MAX, Ordered, Outcome, Verdict, failure_of};
@@ -56,7 +58,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use waits::Waits;
 
 /// Most sequence numbers from the oldest unanswered write to the newest: half of what the server remembers.
@@ -94,7 +96,7 @@ pub enum MetaEvent {
 
 /// The session with the metadata cluster. See the module's documentation.
 pub struct MetaClient {
-    endpoint: Endpoint,
+    network: Network,
     config: MetaConfig,
     map: Rc<MapHolder>,
     state: RefCell<State>,
@@ -164,6 +166,10 @@ impl State {
 impl MetaClient {
     /// Prepares a client and starts its connector. Must be called within a `LocalSet`.
     pub fn start(endpoint: Endpoint, config: MetaConfig, map: Rc<MapHolder>) -> Rc<Self> {
+        Self::start_on(Network::Quic(endpoint), config, map)
+    }
+
+    pub(crate) fn start_on(network: Network, config: MetaConfig, map: Rc<MapHolder>) -> Rc<Self> {
         let state = State {
             nonce: os::random_u128(),
             session: None,
@@ -178,7 +184,7 @@ impl MetaClient {
             last_status: None,
         };
         let client = Rc::new(Self {
-            endpoint,
+            network,
             config,
             map,
             state: RefCell::new(state),
@@ -214,7 +220,12 @@ impl MetaClient {
     }
 
     /// Resolves at every loss of the session from now on.
-    pub fn generations(&self) -> watch::Receiver<u64> {
+    pub fn generations(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.generation.subscribe_unordered()
+    }
+
+    /// As [`generations`](Self::generations), for use within the client.
+    pub(crate) fn watch_generation(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 
@@ -604,9 +615,10 @@ impl MetaClient {
             Ok(turn) => turn,
             Err(_) => {
                 // Whoever is first may wait for the next session.
-                let mut generations = self.generations();
+                let mut generations = self.watch_generation();
                 let is_lost = |now: &u64| generation.is_some_and(|generation| generation != *now);
                 tokio::select! {
+                    biased;
                     turn = self.turn.lock() => turn,
                     _ = generations.wait_for(is_lost) => return Err(MetaFailure::SessionLost),
                 }

@@ -11,6 +11,7 @@ use crate::fs::{Handle, Loss, RELEASE_TIMEOUT, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use crate::meta::{LockAsk, LockWait, MetaFailure};
 use crate::os;
+use crate::watch;
 use bytes::Bytes;
 use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp};
 use protocol::{EntryName, Errno, InodeId};
@@ -18,7 +19,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// An interrupted wait keeps its place in the queue for this long, if its process lives on.
 const PARKED_FOR: Duration = Duration::from_secs(5);

@@ -176,6 +176,7 @@ impl ZabFs {
     ) {
         if node.cached_pages.are_there() {
             tokio::select! {
+                biased;
                 _ = self.invalidate(node.clone(), range) => {}
                 () = caller.abandoned() => {}
             }

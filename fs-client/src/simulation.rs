@@ -1,0 +1,121 @@
+//! What a deterministic simulator needs to run a mount: the network, the machine and the kernel as traits.
+//!
+//! Only for this project's tests; not part of the stable interface. Timers are tokio's, so the simulator runs each mount
+//! on a paused `current_thread` runtime of its own, inside [`run_on`].
+
+use crate::data::DataClient;
+use crate::fs::{FsConfig, ZabFs};
+use crate::fuse::notify::Known;
+use crate::fuse::{Filesystem, Operation, Reply, RequestHeader, Waiting};
+use crate::map_holder::MapHolder;
+use crate::meta::{MetaClient, MetaConfig};
+use crate::net;
+use bytes::Bytes;
+use protocol::transport::{Lost, TransportError};
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A future that stays on its thread.
+pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
+
+/// Stands for the QUIC endpoint.
+pub trait Network {
+    /// Opens a connection.
+    fn connect(&self, address: SocketAddr) -> LocalFuture<Result<Rc<dyn Connection>, TransportError>>;
+}
+
+/// Carries encoded messages on channels of a [kind](protocol::channel_kind).
+pub trait Connection {
+    /// Sends a request at once; resolves to the header and payload of its answer. Requests that do not overtake arrive
+    /// in order.
+    fn call(
+        &self,
+        kind: u8,
+        header: Vec<u8>,
+        payload: Bytes,
+        overtakes: bool,
+    ) -> LocalFuture<Result<(Vec<u8>, Bytes), Lost>>;
+    /// The next frame that the server pushes; `None` when the connection has ended.
+    fn receive(&self, kind: u8) -> LocalFuture<Option<Vec<u8>>>;
+    /// Ends the connection.
+    fn close(&self);
+    /// Whether it has ended.
+    fn is_closed(&self) -> bool;
+    /// Resolves when it has ended.
+    fn closed(&self) -> LocalFuture<()>;
+}
+
+/// Stands for the operating system.
+pub trait Machine {
+    /// CLOCK_BOOTTIME.
+    fn boottime(&self) -> Duration;
+    /// CLOCK_BOOTTIME minus CLOCK_MONOTONIC.
+    fn suspended(&self) -> Duration;
+    /// Random bits.
+    fn random(&self) -> u128;
+    /// A field of `/proc/<thread>/status`.
+    fn status_field(&self, thread: u32, field: &str) -> Option<String>;
+}
+
+/// Stands for the [`Notifier`](crate::fuse::Notifier).
+pub trait Kernel {
+    /// INVAL_INODE of a range.
+    fn invalidate_pages(&self, node: u64, range: Range<u64>) -> LocalFuture<Known>;
+    /// INVAL_INODE at offset -1.
+    fn invalidate_attributes(&self, node: u64) -> Known;
+    /// INVAL_ENTRY, with or without EXPIRE_ONLY.
+    fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known>;
+}
+
+thread_local! {
+    static MACHINE: RefCell<Option<Rc<dyn Machine>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work` with `machine` in place of the operating system.
+pub fn run_on<T>(machine: Rc<dyn Machine>, work: impl FnOnce() -> T) -> T {
+    struct Restore(Option<Rc<dyn Machine>>);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            MACHINE.set(self.0.take());
+        }
+    }
+    let _restore = Restore(MACHINE.replace(Some(machine)));
+    work()
+}
+
+/// The machine that this thread simulates now.
+pub(crate) fn machine() -> Option<Rc<dyn Machine>> {
+    MACHINE.with_borrow(Clone::clone)
+}
+
+/// Starts the clients and the file system of a mount. Must be called within a `LocalSet`.
+pub fn start(
+    network: Rc<dyn Network>,
+    kernel: Rc<dyn Kernel>,
+    meta: MetaConfig,
+    config: FsConfig,
+) -> Rc<ZabFs> {
+    let (network, map) = (net::Network::Simulated(network), Rc::new(MapHolder::default()));
+    let meta = MetaClient::start_on(network.clone(), meta, map.clone());
+    let data = DataClient::new_on(network, meta.clone(), map);
+    let fs = ZabFs::new(meta, data, config, Waiting::default());
+    fs.kernel.set_model(kernel);
+    fs
+}
+
+/// The session of a mount.
+pub fn meta(fs: &ZabFs) -> &Rc<MetaClient> {
+    &fs.meta
+}
+
+/// Answers a request as the dispatcher does: it is listed as waiting meanwhile.
+pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, opcode: u32) -> Reply {
+    let interrupt = fs.waiting.register(header, &operation, opcode, tokio::time::Instant::now().into_std());
+    let reply = fs.clone().handle(header, operation, interrupt).await;
+    fs.waiting.finish(header.unique);
+    reply
+}
