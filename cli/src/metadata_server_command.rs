@@ -5,6 +5,7 @@ use crate::{address, file_system, runtime};
 use anyhow::Context as _;
 use clap::{ArgAction, Args};
 use metadata_server::MetadataServerConfig;
+use metadata_server::core::LEASES_MAX_DEFAULT;
 use metadata_server::server::{self, ServerError};
 use protocol::text::escape_path;
 use protocol::transport::{HostPort, address_warnings, is_own_address};
@@ -61,6 +62,10 @@ pub(crate) struct MetadataServerCommand {
     /// state's file need them even when files are removed
     #[arg(long, value_name = "MIB", default_value_t = MetadataServerConfig::SPACE_RESERVE_DEFAULT >> 20, value_parser = units::mebibytes::<u64>)]
     space_reserve: u64,
+    /// Most read leases of all mounts together, which share them equally; each takes about 80 bytes of the leader's
+    /// memory, and 0 switches caching off
+    #[arg(long, value_name = "COUNT", default_value_t = LEASES_MAX_DEFAULT)]
+    max_leases: usize,
 }
 
 fn on_or_off(text: &str) -> Result<bool, String> {
@@ -106,7 +111,9 @@ impl MetadataServerCommand {
         file_system::warn_if_unsupported(&config.dir);
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
-        let server = server::run_with_addresses(config, addresses, ready, runtime::termination());
+        let mut options = server::ServerOptions::default();
+        (options.addresses, options.leases_max) = (addresses, self.max_leases);
+        let server = server::run_with_options(config, options, ready, runtime::termination());
         match runtime::block_on_local(async { Ok(server.await) })? {
             Err(ServerError::StateDamaged(why)) => STATES_GIVEN_UP.start_again(&why),
             Err(ServerError::StateKept(why)) => STATE_KEPT.start_again(&why),

@@ -1,12 +1,15 @@
 //! The core of one server between the quorum, the connections and the disk: moves what goes in and comes out.
 
 use crate::backup::{BackupView, Backups};
-use crate::core::{Broadcast, ClientId, Core, Now, Output, Trim, TrimFailed, UNDER_WAY_MAX, refusals};
+use crate::core::{
+    Action, Broadcast, ClientId, Core, Now, Output, Trim, TrimFailed, UNDER_WAY_MAX, refusals,
+};
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
 use bytes::Bytes;
+use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
 use protocol::transport::Connection;
@@ -56,6 +59,8 @@ struct Link {
     connection: Connection,
     /// Bounded: a client that does not read is disconnected and catches up when it comes back.
     pushes: mpsc::Sender<Push>,
+    /// Likewise.
+    notices: Option<mpsc::Sender<Notice>>,
 }
 
 /// See the module. Lives on the server's one thread.
@@ -141,7 +146,20 @@ impl Node {
     /// A verified peer opened a connection; what it is told unasked goes to `pushes`.
     pub fn connected(&mut self, client: ClientId, connection: Connection, pushes: mpsc::Sender<Push>) {
         self.core.handle_connected(client, connection.peer().clone(), connection.remote_address());
-        self.links.insert(client, Link { connection, pushes });
+        self.links.insert(client, Link { connection, pushes, notices: None });
+    }
+
+    /// The connection opened a channel for calls; what it is told unasked goes to `notices`.
+    pub(crate) fn accepts_notices(&mut self, client: ClientId, notices: mpsc::Sender<Notice>) {
+        if let Some(link) = self.links.get_mut(&client) {
+            link.notices = Some(notices);
+        }
+    }
+
+    pub(crate) fn call(&mut self, client: ClientId, call: Call, responder: Responder<Response>) {
+        let now = self.now();
+        self.core.handle_call(client, responder.cast(), call, &mut self.quorum, now);
+        self.carry_out();
     }
 
     /// A connection ended.
@@ -168,23 +186,39 @@ impl Node {
 
     fn carry_out(&mut self) {
         let deadline = self.core.next_deadline();
-        while let Some(output) = self.core.poll_output() {
-            match output {
-                Output::Reply { token, response } => token.send(&response, Bytes::new()),
-                Output::Push { client, push } => self.push(client, push),
-                Output::Close { client, why } => {
-                    if let Some(link) = self.links.get(&client) {
-                        link.connection.close(why);
-                    }
-                }
-                Output::Trim(trim) => self.trim(trim),
-                Output::Backup { client, token, at_least } => self.backup(client, token, at_least),
-                Output::BackupNext { client, token } => self.backups.next(client, token),
-                Output::Fatal(why) => self.fail(why),
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Answer { token, response } => token.cast().send(&response, Bytes::new()),
+                Action::Notice { client, notice } => self.notify(client, notice),
+                Action::Output(output) => self.output(output),
             }
         }
         if deadline.is_some_and(|ms| self.timer.is_none_or(|timer| ms < timer)) {
             self.sooner.notify_one();
+        }
+    }
+
+    fn output(&mut self, output: Output<Responder<MetaResponse>>) {
+        match output {
+            Output::Reply { token, response } => token.send(&response, Bytes::new()),
+            Output::Push { client, push } => self.push(client, push),
+            Output::Close { client, why } => {
+                if let Some(link) = self.links.get(&client) {
+                    link.connection.close(why);
+                }
+            }
+            Output::Trim(trim) => self.trim(trim),
+            Output::Backup { client, token, at_least } => self.backup(client, token, at_least),
+            Output::BackupNext { client, token } => self.backups.next(client, token),
+            Output::Fatal(why) => self.fail(why),
+        }
+    }
+
+    fn notify(&self, client: ClientId, notice: Notice) {
+        if let Some(Link { connection, notices: Some(notices), .. }) = self.links.get(&client)
+            && notices.try_send(notice).is_err()
+        {
+            connection.close("it did not read what the leader pushed to it");
         }
     }
 

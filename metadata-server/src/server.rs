@@ -22,12 +22,15 @@ use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
 use crate::trims;
 use bytes::Bytes;
+use protocol::call::Call;
 use protocol::identity::{Identity, Role, Roles};
-use protocol::meta::{MetaRequest, MetaResponse, Push};
+use protocol::meta::{MetaRequest, MetaResponse};
 use protocol::ticket::TicketSecret;
 use protocol::transport::rpc::{Gate, Responder, ServeLimits, serve_calls};
-use protocol::transport::{Connection, Endpoint, HostPort, TransportConfig};
+use protocol::transport::{Channel, Connection, Endpoint, HostPort, TransportConfig};
 use protocol::{MetadataServerId, channel_kind};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -114,8 +117,37 @@ pub async fn run_with_addresses(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
+    run_with_options(config, ServerOptions { addresses, ..ServerOptions::default() }, ready, shutdown).await
+}
+
+/// Settings beside those of [`MetadataServerConfig`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ServerOptions {
+    /// As in [`run_with_addresses`].
+    pub addresses: BTreeMap<MetadataServerId, HostPort>,
+    /// Most read leases of all sessions together.
+    pub leases_max: usize,
+}
+
+impl Default for ServerOptions {
+    fn default() -> Self {
+        Self { addresses: BTreeMap::new(), leases_max: crate::core::LEASES_MAX_DEFAULT }
+    }
+}
+
+/// As [`run`], with further settings.
+///
+/// # Errors
+/// As there.
+pub async fn run_with_options(
+    config: MetadataServerConfig,
+    options: ServerOptions,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
     let dir = config.dir.clone();
-    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &addresses)?;
+    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &options)?;
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
     let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
@@ -184,10 +216,8 @@ const REQUESTS_MAX: usize = 4096;
 const ALL_REQUESTS_MAX: usize = 2048;
 
 impl MetadataServer {
-    fn start(
-        config: MetadataServerConfig,
-        addresses: &BTreeMap<MetadataServerId, HostPort>,
-    ) -> Result<Self, ServerError> {
+    fn start(config: MetadataServerConfig, options: &ServerOptions) -> Result<Self, ServerError> {
+        let addresses = &options.addresses;
         config.validate().map_err(ServerError::Config)?;
         let unusable = |why: String| ServerError::Identity { dir: config.identity.clone(), why };
         let identity = Identity::load(&config.identity).map_err(|e| unusable(e.to_string()))?;
@@ -226,7 +256,8 @@ impl MetadataServer {
             space_reserve: config.space_reserve,
             tickets: TicketSecret(random_bytes().map_err(|e| storage_error(&e))?),
         };
-        let (file, core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
+        let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
+        core.set_leases_max(options.leases_max);
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
         settings.zab.lease_reads = config.leader_lease;
         // Unless an empty state has taken the damaged one's place just now.
@@ -377,23 +408,26 @@ async fn accept(node: Rc<RefCell<Node>>, quorum: Quorum, endpoint: Endpoint) {
 async fn serve(node: Rc<RefCell<Node>>, quorum: Quorum, connection: Connection, id: u64, gate: Gate) {
     let (pushes, waiting) = mpsc::channel(PUSHES_MAX);
     node.borrow_mut().connected(id, connection.clone(), pushes);
-    let pusher = spawn_local(push(connection.clone(), waiting));
+    let pusher = spawn_local(push(connection.clone(), channel_kind::PUSH, waiting));
+    let (notices, waiting) = mpsc::channel(PUSHES_MAX);
+    let notifier = spawn_local(push(connection.clone(), channel_kind::NOTICES, waiting));
     let mut channels = Vec::new();
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, connection.peer().role) {
             (channel_kind::META, _) => {
                 let node = node.clone();
-                let gate = Some(gate.clone());
-                let limits = ServeLimits { requests_max: REQUESTS_MAX, gate, ..ServeLimits::default() };
                 let handler = move |request: MetaRequest, _payload, responder| {
                     node.borrow_mut().request(id, request, responder);
                 };
-                channels.push(spawn_local(async move {
-                    if let Err(error) = serve_calls(channel, limits, handler).await {
-                        tracing::debug!("a channel of calls ended: {error}");
-                    }
-                }));
+                channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
+            }
+            (channel_kind::CALLS, _) => {
+                let node = node.clone();
+                node.borrow_mut().accepts_notices(id, notices.clone());
+                let handler =
+                    move |call: Call, _payload, responder| node.borrow_mut().call(id, call, responder);
+                channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::ZAB, Role::Metadata) => quorum.accept_channel(channel),
             (kind, role) => {
@@ -410,13 +444,25 @@ async fn serve(node: Rc<RefCell<Node>>, quorum: Quorum, connection: Connection, 
         task.abort();
     }
     pusher.abort();
+    notifier.abort();
     node.borrow_mut().disconnected(id);
 }
 
+async fn serve_channel<Req: DeserializeOwned + 'static, Resp: Serialize + 'static>(
+    channel: Channel,
+    gate: Gate,
+    handler: impl Fn(Req, Bytes, Responder<Resp>) + 'static,
+) {
+    let limits = ServeLimits { requests_max: REQUESTS_MAX, gate: Some(gate), ..ServeLimits::default() };
+    if let Err(error) = serve_calls(channel, limits, handler).await {
+        tracing::debug!("a channel of calls ended: {error}");
+    }
+}
+
 /// Sends what the leader has to say, over a channel opened at the first word.
-async fn push(connection: Connection, mut waiting: mpsc::Receiver<Push>) {
+async fn push<M: Serialize>(connection: Connection, kind: u8, mut waiting: mpsc::Receiver<M>) {
     let Some(mut next) = waiting.recv().await else { return };
-    let Ok(channel) = connection.open_channel(channel_kind::PUSH).await else { return };
+    let Ok(channel) = connection.open_channel(kind).await else { return };
     let (mut sender, _receiver) = channel.split();
     loop {
         if sender.send(&next, Bytes::new()).await.is_err() {

@@ -5,16 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata_server::core::{Broadcast, Core, CoreConfig, Now, Output};
+use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now, Output};
 use metadata_server::quorum::PeerStatus;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
 use metadata_server::state::record::Purge;
 use metadata_server::state::txn::Txn;
+use protocol::call::{Notice, Response};
 use protocol::identity::{ClusterId, Fingerprint, Limits, PeerIdentity, Role as Certificate};
+use protocol::lease::HORIZON_MS;
 use protocol::meta::{
-    LEASE_MS, MetaError, MetaReply, MetaRequest, MetaResponse, NewNode, Push, ReadOp, Refusals, WriteOp,
-    XattrMode,
+    MetaError, MetaReply, MetaRequest, MetaResponse, NewNode, Push, ReadOp, Refusals, WriteOp, XattrMode,
 };
 use protocol::ticket::TicketSecret;
 use protocol::{EntryName, Errno, FileKind, InodeId, MetadataServerId, PoolId, SessionId, Timestamp};
@@ -84,6 +85,8 @@ struct Rig {
     /// What connections were told unasked.
     pushed: Vec<(u64, Push)>,
     sequence: u64,
+    responses: BTreeMap<u64, Response>,
+    notices: Vec<(u64, Notice)>,
 }
 
 /// A client that is attached.
@@ -140,6 +143,8 @@ impl Rig {
             answers: BTreeMap::new(),
             pushed: Vec::new(),
             sequence: 0,
+            responses: BTreeMap::new(),
+            notices: Vec::new(),
         };
         rig.lead();
         rig.settle();
@@ -152,14 +157,8 @@ impl Rig {
         Now { ms: self.ms, wall: Timestamp { seconds: wall.div_euclid(1000), nanoseconds } }
     }
 
-    /// As [`take_over`](Self::take_over), and waits until what clients may remember has ended.
-    fn lead(&mut self) {
-        self.take_over();
-        self.ms += 2 * LEASE_MS;
-    }
-
     /// Becomes the leader of the next epoch; what an earlier one proposed and did not commit is lost.
-    fn take_over(&mut self) {
+    fn lead(&mut self) {
         let now = self.now();
         if self.core.is_leader() {
             self.core.handle_lost_proposals();
@@ -173,13 +172,17 @@ impl Rig {
     }
 
     fn poll(&mut self) {
-        while let Some(output) = self.core.poll_output() {
-            match output {
-                Output::Reply { token, response } => {
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                Action::Output(Output::Reply { token, response }) => {
                     assert!(self.answers.insert(token, response).is_none(), "answered twice");
                 }
-                Output::Push { client, push } => self.pushed.push((client, push)),
-                Output::Fatal(why) => panic!("it stops: {why}"),
+                Action::Answer { token, response } => {
+                    assert!(self.responses.insert(token, response).is_none(), "answered twice");
+                }
+                Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),
+                Action::Notice { client, notice } => self.notices.push((client, notice)),
+                Action::Output(Output::Fatal(why)) => panic!("it stops: {why}"),
                 _ => {}
             }
         }
@@ -385,6 +388,7 @@ fn a_session_asked_for_again_under_the_next_leader_pins_nothing_for_ever() {
     rig.lead();
     let owner = rig.open(1);
     rig.sequence = 0;
+    rig.ms += HORIZON_MS;
     rig.write(owner, 1, create("f", None)).expect("a new name");
     rig.write(owner, 1, unlink("f")).expect("it is there");
     rig.pass(2 * u64::from(TIMEOUT_MS), &[owner]);
@@ -440,6 +444,7 @@ fn who_has_nothing_open_keeps_none_of_many_deleted_files() {
     }
     rig.lead();
     let other = rig.attach(other, 2, &[]);
+    rig.ms += HORIZON_MS;
     for name in names() {
         let low_water = rig.sequence;
         rig.write(other, low_water, unlink(&name)).expect("it is there");

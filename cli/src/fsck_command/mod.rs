@@ -20,7 +20,7 @@ use metadata_server::fsck::{BYTES_PER_INODE, Checker, Counts, Part, Suspect, Sus
 use metadata_server::state::key;
 use metadata_server::state::record::Dentry;
 use protocol::data::LIST_MAX;
-use protocol::meta::{FSCK_NAMES_MAX, FsckFile, FsckMend, FsckProblem, FsckRequest, LEASE_MS};
+use protocol::meta::{FSCK_NAMES_MAX, FsckFile, FsckMend, FsckProblem, FsckRequest};
 use protocol::text::escape_message;
 use protocol::{EntryName, InodeId, PgId, Revision};
 use report::{Outcome, Report};
@@ -104,10 +104,6 @@ impl FsckCommand {
         let suspects = run.compare(self.memory, self.no_objects).await?;
         let names = run.names_of(&suspects)?;
         run.look_at_all(suspects, &names).await?;
-        if self.repair {
-            // Until then mounts may show what they saw before a repair.
-            tokio::time::sleep(Duration::from_millis(LEASE_MS)).await;
-        }
         run.report.seconds = started.elapsed().as_secs_f64();
         Ok(run.report)
     }

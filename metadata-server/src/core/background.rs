@@ -82,6 +82,7 @@ impl Planner {
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn tick(&mut self) {
         let now = self.now.ms;
+        self.expire_leases();
         if now >= self.core.tick_at {
             self.core.tick_at = now + TICK_MS;
             // Not leading any more is no failure: the next leader does it.
@@ -101,7 +102,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn expire(&mut self) {
         for session in self.core.leader.expired(self.now.ms) {
             tracing::info!("session {session} was silent for its timeout and ends");
-            if let (_, Err(error)) = self.propose(|prep| prep.end_session(session, true)) {
+            if let (_, Err(error)) = self.propose_for(Some(session), |prep| prep.end_session(session, true)) {
                 tracing::warn!("session {session} cannot be ended now: {error}; trying again");
                 self.core.leader.expiry_failed(session);
             }

@@ -1,64 +1,153 @@
 //! Changes of files and locks, exactly once, and the handles that keep unlinked files.
 
+use super::call::Changed;
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
+use super::lease::Effects;
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
+use crate::state::prep::lease::{Allowed, write_mode};
 use crate::state::prep::load;
 use crate::state::read::{may_open, opened};
+use crate::state::record::Inode;
+use protocol::call::QueueTicket;
+use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
 use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
-use protocol::{Errno, InodeId, SessionId};
+use protocol::{Errno, FileView, InodeId, SessionId};
 use std::collections::BTreeSet;
-use zab::mutant;
+use zab::{Zxid, mutant};
 
 /// Old replies that one transaction forgets at most, so that none grows without bound.
 const FORGET_MAX: usize = 256;
 
+/// What is executed exactly once.
+#[derive(Clone, Copy)]
+pub(super) enum Change<'a> {
+    /// A plain request: it is told *busy* while a lease is in its way.
+    Plain(&'a WriteOp),
+    Called(&'a WriteOp, Option<QueueTicket>),
+    Lease(&'a LeaseChange, Option<QueueTicket>),
+}
+
+impl<'a> Change<'a> {
+    fn op(self) -> Option<&'a WriteOp> {
+        match self {
+            Self::Plain(op) | Self::Called(op, _) => Some(op),
+            Self::Lease(..) => None,
+        }
+    }
+
+    /// The step that answers it.
+    fn done(self, session: SessionId, reply: MetaReply, effects: Option<Effects>) -> Step {
+        let (leased, created) = match (self, &reply) {
+            (Self::Plain(_), _) => return Step::Say(Ok(reply)),
+            (Self::Lease(change, _), _) => (Some(change.inode), None),
+            (
+                Self::Called(WriteOp::Create { .. }, _),
+                MetaReply::Entry(attr) | MetaReply::Opened(FileView { attr, .. }),
+            ) => (None, Some(attr.inode)),
+            (Self::Called(..), _) => (None, None),
+        };
+        Step::Changed(Changed { session, reply, effects, leased, created })
+    }
+}
+
 impl<D: Disk, T> Turn<'_, D, T> {
-    pub(super) fn write(&mut self, client: ClientId, sequence: u64, low_water: u64, op: &WriteOp) -> Flow {
+    pub(super) fn write(
+        &mut self,
+        client: ClientId,
+        (sequence, low_water): (u64, u64),
+        change: Change<'_>,
+    ) -> Flow {
         let session = self.session(client)?;
         if let Some(reply) = self.stored_reply(session, sequence)? {
-            self.note_opened(session, op, &reply);
-            return self.settle(Step::Say(Ok(reply)));
+            self.note_opened(session, change, &reply);
+            return self.settle(change.done(session, reply, None));
         }
         let finished = self.finished_replies(session, sequence, low_water)?;
-        let needless = self.kept_by_replies(session, &finished);
-        let (now, mut leases) = (self.now.ms, std::mem::take(&mut self.core.leader.leases));
-        let most = self.core.room.most(op);
-        let (zxid, result) = self.propose(|prep| {
-            let is_sure = prep.defers(session, op)?;
-            let reply = prep.execute(session, op)?;
-            most.map_or(Ok(()), |most| prep.check_room(most))?;
-            if !is_sure && leases.are_in_the_way(now, session, &prep.changed_inodes()) {
-                return Err(MetaError::Busy.into());
-            }
-            prep.remember_reply(session, sequence, &reply, finished.iter().copied());
-            prep.release_pins(session, needless)?;
-            Ok(reply)
-        });
-        self.core.leader.leases = leases;
-        if let Ok(reply) = &result {
-            self.forgot_replies(session, &finished);
-            if let Some(clock) = self.core.leader.clocks.get_mut(&session) {
-                clock.replies.insert(sequence);
-            }
-            self.note_opened(session, op, reply);
+        let (zxid, result) = match self.admit(client, session, change) {
+            Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
+            Err(error) => (self.core.last_proposed, Err(error)),
+        };
+        if let Change::Called(_, ticket) | Change::Lease(_, ticket) = change
+            && let Some(queued) = self.queue_or_leave(session, ticket)
+        {
+            return Ok(Next::Applied(zxid, Step::Answer(queued)));
         }
-        let result = match op {
-            WriteOp::Lock { resource, request, wait: false, .. } => {
+        let (result, effects) = match result {
+            Ok((reply, effects)) => (Ok(reply), Some(effects)),
+            Err(error) => (Err(error), None),
+        };
+        let result = match change.op() {
+            Some(WriteOp::Lock { resource, request, wait: false, .. }) => {
                 self.inquire(session, resource, request, result)
             }
-            WriteOp::ReturnLocks { resource, .. } => {
+            Some(WriteOp::ReturnLocks { resource, .. }) => {
                 self.core.leader.inquiries.answered(resource, session);
                 result
             }
             _ => result,
         };
-        Ok(Next::Applied(zxid, Step::Say(result)))
+        let step =
+            result.map_or_else(|error| Step::Say(Err(error)), |reply| change.done(session, reply, effects));
+        Ok(Next::Applied(zxid, step))
+    }
+
+    /// What a change of a write lease may get. A stronger lease has to wait for its turn.
+    fn admit(
+        &mut self,
+        client: ClientId,
+        session: SessionId,
+        change: Change<'_>,
+    ) -> Result<Allowed, MetaError> {
+        let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
+        let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
+        if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
+            return Err(Errno::EROFS.into());
+        }
+        let state = self.core.machine.proposed();
+        let held = load::<Inode>(&state, &key::inode(change.inode))
+            .and_then(|inode| inode.map(|inode| write_mode(&state, &inode, session)).transpose());
+        drop(state);
+        if self.core.stored(held)?.is_some_and(|held| held < change.mode) {
+            self.check_turn(change.inode, ticket)?;
+        }
+        Ok(Allowed { upgrade: self.may_upgrade(change.inode, ticket), write })
+    }
+
+    fn execute(
+        &mut self,
+        session: SessionId,
+        (sequence, finished): (u64, &[u64]),
+        change: Change<'_>,
+        allowed: Allowed,
+    ) -> (Zxid, Result<(MetaReply, Effects), MetaError>) {
+        let needless = self.kept_by_replies(session, finished);
+        let most = change.op().and_then(|op| self.core.room.most(op));
+        let (zxid, result) = self.propose_for(Some(session), |prep| {
+            let reply = match change {
+                Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
+                Change::Lease(change, _) => {
+                    prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?
+                }
+            };
+            most.map_or(Ok(()), |most| prep.check_room(most))?;
+            prep.remember_reply(session, sequence, &reply, finished.iter().copied());
+            prep.release_pins(session, needless)?;
+            Ok(reply)
+        });
+        if let Ok((reply, _)) = &result {
+            self.forgot_replies(session, finished);
+            if let Some(clock) = self.core.leader.clocks.get_mut(&session) {
+                clock.replies.insert(sequence);
+            }
+            self.note_opened(session, change, reply);
+        }
+        (zxid, result)
     }
 
     /// Turns the refusal of a lock into a retry while the holders' mounts are [asked](super::inquiries).
@@ -108,8 +197,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// The handle counts from here: an unlink that is prepared next must see it.
-    fn note_opened(&mut self, session: SessionId, op: &WriteOp, reply: &MetaReply) {
-        if let (Some(handle), MetaReply::Opened(view)) = (opened_handle(op), reply) {
+    fn note_opened(&mut self, session: SessionId, change: Change<'_>, reply: &MetaReply) {
+        if let (Some(handle), MetaReply::Opened(view)) = (change.op().and_then(opened_handle), reply) {
             self.core.machine.open.open(session, view.attr.inode, handle);
         }
     }
@@ -179,7 +268,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn view(&mut self, session: SessionId, inode: InodeId) -> Flow {
         let opened = opened(&self.core.machine.committed(), session, inode);
         match self.core.stored(opened)? {
-            Some(reply) => Ok(Next::Reply(self.lease_view(session, inode, reply))),
+            Some(reply) => Ok(Next::Reply(reply)),
             None => Err(Errno::ENOENT.into()),
         }
     }

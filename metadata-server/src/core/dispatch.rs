@@ -1,14 +1,14 @@
 //! Who may ask what, and the first step of every request.
 
+use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
 use super::{ClientId, Turn};
-use crate::state::key;
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
 use crate::state::read::{ReadError, read};
 use protocol::identity::Role;
-use protocol::meta::{DirEntry, MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
-use protocol::{Attr, DataServerId, Errno, InodeId, MapEpoch, SessionId};
+use protocol::meta::{MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
+use protocol::{DataServerId, Errno, MapEpoch, SessionId};
 use zab::mutant;
 
 /// Longest text that a client may say about itself, in bytes.
@@ -80,10 +80,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             MetaRequest::CloseSession => {
                 let session = self.session(client)?;
-                self.change(|prep| prep.end_session(session, false), |_| Step::Closed)
+                let (zxid, ended) = self.propose_for(Some(session), |prep| prep.end_session(session, false));
+                Ok(Next::Applied(zxid, ended.map_or_else(|error| Step::Say(Err(error)), |_| Step::Closed)))
             }
             MetaRequest::Read(op) => self.confirm_read(client, Step::Read(op)),
-            MetaRequest::Write { sequence, low_water, op } => self.write(client, sequence, low_water, &op),
+            MetaRequest::Write { sequence, low_water, op } => {
+                self.write(client, (sequence, low_water), Change::Plain(&op))
+            }
             MetaRequest::OpenFile { inode, handle } => {
                 let session = self.session(client)?;
                 self.confirm_read(client, Step::OpenFile { session, inode, handle })
@@ -177,7 +180,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// What a certificate's role and limits allow.
-    fn authorize(&self, client: ClientId, request: &MetaRequest) -> Result<(), MetaError> {
+    pub(super) fn authorize(&self, client: ClientId, request: &MetaRequest) -> Result<(), MetaError> {
         let Some(asking) = self.core.clients.get(&client) else { return Err(MetaError::NotAttached) };
         let peer = &asking.peer;
         let refuse = |what: &str| {
@@ -274,84 +277,20 @@ impl<D: Disk, T> Turn<'_, D, T> {
         } else {
             read(&core.machine.committed(), session, op, space)
         };
-        match result {
-            Ok(MetaReply::Seen { attr, .. }) => Ok(Next::Reply(self.seen(session, op, attr))),
-            Ok(MetaReply::SeenEntries { entries, end, are_leased }) => {
-                let are_leased = self.lease_entries(session, op, &entries, are_leased);
-                Ok(Next::Reply(MetaReply::SeenEntries { entries, end, are_leased }))
-            }
-            Ok(reply) => match op {
-                ReadOp::Confirm { inode, .. } => Ok(Next::Reply(self.lease_view(session, *inode, reply))),
-                _ => Ok(Next::Reply(reply)),
-            },
-            Err(ReadError::Errno(errno)) => Err(errno.into()),
-            Err(ReadError::Store(error)) => Err(core.store_failed(&error)),
-            // The client asks again, so nothing has to be remembered here, and nothing waits in service.
-            // The writer pauses after this write, or a reader would hardly ever find the file open.
-            Err(ReadError::Sealed { writer, inode }) => {
-                self.send_pushes([(writer, Push::RecallHold(inode))]);
-                Err(MetaError::Busy)
-            }
-            Err(ReadError::Deferred { holder, inode, .. }) => {
-                self.send_pushes([(holder, Push::Settle(inode))]);
-                Err(MetaError::Busy)
-            }
-            Err(ReadError::Kept { keeper, resource }) => {
-                self.send_pushes([(keeper, Push::ReturnLocks(resource))]);
-                Err(MetaError::Busy)
-            }
-        }
+        result.map(Next::Reply).map_err(|error| self.refuse_read(error))
     }
 
-    /// With a lease, unless somebody is changing it.
-    fn seen(&mut self, session: SessionId, op: &ReadOp, attr: Option<Attr>) -> MetaReply {
-        let mut inodes: Vec<InodeId> = attr.iter().map(|attr| attr.inode).collect();
-        if let ReadOp::SeeEntry { parent, .. } = op {
-            inodes.push(*parent);
-        }
-        MetaReply::Seen { attr, is_leased: self.lease(session, &inodes) }
-    }
-
-    /// With a lease, if it can have one.
-    pub(super) fn lease_view(
-        &mut self,
-        session: SessionId,
-        inode: InodeId,
-        mut reply: MetaReply,
-    ) -> MetaReply {
-        if let MetaReply::Confirmed { is_leased, .. } = &mut reply {
-            *is_leased = *is_leased && self.lease(session, &[inode]);
-        }
-        reply
-    }
-
-    /// Which of those that could be leased are.
-    fn lease_entries(
-        &mut self,
-        session: SessionId,
-        op: &ReadOp,
-        entries: &[DirEntry],
-        mut are_leased: Vec<bool>,
-    ) -> Vec<bool> {
-        let ReadOp::SeeEntries { inode, .. } = op else { return Vec::new() };
-        if !self.lease(session, &[*inode]) {
-            return Vec::new();
-        }
-        for (entry, is_leased) in entries.iter().zip(&mut are_leased) {
-            *is_leased = *is_leased && self.lease(session, &[entry.attr.inode]);
-        }
-        are_leased
-    }
-
-    /// Where clocks are not trusted the leader has no lease either.
-    fn lease(&mut self, session: SessionId, inodes: &[InodeId]) -> bool {
-        let machine = &self.core.machine;
-        let changes = |id: &InodeId| machine.is_speculative(&key::inode(*id));
-        let is_changing = inodes.iter().any(changes) && !mutant!("leases-on-what-is-changing");
-        session != SessionId::default()
-            && self.quorum.lease_valid()
-            && !is_changing
-            && self.core.leader.leases.grant(self.now.ms, session, inodes)
+    /// Recalls what is in the way of a read. Nothing waits in service: the client asks again.
+    pub(super) fn refuse_read(&mut self, error: ReadError) -> MetaError {
+        let recall = match error {
+            ReadError::Errno(errno) => return errno.into(),
+            ReadError::Store(error) => return self.core.store_failed(&error),
+            ReadError::Sealed { writer, inode } => (writer, Push::RecallHold(inode)),
+            ReadError::Deferred { holder, inode, .. } => (holder, Push::Settle(inode)),
+            ReadError::Kept { keeper, resource } => (keeper, Push::ReturnLocks(resource)),
+        };
+        self.recall_writers([recall]);
+        MetaError::Busy
     }
 
     pub(super) fn subscribe(&mut self, client: ClientId, known: MapEpoch) -> Flow {

@@ -1,16 +1,19 @@
 //! How a request goes on: it is answered, or it waits for something and takes another step then.
 
-use super::{ClientId, Core, Output, Turn};
+use super::call::Changed;
+use super::lease::Fetching;
+use super::{Action, ClientId, Core, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::load;
 use crate::state::prep::mend::Mended;
+use protocol::call::{Reply, Response};
 use protocol::meta::{
     BalanceOrder, ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest,
     MetaResponse, ReadOp,
 };
 use protocol::ticket::{TicketKey, TicketSecret};
-use protocol::{EntryName, InodeId, MapEpoch, Revision, SessionId};
+use protocol::{EntryName, FileView, InodeId, MapEpoch, Revision, SessionId};
 use zab::{ReadError, Zxid, mutant};
 
 /// Who waits for the end of it.
@@ -22,6 +25,8 @@ pub(super) enum Asker<T> {
         client: ClientId,
         /// What its driver knows the request by.
         token: T,
+        /// It came as a call.
+        is_call: bool,
     },
     /// The planner: it plans again when its last plan took effect.
     Planner,
@@ -45,6 +50,8 @@ impl<T> Asker<T> {
 pub(super) enum Next {
     /// The end.
     Reply(MetaReply),
+    /// The end of a call.
+    Answer(Reply),
     /// Once this transaction is applied here.
     Applied(Zxid, Step),
     /// Once there is proof that this server led after now.
@@ -71,6 +78,14 @@ pub(super) type Flow = Result<Next, MetaError>;
 pub(super) enum Step {
     /// Everything that the answer rests on is applied.
     Say(MetaResponse),
+    /// Likewise, of a call.
+    Answer(Reply),
+    /// A change that came as a call is applied.
+    Changed(Changed),
+    Fetch(Box<Fetching>),
+    Renew {
+        low_water: u64,
+    },
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -140,15 +155,34 @@ pub(super) struct Attaching {
 
 impl<D: Disk, T> Core<D, T> {
     /// Whoever is shown where a file's bytes are may ask data servers for them.
-    fn with_ticket(&mut self, client: ClientId, mut reply: MetaReply) -> MetaResponse {
-        let (Some(view), Some(client)) = (reply.view_mut(), self.clients.get(&client)) else {
+    fn with_tickets(&mut self, client: ClientId, mut reply: Reply) -> Response {
+        let Some(holder) = self.clients.get(&client).map(|client| client.peer.fingerprint) else {
             return Ok(reply);
         };
-        let holder = client.peer.fingerprint;
-        if let Some(key) = self.ticket_key()? {
-            view.ticket = key.ticket(&holder, view.attr.inode);
+        let views: Vec<&mut FileView> = match &mut reply {
+            Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
+            Reply::Leased(grant, _) => grant.view.iter_mut().collect(),
+            Reply::Fetched(fetched) => {
+                fetched.items.iter_mut().filter_map(|item| item.view.as_deref_mut()).collect()
+            }
+            _ => Vec::new(),
+        };
+        if !views.is_empty()
+            && let Some(key) = self.ticket_key()?
+        {
+            views.into_iter().for_each(|view| view.ticket = key.ticket(&holder, view.attr.inode));
         }
         Ok(reply)
+    }
+
+    /// Answers a request or a call.
+    pub(super) fn answer(&mut self, token: T, is_call: bool, response: Response) {
+        match response {
+            _ if is_call => self.outputs.push_back(Action::Answer { token, response }),
+            Ok(Reply::Meta(reply)) => self.reply(token, Ok(reply)),
+            Err(error) => self.reply(token, Err(error)),
+            Ok(other) => unreachable!("{other:?} answers a call only"),
+        }
     }
 
     /// What tickets are made with. None before the first data server, and nobody needs one then.
@@ -161,7 +195,7 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     pub(super) fn reply(&mut self, token: T, response: MetaResponse) {
-        self.outputs.push_back(Output::Reply { token, response });
+        self.emit(Output::Reply { token, response });
     }
 
     /// Stops the server because its store failed.
@@ -182,6 +216,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         loop {
             let step = match next {
                 Ok(Next::Reply(reply)) => return self.finish(asker, Ok(reply)),
+                Ok(Next::Answer(reply)) => return self.respond(asker, Ok(reply)),
                 Err(error) => return self.finish(asker, Err(error)),
                 Ok(Next::At(at_least, op)) => return self.read_when_there(asker, at_least, op),
                 Ok(Next::Driver(chore)) => return self.hand_over(asker, chore),
@@ -225,18 +260,22 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn hand_over(&mut self, asker: Asker<T>, chore: Chore) {
-        let Asker::Client { client, token } = asker else { return };
-        self.core.outputs.push_back(match chore {
+        let Asker::Client { client, token, .. } = asker else { return };
+        self.core.emit(match chore {
             Chore::Backup(at_least) => Output::Backup { client, token, at_least },
             Chore::BackupNext => Output::BackupNext { client, token },
         });
     }
 
     pub(super) fn finish(&mut self, asker: Asker<T>, response: MetaResponse) {
+        self.respond(asker, response.map(Reply::Meta));
+    }
+
+    fn respond(&mut self, asker: Asker<T>, response: Response) {
         match asker {
-            Asker::Client { client, token } => {
-                let response = response.and_then(|reply| self.core.with_ticket(client, reply));
-                self.core.reply(token, response);
+            Asker::Client { client, token, is_call } => {
+                let response = response.and_then(|reply| self.core.with_tickets(client, reply));
+                self.core.answer(token, is_call, response);
             }
             Asker::Planner => {
                 if let Err(error) = &response {
@@ -250,8 +289,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// One step of a request of `client`.
     pub(super) fn step(&mut self, client: ClientId, step: Step) -> Flow {
+        self.blocked = None;
         match step {
             Step::Say(response) => response.map(Next::Reply),
+            Step::Answer(reply) => Ok(Next::Answer(reply)),
+            Step::Changed(changed) => self.changed(client, changed),
+            Step::Fetch(fetching) => self.fetch(client, fetching),
+            Step::Renew { low_water } => self.renew_leases(client, low_water),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),

@@ -5,6 +5,7 @@ use super::flow::{Flow, Next, Step};
 use crate::state::examine::{Found, examine, find};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::lease::writers;
 use crate::state::prep::mend::{Mended, fsck_file};
 use crate::state::read::read;
 use crate::state::record::Inode;
@@ -14,6 +15,12 @@ use protocol::{EntryName, InodeId, SessionId};
 impl<D: Disk, T> Turn<'_, D, T> {
     /// A question, once it arrived at the leader.
     pub(super) fn fsck(&mut self, request: FsckRequest) -> Flow {
+        let next = self.check_or_repair(request);
+        // *Busy* would say that the file has changed. The repair is to be repeated once the leases are recalled.
+        if self.blocked.is_some() { Err(MetaError::Overloaded) } else { next }
+    }
+
+    fn check_or_repair(&mut self, request: FsckRequest) -> Flow {
         match request {
             FsckRequest::Look { names, .. } if names.len() > FSCK_NAMES_MAX => {
                 Err(MetaError::Refused(format!("a check names at most {FSCK_NAMES_MAX} entries")))
@@ -70,6 +77,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let in_use = !machine.open.holders(id).is_empty()
             || state.get(&key::purge(id))?.is_some()
             || state.get(&key::hold(id))?.is_some()
+            || inode.as_ref().map_or(Ok(false), |inode| writers(&state, inode).map(|all| !all.is_empty()))?
             || inode.as_ref().is_some_and(|inode| inode.open_end().is_some());
         // A path that cannot be told is no reason to stop: names may be what is wrong.
         let path = match read(&state, SessionId::default(), &ReadOp::Path(id), Space::default()) {

@@ -3,9 +3,10 @@
 //! Pure bookkeeping with time as an argument, in milliseconds of the server's monotonic clock.
 
 use super::inquiries::Inquiries;
-use super::leases::Leases;
+use super::lease::Leases;
 use crate::state::planner::Positions;
 use crate::state::record::{Session, SessionKind};
+use protocol::lease::HORIZON_MS;
 use protocol::map::{ClusterMap, DataServerInfo};
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
 use protocol::replication::Holding;
@@ -91,7 +92,7 @@ pub struct LeaderMemory {
     pub emptied: BTreeMap<DataServerId, u64>,
     /// Since when data servers are down.
     pub down_since: BTreeMap<DataServerId, u64>,
-    /// What clients may remember.
+    /// What clients may cache.
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
     last_tick: u64,
@@ -105,8 +106,9 @@ impl LeaderMemory {
             let silent = if mutant!("new-leader-counts-its-absence") { session.timeout_ms } else { 0 };
             memory.add(now.saturating_sub(u64::from(silent)), id, session);
         }
-        let has_clients = memory.clocks.values().any(|clock| clock.session.kind == SessionKind::Client);
-        memory.leases = Leases::new(now, has_clients);
+        let clients = memory.clocks.iter().filter(|(_, clock)| clock.session.kind == SessionKind::Client);
+        let horizon = |clock: &Clock| now + HORIZON_MS.min(clock.session.timeout_ms.into());
+        memory.leases = Leases::inheriting(clients.map(|(id, clock)| (*id, horizon(clock))));
         memory
     }
 

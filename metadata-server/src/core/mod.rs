@@ -7,6 +7,7 @@
 //! ```text
 //! handle_connected(client, identity, address)     handle_disconnected(client)
 //! handle_request(client, token, request)          answered by Output::Reply with the same token, exactly once
+//! handle_call(client, token, call)                answered by Action::Answer likewise
 //! handle_tick()                                   next_deadline() -> Option<u64>
 //! handle_applied(zxid, txn)                       \
 //! handle_lost_proposals()                          |  the quorum's callbacks, as in
@@ -14,13 +15,13 @@
 //! handle_read_ready(number)                       /
 //! handle_trimmed(number, result)                  an Output::Trim was carried out, or not
 //! checkpoint() checkpointed(disk) install(disk)   the state's bottom layer
-//! poll_output() -> Option<Output>                 until None after every other call
+//! poll_action() -> Option<Action>                 until None after every other call
 //! ```
 //!
 //! | module | what |
 //! |---|---|
 //! | `flow` | how a request goes on: what it waits for, what comes then |
-//! | `dispatch` | who may ask what; the first step of every request |
+//! | `dispatch`, `call` | who may ask what; the first step of every request |
 //! | `session`, `change`, `data_server`, `status` | the other steps |
 //! | `proposal` | transactions made and proposed |
 //! | `role` | what a change of role, and an applied transaction, mean |
@@ -31,7 +32,7 @@
 //! | `purge` | which objects are to be cut next |
 //! | `room` | what may still be made when the disk is nearly full |
 //! | [`leader`] | what a leader knows beyond the replicated state |
-//! | `leases` | how long clients may remember attributes and names |
+//! | `lease` | read leases, their recalls, and the calls that wait for a lease |
 //!
 //! # When an answer leaves
 //!
@@ -44,6 +45,7 @@
 mod background;
 mod balance;
 mod broadcast;
+mod call;
 mod change;
 mod data_server;
 mod dispatch;
@@ -51,7 +53,7 @@ mod flow;
 mod fsck;
 mod inquiries;
 pub mod leader;
-mod leases;
+mod lease;
 mod membership;
 mod proposal;
 mod purge;
@@ -64,6 +66,7 @@ mod status;
 
 pub(crate) use broadcast::refusals;
 pub use broadcast::{AtPeer, Broadcast};
+pub use lease::LEASES_MAX_DEFAULT;
 pub use purge::{Trim, TrimFailed, UNDER_WAY_MAX};
 
 use crate::state::key::Key;
@@ -72,6 +75,7 @@ use crate::state::machine::Machine;
 use background::Planner;
 use flow::{Asker, Step};
 use leader::LeaderMemory;
+use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::identity::{ClusterId, PeerIdentity};
 use protocol::meta::{MetaRequest, MetaResponse, Push};
@@ -165,6 +169,29 @@ pub enum Output<T> {
     Fatal(String),
 }
 
+/// One thing to do, for a driver that also hands in [`Call`]s.
+#[derive(Debug)]
+#[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
+pub enum Action<T> {
+    /// Anything that does not concern calls.
+    Output(Output<T>),
+    /// Answer the call that came with `token`.
+    Answer {
+        /// As it was handed in.
+        token: T,
+        /// The answer.
+        response: Response,
+    },
+    /// As [`Output::Push`], to a connection that makes calls.
+    Notice {
+        /// To whom.
+        client: ClientId,
+        /// What.
+        notice: Notice,
+    },
+}
+
 /// A connection of a client, data server or administrator.
 #[derive(Debug)]
 struct Client {
@@ -174,6 +201,8 @@ struct Client {
     session: Option<SessionId>,
     /// It wants every change of the map.
     is_subscribed: bool,
+    /// It has made a [`Call`], and gets pushes as notices.
+    makes_calls: bool,
     /// Requests that its certificate does not allow.
     refused: Cell<u64>,
 }
@@ -207,7 +236,8 @@ pub struct Core<D, T> {
     /// Of the committed secret, once there is one: it never changes then.
     tickets: Option<TicketKey>,
     is_failed: bool,
-    outputs: VecDeque<Output<T>>,
+    leases_max: usize,
+    outputs: VecDeque<Action<T>>,
 }
 
 /// One call into the core: what happens happens now, with this quorum.
@@ -215,6 +245,8 @@ struct Turn<'a, D, T> {
     core: &'a mut Core<D, T>,
     quorum: &'a mut dyn Broadcast,
     now: Now,
+    /// The lease that the request at hand was refused for.
+    blocked: Option<lease::Blocked>,
 }
 
 impl<D: Disk, T> Core<D, T> {
@@ -242,13 +274,38 @@ impl<D: Disk, T> Core<D, T> {
             room: Room::default(),
             tickets: None,
             is_failed: false,
+            leases_max: LEASES_MAX_DEFAULT,
             outputs: VecDeque::new(),
         })
     }
 
+    /// Limits the read leases of all sessions together, instead of [`LEASES_MAX_DEFAULT`].
+    pub fn set_leases_max(&mut self, leases: usize) {
+        self.leases_max = leases;
+    }
+
     /// The next thing to do.
-    pub fn poll_output(&mut self) -> Option<Output<T>> {
+    pub fn poll_action(&mut self) -> Option<Action<T>> {
         self.outputs.pop_front()
+    }
+
+    /// The next thing to do, for a driver that never calls [`handle_call`](Self::handle_call).
+    pub fn poll_output(&mut self) -> Option<Output<T>> {
+        std::iter::from_fn(|| self.poll_action()).find_map(|action| match action {
+            Action::Output(output) => Some(output),
+            Action::Answer { .. } | Action::Notice { .. } => None,
+        })
+    }
+
+    fn emit(&mut self, output: Output<T>) {
+        self.outputs.push_back(Action::Output(output));
+    }
+
+    fn push(&mut self, client: ClientId, push: Push) {
+        self.outputs.push_back(match self.clients.get(&client) {
+            Some(Client { makes_calls: true, .. }) => Action::Notice { client, notice: Notice::Meta(push) },
+            _ => Action::Output(Output::Push { client, push }),
+        });
     }
 
     /// When [`handle_tick`](Self::handle_tick) is due, in [`Now::ms`]; `None` while there is nothing to wait for.
@@ -256,7 +313,12 @@ impl<D: Disk, T> Core<D, T> {
         if self.is_failed {
             return None;
         }
-        let leader = [Some(self.tick_at), self.planner.next_deadline(), self.purger.next_deadline()];
+        let leader = [
+            Some(self.tick_at),
+            self.planner.next_deadline(),
+            self.purger.next_deadline(),
+            self.leader.leases.next_deadline(),
+        ];
         let leader = leader.into_iter().flatten().min().filter(|_| self.is_leader());
         let behind = self.behind.front().map(Behind::gives_up_at);
         [leader, behind].into_iter().flatten().min()
@@ -299,7 +361,14 @@ impl<D: Disk, T> Core<D, T> {
     pub fn handle_connected(&mut self, client: ClientId, peer: Arc<PeerIdentity>, address: SocketAddr) {
         self.clients.insert(
             client,
-            Client { peer, address, session: None, is_subscribed: false, refused: Cell::new(0) },
+            Client {
+                peer,
+                address,
+                session: None,
+                is_subscribed: false,
+                makes_calls: false,
+                refused: Cell::new(0),
+            },
         );
     }
 
@@ -325,12 +394,33 @@ impl<D: Disk, T> Core<D, T> {
         quorum: &mut impl Broadcast,
         now: Now,
     ) {
-        let asker = Asker::Client { client, token };
+        let asker = Asker::Client { client, token, is_call: false };
         if self.is_failed {
             return self.turn(quorum, now).refuse(asker);
         }
         let mut turn = self.turn(quorum, now);
         let next = turn.begin(client, request);
+        turn.go_on(asker, next);
+    }
+
+    /// As [`handle_request`](Self::handle_request), for a call. From now on the connection gets pushes as notices.
+    pub fn handle_call(
+        &mut self,
+        client: ClientId,
+        token: T,
+        call: Call,
+        quorum: &mut impl Broadcast,
+        now: Now,
+    ) {
+        let asker = Asker::Client { client, token, is_call: true };
+        if self.is_failed {
+            return self.turn(quorum, now).refuse(asker);
+        }
+        if let Some(client) = self.clients.get_mut(&client) {
+            client.makes_calls = true;
+        }
+        let mut turn = self.turn(quorum, now);
+        let next = turn.begin_call(client, call);
         turn.go_on(asker, next);
     }
 
@@ -429,7 +519,7 @@ impl<D: Disk, T> Core<D, T> {
     pub fn fail(&mut self, why: String) {
         if !self.is_failed {
             self.is_failed = true;
-            self.outputs.push_back(Output::Fatal(why));
+            self.emit(Output::Fatal(why));
         }
     }
 
@@ -443,6 +533,6 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     fn turn<'a>(&'a mut self, quorum: &'a mut dyn Broadcast, now: Now) -> Turn<'a, D, T> {
-        Turn { core: self, quorum, now }
+        Turn { core: self, quorum, now, blocked: None }
     }
 }

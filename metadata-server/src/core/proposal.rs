@@ -1,7 +1,8 @@
 //! Transactions made and proposed.
 
+use super::Turn;
 use super::flow::{Flow, Next, Step};
-use super::{Output, Turn};
+use super::lease::Effects;
 use crate::state::layers::{Disk, growth};
 use crate::state::prep::{Prep, PrepError};
 use crate::state::txn::Txn;
@@ -27,21 +28,44 @@ impl<D: Disk, T> Turn<'_, D, T> {
         &mut self,
         decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
     ) -> (Zxid, Result<V, MetaError>) {
+        let (zxid, result) = self.propose_for(None, decide);
+        (zxid, result.map(|(value, _)| value))
+    }
+
+    /// As [`propose`](Self::propose), for a session whose own read leases are not in the way. Other sessions' are
+    /// recalled, and the result is then *busy*.
+    pub(super) fn propose_for<V>(
+        &mut self,
+        asking: Option<SessionId>,
+        decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
+    ) -> (Zxid, Result<(V, Effects), MetaError>) {
         let before = self.core.last_proposed;
+        self.blocked = None;
         match self.core.machine.prepare(self.now.wall, decide) {
-            Ok((txn, value)) => match self.submit(txn) {
-                Ok(zxid) => (zxid, Ok(value)),
+            Ok((txn, value)) => match self.submit_unless_leased(asking, txn) {
+                Ok((zxid, effects)) => (zxid, Ok((value, effects))),
                 Err(error) => (before, Err(error)),
             },
             Err((PrepError::Refused(error), pushes)) => {
                 let is_recall =
                     |p: &Push| matches!(p, Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_));
-                let recalls = pushes.into_iter().filter(|(_, p)| is_recall(p));
-                self.send_pushes(recalls);
+                self.recall_writers(pushes.into_iter().filter(|(_, p)| is_recall(p)));
                 (before, Err(error))
             }
             Err((PrepError::Store(error), _)) => (before, Err(self.core.store_failed(&error))),
         }
+    }
+
+    fn submit_unless_leased(
+        &mut self,
+        asking: Option<SessionId>,
+        txn: Txn,
+    ) -> Result<(Zxid, Effects), MetaError> {
+        let effects = self.clear_leases(asking, &txn.writes)?;
+        let unblocked = self.unblocked_by(&txn.writes, &effects)?;
+        let zxid = self.submit(txn)?;
+        self.note_proposal(zxid, asking, &effects, unblocked);
+        Ok((zxid, effects))
     }
 
     fn submit(&mut self, txn: Txn) -> Result<Zxid, MetaError> {
@@ -87,7 +111,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn send_pushes(&mut self, pushes: impl IntoIterator<Item = (SessionId, Push)>) {
         for (session, push) in pushes {
             if let Some(client) = self.core.attached.get(&session) {
-                self.core.outputs.push_back(Output::Push { client: *client, push });
+                self.core.push(*client, push);
             }
         }
     }

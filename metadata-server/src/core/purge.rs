@@ -167,7 +167,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     purger.next_number += 1;
                     let number = purger.next_number;
                     purger.under_way.insert(number, item);
-                    self.core.outputs.push_back(Output::Trim(Trim { number, requests }));
+                    self.core.emit(Output::Trim(Trim { number, requests }));
                 }
                 Err(why) => {
                     tracing::debug!("objects of inode {} come later: {why}", item.inode());

@@ -2,7 +2,7 @@
 
 use super::flow::Asker;
 use super::leader::LeaderMemory;
-use super::{Core, Now, Output, Turn};
+use super::{Action, Core, Now, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::machine::Applied;
@@ -10,6 +10,7 @@ use crate::state::open::OpenTable;
 use crate::state::prep::load;
 use crate::state::record::{Session, SessionKind};
 use protocol::SessionId;
+use protocol::call::Notice;
 use protocol::identity;
 use protocol::map::MapDelta;
 use protocol::meta::{MetaError, Push};
@@ -40,6 +41,9 @@ impl<D: Disk, T> Core<D, T> {
             let rows = self.machine.committed().scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
             clock.replies = rows.iter().filter_map(|(k, _)| key::number_at(k, 9)).collect();
         }
+        // Changes wait for every session to reassert its leases, also for idle ones.
+        let callers = self.clients.iter().filter(|(_, client)| client.makes_calls);
+        self.outputs.extend(callers.map(|(id, _)| Action::Notice { client: *id, notice: Notice::Leading }));
         self.tick_at = now.ms;
         self.planner.begin();
         self.purger.begin();
@@ -74,14 +78,14 @@ impl<D: Disk, T> Core<D, T> {
         // Other metadata servers elect a leader over theirs.
         let others = self.clients.iter().filter(|(_, c)| c.peer.role != identity::Role::Metadata);
         let why = "this metadata server does not lead any more";
-        self.outputs.extend(others.map(|(client, _)| Output::Close { client: *client, why }));
+        self.outputs.extend(others.map(|(client, _)| Action::Output(Output::Close { client: *client, why })));
     }
 
     fn give_up(&mut self, askers: impl IntoIterator<Item = Asker<T>>) {
         for asker in askers {
-            if let Asker::Client { token, .. } = asker {
+            if let Asker::Client { token, is_call, .. } = asker {
                 let error = MetaError::NotLeader { leader: None };
-                self.reply(token, Err(error));
+                self.answer(token, is_call, Err(error));
             }
         }
     }
@@ -91,10 +95,11 @@ impl<D: Disk, T> Core<D, T> {
         // Data servers alone turn away whom it blocks, and thousands may be on the list.
         let others = MapDelta { blocked: None, ..delta.clone() };
         let subscribed = self.clients.iter().filter(|(_, c)| c.is_subscribed);
-        self.outputs.extend(subscribed.map(|(id, client)| {
-            let delta = if client.peer.role == identity::Role::Data { delta } else { &others };
-            Output::Push { client: *id, push: Push::Map(delta.clone()) }
-        }));
+        let subscribed: Vec<_> = subscribed.map(|(id, client)| (*id, client.peer.role)).collect();
+        for (client, role) in subscribed {
+            let delta = if role == identity::Role::Data { delta } else { &others };
+            self.push(client, Push::Map(delta.clone()));
+        }
     }
 
     /// Keeps the session clocks in step with the committed sessions.
@@ -131,9 +136,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.is_leader() {
             self.core.update_clocks(&applied.sessions, self.now)?;
             self.send_pushes(applied.pushes);
-            for id in applied.sessions.iter().filter(|id| !self.core.leader.clocks.contains_key(id)) {
-                self.core.attached.remove(id);
+            for id in &applied.sessions {
+                if !self.core.leader.clocks.contains_key(id) {
+                    self.core.attached.remove(id);
+                    self.reset_leases(*id, false);
+                }
             }
+            self.wake_applied();
         }
         if let Some(delta) = applied.map {
             self.core.publish_map(&delta);

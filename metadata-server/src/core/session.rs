@@ -59,6 +59,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return self.settle(Step::Say(Err(MetaError::SessionExpired)));
         }
         self.bind(client, *session);
+        self.reset_leases(*session, self.core.clients.get(&client).is_some_and(|client| client.makes_calls));
         let unseen = self.core.machine.prepare(self.now.wall, |prep| prep.opened_by_replies(*session));
         let unseen = unseen.map(|(_, unseen)| unseen).unwrap_or_default();
         self.core.machine.open.assert_all(*session, open, unseen);
@@ -89,7 +90,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && self.core.clients.contains_key(&old)
         {
             let why = "the session was attached by a newer connection";
-            self.core.outputs.push_back(Output::Close { client: old, why });
+            self.core.emit(Output::Close { client: old, why });
         }
     }
 

@@ -22,6 +22,7 @@
 //! | 10 | what a session owns | session, kind, id | – |
 //! | 11 | sessions that ended and own something yet | session | – |
 //! | 12 | files whose end data servers have to be asked for | inode | – |
+//! | 13 | shared-write leases | inode, session | – |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -72,6 +73,8 @@ tables! {
     ENDING = 0x11,
     /// inode
     MEASURE = 0x12,
+    /// inode, session
+    WRITER = 0x13,
 }
 
 /// Kinds of [`MAP`] keys.
@@ -109,6 +112,8 @@ pub const OWNED_HOLD: u8 = 1;
 pub const OWNED_PIN: u8 = 2;
 /// A lock or a wait for one.
 pub const OWNED_LOCK: u8 = 3;
+/// A shared-write lease.
+pub(crate) const OWNED_WRITER: u8 = 4;
 
 fn table1(table: u8, a: u64) -> Key {
     let mut key = Vec::with_capacity(32);
@@ -173,6 +178,16 @@ pub fn inline(inode: InodeId) -> Key {
 /// Key of the right to change a file's size.
 pub fn hold(inode: InodeId) -> Key {
     table1(HOLD, inode.0)
+}
+
+/// Key of a session's shared-write lease on a file.
+pub(crate) fn writer(inode: InodeId, session: SessionId) -> Key {
+    table2(WRITER, inode.0, session.0)
+}
+
+/// Key that says that a session has a shared-write lease.
+pub(crate) fn owned_writer(session: SessionId, inode: InodeId) -> Key {
+    owned(session, OWNED_WRITER, &inode.0.to_be_bytes())
 }
 
 /// Key of a session's pin on an unlinked inode.

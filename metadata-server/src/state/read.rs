@@ -80,14 +80,12 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
         ReadOp::Confirm { inode, known } => confirm(state, session, *inode, *known),
         ReadOp::Readlink(id) => readlink(state, *id),
         ReadOp::Readdir { inode, cookie, limit } => {
-            let Listing { entries, end, .. } = readdir(state, *inode, *cookie, *limit)?;
+            let (entries, end) = readdir(state, *inode, *cookie, *limit)?;
             Ok(MetaReply::Entries { entries, end })
         }
         ReadOp::SeeEntries { inode, cookie, limit } => {
-            let Listing { entries, deferred_by, end } = readdir(state, *inode, *cookie, *limit)?;
-            let is_settled = |by: Option<SessionId>| by.is_none_or(|holder| holder == session);
-            let are_leased = deferred_by.into_iter().map(is_settled).collect();
-            Ok(MetaReply::SeenEntries { entries, end, are_leased })
+            let (entries, end) = readdir(state, *inode, *cookie, *limit)?;
+            Ok(MetaReply::SeenEntries { entries, end, are_leased: Vec::new() })
         }
         ReadOp::Parent(id) => Ok(MetaReply::Entry(inode(state, inode(state, *id)?.parent)?.attr)),
         ReadOp::Getxattr { inode: id, name } => {
@@ -150,8 +148,27 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
     }
 }
 
-fn inode(state: &dyn View, id: InodeId) -> Result<Inode> {
+pub(crate) fn inode(state: &dyn View, id: InodeId) -> Result<Inode> {
     Ok(load(state, &key::inode(id))?.ok_or(Errno::ENOENT)?)
+}
+
+pub(crate) fn directory(state: &dyn View, id: InodeId) -> Result<Inode> {
+    Ok(Some(inode(state, id)?).filter(Inode::is_directory).ok_or(Errno::ENOTDIR)?)
+}
+
+/// Refuses attributes that another session may have changed under its exclusive lease.
+pub(crate) fn check_settled(inode: &Inode, session: SessionId) -> Result<()> {
+    settled(inode, session, MetaReply::Done).map(drop)
+}
+
+/// Refuses to confirm bytes of which another session may be writing parts.
+pub(crate) fn check_readable(inode: &Inode, session: SessionId) -> Result<()> {
+    if let Some(writer) = inode.sealed_by.filter(|writer| *writer != session)
+        && !mutant!("sealed-files-are-read")
+    {
+        return Err(ReadError::Sealed { writer, inode: inode.attr.inode });
+    }
+    check_settled(inode, session)
 }
 
 /// Files and directories name a pool, nothing else has bytes in one.
@@ -180,14 +197,12 @@ fn lookup(state: &dyn View, session: SessionId, parent: InodeId, name: &EntryNam
 
 /// What a directory has under a name.
 fn entry(state: &dyn View, parent: InodeId, name: &EntryName) -> Result<Option<Inode>> {
-    if !inode(state, parent)?.is_directory() {
-        return Err(Errno::ENOTDIR.into());
-    }
+    directory(state, parent)?;
     let dentry: Option<Dentry> = load(state, &key::dentry(parent, name))?;
     dentry.map(|dentry| inode(state, dentry.inode)).transpose()
 }
 
-/// Only the leader knows whether it may be remembered.
+/// Only calls are granted leases.
 fn seen(attr: Option<Attr>) -> MetaReply {
     MetaReply::Seen { attr, is_leased: false }
 }
@@ -209,13 +224,8 @@ fn ended(inode: &Inode, session: SessionId, reply: MetaReply) -> Result<MetaRepl
 /// The view, and how new a map has to be to have everything that was acknowledged before.
 fn confirm(state: &dyn View, session: SessionId, id: InodeId, known: u64) -> Result<MetaReply> {
     let inode = inode(state, id)?;
-    if let Some(writer) = inode.sealed_by.filter(|writer| *writer != session)
-        && !mutant!("sealed-files-are-read")
-    {
-        return Err(ReadError::Sealed { writer, inode: id });
-    }
-    let view = newer_view(state, &inode, known)?;
-    ended(&inode, session, confirmed(state, session, &inode, view)?)
+    check_readable(&inode, session)?;
+    Ok(confirmed(state, newer_view(state, &inode, known)?)?)
 }
 
 /// Whether a session may open the inode. One that lost its last name stays for those alone who had it open then: whoever else still
@@ -238,20 +248,12 @@ pub fn opened(
     }
     let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
     let view = data::view(state, &inode)?;
-    confirmed(state, session, &inode, Some(view)).map(Some)
+    confirmed(state, Some(view)).map(Some)
 }
 
-/// Who has the right to defer or has sealed it does not wait for leases, so nobody else gets one.
-fn confirmed(
-    state: &dyn View,
-    session: SessionId,
-    inode: &Inode,
-    view: Option<FileView>,
-) -> std::result::Result<MetaReply, StoreError> {
-    let is_used = [inode.deferred_by, inode.sealed_by].into_iter().flatten().any(|user| user != session);
-    let is_leased = !is_used || mutant!("views-are-leased-beside-their-writer");
+fn confirmed(state: &dyn View, view: Option<FileView>) -> std::result::Result<MetaReply, StoreError> {
     let map_epoch = load(state, &key::system("map_epoch"))?.unwrap_or_default();
-    Ok(MetaReply::Confirmed { view, is_leased, map_epoch })
+    Ok(MetaReply::Confirmed { view, is_leased: false, map_epoch })
 }
 
 /// The view, if it has another number than `known`.
@@ -267,33 +269,33 @@ fn readlink(state: &dyn View, id: InodeId) -> Result<MetaReply> {
     Ok(MetaReply::Bytes(state.get(&key::inline(id))?.unwrap_or_default().to_vec()))
 }
 
-struct Listing {
-    entries: Vec<DirEntry>,
-    /// Of each entry: who may have times or its size to commit.
-    deferred_by: Vec<Option<SessionId>>,
-    end: bool,
+fn readdir(state: &dyn View, id: InodeId, cookie: u64, limit: u32) -> Result<(Vec<DirEntry>, bool)> {
+    directory(state, id)?;
+    let (found, end) = entries(state, id, cookie, limit)?;
+    Ok((
+        found.into_iter().map(|(name, cookie, inode)| DirEntry { name, cookie, attr: inode.attr }).collect(),
+        end,
+    ))
 }
 
-fn readdir(state: &dyn View, id: InodeId, cookie: u64, limit: u32) -> Result<Listing> {
-    let directory = inode(state, id)?;
-    if !directory.is_directory() {
-        return Err(Errno::ENOTDIR.into());
-    }
+/// Name, cookie and inode of a directory entry.
+pub(crate) type Listed = (EntryName, u64, Inode);
+
+/// A directory's entries after `cookie`, and whether they are the last.
+pub(crate) fn entries(state: &dyn View, id: InodeId, cookie: u64, limit: u32) -> Result<(Vec<Listed>, bool)> {
     let limit = (limit as usize).clamp(1, READDIR_MAX);
     let from = key::order(id, cookie.saturating_add(1));
     let end = key::prefix_end(&key::prefix1(key::ORDER, id.0));
     let rows = state.scan(&from, &end, limit)?;
     let complete = rows.len() < limit;
-    let (mut entries, mut deferred_by) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
+    let mut entries = Vec::with_capacity(rows.len());
     for (row, name) in rows {
         let name = EntryName::new(name.to_vec()).map_err(|_| Errno::EIO)?;
         let dentry: Dentry = load(state, &key::dentry(id, &name))?.ok_or(Errno::EIO)?;
         let cookie = key::number_at(&row, 9).ok_or(Errno::EIO)?;
-        let inode = inode(state, dentry.inode)?;
-        entries.push(DirEntry { name, cookie, attr: inode.attr });
-        deferred_by.push(inode.deferred_by);
+        entries.push((name, cookie, inode(state, dentry.inode)?));
     }
-    Ok(Listing { entries, deferred_by, end: complete })
+    Ok((entries, complete))
 }
 
 fn path(state: &dyn View, mut id: InodeId) -> Result<MetaReply> {

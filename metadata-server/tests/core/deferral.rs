@@ -98,13 +98,18 @@ fn a_new_leader_knows_who_defers() {
 #[test]
 fn a_new_leader_refuses_no_settlement() {
     let mut scene = Scene::new();
-    scene.rig.take_over();
+    scene.rig.lead();
     scene.owner = scene.rig.attach(scene.owner, 1, &[]);
     scene.settle(true, false);
     let owner = scene.owner;
     let chmod =
         WriteOp::Setattr { inode: scene.inode, change: SetAttr { mode: Some(0), ..SetAttr::default() } };
-    assert_eq!(scene.rig.write(owner, 1, chmod), Err(MetaError::Busy), "others may remember the old mode");
+    scene.rig.write(owner, 1, chmod).expect("nobody else has a lease on its body");
+    assert_eq!(
+        scene.rig.write(owner, 1, unlink("f")),
+        Err(MetaError::Busy),
+        "others may have cached its name"
+    );
 }
 
 /// It may have overwritten something and cannot be asked.
@@ -145,22 +150,16 @@ fn the_right_is_not_taken_from_another_holder() {
     assert_eq!(scene.rig.pushed, [(scene.owner.connection, Push::RecallHold(scene.inode))]);
 }
 
-/// Its commits do not wait for leases.
+/// That is the exclusive lease, under which a write may have several parts.
 #[test]
-fn a_file_whose_times_are_deferred_is_leased_to_the_holder_only() {
+fn a_file_whose_times_are_deferred_is_opened_by_all_and_read_by_the_holder_only() {
     let mut scene = Scene::new();
-    scene.rig.quorum.has_lease = true;
-    scene.rig.ms += 1_000;
     let open = MetaRequest::OpenFile { inode: scene.inode, handle: 77 };
     let confirm = MetaRequest::Read(ReadOp::Confirm { inode: scene.inode, known: 0 });
-    for question in [open, confirm] {
-        for (who, expected) in [(scene.other, false), (scene.owner, true)] {
-            match scene.rig.answer(who.connection, question.clone()) {
-                Ok(MetaReply::Confirmed { view: Some(_), is_leased, .. }) => assert_eq!(is_leased, expected),
-                other => panic!("it may be read: {other:?}"),
-            }
-        }
-    }
+    assert!(scene.rig.answer(scene.other.connection, open).is_ok());
+    assert!(scene.rig.answer(scene.owner.connection, confirm.clone()).is_ok());
+    assert_eq!(scene.rig.answer(scene.other.connection, confirm), Err(MetaError::Busy));
+    assert_eq!(scene.questions(), 1);
 }
 
 /// A write into several objects is seen when all of it is there.
@@ -175,7 +174,8 @@ fn a_sealed_file_is_read_by_its_writer_alone_until_the_commit() {
             other => panic!("a question for the view was answered by {other:?}"),
         }
     };
-    let Ok(Some((before, 0))) = confirm(&mut scene, other, 0) else { panic!("nobody sealed it yet") };
+    scene.settle(false, true);
+    let Ok(Some((before, _))) = confirm(&mut scene, other, 0) else { panic!("it is not sealed") };
     let Ok(MetaReply::Held { view, .. }) = scene.rig.write(owner, 1, WriteOp::Seal(inode)) else {
         panic!("a view")
     };

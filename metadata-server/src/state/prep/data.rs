@@ -98,7 +98,7 @@ impl Prep<'_> {
     }
 
     /// Whoever read meanwhile finds another number.
-    fn note_seal(&self, inode: &mut Inode) {
+    pub(super) fn note_seal(&self, inode: &mut Inode) {
         inode.sealed_at = self.revision;
         inode.data_revision = self.revision;
     }

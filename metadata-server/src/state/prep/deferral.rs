@@ -9,6 +9,7 @@
 //! else reads the file or is told its size meanwhile. If the session ends, the data servers are asked
 //! ([`key::MEASURE`] is the queue), as what they acknowledged is there.
 
+use super::lease::writers;
 use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
@@ -19,7 +20,7 @@ use zab::mutant;
 
 impl Prep<'_> {
     pub(super) fn defer(&mut self, session: SessionId, id: InodeId) -> Result<MetaReply> {
-        if self.load::<SessionId>(&key::hold(id))?.is_some_and(|holder| holder != session) {
+        if writers(&self.draft, &self.file(id)?)?.iter().any(|writer| *writer != session) {
             return Err(MetaError::Busy.into());
         }
         if !self.file(id)?.chunked {
@@ -88,6 +89,7 @@ impl Prep<'_> {
         inode.attr.size += grown;
         inode.set_allocated(inode.allocated.saturating_add(grown.next_multiple_of(4096)));
         (inode.deferred_by, inode.reach) = (None, 0);
+        self.note_seal(&mut inode);
         self.touch(&mut inode);
         self.cover_size(&mut inode)?;
         self.cut_objects(&mut inode);
@@ -99,6 +101,8 @@ impl Prep<'_> {
     pub(super) fn take_deferral_back(&self, session: SessionId, inode: &mut Inode) {
         if inode.deferred_by == Some(session) {
             (inode.deferred_by, inode.reach) = (None, 0);
+            // A read that began meanwhile may have seen parts of a write.
+            self.note_seal(inode);
         }
     }
 

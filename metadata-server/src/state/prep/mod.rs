@@ -6,6 +6,7 @@
 pub(crate) mod balance;
 pub(crate) mod data;
 mod deferral;
+pub(crate) mod lease;
 pub(crate) mod lock;
 mod lost;
 mod map;

@@ -431,6 +431,7 @@ impl Prep<'_> {
         for (name, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.delete(name);
         }
+        self.drop_writers(&inode)?;
         let held = self.load::<SessionId>(&key::hold(id))?;
         if let Some(session) = held {
             self.draft.delete(key::hold(id));

@@ -84,7 +84,7 @@ impl Prep<'_> {
 
     /// Releases what a session owns, what others may wait for first. `false`: there is more.
     fn release_owned(&mut self, id: SessionId) -> Result<bool> {
-        for kind in [key::OWNED_LOCK, key::OWNED_HOLD, key::OWNED_PIN] {
+        for kind in [key::OWNED_LOCK, key::OWNED_HOLD, key::OWNED_WRITER, key::OWNED_PIN] {
             let is_forgotten = (kind == key::OWNED_LOCK && mutant!("expiry-leaves-locks"))
                 || (kind == key::OWNED_HOLD && mutant!("expiry-leaves-holds"))
                 || (kind == key::OWNED_PIN && mutant!("expiry-leaves-pins"));
@@ -102,6 +102,7 @@ impl Prep<'_> {
                 let (_, what) = key::parse_owned(&owned).ok_or(Errno::EIO)?;
                 match kind {
                     key::OWNED_HOLD => self.abandon_hold(id, inode_in(what)?)?,
+                    key::OWNED_WRITER => self.abandon_writer(id, inode_in(what)?)?,
                     key::OWNED_PIN => self.unpin(id, inode_in(what)?)?,
                     _ => {
                         let resource = key::parse_lock(what).ok_or(Errno::EIO)?;

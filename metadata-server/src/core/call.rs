@@ -1,0 +1,94 @@
+//! The first step of a [`Call`], and the last of a change.
+
+use super::change::Change;
+use super::flow::{Flow, Next, Step};
+use super::lease::{Effects, Fetching};
+use super::{ClientId, Turn};
+use crate::state::key;
+use crate::state::layers::{Disk, StoreError};
+use crate::state::prep::lease::write_mode;
+use crate::state::prep::{data, load};
+use crate::state::record::Inode;
+use protocol::call::{Call, Reply, Request};
+use protocol::lease::{WriteGrant, WriteMode};
+use protocol::meta::{MetaError, MetaReply, MetaRequest};
+use protocol::{InodeId, SessionId};
+
+/// A change that came as a call and was carried out.
+#[derive(Debug)]
+pub(super) struct Changed {
+    pub(super) session: SessionId,
+    pub(super) reply: MetaReply,
+    /// `None` if an earlier attempt executed it.
+    pub(super) effects: Option<Effects>,
+    /// The file whose write lease it changed.
+    pub(super) leased: Option<InodeId>,
+    /// The inode that it created.
+    pub(super) created: Option<InodeId>,
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn begin_call(&mut self, client: ClientId, call: Call) -> Flow {
+        let Call { request, ticket, .. } = call;
+        let request = match request {
+            Request::Meta(MetaRequest::ReadAt { .. } | MetaRequest::Backup | MetaRequest::BackupNext) => {
+                return Err(MetaError::Refused("backups and reads at a revision are not calls".into()));
+            }
+            Request::Meta(request) if !matches!(request, MetaRequest::Write { .. }) => {
+                return self.begin(client, request);
+            }
+            request => request,
+        };
+        if let Request::Meta(write) = &request {
+            self.authorize(client, write)?;
+        }
+        if !self.core.is_leader() {
+            return Err(self.not_leader());
+        }
+        // Only clients have sessions that may lease.
+        self.authorize(client, &MetaRequest::Attach { session: SessionId(0), nonce: 0, open: Vec::new() })?;
+        match request {
+            Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {
+                self.write(client, (sequence, low_water), Change::Called(&op, ticket))
+            }
+            Request::ChangeLease { sequence, low_water, change } => {
+                self.write(client, (sequence, low_water), Change::Lease(&change, ticket))
+            }
+            Request::Reassert(leases) => self.reassert(client, &leases),
+            Request::Renew { low_water } => {
+                self.session(client)?;
+                self.confirm(Step::Renew { low_water })
+            }
+            Request::Fetch(fetch) => self
+                .confirm_read(client, Step::Fetch(Box::new(Fetching { fetch, ticket, is_settled: false }))),
+            Request::Release(release) => self.release_leases(client, &release),
+            _ => Err(MetaError::Refused("this server does not know the request".into())),
+        }
+    }
+
+    /// The answer, with the leases that go with it.
+    pub(super) fn changed(&mut self, client: ClientId, changed: Changed) -> Flow {
+        let Changed { session, reply, effects, leased, created } = changed;
+        // A connection that no longer speaks for the session is granted nothing.
+        let update = match effects.filter(|_| self.session(client) == Ok(session)) {
+            Some(effects) => self.update(session, effects, created),
+            None => Ok(None),
+        };
+        let update = self.core.stored(update)?;
+        let Some(inode) = leased else { return Ok(Next::Answer(Reply::Changed(reply, update))) };
+        let grant = self.write_grant(session, inode);
+        Ok(Next::Answer(Reply::Leased(self.core.stored(grant)?, update)))
+    }
+
+    fn write_grant(&self, session: SessionId, id: InodeId) -> Result<WriteGrant, StoreError> {
+        let state = self.core.machine.committed();
+        let mut grant = WriteGrant::default();
+        grant.fence = load(&state, &key::system("fence"))?.unwrap_or_default();
+        if let Some(inode) = load::<Inode>(&state, &key::inode(id))? {
+            grant.mode = write_mode(&state, &inode, session)?;
+            grant.reach = if grant.mode == WriteMode::Exclusive { inode.reach } else { 0 };
+            grant.view = Some(data::view(&state, &inode)?);
+        }
+        Ok(grant)
+    }
+}

@@ -1,0 +1,101 @@
+//! Inodes on which a lease was recalled a moment ago: another one would only be recalled too. Pure.
+
+use protocol::lease::Parts;
+use protocol::{InodeId, SessionId};
+use std::collections::BTreeMap;
+
+/// For how many milliseconds a conflict counts.
+pub(super) const CONTENDED_MS: u64 = 1_000;
+/// Most inodes that are tracked; further conflicts are not.
+const INODES_MAX: usize = 65_536;
+
+/// Until when each kind of lease is withheld.
+#[derive(Clone, Copy, Debug, Default)]
+struct Mark {
+    name: u64,
+    body: u64,
+    exclusive: u64,
+    /// The session that changed it last.
+    author: Option<SessionId>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Contention {
+    marks: BTreeMap<InodeId, Mark>,
+    swept: u64,
+}
+
+impl Contention {
+    fn mark(&mut self, now: u64, inode: InodeId) -> Option<&mut Mark> {
+        if now >= self.swept + CONTENDED_MS {
+            self.swept = now;
+            self.marks.retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive));
+        }
+        let has_room = self.marks.len() < INODES_MAX || self.marks.contains_key(&inode);
+        has_room.then(|| self.marks.entry(inode).or_default())
+    }
+
+    /// A change had to recall these parts.
+    pub(super) fn note_recall(&mut self, now: u64, inode: InodeId, parts: Parts) {
+        let Some(mark) = self.mark(now, inode) else { return };
+        if parts.has(Parts::NAME) {
+            mark.name = now + CONTENDED_MS;
+        }
+        if parts.has(Parts::CONTENTS) {
+            mark.body = now + CONTENDED_MS;
+        }
+    }
+
+    /// An exclusive lease had to be downgraded.
+    pub(super) fn note_downgrade(&mut self, now: u64, inode: InodeId) {
+        if let Some(mark) = self.mark(now, inode) {
+            mark.exclusive = now + CONTENDED_MS;
+        }
+    }
+
+    /// An inode stays contended while sessions change it in turn.
+    pub(super) fn note_change(&mut self, now: u64, inode: InodeId, author: Option<SessionId>) {
+        if let Some(mark) = self.marks.get_mut(&inode).filter(|mark| now < mark.body && mark.author != author)
+        {
+            (mark.body, mark.author) = (now + CONTENDED_MS, author);
+        }
+    }
+
+    /// The parts of a read lease that are withheld.
+    pub(super) fn withheld(&self, now: u64, inode: InodeId) -> Parts {
+        let of = |mark: &Mark| Parts::NAME.only_if(now < mark.name) | Parts::BODY.only_if(now < mark.body);
+        self.marks.get(&inode).map_or(Parts::NONE, of)
+    }
+
+    /// Whether an exclusive lease is granted only to a session that cannot do without.
+    pub(super) fn is_shared(&self, now: u64, inode: InodeId) -> bool {
+        self.marks.get(&inode).is_some_and(|mark| now < mark.exclusive)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIRECTORY: InodeId = InodeId(7);
+
+    #[test]
+    fn contention_ends_unless_sessions_take_turns() {
+        let mut contention = Contention::default();
+        contention.note_recall(0, DIRECTORY, Parts::CONTENTS);
+        assert_eq!(contention.withheld(999, DIRECTORY), Parts::BODY, "its name is still leased");
+        for (now, author) in [(500, 1), (1400, 2), (2300, 2)] {
+            contention.note_change(now, DIRECTORY, Some(SessionId(author)));
+        }
+        assert_eq!([2399, 2400].map(|now| contention.withheld(now, DIRECTORY)), [Parts::BODY, Parts::NONE]);
+    }
+
+    #[test]
+    fn marks_are_bounded_and_swept() {
+        let mut contention = Contention::default();
+        (0..2 * INODES_MAX as u64).for_each(|inode| contention.note_downgrade(0, InodeId(inode)));
+        assert_eq!(contention.marks.len(), INODES_MAX);
+        contention.note_downgrade(CONTENDED_MS, DIRECTORY);
+        assert_eq!(contention.marks.len(), 1);
+    }
+}
