@@ -34,7 +34,7 @@ impl Network {
     pub(crate) fn candidates(&self, known: &[SocketAddr]) -> Vec<SocketAddr> {
         match self {
             Self::Quic(endpoint) => endpoint.candidates(known),
-            Self::Simulated(_) => known.to_vec(),
+            Self::Simulated(network) => [known, &network.resolved()].concat(),
         }
     }
 

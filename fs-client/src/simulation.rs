@@ -24,6 +24,8 @@ pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// Stands for the QUIC endpoint.
 pub trait Network {
+    /// What the names of the metadata servers resolve to.
+    fn resolved(&self) -> Vec<SocketAddr>;
     /// Opens a connection.
     fn connect(&self, address: SocketAddr) -> LocalFuture<Result<Rc<dyn Connection>, TransportError>>;
 }

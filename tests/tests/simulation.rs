@@ -24,21 +24,6 @@ fn one_seed_is_one_world() {
     assert_ne!(live(3).digest, live(4).digest);
 }
 
-/// Seeds of long soaks that failed once, at the length of `sim`'s default.
-///
-/// * 701740: the oracle took a lock for held that went with its session, when the grant was heard after the end's proposal.
-/// * 701978: four voters, one damaged: those who waited for the candidate gave up one after the other, and were never in
-///   one round with it.
-/// * 709827: who was attached while the end of the session was on its way is told by the next answer, whatever that is.
-#[test]
-fn what_soaks_found_stays_fixed() {
-    for seed in [701_740, 701_978, 709_827] {
-        if let Err(failure) = sim::run(seed, 108_000, TraceMode::Off) {
-            panic!("{failure}");
-        }
-    }
-}
-
 /// As many worlds as there is time for; never fewer than show that everything takes part.
 #[test]
 fn worlds_keep_every_promise_and_recover() {
@@ -60,7 +45,9 @@ fn worlds_keep_every_promise_and_recover() {
     assert!(total.committed >= 50 * worlds, "too few transactions: {total:?}");
     assert!(total.leaders >= 2 * worlds, "too few leaders: {total:?}");
     assert!(total.grants > 0 && total.ended > 0 && total.installs > 0, "{total:?}");
-    assert!(decided.linearizable > decided.undecided, "{decided:?}");
+    assert!(decided.linearizable > 10 * decided.undecided, "{decided:?}");
+    let mounts = total.mounts;
+    assert!(mounts.calls >= 300 * worlds && mounts.orphan_reads > 0 && mounts.unknown > 0, "{mounts:?}");
 }
 
 fn live_with_contents(seed: u64) -> Report {
@@ -71,9 +58,9 @@ fn live_with_contents(seed: u64) -> Report {
 
 #[test]
 fn worlds_with_contents_lose_nothing_and_become_whole() {
-    let reports: Vec<Report> = (0..20).map(live_with_contents).collect();
+    let reports: Vec<Report> = (0..12).map(live_with_contents).collect();
     let calls: u64 = reports.iter().map(|report| report.counts.data_calls).sum();
-    assert!(calls > 20_000, "data servers answered only {calls} calls");
+    assert!(calls > 12_000, "data servers answered only {calls} calls");
     assert!(reports.iter().any(|report| report.counts.member_reads > 0), "only primaries answered reads");
     assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
-use cluster_tests::sim::{self, Counts, Decided, TraceMode};
+use cluster_tests::sim::{self, Counts, Decided, MountCounts, TraceMode};
 
 /// Simulates whole metadata clusters from a seed: one seed is one world.
 #[derive(Debug, Parser)]
@@ -141,16 +141,19 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         total.changes
     );
     println!(
-        "{} answers, {} locks granted, {} times deferred, {} looks from memory, {} sessions ended, {} trims; histories: {} linearizable, {} undecided, {} calls",
+        "{} answers, {} locks granted, {} sessions ended, {} trims; histories: {} linearizable, {} undecided, {} calls",
         total.answers,
         total.grants,
-        total.deferred,
-        total.remembered,
         total.ended,
         total.trims,
         decided.linearizable,
         decided.undecided,
         decided.calls
+    );
+    let MountCounts { calls, cache_hits, invalidations, orphan_reads, unknown } = total.mounts;
+    println!(
+        "mounts: {calls} system calls, {cache_hits} hits in kernel caches, {invalidations} invalidations, {orphan_reads} reads of \
+         unlinked files, {unknown} changes without a result"
     );
     if total.data_calls > 0 {
         println!(

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push, WriteOp};
-use protocol::{InodeId, SessionId};
+use protocol::SessionId;
+use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use zab::PeerId;
 
-use super::contents::{BlockClient, ChunkServer, FileOwner, Parcel};
+use super::contents::{BlockClient, ChunkServer, Parcel};
 use super::data_server::DataServer;
 use super::oracle::Oracle;
-use super::program::{Ask, Locks, Outcome, Private, Registers, Scene};
+use super::program::{Ask, Locks, Outcome, Registers, Scene};
 use super::reader::Reader;
-use super::times::Times;
 use crate::simulation::rng::Rng;
 
 /// What an actor wants done.
@@ -45,7 +44,6 @@ pub(crate) enum Actor {
     /// In the place of `Data` where there are contents.
     Chunks(Box<ChunkServer>),
     Blocks(Box<BlockClient>),
-    Owner(Box<FileOwner>),
 }
 
 impl Actor {
@@ -56,10 +54,6 @@ impl Actor {
             Actor::Chunks(server) => server.tick(stage),
             Actor::Blocks(client) => {
                 client.tick(stage);
-                Ok(())
-            }
-            Actor::Owner(owner) => {
-                owner.tick(stage);
                 Ok(())
             }
             Actor::Reader(reader) => {
@@ -81,7 +75,6 @@ impl Actor {
             Actor::Reader(reader) => reader.answered(call, response, stage),
             Actor::Chunks(server) => server.answered(call, response, stage),
             Actor::Blocks(client) => client.answered(call, response, stage),
-            Actor::Owner(owner) => owner.answered(call, response, stage),
         }
     }
 
@@ -91,7 +84,6 @@ impl Actor {
             Actor::Chunks(server) => return server.pushed(push, stage),
             Actor::Data(server) => server.pushed(push),
             Actor::Blocks(client) => client.session.pushed(push),
-            Actor::Owner(owner) => owner.session.pushed(push),
             Actor::Reader(_) => {}
         }
         Ok(())
@@ -105,7 +97,6 @@ impl Actor {
             Actor::Reader(reader) => reader.lost(stage),
             Actor::Chunks(server) => server.link.lost(stage),
             Actor::Blocks(client) => client.session.link.lost(stage),
-            Actor::Owner(owner) => owner.session.link.lost(stage),
         }
     }
 
@@ -117,7 +108,6 @@ impl Actor {
             Actor::Reader(reader) => reader.wakes_at(),
             Actor::Chunks(server) => server.wakes_at(),
             Actor::Blocks(client) => client.wakes_at(),
-            Actor::Owner(owner) => owner.wakes_at(),
         }
     }
 }
@@ -179,9 +169,8 @@ impl Link {
     }
 }
 
-/// Programs of a client, and where their calls are. The last one only settles times, whatever the others wait for.
-const PROGRAMS: usize = 5;
-const SETTLER: usize = 4;
+/// Programs of a client: registers and locks.
+const PROGRAMS: usize = 2;
 
 struct Work {
     ask: Ask,
@@ -192,7 +181,7 @@ struct Work {
     send_at: u64,
 }
 
-/// A client with one session at a time.
+/// A client of the plain protocol, with one session at a time. Unlike a mount it may stay with a deposed leader for long.
 pub(crate) struct Client {
     pub(crate) id: u32,
     /// Milliseconds that its clock counts in 1,000.
@@ -210,10 +199,6 @@ pub(crate) struct Client {
     told_low_water: u64,
     registers: Registers,
     locks: Locks,
-    private: Private,
-    times: Times,
-    /// Until then the session has surely not ended, by this client's clock and with its margin.
-    valid_until: u64,
     work: [Option<Work>; PROGRAMS],
     next_at: [u64; PROGRAMS],
     think_ms: u64,
@@ -236,9 +221,6 @@ impl Client {
             told_low_water: 0,
             registers: Registers::default(),
             locks: Locks::default(),
-            private: Private::default(),
-            times: Times::default(),
-            valid_until: 0,
             work: [const { None }; PROGRAMS],
             next_at: [0; PROGRAMS],
             think_ms,
@@ -259,16 +241,6 @@ impl Client {
         u64::from(self.timeout_ms)
     }
 
-    /// The inode that it has open and that has no name any more.
-    pub(crate) fn pinned(&self) -> Option<(InodeId, SessionId)> {
-        Some((self.private.nameless()?, self.session?))
-    }
-
-    /// The files whose sizes are its alone.
-    pub(crate) fn held(&self) -> impl Iterator<Item = InodeId> {
-        self.private.held().into_iter().chain(self.times.held())
-    }
-
     pub(crate) fn describe(&self) -> String {
         let asks: Vec<String> =
             self.work.iter().flatten().map(|w| format!("{:?} as {:?}", w.ask, w.sequence)).collect();
@@ -280,15 +252,10 @@ impl Client {
         )
     }
 
-    fn scene<'a>(
-        id: u32,
-        (session, valid_until): (Option<SessionId>, u64),
-        stage: &'a mut Stage<'_>,
-    ) -> Scene<'a> {
+    fn scene<'a>(id: u32, session: Option<SessionId>, stage: &'a mut Stage<'_>) -> Scene<'a> {
         Scene {
             client: id,
             session: session.unwrap_or_default(),
-            valid_until,
             time: stage.time,
             rng: stage.rng,
             oracle: stage.oracle,
@@ -309,8 +276,6 @@ impl Client {
                 at = match work {
                     Some(work) if work.call.is_none() => at.min(work.send_at),
                     Some(_) => at,
-                    None if index == SETTLER && self.times.has_settlement() => 0,
-                    None if index == SETTLER => at,
                     None if index == 1 => at.min(self.locks.wakes_at().unwrap_or(self.next_at[1])),
                     None => at.min(self.next_at[index]),
                 };
@@ -335,8 +300,6 @@ impl Client {
                 let call = self.link.send(MetaRequest::Heartbeat { low_water }, stage);
                 self.session_call = Some((call, stage.time));
             }
-            let mut scene = Self::scene(self.id, (self.session, self.valid_until), stage);
-            self.times.glance(&mut scene)?;
             self.find_work(stage);
             self.send_work(stage);
         }
@@ -350,7 +313,7 @@ impl Client {
             work.call = None;
         }
         let request = match self.session {
-            Some(session) => MetaRequest::Attach { session, nonce: self.nonce, open: self.private.open() },
+            Some(session) => MetaRequest::Attach { session, nonce: self.nonce, open: Vec::new() },
             None => {
                 if self.nonce == 0 {
                     self.nonce = u128::from(stage.rng.next()) << 32 | u128::from(self.id);
@@ -373,13 +336,10 @@ impl Client {
                 continue;
             }
             let is_due = self.next_at[index] <= stage.time;
-            let mut scene = Self::scene(self.id, (self.session, self.valid_until), stage);
+            let mut scene = Self::scene(self.id, self.session, stage);
             let ask = match index {
                 0 if is_due => self.registers.next(&mut scene),
                 1 if is_due || self.locks.wakes_at().is_some() => self.locks.next(&mut scene),
-                2 if is_due => self.private.next(&mut scene),
-                3 if is_due => self.times.next(&mut scene),
-                SETTLER => self.times.next_settlement(),
                 _ => None,
             };
             match ask {
@@ -416,9 +376,6 @@ impl Client {
                     MetaRequest::Write { sequence, low_water, op: op.clone() }
                 }
                 (Ask::Read(op), _) => MetaRequest::Read(op.clone()),
-                (Ask::Close(inode, handle), _) => {
-                    MetaRequest::CloseFile { inode: *inode, handle: *handle, release_hold: false }
-                }
                 (Ask::Write(_), None) => continue,
             };
             work.call = Some(self.link.send(request, stage));
@@ -469,7 +426,6 @@ impl Client {
                 self.is_attached = true;
                 let until = sent_at + u64::from(timeout_ms) * 1000 / self.rate;
                 stage.oracle.confirmed(session, until)?;
-                self.valid_until = sent_at + u64::from(timeout_ms) * 900 / self.rate;
                 self.heartbeat_at = stage.time + u64::from(timeout_ms) / 3;
                 self.tick(stage)
             }
@@ -487,10 +443,7 @@ impl Client {
         response: MetaResponse,
         stage: &mut Stage<'_>,
     ) -> Result<(), String> {
-        let is_try = matches!(&self.work[index], Some(Work { ask: Ask::Write(WriteOp::Defer(_)), .. }));
-        if matches!(response, Err(MetaError::Overloaded))
-            || (matches!(response, Err(MetaError::Busy)) && !is_try)
-        {
+        if matches!(response, Err(MetaError::Overloaded | MetaError::Busy)) {
             let again = stage.time + stage.rng.between(5, 100);
             if let Some(work) = &mut self.work[index] {
                 (work.call, work.send_at) = (None, again);
@@ -506,19 +459,13 @@ impl Client {
         self.work[index] = None;
         self.next_at[index] = stage.time + pause;
         self.completed += u64::from(!matches!(outcome, Outcome::Unknown));
-        let mut scene = Self::scene(self.id, (self.session, self.valid_until), stage);
+        let mut scene = Self::scene(self.id, self.session, stage);
         let result = match index {
             0 => self.registers.done(&mut scene, outcome).map(|again| {
                 let send_at = scene.time;
                 self.work[0] = again.map(|ask| Work { ask, sequence: None, call: None, send_at });
             }),
-            1 => self.locks.done(&mut scene, outcome),
-            3 => self.times.done(&mut scene, outcome).map(|next| {
-                let send_at = scene.time;
-                self.work[3] = next.map(|ask| Work { ask, sequence: None, call: None, send_at });
-            }),
-            SETTLER => self.times.settlement_done(outcome),
-            _ => self.private.done(outcome),
+            _ => self.locks.done(&mut scene, outcome),
         };
         result.map_err(|what| format!("client {}: {what}", self.id))
     }
@@ -534,9 +481,6 @@ impl Client {
             }
         }
         self.work = [const { None }; PROGRAMS];
-        self.valid_until = 0;
-        self.private.session_ended();
-        self.times.session_ended();
         self.locks.session_ended(self.id, self.session.unwrap_or_default(), stage.oracle);
         (self.session, self.nonce, self.is_attached, self.session_call) = (None, 0, false, None);
         (self.next_sequence, self.told_low_water) = (1, 0);
@@ -559,12 +503,7 @@ impl Client {
     }
 
     pub(crate) fn pushed(&mut self, push: &Push, stage: &mut Stage<'_>) -> Result<(), String> {
-        match push {
-            Push::Settle(inode) => self.times.asked(*inode),
-            Push::RecallHold(inode) => self.times.recalled(*inode),
-            _ => {}
-        }
-        let mut scene = Self::scene(self.id, (self.session, self.valid_until), stage);
+        let mut scene = Self::scene(self.id, self.session, stage);
         self.locks.pushed(&mut scene, push)?;
         self.tick(stage)
     }

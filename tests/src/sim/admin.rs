@@ -26,6 +26,11 @@ pub(crate) fn address(id: PeerId) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7000 + id.0 as u16))
 }
 
+/// Who listens there: a server that moves keeps its port, and answers at its old addresses too.
+pub(crate) fn server_at(address: SocketAddr) -> PeerId {
+    PeerId(u32::from(address.port()) - 7000)
+}
+
 impl World {
     /// One attempt, perhaps the end of the leader in the middle of it, and the appointment for the next.
     pub(crate) fn administer(&mut self) -> Result<(), String> {
@@ -46,9 +51,12 @@ impl World {
             2..6 if !observers.is_empty() => MetadataChange::Promote { id: id(self.rng.pick(&observers)) },
             6..8 => MetadataChange::Remove { id: id(self.rng.pick(&all)) },
             _ => {
-                let moved = SocketAddr::from(([127, 0, 0, 1], 8000 + self.rng.below(1000) as u16));
-                let address = self.rng.chance(100).then_some(moved);
-                MetadataChange::Replace { id: id(self.rng.pick(&all)), address }
+                let (replaced, mut moved) = (self.rng.pick(&all), None);
+                if self.rng.chance(100) {
+                    moved =
+                        Some(([127, 0, self.rng.between(1, 250) as u8, 1], address(replaced).port()).into());
+                }
+                MetadataChange::Replace { id: id(replaced), address: moved }
             }
         };
         if !self.is_sensible(&membership, &change) {

@@ -4,15 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata_server::core::Output as CoreOutput;
+use metadata_server::core::{Action, Output as CoreOutput};
 use metadata_server::quorum::stream::DiskOperation;
 use metadata_server::state::key;
 use metadata_server::state::layers::Writes;
 use metadata_server::state::txn::Txn as StateTxn;
-use protocol::SessionId;
+use protocol::call::Reply;
+use protocol::{SessionId, channel_kind};
 use zab::{Output, PeerId, Role, SnapshotDescriptor, Zxid};
 
 use super::admin::ADMINISTRATORS;
+use super::mounts::Inbound;
 use super::network::Packet;
 use super::server::{BootError, Image, Moment, Running, Token};
 use super::world::{Happening, World};
@@ -192,8 +194,8 @@ impl World {
             if let Some(output) = running.peer.poll_output() {
                 self.carry_out(id, running, moment, output)?;
                 self.note_proposals(id, running)?;
-            } else if let Some(output) = running.core.poll_output() {
-                self.carry_out_core(id, output)?;
+            } else if let Some(action) = running.core.poll_action() {
+                self.carry_out_action(id, action)?;
             } else {
                 break;
             }
@@ -348,6 +350,7 @@ impl World {
                 self.mix(known.value);
                 let time = self.time;
                 for session in ended_sessions(txn)? {
+                    self.mounts.session_ended(session, time);
                     self.oracle.session_ended(session, time)?;
                 }
             }
@@ -388,10 +391,33 @@ impl World {
         Ok(())
     }
 
+    fn carry_out_action(&mut self, id: PeerId, action: Action<Token>) -> Result<(), String> {
+        match action {
+            Action::Output(output) => return self.carry_out_core(id, output),
+            Action::Answer { token: (connection, call), response } => {
+                self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));
+                let renews_leases = matches!(response, Ok(Reply::Renewed(_)));
+                self.send_to_mount(connection, Inbound::answer(call, &response, renews_leases));
+            }
+            Action::Notice { client, notice } => {
+                self.log(|| format!("{id} notifies over {client}: {notice:?}"));
+                self.send_to_mount(client, Inbound::push(channel_kind::NOTICES, &notice));
+            }
+            _ => return Err(format!("{id} asks for an action that the simulation does not know")),
+        }
+        Ok(())
+    }
+
     fn carry_out_core(&mut self, id: PeerId, output: CoreOutput<Token>) -> Result<(), String> {
         match output {
             CoreOutput::Reply { token: (connection, _), response } if connection > ADMINISTRATORS => {
                 self.administrator_answered(&response);
+            }
+            CoreOutput::Reply { token: (connection, call), response } if self.is_mount_link(connection) => {
+                self.send_to_mount(connection, Inbound::answer(call, &response, false));
+            }
+            CoreOutput::Push { client, push } if self.is_mount_link(client) => {
+                self.send_to_mount(client, Inbound::push(channel_kind::PUSH, &push));
             }
             CoreOutput::Reply { token: (connection, call), response } => {
                 let response = Box::new(response);

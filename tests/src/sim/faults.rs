@@ -1,8 +1,6 @@
 //! Kinds of worlds, what goes wrong in them, and the two halves of a round: chaos under safety checks, then healing
 //! and the demand for liveness.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
@@ -23,7 +21,7 @@ use crate::simulation::invariants::Checker;
 use crate::simulation::rng::Rng;
 
 /// Simulated time in which a healed cluster must serve everybody and agree.
-const HEALING_MS: u64 = 60_000;
+pub(crate) const HEALING_MS: u64 = 60_000;
 
 /// What kind of world a seed stands for.
 #[derive(Clone, Debug)]
@@ -32,7 +30,9 @@ pub(crate) struct Shape {
     pub(crate) observers: u32,
     /// Directories are bound to ids by the peers themselves.
     pub(crate) is_unbound: bool,
+    /// Of the plain protocol.
     pub(crate) clients: u32,
+    pub(crate) mounts: usize,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -41,6 +41,8 @@ pub(crate) struct Shape {
     pub(crate) checkpoint_bytes: u64,
     /// Between two calls of a client's program.
     pub(crate) think_ms: u64,
+    /// The same for a process on a mount.
+    pub(crate) mount_think_ms: u64,
     pub(crate) chaos_ms: u64,
     pub(crate) fault_every_ms: u64,
     /// Administrators change who the servers are.
@@ -91,7 +93,8 @@ pub(crate) fn shape(seed: u64) -> Shape {
         voters: rng.pick(&[3, 3, 5]),
         observers: rng.pick(&[0, 0, 1, 2]),
         is_unbound: rng.chance(200),
-        clients: rng.between(2, 4) as u32,
+        clients: rng.between(2, 3) as u32,
+        mounts: rng.pick(&[2, 2, 3]),
         data_servers: rng.pick(&[0, 0, 3]),
         zab,
         weather,
@@ -99,6 +102,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         has_drift: rng.chance(500),
         checkpoint_bytes: rng.pick(&[2_000, 20_000, 200_000]),
         think_ms: rng.pick(&[50, 200, 800]),
+        mount_think_ms: rng.pick(&[100, 300, 800]),
         chaos_ms: rng.between(20_000, 120_000),
         fault_every_ms: rng.pick(&[500, 2_000, 6_000]),
         is_changing: rng.chance(500),
@@ -125,6 +129,7 @@ impl World {
         let start = self.time + 2_000;
         self.run_until(start)?;
         loop {
+            self.prepare_mounts()?;
             self.is_chaos = true;
             self.schedule_in(1, Happening::Fault);
             if self.shape.is_changing {
@@ -137,6 +142,8 @@ impl World {
                 self.demand_whole_groups()?;
             }
             self.demand_liveness()?;
+            self.demand_bounded_waits()?;
+            self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
             if self.time >= simulated_ms {
                 return Ok(());
@@ -152,6 +159,10 @@ impl World {
         self.counts.faults += 1;
         let wait = self.rng.between(1, 2 * self.shape.fault_every_ms);
         self.schedule_in(wait, Happening::Fault);
+        if self.rng.chance(200) {
+            self.mount_fault();
+            return Ok(());
+        }
         if let Some(losses) = self.shape.losses
             && self.rng.chance(750)
         {
@@ -279,7 +290,7 @@ impl World {
         self.server(leader).is_paused = true;
         let (pause, is_suspend) = (self.rng.between(5_000, 15_000), self.rng.chance(500));
         self.log(|| format!("{leader} freezes for {pause} ms"));
-        for actor in self.actors.keys().copied().collect::<Vec<_>>() {
+        for actor in self.parties() {
             if self.rng.chance(500) {
                 self.ids()
                     .into_iter()
@@ -301,6 +312,7 @@ impl World {
                 Actor::Client(client) => Some((client.id, client.timeout_ms())),
                 _ => None,
             })
+            .chain(self.mounts.session_timeouts())
             .collect();
         let (actor, timeout_ms) = self.rng.pick(&clients);
         self.log(|| format!("actor {actor} is brought to the brink"));
@@ -356,7 +368,7 @@ impl World {
     /// Half of the actors reach only `server`, the others everybody else: who asks a leader that was deposed meets
     /// those who ask its successor.
     fn split_actors(&mut self, server: PeerId) {
-        for actor in self.actors.keys().copied().collect::<Vec<_>>() {
+        for actor in self.parties() {
             let stays = self.rng.chance(500);
             for other in self.ids().into_iter().filter(|other| (*other == server) != stays) {
                 self.network.cut_off(actor, other);
@@ -366,7 +378,7 @@ impl World {
     }
 
     fn cut_off_actors(&mut self, server: PeerId) {
-        for actor in self.actors.keys().copied().collect::<Vec<_>>() {
+        for actor in self.parties() {
             if self.rng.chance(500) {
                 self.log(|| format!("actor {actor} no longer reaches {server}"));
                 self.network.cut_off(actor, server);
@@ -377,8 +389,7 @@ impl World {
 
     /// One client or data server reaches nobody, perhaps for so long that its session ends.
     fn cut_off_one_actor(&mut self) {
-        let actors: Vec<u32> = self.actors.keys().copied().collect();
-        let actor = self.rng.pick(&actors);
+        let actor = self.rng.pick(&self.parties());
         self.log(|| format!("actor {actor} no longer reaches anybody"));
         for server in self.ids() {
             self.network.cut_off(actor, server);
@@ -535,6 +546,10 @@ impl World {
             }
             self.wait(end, "not everybody was served")?;
         }
+        self.demand_rest(end)
+    }
+
+    fn demand_rest(&mut self, end: u64) -> Result<(), String> {
         self.is_busy_time = false;
         while let Some(what) = self.unrest()? {
             self.wait(end, &format!("there is no rest ({what})"))?;
@@ -548,7 +563,7 @@ impl World {
         Ok(())
     }
 
-    fn wait(&mut self, end: u64, what: &str) -> Result<(), String> {
+    pub(crate) fn wait(&mut self, end: u64, what: &str) -> Result<(), String> {
         if self.time >= end {
             let servers = self.servers.values().map(|server| {
                 server.running.as_ref().map_or(format!("{} is down", server.id), |r| r.peer.to_string())
@@ -557,7 +572,7 @@ impl World {
                 Actor::Client(client) => Some(client.describe()),
                 _ => None,
             });
-            let lines: Vec<String> = servers.chain(clients).collect();
+            let lines: Vec<String> = servers.chain(clients).chain(self.mounts.describe()).collect();
             return Err(format!("{what} within {HEALING_MS} ms after healing:\n  {}", lines.join("\n  ")));
         }
         self.run_until(self.time + 100)
@@ -565,7 +580,8 @@ impl World {
 
     fn completed(&self) -> Vec<u64> {
         let clients = self.actors.values();
-        clients.filter_map(|a| if let Actor::Client(c) = a { Some(c.completed) } else { None }).collect()
+        let clients = clients.filter_map(|a| if let Actor::Client(c) = a { Some(c.completed) } else { None });
+        clients.chain(self.mounts.completed()).collect()
     }
 
     /// The servers that the leader's membership names, each with the directory that it has.
@@ -599,10 +615,10 @@ impl World {
             Actor::Data(server) => server.is_attached(),
             Actor::Chunks(server) => server.is_attached(),
             Actor::Blocks(client) => client.is_idle(),
-            Actor::Owner(owner) => owner.is_idle(),
             Actor::Reader(_) => true,
         });
-        let Some(leader) = self.leader().filter(|_| idle && self.is_in_role()) else {
+        let Some(leader) = self.leader().filter(|_| idle && self.mounts.are_idle() && self.is_in_role())
+        else {
             return Ok(Some("somebody is busy".to_owned()));
         };
         let ends = |id: &PeerId| {
@@ -621,41 +637,24 @@ impl World {
         self.left_behind(&running.core.machine().committed())
     }
 
-    /// Rows that nobody needs, or that are missing: sessions that were left behind have ended, and with them what they
-    /// held; what is pinned is what living clients have open without a name, and what is held is theirs.
+    /// Rows that nobody needs: sessions that were left behind have ended, and nobody has a file open.
     fn left_behind(&self, state: &impl View) -> Result<Option<String>, String> {
         let rows =
             |table: u8| state.scan(&[table], &[table + 1], usize::MAX).map_err(|error| error.to_string());
-        let keys = |table: u8| -> Result<BTreeSet<Key>, String> {
-            Ok(rows(table)?.into_iter().map(|(key, _)| key).collect())
-        };
-        let clients = || {
-            self.actors.values().filter_map(|actor| match actor {
-                Actor::Client(client) => Some(client),
-                _ => None,
-            })
-        };
-        let pins: BTreeSet<Key> = clients().filter_map(|c| c.pinned()).map(|(i, s)| key::pin(i, s)).collect();
-        let holds: BTreeSet<Key> = clients().flat_map(|c| c.held()).map(key::hold).collect();
-        let mut nameless = BTreeSet::new();
-        for (row, value) in rows(key::INODE)? {
-            let inode: Inode = postcard::from_bytes(&value).map_err(|e| e.to_string())?;
-            if inode.attr.nlink == 0 {
-                nameless.extend(key::number_at(&row, 1).map(InodeId));
-            }
+        let mut has_nameless = false;
+        for (_, value) in rows(key::INODE)? {
+            has_nameless |= postcard::from_bytes::<Inode>(&value).map_err(|e| e.to_string())?.attr.nlink == 0;
         }
-        let open: BTreeSet<InodeId> = clients().filter_map(|c| c.pinned()).map(|(inode, _)| inode).collect();
-        let owned = pins.len() + holds.len();
         let with_sessions = self.actors.values().filter(|actor| !matches!(actor, Actor::Reader(_))).count();
         let rules = [
-            (keys(key::LOCK)?.is_empty(), "a lock is left"),
-            (keys(key::SESSION)?.len() == with_sessions, "a session is left"),
-            (keys(key::ENDING)?.is_empty(), "a session's end is not through"),
-            (keys(key::MEASURE)?.is_empty(), "the end of a file is not asked for"),
-            (keys(key::PIN)? == pins, "other inodes are pinned than are open without a name"),
-            (keys(key::HOLD)? == holds, "other files are held than clients hold"),
-            (keys(key::OWNED)?.len() == owned, "sessions own more or less than they have"),
-            (nameless == open, "an inode without a name is there that nobody has open"),
+            (rows(key::LOCK)?.is_empty(), "a lock is left"),
+            (rows(key::SESSION)?.len() == with_sessions + self.mounts.len(), "a session is left"),
+            (rows(key::ENDING)?.is_empty(), "a session's end is not through"),
+            (rows(key::MEASURE)?.is_empty(), "the end of a file is not asked for"),
+            (rows(key::PIN)?.is_empty(), "an inode is pinned"),
+            (rows(key::HOLD)?.is_empty(), "a file is held"),
+            (rows(key::OWNED)?.is_empty(), "a session owns something"),
+            (!has_nameless, "an inode without a name is there that nobody has open"),
         ];
         Ok(rules.iter().find(|(holds, _)| !holds).map(|(_, what)| (*what).to_owned()))
     }
@@ -676,6 +675,7 @@ impl World {
             self.oracle.register_call(register, RegisterOp::Read(value), now, Some(now));
         }
         self.oracle.judge()?;
+        self.judge_mounts()?;
         let running = self.servers[&leader].running.as_ref().ok_or("it does not run")?;
         self.base = running.core.applied_zxid();
         self.checker = Checker::new();

@@ -10,6 +10,16 @@ pub(crate) trait Model {
 
     /// The state after `op`, or `None` if `op` cannot have been answered as it was in `state`.
     fn step(state: &Self::State, op: &Self::Op) -> Option<Self::State>;
+
+    /// Whether `op` may have had no effect, although it has returned.
+    fn is_optional(_: &Self::Op) -> bool {
+        false
+    }
+
+    /// Whether `op` changes no state. Taking it as early as possible then rules no order out.
+    fn is_read(_: &Self::Op) -> bool {
+        false
+    }
 }
 
 /// One call: what was asked and answered, when it began and when its answer came.
@@ -60,6 +70,12 @@ pub(crate) fn check<M: Model>(calls: &[Call<M::Op>], start: &M::State, steps_max
     search.run(start.clone(), steps_max)
 }
 
+/// A call to take, and the place from which to look for another if that leads nowhere.
+struct Choice {
+    index: usize,
+    again: usize,
+}
+
 struct Search<'a, M: Model> {
     calls: &'a [Call<M::Op>],
     /// Indexes by invocation.
@@ -80,23 +96,24 @@ impl<M: Model> Search<'_, M> {
             if self.known_left == 0 {
                 return Verdict::Linearizable;
             }
-            if let Some((place, next)) = self.choose(&state, from) {
-                self.take(place, std::mem::replace(&mut state, next));
+            if let Some((choice, next)) = self.choose(&state, from) {
+                self.take(choice, std::mem::replace(&mut state, next));
                 from = 0;
                 continue;
             }
-            let Some((place, before, again)) = self.stack.pop() else {
+            let Some((index, before, again)) = self.stack.pop() else {
                 return Verdict::Violated(self.furthest.1);
             };
-            self.put_back(place);
+            self.put_back(index);
             (state, from) = (before, again);
         }
         Verdict::Undecided
     }
 
-    /// The next call that can come first among those left, at or behind `from` in the order of invocations.
-    fn choose(&mut self, state: &M::State, from: usize) -> Option<(usize, M::State)> {
-        let deadline = self.deadline();
+    /// The next call that can come first among those left, at or behind `from` in the order of invocations. Behind all of them
+    /// comes the choice of leaving out the optional call that holds the others up.
+    fn choose(&mut self, state: &M::State, from: usize) -> Option<(Choice, M::State)> {
+        let (deadline, urgent) = self.deadline();
         for place in from..self.order.len() {
             let index = self.order[place];
             let call = &self.calls[index];
@@ -107,19 +124,30 @@ impl<M: Model> Search<'_, M> {
                 continue;
             }
             if let Some(next) = M::step(state, &call.op) {
-                self.taken.flip(index);
-                let is_new = self.seen.insert((self.taken.clone(), next.clone()));
-                self.taken.flip(index);
-                if is_new {
-                    return Some((place, next));
+                let is_read = M::is_read(&call.op);
+                if self.is_new(index, &next) {
+                    return Some((
+                        Choice { index, again: if is_read { usize::MAX } else { place + 1 } },
+                        next,
+                    ));
+                } else if is_read {
+                    return None;
                 }
             }
         }
-        None
+        let index = urgent.filter(|index| from < usize::MAX && M::is_optional(&self.calls[*index].op))?;
+        self.is_new(index, state).then(|| (Choice { index, again: usize::MAX }, state.clone()))
     }
 
-    /// No call may come first that was invoked after another one left had returned.
-    fn deadline(&mut self) -> u64 {
+    /// Whether taking a call leads to a configuration that was not tried yet.
+    fn is_new(&mut self, index: usize, next: &M::State) -> bool {
+        let mut taken = self.taken.clone();
+        taken.flip(index);
+        self.seen.insert((taken, next.clone()))
+    }
+
+    /// No call may come first that was invoked after another one left had returned. Returns that time and that call.
+    fn deadline(&mut self) -> (u64, Option<usize>) {
         let mut deadline = u64::MAX;
         let mut first = None;
         for index in &self.order {
@@ -139,18 +167,16 @@ impl<M: Model> Search<'_, M> {
         {
             self.furthest = (self.stack.len(), first);
         }
-        deadline
+        (deadline, first)
     }
 
-    fn take(&mut self, place: usize, before: M::State) {
-        let index = self.order[place];
+    fn take(&mut self, Choice { index, again }: Choice, before: M::State) {
         self.taken.flip(index);
         self.known_left -= usize::from(self.calls[index].returned.is_some());
-        self.stack.push((place, before, place + 1));
+        self.stack.push((index, before, again));
     }
 
-    fn put_back(&mut self, place: usize) {
-        let index = self.order[place];
+    fn put_back(&mut self, index: usize) {
         self.taken.flip(index);
         self.known_left += usize::from(self.calls[index].returned.is_some());
     }

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `world`, `drive` | the event loop; a server's driver |
 //! | `server`, `disk`, `network` | what runs, where it writes, how it talks |
-//! | `actor`, `program`, `times`, `data_server`, `reader` | clients, what they do, data servers, who reads from followers |
+//! | `mounts` | the real client under a model of the kernel, its workloads and its invariants |
+//! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
 //! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
 //! | `admin` | changes of who the servers are |
 //! | `faults` | kinds of worlds, what goes wrong, healing and the demand for liveness |
@@ -24,16 +25,17 @@ mod disk;
 mod drive;
 mod faults;
 mod linear;
+mod mounts;
 mod network;
 mod oracle;
 mod program;
 mod reader;
 mod server;
-mod times;
 mod trace;
 mod world;
 
 pub use coverage::Coverage;
+pub use mounts::MountCounts;
 pub use oracle::Decided;
 pub use trace::TraceMode;
 
@@ -69,10 +71,8 @@ pub struct Counts {
     pub grants: u64,
     /// Sessions ended.
     pub ended: u64,
-    /// Overwrites whose times were deferred.
-    pub deferred: u64,
-    /// Looks that were answered from memory.
-    pub remembered: u64,
+    /// What processes on mounts did.
+    pub mounts: MountCounts,
     /// Reads, writes and syncs that data servers answered.
     pub data_calls: u64,
     /// Reads among them that others than primaries answered.
@@ -98,8 +98,6 @@ impl Counts {
             &mut self.answers,
             &mut self.grants,
             &mut self.ended,
-            &mut self.deferred,
-            &mut self.remembered,
             &mut self.data_calls,
             &mut self.member_reads,
         ];
@@ -117,12 +115,11 @@ impl Counts {
             other.answers,
             other.grants,
             other.ended,
-            other.deferred,
-            other.remembered,
             other.data_calls,
             other.member_reads,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
+        self.mounts.add(&other.mounts);
         self.coverage.add(&other.coverage);
     }
 }
@@ -191,8 +188,7 @@ fn live(
     world.counts.answers = world.oracle.answers;
     world.counts.grants = world.oracle.grants;
     world.counts.ended = world.oracle.expired;
-    world.counts.deferred = world.oracle.deferred;
-    world.counts.remembered = world.oracle.remembered;
+    world.counts.mounts = world.mounts.counts();
     world.counts.data_calls = world.oracle.ledger.calls;
     world.counts.member_reads = world.oracle.ledger.member_reads;
     match result {

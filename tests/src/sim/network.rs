@@ -33,8 +33,18 @@ pub(crate) struct Connection {
     /// Of the server, when it accepted it.
     pub(crate) incarnation: Option<u64>,
     pub(crate) is_lost: bool,
-    /// When the last message of each direction arrives: later ones arrive no earlier.
-    pub(crate) busy_until: [u64; 2],
+    /// When the last message of each stream arrives: later ones arrive no earlier.
+    pub(crate) busy_until: [u64; 4],
+}
+
+/// Messages of a connection that keep their order.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Stream {
+    Requests,
+    Replies,
+    /// Only mounts have the next two apart from the others.
+    UrgentRequests,
+    Pushes,
 }
 
 pub(crate) struct Network {
@@ -127,7 +137,7 @@ impl Network {
 
     pub(crate) fn connect(&mut self, actor: u32, server: PeerId) -> u64 {
         self.next_connection += 1;
-        let connection = Connection { actor, server, incarnation: None, is_lost: false, busy_until: [0, 0] };
+        let connection = Connection { actor, server, incarnation: None, is_lost: false, busy_until: [0; 4] };
         self.connections.insert(self.next_connection, connection);
         self.next_connection
     }
@@ -136,7 +146,7 @@ impl Network {
     pub(crate) fn arrival(
         &mut self,
         connection: u64,
-        direction: usize,
+        stream: Stream,
         now: u64,
         rng: &mut Rng,
     ) -> Option<u64> {
@@ -146,7 +156,7 @@ impl Network {
             link.is_lost = true;
             return None;
         }
-        link.busy_until[direction] = link.busy_until[direction].max(now + delay);
-        Some(link.busy_until[direction])
+        link.busy_until[stream as usize] = link.busy_until[stream as usize].max(now + delay);
+        Some(link.busy_until[stream as usize])
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use protocol::{InodeId, SessionId, Timestamp};
+use protocol::SessionId;
 
 use super::contents::Ledger;
 use super::linear::{self, Call, Lock, LockOp, Register, RegisterOp, Verdict};
@@ -17,18 +17,6 @@ struct Belief {
     client: u32,
     session: SessionId,
 }
-
-/// What is known about the times of a file.
-#[derive(Debug, Default)]
-struct Times {
-    /// The newest mtime of each look that was newer than those before.
-    seen: Vec<Timestamp>,
-    /// When overwrites had returned, and how many of `seen` their mtimes must be newer than; both rising.
-    overwritten: Vec<(u64, u64)>,
-}
-
-/// Where the bytes of a file end that is appended to, each time after an append had returned; both rising.
-type Ends = Vec<(u64, u64)>;
 
 /// How many histories were decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,15 +50,8 @@ pub(crate) struct Oracle {
     answers_at: BTreeMap<(u64, u64), String>,
     /// The largest revision told to anybody by a time.
     revisions: Vec<(u64, u64)>,
-    times: BTreeMap<InodeId, Times>,
-    ends: BTreeMap<InodeId, Ends>,
-    /// There are data servers, who know where files end.
-    pub(crate) has_data_servers: bool,
     pub(crate) ledger: Ledger,
     pub(crate) decided: Decided,
-    pub(crate) deferred: u64,
-    /// Looks that were answered from memory.
-    pub(crate) remembered: u64,
     pub(crate) answers: u64,
     pub(crate) grants: u64,
     pub(crate) expired: u64,
@@ -78,10 +59,6 @@ pub(crate) struct Oracle {
 }
 
 impl Oracle {
-    pub(crate) fn new(has_data_servers: bool) -> Self {
-        Self { has_data_servers, ..Self::default() }
-    }
-
     /// A value that was never written before.
     pub(crate) fn fresh_value(&mut self) -> u64 {
         self.last_value += 1;
@@ -107,66 +84,6 @@ impl Oracle {
         {
             calls.push(Call { op: LockOp::Release(session), invoked: *ending, returned: None });
         }
-    }
-
-    // ---- times --------------------------------------------------------------------------------------------------
-
-    /// How many mtimes of a file were seen so far: what is overwritten from now on shows as a newer one.
-    pub(crate) fn times_seen(&self, inode: InodeId) -> u64 {
-        self.times.get(&inode).map_or(0, |times| times.seen.len() as u64)
-    }
-
-    /// An overwrite returned that began when so many mtimes had been seen.
-    pub(crate) fn overwritten(&mut self, inode: InodeId, seen: u64, now: u64) {
-        let times = self.times.entry(inode).or_default();
-        if times.overwritten.last().is_none_or(|(_, before)| *before < seen) {
-            times.overwritten.push((now, seen));
-        }
-    }
-
-    /// Somebody who asked at `invoked` was told this mtime.
-    pub(crate) fn looked(&mut self, inode: InodeId, mtime: Timestamp, invoked: u64) -> Result<(), String> {
-        let times = self.times.entry(inode).or_default();
-        let before = times.overwritten.partition_point(|(returned, _)| *returned < invoked);
-        let seen = before.checked_sub(1).map_or(0, |last| times.overwritten[last].1 as usize);
-        if let Some(old) = seen.checked_sub(1).map(|last| times.seen[last])
-            && mtime <= old
-        {
-            return Err(format!(
-                "{inode} was overwritten before {invoked}, and who asked then was told the mtime {mtime:?}, although \
-                 {old:?} had been told before the overwrite began"
-            ));
-        }
-        if times.seen.last().is_none_or(|newest| *newest < mtime) {
-            times.seen.push(mtime);
-        }
-        Ok(())
-    }
-
-    // ---- sizes --------------------------------------------------------------------------------------------------
-
-    /// An append returned: data servers have all bytes up to `end`.
-    pub(crate) fn appended(&mut self, inode: InodeId, end: u64, now: u64) {
-        self.ends.entry(inode).or_default().push((now, end));
-    }
-
-    /// What data servers say.
-    pub(crate) fn end_of(&self, inode: InodeId) -> u64 {
-        self.ends.get(&inode).and_then(|ends| ends.last()).map_or(0, |(_, end)| *end)
-    }
-
-    /// Somebody who asked at `invoked` was told this size.
-    pub(crate) fn measured(&mut self, inode: InodeId, size: u64, invoked: u64) -> Result<(), String> {
-        let Some(ends) = self.ends.get(&inode) else { return Ok(()) };
-        let before = ends.partition_point(|(returned, _)| *returned < invoked);
-        let least = before.checked_sub(1).map_or(0, |last| ends[last].1);
-        let most = self.end_of(inode);
-        if size < least || size > most {
-            return Err(format!(
-                "{inode} had {least} bytes before {invoked} and has {most} now, and who asked then was told {size}"
-            ));
-        }
-        Ok(())
     }
 
     // ---- reads from any server ----------------------------------------------------------------------------------
@@ -338,7 +255,7 @@ impl Oracle {
         Ok(())
     }
 
-    fn note(
+    pub(crate) fn note(
         &mut self,
         verdict: Verdict,
         calls: usize,

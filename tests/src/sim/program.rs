@@ -1,12 +1,11 @@
-//! What a client does: four programs (`times` is the fourth), each with one call under way at a time.
+//! What a client of the plain protocol does: two programs, each with one call under way at a time.
 
 use std::collections::BTreeMap;
 
 use protocol::meta::{
-    LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, NewNode, Push, ReadOp, RenameMode,
-    WriteOp,
+    LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, NewNode, Push, ReadOp, WriteOp,
 };
-use protocol::{Attr, EntryName, Errno, FileKind, InodeId, Layout, SessionId};
+use protocol::{EntryName, Errno, FileKind, InodeId, Layout, SessionId};
 
 use super::linear::{LockOp, RegisterOp};
 use super::oracle::Oracle;
@@ -17,8 +16,6 @@ use crate::simulation::rng::Rng;
 pub(crate) enum Ask {
     Read(ReadOp),
     Write(WriteOp),
-    /// The last handle of an inode is closed.
-    Close(InodeId, u64),
 }
 
 /// How it ended.
@@ -40,23 +37,17 @@ pub(crate) struct Scene<'a> {
     pub(crate) oracle: &'a mut Oracle,
     /// New work is wanted.
     pub(crate) is_busy_time: bool,
-    /// Until then the session has surely not ended.
-    pub(crate) valid_until: u64,
 }
 
 /// Registers that all clients share, and locks.
 pub(crate) const REGISTERS: u32 = 3;
 pub(crate) const LOCKS: u32 = 2;
-/// Entries of a private directory.
-const NAMES: u64 = 6;
-/// Tokens of a private file; below the inline limit.
-const TOKENS_MAX: usize = 200;
 
 fn name(text: &str) -> EntryName {
     EntryName::new(text.as_bytes()).expect("a short plain name")
 }
 
-pub(super) fn node(kind: FileKind) -> NewNode {
+fn node(kind: FileKind) -> NewNode {
     NewNode { kind, mode: 0o700, uid: 1, gid: 1, rdev: 0, target: Vec::new() }
 }
 
@@ -333,334 +324,5 @@ impl Locks {
             LockState::Holding { lock, .. } => oracle.given_up(lock, client),
             LockState::Free => {}
         }
-    }
-}
-
-// ---- a private directory ----------------------------------------------------------------------------------------
-
-/// Works in a directory that nobody else touches, so that every answer can be foretold: a change that happened twice
-/// or not at all shows.
-#[derive(Default)]
-pub(crate) struct Private {
-    generation: u64,
-    directory: Option<InodeId>,
-    entries: BTreeMap<String, InodeId>,
-    files: BTreeMap<InodeId, File>,
-    /// A file that is open, and then has no name any more.
-    orphan: Option<(InodeId, u64, bool)>,
-    last_handle: u64,
-    /// Was closed last: it is gone.
-    closed: Option<InodeId>,
-    /// The exclusive right to its size is this client's.
-    held: Option<InodeId>,
-    under_way: Option<PrivateOp>,
-}
-
-#[derive(Clone, Debug, Default)]
-struct File {
-    links: u32,
-    tokens: Vec<u64>,
-}
-
-#[derive(Clone, Debug)]
-enum PrivateOp {
-    Mkdir,
-    Create(String),
-    Append(InodeId, u64),
-    Rename(String, String),
-    Link(String, String),
-    Unlink(String),
-    Rmdir,
-    Lookup(String),
-    View(InodeId),
-    Readdir,
-    Open(u64),
-    UnlinkOpen,
-    ViewOpen(InodeId),
-    Close(InodeId, u64),
-    ViewClosed(InodeId),
-    Hold(InodeId),
-    Abandon(InodeId),
-}
-
-/// The name of the file that loses it while it is open.
-const ORPHAN: &str = "orphan";
-
-impl Private {
-    /// What is open, for those who attach.
-    pub(crate) fn open(&self) -> Vec<(InodeId, u64)> {
-        self.orphan.iter().map(|(inode, handle, _)| (*inode, *handle)).collect()
-    }
-
-    /// What is open and has no name.
-    pub(crate) fn nameless(&self) -> Option<InodeId> {
-        self.orphan.filter(|(_, _, has_name)| !has_name).map(|(inode, ..)| inode)
-    }
-
-    /// What is held.
-    pub(crate) fn held(&self) -> Option<InodeId> {
-        self.held
-    }
-
-    pub(crate) fn next(&mut self, scene: &mut Scene<'_>) -> Option<Ask> {
-        if !scene.is_busy_time {
-            return None;
-        }
-        let Some(parent) = self.directory else {
-            self.generation += 1;
-            let name = name(&format!("c{}-{}-{}", scene.client, self.generation, scene.rng.next()));
-            self.under_way = Some(PrivateOp::Mkdir);
-            let node = node(FileKind::Directory);
-            return Some(Ask::Write(WriteOp::Create { parent: InodeId::ROOT, name, node, handle: None }));
-        };
-        let op = self.choose(scene);
-        let ask = match &op {
-            PrivateOp::Mkdir | PrivateOp::Rmdir => {
-                Ask::Write(WriteOp::Rmdir { parent, name: name("nothing") })
-            }
-            PrivateOp::Create(new) => {
-                let node = node(FileKind::File);
-                Ask::Write(WriteOp::Create { parent, name: name(new), node, handle: None })
-            }
-            PrivateOp::Append(inode, token) => Ask::Write(WriteOp::WriteInline {
-                inode: *inode,
-                offset: None,
-                data: token.to_le_bytes().to_vec(),
-                kill_privileges: false,
-            }),
-            PrivateOp::Rename(from, to) => Ask::Write(WriteOp::Rename {
-                parent,
-                name: name(from),
-                new_parent: parent,
-                new_name: name(to),
-                mode: RenameMode::Replace,
-            }),
-            PrivateOp::Link(from, to) => {
-                let inode = self.entries.get(from).copied().unwrap_or(InodeId(u64::MAX));
-                Ask::Write(WriteOp::Link { inode, parent, name: name(to) })
-            }
-            PrivateOp::Unlink(old) => Ask::Write(WriteOp::Unlink { parent, name: name(old) }),
-            PrivateOp::Lookup(old) => Ask::Read(ReadOp::Lookup { parent, name: name(old) }),
-            PrivateOp::View(inode) | PrivateOp::ViewOpen(inode) | PrivateOp::ViewClosed(inode) => {
-                Ask::Read(ReadOp::View { inode: *inode, known: 0 })
-            }
-            PrivateOp::Open(handle) => Ask::Write(WriteOp::Create {
-                parent,
-                name: name(ORPHAN),
-                node: node(FileKind::File),
-                handle: Some(*handle),
-            }),
-            PrivateOp::UnlinkOpen => Ask::Write(WriteOp::Unlink { parent, name: name(ORPHAN) }),
-            PrivateOp::Close(inode, handle) => Ask::Close(*inode, *handle),
-            PrivateOp::Hold(inode) => Ask::Write(WriteOp::Hold(*inode)),
-            PrivateOp::Abandon(inode) => Ask::Write(WriteOp::ReleaseHold { inode: *inode, dirty: true }),
-            PrivateOp::Readdir => Ask::Read(ReadOp::Readdir { inode: parent, cookie: 0, limit: 100 }),
-        };
-        self.under_way = Some(op);
-        Some(ask)
-    }
-
-    /// The life of a file that is unlinked while it is open.
-    fn choose_for_orphan(&mut self, rng: &mut Rng) -> PrivateOp {
-        match self.orphan {
-            None => {
-                self.last_handle += 1;
-                PrivateOp::Open(self.last_handle)
-            }
-            Some((_, _, true)) => PrivateOp::UnlinkOpen,
-            Some((inode, _, false)) if rng.chance(500) => PrivateOp::ViewOpen(inode),
-            Some((inode, handle, false)) => PrivateOp::Close(inode, handle),
-        }
-    }
-
-    fn choose(&mut self, scene: &mut Scene<'_>) -> PrivateOp {
-        if let Some(inode) = self.closed.take() {
-            return PrivateOp::ViewClosed(inode);
-        }
-        if let Some(inode) = self.held.take() {
-            return PrivateOp::Abandon(inode);
-        }
-        if scene.rng.chance(100) {
-            return self.choose_for_orphan(scene.rng);
-        }
-        let rng = &mut *scene.rng;
-        let mut any = || format!("f{}", rng.below(NAMES));
-        let (one, other) = (any(), any());
-        let inode = self.entries.get(&one).copied();
-        match (rng.below(100), inode) {
-            (0..25, _) => PrivateOp::Create(one),
-            (25..55, Some(inode)) if self.files[&inode].tokens.len() < TOKENS_MAX => {
-                PrivateOp::Append(inode, scene.oracle.fresh_value())
-            }
-            (55..65, _) => PrivateOp::Rename(one, other),
-            (65..75, Some(_)) => PrivateOp::Link(one, other),
-            (75..82, _) => PrivateOp::Unlink(one),
-            (82..84, _) => PrivateOp::Rmdir,
-            (84..88, Some(inode)) => PrivateOp::View(inode),
-            (88..90, Some(inode)) => PrivateOp::Hold(inode),
-            (90..94, _) => PrivateOp::Readdir,
-            _ => PrivateOp::Lookup(one),
-        }
-    }
-
-    /// Nobody knows what is in there now, and what was open is not any more.
-    pub(crate) fn session_ended(&mut self) {
-        let (generation, last_handle) = (self.generation, self.last_handle);
-        *self = Private { generation, last_handle, ..Private::default() };
-    }
-
-    pub(crate) fn done(&mut self, outcome: &Outcome) -> Result<(), String> {
-        let Some(op) = self.under_way.take() else {
-            return Err("an answer that nobody waits for".to_owned());
-        };
-        if matches!(outcome, Outcome::Unknown) {
-            self.session_ended();
-            return Ok(());
-        }
-        let told = format!("{op:?}");
-        self.expect(op, outcome).map_err(|expected| {
-            format!("{told} in a private directory was answered by {outcome:?}; expected was {expected}")
-        })
-    }
-
-    fn expect(&mut self, op: PrivateOp, outcome: &Outcome) -> Result<(), String> {
-        let errno = |wanted: Errno| match outcome {
-            Outcome::Error(MetaError::Errno(found)) if *found == wanted => Ok(()),
-            _ => Err(format!("{wanted:?}")),
-        };
-        match op {
-            PrivateOp::Mkdir => self.directory = Some(entry(outcome)?.inode),
-            PrivateOp::Create(new) if self.entries.contains_key(&new) => errno(Errno::EEXIST)?,
-            PrivateOp::Create(new) => {
-                let inode = entry(outcome)?.inode;
-                let is_new = self.files.insert(inode, File { links: 1, tokens: Vec::new() }).is_none();
-                self.entries.insert(new, inode);
-                is_new.then_some(()).ok_or("an inode number that was never used")?;
-            }
-            PrivateOp::Append(inode, token) => {
-                let file = self.files.get_mut(&inode).expect("chosen from these");
-                let end = 8 * file.tokens.len() as u64;
-                file.tokens.push(token);
-                match outcome {
-                    Outcome::Reply(MetaReply::Written { attr, offset, .. })
-                        if *offset == end && attr.size == end + 8 => {}
-                    _ => return Err(format!("8 bytes written at {end}")),
-                }
-            }
-            PrivateOp::Rename(from, to) => match self.entries.get(&from).copied() {
-                None => errno(Errno::ENOENT)?,
-                Some(inode) => {
-                    is_done(outcome)?;
-                    // Two names of one inode: POSIX leaves both.
-                    if self.entries.get(&to) != Some(&inode) {
-                        self.unlink(&to);
-                        self.entries.remove(&from);
-                        self.entries.insert(to, inode);
-                    }
-                }
-            },
-            PrivateOp::Link(from, to) => match self.entries.get(&from).copied() {
-                None => errno(Errno::ENOENT)?,
-                Some(_) if self.entries.contains_key(&to) => errno(Errno::EEXIST)?,
-                Some(inode) => {
-                    let file = self.files.get_mut(&inode).expect("linked");
-                    file.links += 1;
-                    let found = entry(outcome)?.nlink;
-                    (found == file.links).then_some(()).ok_or(format!("{} links", file.links))?;
-                    self.entries.insert(to, inode);
-                }
-            },
-            PrivateOp::Unlink(old) if !self.entries.contains_key(&old) => errno(Errno::ENOENT)?,
-            PrivateOp::Unlink(old) => {
-                is_done(outcome)?;
-                self.unlink(&old);
-            }
-            PrivateOp::Rmdir => errno(Errno::ENOENT)?,
-            PrivateOp::Lookup(old) => match self.entries.get(&old) {
-                None => errno(Errno::ENOENT)?,
-                Some(inode) => {
-                    let found = entry(outcome)?.inode;
-                    (found == *inode).then_some(()).ok_or(format!("inode {inode}"))?;
-                }
-            },
-            PrivateOp::View(inode) => {
-                let tokens = &self.files[&inode].tokens;
-                let found = match outcome {
-                    Outcome::Reply(reply) => bytes_of(reply).map(|(_, bytes)| numbers(&bytes)),
-                    _ => None,
-                };
-                (found.as_ref() == Some(tokens)).then_some(()).ok_or(format!("{tokens:?}"))?;
-            }
-            PrivateOp::Open(handle) => {
-                let Outcome::Reply(MetaReply::Opened(view)) = outcome else {
-                    return Err("an open file".to_owned());
-                };
-                self.orphan = Some((view.attr.inode, handle, true));
-            }
-            PrivateOp::UnlinkOpen => {
-                is_done(outcome)?;
-                self.orphan = self.orphan.map(|(inode, handle, _)| (inode, handle, false));
-            }
-            PrivateOp::ViewOpen(inode) => {
-                let found = match outcome {
-                    Outcome::Reply(reply) => bytes_of(reply).map(|(inode, _)| inode),
-                    _ => None,
-                };
-                (found == Some(inode)).then_some(()).ok_or("the file that is open")?;
-            }
-            PrivateOp::Close(inode, _) => {
-                is_done(outcome)?;
-                self.orphan = None;
-                self.closed = Some(inode);
-            }
-            // Sessions that a new leader has not heard of yet may still keep it, without a name.
-            PrivateOp::ViewClosed(_) => match outcome {
-                Outcome::Reply(MetaReply::View(view)) if view.attr.nlink == 0 => {}
-                _ => errno(Errno::ENOENT)?,
-            },
-            PrivateOp::Hold(inode) => {
-                let Outcome::Reply(MetaReply::Held { .. }) = outcome else { return Err("a hold".to_owned()) };
-                self.held = Some(inode);
-            }
-            PrivateOp::Abandon(_) => is_done(outcome)?,
-            PrivateOp::Readdir => {
-                let mut found: Vec<String> = match outcome {
-                    Outcome::Reply(MetaReply::Entries { entries, .. }) => entries
-                        .iter()
-                        .map(|entry| String::from_utf8_lossy(entry.name.as_bytes()).into_owned())
-                        .collect(),
-                    _ => return Err("entries".to_owned()),
-                };
-                found.sort();
-                let mut mine: Vec<String> = self.entries.keys().cloned().collect();
-                if matches!(self.orphan, Some((_, _, true))) {
-                    mine.push(ORPHAN.to_owned());
-                }
-                (found == mine).then_some(()).ok_or(format!("{mine:?}"))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn unlink(&mut self, old: &str) {
-        if let Some(inode) = self.entries.remove(old)
-            && let Some(file) = self.files.get_mut(&inode)
-        {
-            file.links -= 1;
-        }
-    }
-}
-
-fn entry(outcome: &Outcome) -> Result<Attr, String> {
-    match outcome {
-        Outcome::Reply(MetaReply::Entry(attr)) => Ok(*attr),
-        _ => Err("an entry".to_owned()),
-    }
-}
-
-fn is_done(outcome: &Outcome) -> Result<(), String> {
-    match outcome {
-        Outcome::Reply(MetaReply::Done) => Ok(()),
-        _ => Err("Done".to_owned()),
     }
 }

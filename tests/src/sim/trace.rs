@@ -28,6 +28,10 @@ impl Trace {
         Trace { mode, lines: VecDeque::new() }
     }
 
+    pub(crate) fn is_on(&self) -> bool {
+        self.mode != TraceMode::Off
+    }
+
     pub(crate) fn line(&mut self, time: u64, line: impl FnOnce() -> String) {
         match self.mode {
             TraceMode::Off => {}

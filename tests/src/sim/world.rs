@@ -8,10 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata_server::core::{Trim, TrimFailed};
 use metadata_server::state::layers::Writes;
+use protocol::MetadataServerId;
+use protocol::call::Call;
 use protocol::data::{DataReply, DataRequest};
 use protocol::identity::{ClusterId, Fingerprint, Limits, PeerIdentity, Role as CertificateRole};
 use protocol::meta::{MetaRequest, MetaResponse, Push};
-use protocol::{InodeId, MetadataServerId};
 use zab::{DataUuid, Membership, PeerId, Record, Zxid};
 
 use super::Counts;
@@ -20,7 +21,8 @@ use super::admin::address;
 use super::contents::{self, Parcel, Ways};
 use super::data_server::DataServer;
 use super::faults::Shape;
-use super::network::{Network, Packet};
+use super::mounts::{self, Inbound, Mounts};
+use super::network::{Network, Packet, Stream};
 use super::oracle::Oracle;
 use super::reader::Reader;
 use super::server::{Image, Server, Token};
@@ -85,8 +87,9 @@ pub(crate) enum Happening {
     Request {
         connection: u64,
         call: u64,
-        request: MetaRequest,
+        request: Box<Asked>,
     },
+    Mount(mounts::Event),
     Response {
         connection: u64,
         call: u64,
@@ -131,11 +134,16 @@ pub(crate) enum Happening {
     },
 }
 
+/// A request to a metadata server.
+#[derive(Debug)]
+pub(crate) enum Asked {
+    Plain(MetaRequest),
+    Call(Call),
+}
+
 /// What data servers said to a leader that had them cut or measure objects.
 pub(crate) enum Swept {
     Failed,
-    /// They have no contents: the oracle knows where the files end whose length was asked for.
-    Measured(Vec<InodeId>),
     Answered(Vec<DataReply>),
 }
 
@@ -173,6 +181,7 @@ pub(crate) struct World {
     /// The connection that an actor uses, and when it is to be called next.
     pub(crate) links: BTreeMap<u32, u64>,
     wakes: BTreeMap<u32, u64>,
+    pub(crate) mounts: Mounts,
     pub(crate) network: Network,
     pub(crate) ways: Ways,
     pub(crate) checker: Checker,
@@ -224,12 +233,13 @@ impl World {
         }
         let mut world = World {
             time: 0,
+            mounts: Mounts::new(rng.next(), &shape, trace.is_on()),
             network: Network::new(shape.weather),
             rng,
             servers,
             wakes: BTreeMap::new(),
             links: BTreeMap::new(),
-            oracle: Oracle::new(shape.data_servers > 0),
+            oracle: Oracle::default(),
             shape,
             ways: Ways::default(),
             checker: Checker::new(),
@@ -253,7 +263,13 @@ impl World {
         for actor in world.actors.keys().copied().collect::<Vec<_>>() {
             world.schedule(1, Happening::Actor { actor });
         }
+        world.start_mounts();
         world
+    }
+
+    /// Everybody who connects to metadata servers.
+    pub(crate) fn parties(&self) -> Vec<u32> {
+        self.actors.keys().copied().chain(self.mount_ids()).collect()
     }
 
     pub(crate) fn ids(&self) -> Vec<PeerId> {
@@ -345,7 +361,7 @@ impl World {
                 self.trimmed((server, incarnation), number, swept)
             }
             Happening::PeerLost { server, incarnation, peer } => self.peer_lost(server, incarnation, peer),
-            Happening::Request { connection, call, request } => self.request(connection, call, request),
+            Happening::Request { connection, call, request } => self.request(connection, call, *request),
             Happening::Response { connection, call, response } => {
                 self.mix(call);
                 self.log(|| format!("answer over {connection} to call {call}: {response:?}"));
@@ -355,6 +371,10 @@ impl World {
                 self.act(connection, |actor, stage| actor.pushed(&push, stage))
             }
             Happening::Lost { connection, at_server: true } => self.connection_ended(connection),
+            Happening::Mount(event) => self.mount_event(event),
+            Happening::Lost { connection, at_server: false } if self.is_mount_link(connection) => {
+                self.deliver_to_mount(connection, Inbound::Lost)
+            }
             Happening::Lost { connection, at_server: false } => self.act(connection, |actor, stage| {
                 actor.lost(stage);
                 Ok(())
@@ -448,8 +468,9 @@ impl World {
                 self.log(|| format!("actor {actor} connects to {server}"));
             }
             Wish::Send(call, request) => {
+                let request = Box::new(Asked::Plain(request));
                 let Some(connection) = self.links.get(&actor).copied() else { return };
-                match self.network.arrival(connection, 0, self.time, &mut self.rng) {
+                match self.network.arrival(connection, Stream::Requests, self.time, &mut self.rng) {
                     Some(at) => self.schedule(at, Happening::Request { connection, call, request }),
                     None => self.break_connection(connection),
                 }
@@ -457,13 +478,16 @@ impl World {
             Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
                 if let Some(connection) = self.links.remove(&actor) {
-                    // What it sent is on its way; the server learns of it after that.
-                    let at = self.network.arrival(connection, 0, self.time, &mut self.rng);
-                    let at = at.unwrap_or(self.time + 1_000);
-                    self.schedule(at, Happening::Lost { connection, at_server: true });
+                    self.hang_up(connection);
                 }
             }
         }
+    }
+
+    /// A client closes a connection. What it sent is on its way; the server learns of it after that.
+    pub(crate) fn hang_up(&mut self, connection: u64) {
+        let at = self.network.arrival(connection, Stream::Requests, self.time, &mut self.rng);
+        self.schedule(at.unwrap_or(self.time + 1_000), Happening::Lost { connection, at_server: true });
     }
 
     /// Nothing passes any more; both sides learn of it at some time.
@@ -478,7 +502,7 @@ impl World {
 
     /// A server's message to an actor.
     pub(crate) fn send_to_actor(&mut self, connection: u64, message: Happening) {
-        match self.network.arrival(connection, 1, self.time, &mut self.rng) {
+        match self.network.arrival(connection, Stream::Replies, self.time, &mut self.rng) {
             Some(at) => self.schedule(at, message),
             None => {
                 if self.network.connections.get(&connection).is_some_and(|link| !link.is_lost) {
@@ -488,7 +512,7 @@ impl World {
         }
     }
 
-    fn request(&mut self, connection: u64, call: u64, request: MetaRequest) -> Result<(), String> {
+    fn request(&mut self, connection: u64, call: u64, request: Asked) -> Result<(), String> {
         let Some(link) = self.network.connections.get(&connection) else { return Ok(()) };
         let (actor, server, known) = (link.actor, link.server, link.incarnation);
         if !self.network.reaches(actor, server) {
@@ -504,7 +528,7 @@ impl World {
         if let Some(link) = self.network.connections.get_mut(&connection) {
             link.incarnation = Some(incarnation);
         }
-        if !matches!(request, MetaRequest::Heartbeat { .. } | MetaRequest::DataHeartbeat(_)) {
+        if !matches!(request, Asked::Plain(MetaRequest::Heartbeat { .. } | MetaRequest::DataHeartbeat(_))) {
             self.log(|| format!("actor {actor} over {connection} asks {server}, call {call}: {request:?}"));
         }
         let identity = identity(actor);
@@ -515,7 +539,12 @@ impl World {
                 let address = SocketAddr::from(([127, 0, 0, 1], 40_000));
                 core.handle_connected(connection, Arc::new(identity), address);
             }
-            core.handle_request(connection, token, request, &mut quorum, moment.now);
+            match request {
+                Asked::Plain(request) => {
+                    core.handle_request(connection, token, request, &mut quorum, moment.now)
+                }
+                Asked::Call(call) => core.handle_call(connection, token, call, &mut quorum, moment.now),
+            }
         })
     }
 
@@ -544,11 +573,8 @@ impl World {
             return Ok(());
         }
         let why = "it was tried".to_owned();
-        // These files are shorter than a chunk.
-        let length = |inode: &InodeId| DataReply::Measured { length: self.oracle.end_of(*inode) as u32 };
         let result = match swept {
             Swept::Failed => Err(TrimFailed { silent: None, why }),
-            Swept::Measured(inodes) => Ok(inodes.iter().map(length).collect()),
             Swept::Answered(replies) => Ok(replies),
         };
         self.step(server, |running, moment| {
@@ -560,15 +586,15 @@ impl World {
     pub(crate) fn trim(&mut self, server: PeerId, trim: &Trim) {
         let (incarnation, number) = (self.server(server).incarnation, trim.number);
         self.counts.trims += 1;
-        if self.sweep(server, incarnation, trim) {
-            return;
+        if self.shape.losses.is_some() {
+            return self.sweep(server, incarnation, trim);
         }
         let (after, is_done) = (self.rng.between(1, 500), self.rng.chance(800));
         let measured = trim.requests.iter().filter_map(|(_, _, request)| match request {
-            DataRequest::Measure { context } => Some(context.object.inode),
+            DataRequest::Measure { .. } => Some(DataReply::Measured { length: 0 }),
             _ => None,
         });
-        let swept = if is_done { Swept::Measured(measured.collect()) } else { Swept::Failed };
+        let swept = if is_done { Swept::Answered(measured.collect()) } else { Swept::Failed };
         self.schedule_in(after, Happening::Trimmed { server, incarnation, number, swept });
     }
 }

@@ -16,7 +16,7 @@ use protocol::{DataServerId, ObjectId, PgId};
 use super::groups::Groups;
 use super::ledger::Block;
 use super::server::End;
-use super::{CLIENTS, ChunkServer, Losses, OWNERS, file};
+use super::{CLIENTS, ChunkServer, Losses, file};
 use crate::sim::actor::{Actor, Stage};
 use crate::sim::world::{DATA_SERVERS, World};
 
@@ -32,8 +32,11 @@ impl World {
         let id = self.rng.between(1, servers.into()) as u32;
         let longest = self.rng.pick(&[300, 3_000, 12_000]);
         let until = self.time + self.rng.between(1, longest);
-        if self.rng.chance(200) {
-            return self.fault_of_files(id, until);
+        if self.rng.chance(80) {
+            return self.with_data_server(id, "is full", |server, _| {
+                server.full_until = until;
+                Ok(())
+            });
         }
         match (self.rng.below(100), losses) {
             (0..12, _) => self.end_data_server(id, End::Killed),
@@ -82,20 +85,6 @@ impl World {
         servers.try_for_each(|id| self.end_data_server(id, End::PowerLost))
     }
 
-    /// A data server is full, or a file's owner stands still, perhaps for longer than its session lasts.
-    fn fault_of_files(&mut self, id: u32, until: u64) -> Result<(), String> {
-        if self.rng.chance(400) {
-            return self.with_data_server(id, "is full", |server, _| {
-                server.full_until = until;
-                Ok(())
-            });
-        }
-        let (owner, until) = (self.rng.pick(&OWNERS), until + self.rng.below(6_000));
-        self.log(|| format!("actor {owner} stands still until {until}"));
-        self.ways.paused_until.insert(owner, until);
-        Ok(())
-    }
-
     fn with_data_server(
         &mut self,
         id: u32,
@@ -122,7 +111,8 @@ impl World {
 
     /// Some of them, each in one direction.
     fn block_ways(&mut self, until: u64) {
-        let actors: Vec<u32> = self.actors.range(CLIENTS..).map(|(actor, _)| *actor).collect();
+        let actors: Vec<u32> =
+            self.actors.range(CLIENTS..).map(|(actor, _)| *actor).chain(self.mount_ids()).collect();
         for way in actors.iter().flat_map(|from| actors.iter().map(|to| (*from, *to))) {
             if self.rng.chance(200) {
                 self.ways.blocked_until.insert(way, until);
@@ -241,10 +231,9 @@ impl World {
         }
         let waits = |actor: &Actor| match actor {
             Actor::Blocks(client) => !client.is_idle(),
-            Actor::Owner(owner) => !owner.is_idle(),
             _ => false,
         };
-        if self.actors.values().any(waits) {
+        if self.actors.values().any(waits) || !self.mounts.are_idle() {
             return Some("a client waits".to_owned());
         }
         let state = self.servers[&self.leader()?].running.as_ref()?.core.machine().committed();
@@ -252,7 +241,7 @@ impl World {
         // A new leader keeps a file without a name until it knows who has it open.
         let is_gone = |inode| state.get(&key::inode(inode)).is_ok_and(|row| row.is_none());
         let are_gone =
-            self.oracle.ledger.files.iter().all(|(inode, is_removed)| !is_removed || is_gone(*inode));
+            self.mounts.private_files().iter().all(|(inode, is_removed)| !is_removed || is_gone(*inode));
         (!is_swept || !are_gone).then(|| "objects wait to be cut".to_owned())
     }
 
@@ -266,7 +255,7 @@ impl World {
             let ledger = &mut self.oracle.ledger;
             ledger.found(block, ledger.least(block), &bytes)?;
         }
-        for (&inode, &is_removed) in &self.oracle.ledger.files {
+        for (inode, is_removed) in self.mounts.private_files() {
             for block in file::blocks() {
                 match self.common_copy(ObjectId { inode, chunk: block.object, ..block.object_id() }, block)? {
                     Ok(Some(_)) if is_removed => {

@@ -12,12 +12,12 @@ use super::ledger::{Block, WRITERS};
 const CHUNKS: u32 = 3;
 
 /// In the order of their places. A block's `object` is its chunk.
-pub(super) fn blocks() -> impl Iterator<Item = Block> {
+pub(crate) fn blocks() -> impl Iterator<Item = Block> {
     (0..CHUNKS).flat_map(|object| (0..WRITERS).map(move |writer| Block { object, writer }))
 }
 
 /// The size of a file that ends with this block.
-pub(super) fn end_of(block: Block) -> u64 {
+pub(crate) fn end_of(block: Block) -> u64 {
     let (offset, length) = block.place();
     u64::from(block.object * CHUNK_SIZE_DEFAULT + offset + length)
 }
@@ -37,13 +37,13 @@ impl Numbers {
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub(super) struct File {
+pub(crate) struct File {
     sizes: BTreeSet<u64>,
     blocks: Vec<Numbers>,
 }
 
 impl File {
-    pub(super) fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self { sizes: [0].into(), blocks: blocks().map(|_| Numbers::durable(0)).collect() }
     }
 
@@ -52,39 +52,39 @@ impl File {
     }
 
     /// A write is on its way, and takes effect or not.
-    pub(super) fn may_write(&mut self, block: Block, number: u64) {
+    pub(crate) fn may_write(&mut self, block: Block, number: u64) {
         let numbers = self.numbers(block);
         numbers.now.insert(number);
         numbers.after_power_loss.insert(number);
     }
 
-    pub(super) fn written(&mut self, block: Block, number: u64) {
+    pub(crate) fn written(&mut self, block: Block, number: u64) {
         self.numbers(block).now = [number].into();
     }
 
-    pub(super) fn synced(&mut self, block: Block, number: u64) {
+    pub(crate) fn synced(&mut self, block: Block, number: u64) {
         *self.numbers(block) = Numbers::durable(number);
     }
 
     /// Something is on its way that gives the file this size, or not.
-    pub(super) fn may_resize(&mut self, size: u64) {
+    pub(crate) fn may_resize(&mut self, size: u64) {
         self.sizes.insert(size);
         blocks().filter(|block| end_of(*block) > size).for_each(|block| self.may_write(block, 0));
     }
 
     /// Sizes are durable at once, and so is what they cut.
-    pub(super) fn resized(&mut self, size: u64) {
+    pub(crate) fn resized(&mut self, size: u64) {
         self.sizes = [size].into();
         blocks().filter(|block| end_of(*block) > size).for_each(|block| self.synced(block, 0));
     }
 
-    /// The metadata leader says that the file has this size, and no chunks beyond `in_chunks`.
-    pub(super) fn shown(&mut self, size: u64, in_chunks: u64, has_lost_power: bool) -> Result<(), String> {
+    /// A `stat` says that the file has this size.
+    pub(crate) fn shown(&mut self, size: u64, has_lost_power: bool) -> Result<(), String> {
         if !self.sizes.contains(&size) {
             return Err(format!("the size is {size}, and none of {:?}", self.sizes));
         }
         self.sizes = [size].into();
-        for block in blocks().filter(|block| end_of(*block) > in_chunks) {
+        for block in blocks().filter(|block| end_of(*block) > size) {
             self.found(block, 0, has_lost_power).map_err(|what| format!("behind its end {what}"))?;
             self.synced(block, 0);
         }
@@ -92,7 +92,7 @@ impl File {
     }
 
     /// A read found this number.
-    pub(super) fn found(&mut self, block: Block, number: u64, has_lost_power: bool) -> Result<(), String> {
+    pub(crate) fn found(&mut self, block: Block, number: u64, has_lost_power: bool) -> Result<(), String> {
         let Numbers { now, after_power_loss } = self.numbers(block);
         let allowed = if has_lost_power { after_power_loss } else { now };
         if !allowed.contains(&number) {
@@ -113,9 +113,9 @@ mod tests {
         file.may_resize(end_of(block));
         file.may_write(block, 7);
         file.written(block, 7);
-        assert!(file.clone().shown(1, 1, true).is_err(), "nobody asked for that size");
-        assert!(file.clone().shown(0, 0, false).is_err(), "the write had returned");
-        assert!(file.clone().shown(0, 0, true).is_ok(), "it was not synced");
+        assert!(file.clone().shown(1, true).is_err(), "nobody asked for that size");
+        assert!(file.clone().shown(0, false).is_err(), "the write had returned");
+        assert!(file.clone().shown(0, true).is_ok(), "it was not synced");
         file.synced(block, 7);
         assert!(file.clone().found(block, 0, true).is_err());
         file.resized(0);

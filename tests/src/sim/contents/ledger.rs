@@ -19,8 +19,8 @@ const FIRST_INODE: u64 = 1 << 40;
 
 /// A range of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Block {
-    pub(super) object: u32,
+pub(crate) struct Block {
+    pub(crate) object: u32,
     pub(super) writer: u32,
 }
 
@@ -34,16 +34,16 @@ impl Block {
     }
 
     /// Offset and length.
-    pub(super) fn place(self) -> (u32, u32) {
+    pub(crate) fn place(self) -> (u32, u32) {
         PLACES[self.writer as usize]
     }
 
-    pub(super) fn filled_with(self, number: u64) -> Bytes {
+    pub(crate) fn filled_with(self, number: u64) -> Bytes {
         number.to_le_bytes().repeat(self.place().1 as usize / 8).into()
     }
 
     /// What it is filled with, if a read brought these bytes; none where the object ends before them.
-    pub(super) fn number_in(self, bytes: &[u8]) -> Result<u64, String> {
+    pub(crate) fn number_in(self, bytes: &[u8]) -> Result<u64, String> {
         let number = bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
         if !bytes.is_empty() && bytes != self.filled_with(number) {
             return Err(format!("{self:?} holds parts of several writes, the first of them {number}"));
@@ -66,13 +66,11 @@ struct Numbers {
 pub(crate) struct Ledger {
     blocks: BTreeMap<Block, Numbers>,
     /// Several data servers may have lost their power.
-    pub(super) trusts_only_syncs: bool,
+    pub(crate) trusts_only_syncs: bool,
     /// Reads, writes and syncs that were answered.
     pub(crate) calls: u64,
     /// Reads among them that others than primaries answered.
     pub(crate) member_reads: u64,
-    /// Files with contents, and whether they were removed.
-    pub(super) files: BTreeMap<InodeId, bool>,
 }
 
 impl Ledger {

@@ -6,8 +6,8 @@
 //! | `groups` | one start of a data server: its store and its replicas |
 //! | `server` | its machine, and its session with the metadata cluster |
 //! | `client`, `ledger` | who reads, writes and syncs blocks; what may be found in them |
-//! | `owner`, `file` | who writes, cuts and removes files; what may be found in them |
-//! | `session`, `sweeps` | how both stay alive; what the metadata leader asks data servers |
+//! | `file` | what may be found in a file that a process on a mount has to itself |
+//! | `session`, `sweeps` | how a client of blocks stays alive; what the metadata leader asks data servers |
 //! | `faults` | what goes wrong, what administrators do meanwhile, and what is demanded afterwards |
 
 mod client;
@@ -15,7 +15,6 @@ mod faults;
 mod file;
 mod groups;
 mod ledger;
-mod owner;
 mod server;
 mod session;
 mod sweeps;
@@ -28,18 +27,17 @@ use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::replication::PeerMessage;
 
 use super::actor::Actor;
+use super::mounts::is_mount;
 use super::world::{DATA_SERVERS, Happening, World};
 use crate::simulation::rng::Rng;
 pub(crate) use client::BlockClient;
-pub(crate) use ledger::Ledger;
-pub(crate) use owner::FileOwner;
-pub(crate) use server::ChunkServer;
+pub(crate) use file::{File as FileModel, blocks, end_of};
+pub(crate) use ledger::{Block, Ledger};
+pub(crate) use server::{ChunkServer, data_server_at};
 use sweeps::{SWEEPER, Sweeps};
 
 /// The first number of block clients among the actors.
 const CLIENTS: u32 = 800;
-/// The owners of files.
-const OWNERS: [u32; 2] = [810, 811];
 /// A data server that is silent for so long is asked again, or its successor.
 const PATIENCE_MS: u64 = 300;
 
@@ -75,9 +73,7 @@ pub(crate) struct Ways {
 pub(crate) fn actors(servers: u32, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Actor)> {
     let server = |id| (DATA_SERVERS + id, Actor::Chunks(Box::new(ChunkServer::new(id, rng))));
     let client = |id| (CLIENTS + id, Actor::Blocks(Box::new(BlockClient::new(id, think_ms))));
-    let owner = |id| (id, Actor::Owner(Box::new(FileOwner::new(id, think_ms))));
-    let owners = OWNERS.into_iter().map(owner);
-    (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).chain(owners).collect()
+    (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).collect()
 }
 
 /// Whether a client asks again after this.
@@ -87,9 +83,31 @@ fn is_passing(error: &DataError) -> bool {
 }
 
 impl World {
+    fn is_blocked(&self, from: u32, to: u32) -> bool {
+        self.ways.blocked_until.get(&(from, to)).is_some_and(|until| *until > self.time)
+    }
+
+    /// Whether a connection between the two gets through.
+    pub(crate) fn is_way_open(&self, one: u32, other: u32) -> bool {
+        !self.is_blocked(one, other) && !self.is_blocked(other, one)
+    }
+
+    /// Tells the starts of a data server apart; `None` while it does not run.
+    pub(crate) fn start_of(&self, actor: u32) -> Option<u64> {
+        match self.actors.get(&actor)? {
+            Actor::Chunks(server) => server.groups.as_ref().map(|_| server.started_at),
+            _ => None,
+        }
+    }
+
     pub(crate) fn post(&mut self, from: u32, to: u32, parcel: Box<Parcel>, payload: Bytes) {
-        let is_blocked = self.ways.blocked_until.get(&(from, to)).is_some_and(|until| *until > self.time);
-        if is_blocked || self.rng.chance(self.network.weather.loss) {
+        if let Parcel::Reply { call, response } = &*parcel
+            && is_mount(to)
+        {
+            self.log(|| format!("from {from} to {to}: {parcel:?}"));
+            return self.answer_mount(*call, response, payload);
+        }
+        if self.is_blocked(from, to) || self.rng.chance(self.network.weather.loss) {
             return self.log(|| format!("lost from {from} to {to}: {parcel:?}"));
         }
         let earliest = self.time + self.rng.between(1, self.network.weather.delay_max_ms);
@@ -115,9 +133,6 @@ impl World {
             (Actor::Chunks(server), parcel) => server.receive(from, parcel, payload, stage),
             (Actor::Blocks(client), Parcel::Reply { call, response }) => {
                 client.replied(call, response, &payload, stage)
-            }
-            (Actor::Owner(owner), Parcel::Reply { call, response }) => {
-                owner.replied(call, response, &payload, stage)
             }
             (_, parcel) => Err(format!("actor {to} was sent {parcel:?}")),
         })

@@ -14,9 +14,11 @@ use protocol::{DataServerId, MapEpoch, SessionId};
 use super::Parcel;
 use super::groups::Groups;
 use crate::sim::actor::{Link, Stage};
+use crate::sim::world::DATA_SERVERS;
 use crate::simulation::rng::Rng;
 
 pub(super) const TIMEOUT_MS: u32 = 5_000;
+const FIRST_PORT: u16 = 9000;
 const TICK_MS: u64 = 100;
 /// Longer than anything is on its way: what was sent to one start does not reach the next.
 const AWAY_MS_MIN: u64 = 100;
@@ -42,6 +44,7 @@ pub(crate) struct ChunkServer {
     pub(super) disk: SimDisk,
     earlier_disk: Option<SimDisk>,
     starts: Vec<u64>,
+    pub(super) started_at: u64,
     /// The disk was made to fail: that the store says so is no bug.
     pub(super) is_failing: bool,
     pub(super) stalled_until: u64,
@@ -71,6 +74,7 @@ impl ChunkServer {
             disk: SimDisk::new(rng.next()),
             earlier_disk: None,
             starts: Vec::new(),
+            started_at: 0,
             is_failing: false,
             stalled_until: 0,
             full_until: 0,
@@ -112,7 +116,7 @@ impl ChunkServer {
                 next_start(&groups.store, stage.time).map_err(|error| error.to_string())?;
             let record = Transaction { ops: vec![record], use_reserve: true };
             groups.store.submit(&record).map_err(|error| error.to_string())?;
-            self.starts = starts;
+            (self.starts, self.started_at) = (starts, stage.time);
             self.groups = Some(groups);
         }
         if self.checkpoint_at.max(self.stalled_until) <= stage.time {
@@ -252,6 +256,11 @@ impl ChunkServer {
     }
 }
 
+/// The actor that listens there, if it is a data server.
+pub(crate) fn data_server_at(address: SocketAddr) -> Option<u32> {
+    address.port().checked_sub(FIRST_PORT).map(|id| DATA_SERVERS + u32::from(id))
+}
+
 fn registration(groups: &Groups, clean: bool, starts: Vec<u64>) -> DataServerRegistration {
     let me = groups.me;
     DataServerRegistration {
@@ -259,7 +268,7 @@ fn registration(groups: &Groups, clean: bool, starts: Vec<u64>) -> DataServerReg
         incarnation: me.incarnation,
         clean,
         starts,
-        address: SocketAddr::from(([127, 0, 0, 1], 9000 + me.server.0 as u16)),
+        address: SocketAddr::from(([127, 0, 0, 1], FIRST_PORT + me.server.0 as u16)),
         host: format!("host{}", me.server),
         capacity: groups.store.space().capacity,
         timeout_ms: TIMEOUT_MS,

@@ -27,8 +27,6 @@ pub(crate) struct Session {
     nonce: u128,
     pub(super) id: Option<SessionId>,
     pub(super) fence: MapEpoch,
-    /// Until then it has surely not ended.
-    pub(super) valid_until: u64,
     heartbeat_at: u64,
     pub(super) map: ClusterMap,
 }
@@ -40,7 +38,6 @@ impl Session {
             nonce: 1,
             id: None,
             fence: MapEpoch(0),
-            valid_until: 0,
             heartbeat_at: u64::MAX,
             map: ClusterMap::default(),
         }
@@ -75,7 +72,6 @@ impl Session {
         match response {
             Ok(MetaReply::Session { session, fence, .. }) => {
                 (self.id, self.fence) = (Some(session), self.fence.max(fence));
-                self.valid_until = asked_at + u64::from(TIMEOUT_MS) * 9 / 10;
                 self.heartbeat_at = stage.time + u64::from(TIMEOUT_MS) / 4;
                 self.link.send(MetaRequest::SubscribeMap { known: self.map.epoch }, stage);
             }
@@ -104,7 +100,7 @@ impl Session {
 
     /// What it had sent may still arrive.
     pub(super) fn expired(&mut self, stage: &mut Stage<'_>) {
-        (self.id, self.valid_until) = (None, 0);
+        self.id = None;
         self.nonce += 1;
         self.link.drop_connection(stage);
     }

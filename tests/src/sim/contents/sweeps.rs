@@ -45,8 +45,8 @@ impl Sweeps {
 }
 
 impl World {
-    /// Asks the data servers; `false` if the file is none with contents.
-    pub(crate) fn sweep(&mut self, server: PeerId, incarnation: u64, trim: &Trim) -> bool {
+    /// Asks the data servers.
+    pub(crate) fn sweep(&mut self, server: PeerId, incarnation: u64, trim: &Trim) {
         let aim = |request: &DataRequest| match request {
             DataRequest::TrimInode { inode, pg, .. } => Some((*inode, *pg)),
             DataRequest::Measure { context } => {
@@ -54,10 +54,6 @@ impl World {
             }
             _ => None,
         };
-        let first = trim.requests.first().and_then(|(_, _, request)| aim(request));
-        if !first.is_some_and(|(inode, _)| self.oracle.ledger.files.contains_key(&inode)) {
-            return false;
-        }
         let (sweeps, number, ends_at) = (&mut self.ways.sweeps, trim.number, self.time + TIMEOUT_MS);
         let (first_call, replies) = (sweeps.next_call, vec![None; trim.requests.len()]);
         sweeps.next_call += trim.requests.len() as u64;
@@ -74,7 +70,6 @@ impl World {
         }
         // The core takes the first result.
         self.schedule(ends_at, Happening::Trimmed { server, incarnation, number, swept: Swept::Failed });
-        true
     }
 
     pub(super) fn sweep_answered(&mut self, call: u64, response: DataResponse) -> Result<(), String> {

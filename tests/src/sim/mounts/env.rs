@@ -1,0 +1,116 @@
+//! What all machines of a world share: time, randomness, the trace, and the record of what their processes saw.
+
+use std::cell::{Cell, RefCell};
+
+use super::history::History;
+use super::invariant::Invariant;
+use super::workloads::{Phase, Tree};
+use crate::simulation::rng::Rng;
+
+/// Stamps per millisecond.
+pub(super) const STAMPS: u64 = 10_000;
+
+/// What mounts did, counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MountCounts {
+    /// System calls that returned.
+    pub calls: u64,
+    /// Names and attributes that a kernel took from its cache.
+    pub cache_hits: u64,
+    /// Invalidations that found something in a kernel.
+    pub invalidations: u64,
+    /// Reads of files whose last name was gone.
+    pub orphan_reads: u64,
+    /// Changes whose outcome their caller never learned.
+    pub unknown: u64,
+}
+
+impl MountCounts {
+    /// Adds another world's.
+    pub fn add(&mut self, other: &Self) {
+        self.calls += other.calls;
+        self.cache_hits += other.cache_hits;
+        self.invalidations += other.invalidations;
+        self.orphan_reads += other.orphan_reads;
+        self.unknown += other.unknown;
+    }
+}
+
+pub(super) struct Env {
+    /// Simulated milliseconds.
+    pub(super) time: Cell<u64>,
+    last_stamp: Cell<u64>,
+    last_value: Cell<u64>,
+    rng: RefCell<Rng>,
+    pub(super) is_chaos: Cell<bool>,
+    pub(super) phase: Cell<Phase>,
+    /// Mean pause between two calls of a process.
+    pub(super) think_ms: u64,
+    /// Data servers hold contents.
+    pub(super) has_contents: bool,
+    /// Several data servers may have lost their power.
+    pub(super) trusts_only_syncs: Cell<bool>,
+    /// The files of this round.
+    pub(super) tree: Cell<Option<Tree>>,
+    pub(super) history: RefCell<History>,
+    pub(super) counts: RefCell<MountCounts>,
+    pub(super) failure: RefCell<Option<String>>,
+    /// `None` if nobody reads the trace.
+    pub(super) lines: Option<RefCell<Vec<String>>>,
+}
+
+impl Env {
+    pub(super) fn new(seed: u64, think_ms: u64, has_contents: bool, is_traced: bool) -> Self {
+        Self {
+            time: Cell::new(0),
+            last_stamp: Cell::new(0),
+            last_value: Cell::new(0),
+            rng: RefCell::new(Rng::new(seed)),
+            is_chaos: Cell::new(false),
+            phase: Cell::new(Phase::Idle),
+            think_ms,
+            has_contents,
+            trusts_only_syncs: Cell::new(false),
+            tree: Cell::new(None),
+            history: RefCell::default(),
+            counts: RefCell::default(),
+            failure: RefCell::default(),
+            lines: is_traced.then(RefCell::default),
+        }
+    }
+
+    /// The time in units of 1/[`STAMPS`] ms; never the same twice.
+    pub(super) fn stamp(&self) -> u64 {
+        self.last_stamp.set((self.last_stamp.get() + 1).max(self.time.get() * STAMPS));
+        self.last_stamp.get()
+    }
+
+    /// A number that was never written before; not 0.
+    pub(super) fn fresh_value(&self) -> u64 {
+        self.last_value.set(self.last_value.get() + 1);
+        self.last_value.get()
+    }
+
+    pub(super) fn below(&self, end: u64) -> u64 {
+        self.rng.borrow_mut().below(end)
+    }
+
+    pub(super) fn chance(&self, permille: u64) -> bool {
+        self.rng.borrow_mut().chance(permille)
+    }
+
+    pub(super) fn pick<T: Copy>(&self, items: &[T]) -> T {
+        self.rng.borrow_mut().pick(items)
+    }
+
+    pub(super) fn log(&self, line: impl FnOnce() -> String) {
+        if let Some(lines) = &self.lines {
+            lines.borrow_mut().push(line());
+        }
+    }
+
+    /// Ends the world after this step.
+    pub(super) fn fail(&self, invariant: Invariant, details: &str) {
+        self.failure.borrow_mut().get_or_insert_with(|| invariant.violated(details));
+    }
+}

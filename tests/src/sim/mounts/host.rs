@@ -1,0 +1,201 @@
+//! A machine with one mount: its kernel, its processes and the mount's daemon.
+
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use fs_client::meta::{MetaConfig, Session};
+use protocol::meta::ClientInfo;
+
+use super::daemon::{Clock, Daemon};
+use super::env::Env;
+use super::kernel::{Caller, Kernel, Notifier};
+use super::link::Endpoint;
+use super::process::{Process, Status};
+use super::workloads::durability::{self, Owned};
+use super::workloads::{files, locks, names};
+
+/// The daemon's timers fire at most so late: with requests in flight, and without.
+const TICK_MS: [u64; 2] = [10, 50];
+
+/// The client does not refresh mapped pages yet.
+const MAPPINGS_ARE_COHERENT: bool = false;
+
+/// From the start of a mount until it is killed.
+struct Mounted {
+    kernel: Rc<Kernel>,
+    daemon: Daemon,
+    endpoint: Rc<Endpoint>,
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        self.kernel.executor.clear();
+        self.endpoint.outbox.take();
+    }
+}
+
+pub(super) struct Host {
+    id: u32,
+    env: Rc<Env>,
+    servers: Rc<RefCell<Vec<SocketAddr>>>,
+    pub(super) clock: Rc<Clock>,
+    pub(super) session_timeout_ms: u64,
+    pub(super) status: Rc<Status>,
+    pub(super) owned: Rc<Owned>,
+    mounted: Option<Mounted>,
+    /// Until then the daemon does not run.
+    frozen_until: u64,
+    /// Until then nothing runs: the machine is suspended, or the mount is gone.
+    off_until: u64,
+    /// Its earliest wake-up in the world's queue.
+    pub(super) scheduled: Option<u64>,
+}
+
+impl Host {
+    pub(super) fn new(id: u32, env: &Rc<Env>, servers: &Rc<RefCell<Vec<SocketAddr>>>) -> Self {
+        Self {
+            id,
+            env: env.clone(),
+            servers: servers.clone(),
+            clock: Rc::new(Clock::new(env.clone(), 990 + env.below(21))),
+            session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
+            status: Rc::default(),
+            owned: Rc::default(),
+            mounted: None,
+            frozen_until: 0,
+            off_until: 0,
+            scheduled: None,
+        }
+    }
+
+    fn mount(&mut self) {
+        let (mount, clock) = (self.id, self.clock.clone());
+        let kernel = Kernel::new(self.env.clone(), mount, clock.clone());
+        let endpoint = Rc::new(Endpoint {
+            mount,
+            clock: clock.clone(),
+            servers: self.servers.clone(),
+            outbox: RefCell::default(),
+        });
+        let config = MetaConfig {
+            addresses: self.servers.borrow().clone(),
+            session_timeout: Duration::from_millis(self.session_timeout_ms),
+            info: ClientInfo { host: format!("client{mount}"), pid: 1, mountpoint: "/mnt".to_owned() },
+        };
+        let daemon = Daemon::start(clock, endpoint.clone(), Rc::new(Notifier(kernel.clone())), config);
+        self.mounted = Some(Mounted { kernel, daemon, endpoint });
+        for _ in 0..2 {
+            self.spawn(names::run);
+            self.spawn(files::run);
+        }
+        self.spawn(names::keep_open);
+        if MAPPINGS_ARE_COHERENT {
+            self.spawn(files::map);
+        }
+        self.spawn(locks::run);
+        if self.env.has_contents {
+            self.spawn(|process| durability::run(process, self.owned.clone()));
+        }
+    }
+
+    /// Starts a process, if the machine has its mount.
+    pub(super) fn spawn<F: Future<Output = ()> + 'static>(&self, program: impl FnOnce(Process) -> F) {
+        let Some(Mounted { kernel, .. }) = &self.mounted else { return };
+        let caller = Caller { pid: self.env.fresh_value() as u32, gid: 0 };
+        kernel.executor.spawn(program(Process {
+            env: self.env.clone(),
+            kernel: kernel.clone(),
+            status: self.status.clone(),
+            caller,
+        }));
+    }
+
+    /// Runs whatever can run now. Returns the endpoint, with what the daemon has sent.
+    pub(super) fn step(&mut self) -> Option<Rc<Endpoint>> {
+        let time = self.env.time.get();
+        if time < self.off_until {
+            return None;
+        }
+        if self.mounted.is_none() {
+            self.mount();
+        }
+        let Mounted { kernel, daemon, endpoint } = self.mounted.as_mut()?;
+        kernel.executor.run(time);
+        let mut has_work = time >= self.frozen_until;
+        while has_work {
+            kernel.queue.take().into_iter().for_each(|message| daemon.receive(message));
+            daemon.run();
+            let session = daemon.session().map(|session| session.id);
+            self.status
+                .lost
+                .borrow_mut()
+                .extend(self.status.session.replace(session).filter(|old| Some(*old) != session));
+            kernel.executor.run(time);
+            has_work = daemon.is_woken() || !kernel.queue.borrow().is_empty();
+        }
+        Some(endpoint.clone())
+    }
+
+    pub(super) fn wakes_at(&self) -> u64 {
+        let time = self.env.time.get();
+        let Some(Mounted { kernel, .. }) = self.mounted.as_ref().filter(|_| time >= self.off_until) else {
+            return self.off_until;
+        };
+        let tick = TICK_MS[usize::from(kernel.in_flight.get() == 0)];
+        let daemon = if time < self.frozen_until { self.frozen_until } else { time + tick };
+        kernel.executor.next_timer().map_or(daemon, |timer| timer.min(daemon))
+    }
+
+    pub(super) fn session(&self) -> Option<Session> {
+        self.mounted.as_ref()?.daemon.session()
+    }
+
+    pub(super) fn extend_horizon(&self, until: Duration) {
+        if let Some(Mounted { kernel, .. }) = &self.mounted {
+            kernel.horizon.set(kernel.horizon.get().max(until));
+        }
+    }
+
+    /// Whether the machine and the daemon run.
+    pub(super) fn runs(&self) -> bool {
+        self.mounted.is_some() && self.env.time.get() >= self.frozen_until.max(self.off_until)
+    }
+
+    /// Whether the mount is attached and no process uses it.
+    pub(super) fn is_idle(&self) -> bool {
+        self.runs()
+            && self.status.active.get() == 0
+            && self.mounted.as_ref().is_some_and(|mounted| mounted.daemon.is_attached())
+    }
+
+    /// SIGSTOP: the kernel and its timeouts go on.
+    pub(super) fn freeze(&mut self, until: u64) {
+        self.status.note_stall(&self.env, until, false);
+        self.frozen_until = until;
+    }
+
+    /// Everything stops, CLOCK_MONOTONIC too.
+    pub(super) fn suspend(&mut self, until: u64) {
+        self.status.note_stall(&self.env, until, true);
+        self.clock.suspended_ms.set(self.clock.suspended_ms.get() + until - self.env.time.get());
+        self.off_until = until;
+    }
+
+    /// The daemon and the processes end, and a new mount starts at `until`.
+    pub(super) fn kill(&mut self, until: u64) {
+        self.status.lost.borrow_mut().extend(self.status.session.take());
+        self.mounted = None;
+        self.env.history.borrow_mut().lock_holders.retain(|_, (mount, _)| *mount != self.id);
+        self.off_until = until;
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let waiting = self.mounted.as_ref().map_or(0, |mounted| mounted.kernel.in_flight.get());
+        let (id, session, active) = (self.id, self.status.session.get(), self.status.active.get());
+        format!(
+            "mount {id}: session {session:?}, {active} active processes, {waiting} requests and notifications in flight"
+        )
+    }
+}

@@ -1,0 +1,39 @@
+//! What must hold of mounts. A failure begins with one of these names.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Invariant {
+    /// The calls of all mounts have one order that keeps real time and explains every result.
+    Linearizable,
+    /// A write across a chunk boundary is seen whole or not at all.
+    WritesAreAtomic,
+    /// A change whose caller got no result takes effect before its session ends, or never.
+    FencedSessionsChangeNothing,
+    /// A mapping shows a write soon after it returned, and `sendfile` does after `fstat`.
+    PagesBecomeFresh,
+    /// A change that returned shows as a newer mtime on every mount.
+    ChangesShowInMtime,
+    /// An open file stays readable while its mount's session lives, whoever unlinks it.
+    OpenFilesSurvive,
+    /// Synced data survives any power loss, and truncated data never returns.
+    SyncedDataSurvives,
+    /// No two living sessions hold one exclusive lock.
+    LocksExclude,
+    /// No kernel timeout ends after the session's horizon.
+    TimeoutsEndByTheHorizon,
+    /// Absent names get no kernel timeout.
+    AbsentNamesAreNotCached,
+    /// INVAL_ENTRY, which detaches nested mounts, is sent only for names that are being removed.
+    OnlyRemovedNamesAreInvalidated,
+    /// Writable descriptors bypass the page cache.
+    WritersAreDirect,
+    /// In a healthy cluster no call starves, and a dead reader delays a writer by 4 s at most.
+    WaitsAreBounded,
+    /// A call fails only for a documented reason, and the client does not panic.
+    NoUnexpectedError,
+}
+
+impl Invariant {
+    pub(super) fn violated(self, details: &str) -> String {
+        format!("{self:?}: {details}")
+    }
+}

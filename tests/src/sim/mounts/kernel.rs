@@ -1,0 +1,407 @@
+//! A model of Linux's FUSE client: its caches, its queue of requests, and the notifications that it takes.
+//!
+//! Where kernels differ, it is the one that caches more: replies to SETATTR, LINK and CREATE set attributes whatever
+//! was invalidated meanwhile.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use fs_client::fuse::abi::{ROOT_NODE, opcode};
+use fs_client::fuse::notify::Known;
+use fs_client::fuse::{Operation, Reply, RequestHeader};
+use fs_client::simulation::{self, LocalFuture};
+use protocol::{Attr, Errno, Timestamp};
+use tokio::sync::{Mutex, RwLock, oneshot};
+
+use super::daemon::Clock;
+use super::env::Env;
+use super::executor::Executor;
+use super::invariant::Invariant;
+
+pub(super) const PAGE: u64 = 4096;
+/// Timeouts are rounded up to timer ticks.
+const TICKS: Duration = Duration::from_millis(8);
+/// A caller consumes its reply at most so late. The client's margin on the horizon has to cover it.
+const CONSUMPTION_MS_MAX: u64 = 80;
+
+/// What the daemon reads from the device.
+pub(super) enum Message {
+    Request { header: RequestHeader, operation: Operation, opcode: u32, reply: oneshot::Sender<Reply> },
+    Forget { node: u64, lookups: u64 },
+}
+
+type Queue = Rc<RefCell<VecDeque<Message>>>;
+
+/// Who makes a system call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Caller {
+    pub(super) pid: u32,
+    pub(super) gid: u32,
+}
+
+/// The attributes that workloads look at.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Stat {
+    pub(super) inode: u64,
+    pub(super) size: u64,
+    pub(super) mtime: Timestamp,
+    pub(super) mode: u32,
+    pub(super) nlink: u32,
+    pub(super) gid: u32,
+}
+
+impl From<Attr> for Stat {
+    fn from(Attr { inode, size, mtime, mode, nlink, gid, .. }: Attr) -> Self {
+        Self { inode: inode.0, size, mtime, mode, nlink, gid }
+    }
+}
+
+/// An entry of a reply, which counts as one lookup.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Found {
+    pub(super) node: u64,
+    pub(super) stat: Stat,
+    pub(super) entry_valid: Duration,
+    pub(super) attr_valid: Duration,
+}
+
+impl From<fs_client::fuse::Entry> for Found {
+    fn from(entry: fs_client::fuse::Entry) -> Self {
+        Self {
+            node: entry.node,
+            stat: entry.attr.into(),
+            entry_valid: entry.entry_valid,
+            attr_valid: entry.attr_valid,
+        }
+    }
+}
+
+/// Evicted, and forgotten, with its last reference.
+#[derive(Default)]
+pub(super) struct Inode {
+    pub(super) node: u64,
+    queue: Queue,
+    lookups: Cell<u64>,
+    pub(super) stat: Cell<Stat>,
+    pub(super) expires: Cell<Duration>,
+    /// `attr_version`: replies to requests that were sent before it was drawn are ignored.
+    version: Cell<u64>,
+    /// `i_rwsem`
+    pub(super) lock: RwLock<()>,
+    pub(super) children: RefCell<BTreeMap<String, Rc<Dentry>>>,
+    /// Held during the first lookup of a name.
+    pub(super) in_lookup: RefCell<BTreeMap<String, Rc<Mutex<()>>>>,
+    pub(super) pages: RefCell<BTreeMap<u64, Vec<u8>>>,
+    /// The page that is being read, and its lock.
+    pub(super) filling: Cell<Option<u64>>,
+    pub(super) page_lock: Mutex<()>,
+}
+
+impl Drop for Inode {
+    fn drop(&mut self) {
+        self.queue.borrow_mut().push_back(Message::Forget { node: self.node, lookups: self.lookups.get() });
+    }
+}
+
+impl Inode {
+    fn new(node: u64, queue: &Queue) -> Rc<Self> {
+        let mut inode = Self::default();
+        (inode.node, inode.queue) = (node, queue.clone());
+        Rc::new(inode)
+    }
+
+    pub(super) fn expire(&self) {
+        self.expires.set(Duration::ZERO);
+    }
+
+    /// `invalidate_inode_pages2_range`: waits for a page that is being read.
+    pub(super) async fn drop_pages(&self, bytes: Range<u64>) {
+        let is_meant = |page: u64| page * PAGE < bytes.end && bytes.start < (page + 1) * PAGE;
+        self.pages.borrow_mut().retain(|page, _| !is_meant(*page));
+        if self.filling.get().is_some_and(is_meant) {
+            let _filled = self.page_lock.lock().await;
+            self.pages.borrow_mut().retain(|page, _| !is_meant(*page));
+        }
+    }
+}
+
+pub(super) struct Dentry {
+    pub(super) inode: Rc<Inode>,
+    pub(super) expires: Cell<Duration>,
+}
+
+pub(super) struct Kernel {
+    pub(super) env: Rc<Env>,
+    pub(super) mount: u32,
+    pub(super) clock: Rc<Clock>,
+    pub(super) executor: Executor,
+    pub(super) queue: Queue,
+    pub(super) root: Rc<Inode>,
+    inodes: RefCell<BTreeMap<u64, Weak<Inode>>>,
+    pub(super) version: Cell<u64>,
+    last_unique: Cell<u64>,
+    /// Requests and notifications that are not answered.
+    pub(super) in_flight: Cell<u32>,
+    /// On CLOCK_MONOTONIC, as the messages on the network show it.
+    pub(super) horizon: Cell<Duration>,
+}
+
+impl Kernel {
+    pub(super) fn new(env: Rc<Env>, mount: u32, clock: Rc<Clock>) -> Rc<Self> {
+        let queue = Queue::default();
+        let root = Inode::new(ROOT_NODE, &queue);
+        Rc::new(Self {
+            env,
+            mount,
+            clock,
+            executor: Executor::default(),
+            queue,
+            inodes: RefCell::new([(ROOT_NODE, Rc::downgrade(&root))].into()),
+            root,
+            version: Cell::new(1),
+            last_unique: Cell::new(0),
+            in_flight: Cell::new(0),
+            horizon: Cell::default(),
+        })
+    }
+
+    /// Queues a request; the reply comes through the receiver.
+    pub(super) fn send(&self, caller: Caller, node: u64, operation: Operation) -> oneshot::Receiver<Reply> {
+        let unique = self.last_unique.get() + 2;
+        self.last_unique.set(unique);
+        self.env.log(|| {
+            format!("kernel {} pid {} #{unique} node {node}: {}", self.mount, caller.pid, brief(&operation))
+        });
+        let header = RequestHeader { unique, node, uid: 0, gid: caller.gid, pid: caller.pid };
+        let (reply, receiver) = oneshot::channel();
+        self.queue.borrow_mut().push_back(Message::Request {
+            header,
+            opcode: opcode_of(&operation),
+            operation,
+            reply,
+        });
+        receiver
+    }
+
+    /// Returns when the caller has been woken with its reply, which may be a while after the daemon wrote it.
+    pub(super) async fn request(
+        &self,
+        caller: Caller,
+        node: u64,
+        operation: Operation,
+    ) -> Result<Reply, Errno> {
+        let receiver = self.send(caller, node, operation);
+        let unique = self.last_unique.get();
+        self.in_flight.set(self.in_flight.get() + 1);
+        let reply = receiver.await.unwrap_or(Reply::Error(Errno(libc::ENOTCONN)));
+        self.in_flight.set(self.in_flight.get() - 1);
+        let delay = self.scheduling_delay();
+        self.env
+            .log(|| format!("kernel {} #{unique} is consumed in {delay} ms: {}", self.mount, brief(&reply)));
+        self.executor.sleep(delay).await;
+        match reply {
+            Reply::Error(errno) => Err(errno),
+            Reply::Entry(entry) if entry.node == 0 => {
+                if !entry.entry_valid.is_zero() {
+                    self.env.fail(
+                        Invariant::AbsentNamesAreNotCached,
+                        &format!("mount {} gave {entry:?}", self.mount),
+                    );
+                }
+                Err(Errno::ENOENT)
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// How long a thread waits for a processor.
+    fn scheduling_delay(&self) -> u64 {
+        match self.env.below(100) {
+            0..6 if self.env.is_chaos.get() => self.env.below(CONSUMPTION_MS_MAX),
+            0..25 => self.env.below(4),
+            _ => 0,
+        }
+    }
+
+    /// When a timeout ends that begins now.
+    pub(super) fn expiry(&self, valid: Duration) -> Duration {
+        if valid.is_zero() {
+            return Duration::ZERO;
+        }
+        let (expiry, horizon) = (self.clock.monotonic() + valid + TICKS, self.horizon.get());
+        if expiry > horizon {
+            let details =
+                format!("mount {} gave {valid:?}, which ends {:?} too late", self.mount, expiry - horizon);
+            self.env.fail(Invariant::TimeoutsEndByTheHorizon, &details);
+        }
+        expiry
+    }
+
+    /// Whether something that expires then may be used now.
+    pub(super) fn is_valid(&self, expires: &Cell<Duration>) -> bool {
+        let is_valid = self.clock.monotonic() < expires.get();
+        self.env.counts.borrow_mut().cache_hits += u64::from(is_valid);
+        is_valid
+    }
+
+    /// Makes the kernel ignore the attributes of requests that are in flight.
+    pub(super) fn bump_version(&self, inode: &Inode) {
+        self.version.set(self.version.get() + 1);
+        inode.version.set(self.version.get());
+    }
+
+    /// `fuse_change_attributes`. `asked_at` is the version when the request was sent, for the replies that check it.
+    pub(super) fn set_attributes(
+        &self,
+        inode: &Rc<Inode>,
+        stat: Stat,
+        valid: Duration,
+        asked_at: Option<u64>,
+    ) {
+        if asked_at.is_some_and(|version| inode.version.get() > version) {
+            return;
+        }
+        self.bump_version(inode);
+        inode.expires.set(self.expiry(valid));
+        let old = inode.stat.replace(stat);
+        // AUTO_INVAL_DATA
+        if (old.size, old.mtime) != (stat.size, stat.mtime) {
+            inode.pages.take();
+            if inode.filling.get().is_some() {
+                let inode = inode.clone();
+                self.executor.spawn(async move { inode.drop_pages(0..u64::MAX).await });
+            }
+        }
+    }
+
+    /// `fuse_iget`
+    pub(super) fn instantiate(&self, found: &Found, asked_at: Option<u64>) -> Rc<Inode> {
+        let inode = self.inode(found.node).unwrap_or_else(|| Inode::new(found.node, &self.queue));
+        self.inodes.borrow_mut().insert(found.node, Rc::downgrade(&inode));
+        inode.lookups.set(inode.lookups.get() + 1);
+        self.set_attributes(&inode, found.stat, found.attr_valid, asked_at);
+        inode
+    }
+
+    /// Gives back a lookup that the kernel has no use for.
+    pub(super) fn forget(&self, node: u64) {
+        self.queue.borrow_mut().push_back(Message::Forget { node, lookups: 1 });
+    }
+
+    fn inode(&self, node: u64) -> Option<Rc<Inode>> {
+        self.inodes.borrow().get(&node)?.upgrade()
+    }
+
+    /// Memory is short: drops some of the names that nobody uses.
+    pub(super) fn shrink(&self) {
+        self.inodes.borrow_mut().retain(|_, inode| inode.strong_count() > 0);
+        let inodes: Vec<Rc<Inode>> = self.inodes.borrow().values().filter_map(Weak::upgrade).collect();
+        let is_used =
+            |dentry: &Rc<Dentry>| Rc::strong_count(dentry) > 1 || !dentry.inode.children.borrow().is_empty();
+        for inode in inodes {
+            inode.children.borrow_mut().retain(|_, dentry| is_used(dentry) || self.env.chance(500));
+        }
+    }
+
+    fn notified(&self, known: Known, what: impl FnOnce() -> String) -> Known {
+        self.env.counts.borrow_mut().invalidations += u64::from(known == Known::Yes);
+        self.env.log(|| format!("kernel {} is told to {}: {known:?}", self.mount, what()));
+        known
+    }
+
+    /// The part of `fuse_reverse_inval_inode` that does not block.
+    fn invalidate_attributes(&self, node: u64) -> Option<Rc<Inode>> {
+        let inode = self.inode(node)?;
+        self.bump_version(&inode);
+        inode.expire();
+        Some(inode)
+    }
+
+    /// `fuse_reverse_inval_entry`
+    async fn invalidate_entry(&self, parent: u64, name: &str, expire_only: bool) -> Known {
+        let Some(parent) = self.inode(parent) else { return Known::No };
+        let _lock = parent.lock.write().await;
+        let Some(dentry) = parent.children.borrow().get(name).cloned() else { return Known::No };
+        parent.expire();
+        dentry.expires.set(Duration::ZERO);
+        if !expire_only {
+            parent.children.borrow_mut().remove(name);
+            dentry.inode.children.take();
+        }
+        Known::Yes
+    }
+}
+
+/// The daemon's way to its kernel.
+pub(super) struct Notifier(pub(super) Rc<Kernel>);
+
+impl Notifier {
+    /// Sends a notification from another thread of the daemon.
+    fn blocking(
+        &self,
+        what: String,
+        notify: impl AsyncFnOnce(&Kernel) -> Known + 'static,
+    ) -> LocalFuture<Known> {
+        let (kernel, (sender, known)) = (self.0.clone(), oneshot::channel());
+        self.0.executor.spawn(async move {
+            kernel.in_flight.set(kernel.in_flight.get() + 1);
+            kernel.executor.sleep(kernel.scheduling_delay()).await;
+            let known = notify(&kernel).await;
+            kernel.in_flight.set(kernel.in_flight.get() - 1);
+            let _ = sender.send(kernel.notified(known, || what));
+        });
+        Box::pin(async move { known.await.unwrap_or(Known::No) })
+    }
+}
+
+impl simulation::Kernel for Notifier {
+    fn invalidate_pages(&self, node: u64, range: Range<u64>) -> LocalFuture<Known> {
+        self.blocking(format!("drop the pages {range:?} of {node}"), async move |kernel| {
+            let Some(inode) = kernel.invalidate_attributes(node) else { return Known::No };
+            inode.drop_pages(range).await;
+            Known::Yes
+        })
+    }
+
+    fn invalidate_attributes(&self, node: u64) -> Known {
+        let known = self.0.invalidate_attributes(node).map_or(Known::No, |_| Known::Yes);
+        self.0.notified(known, || format!("drop the attributes of {node}"))
+    }
+
+    fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known> {
+        let name = String::from_utf8_lossy(name).into_owned();
+        // The workloads remove nothing from the root.
+        if parent == ROOT_NODE && !expire_only {
+            let details = format!("mount {} invalidated /{name}", self.0.mount);
+            self.0.env.fail(Invariant::OnlyRemovedNamesAreInvalidated, &details);
+        }
+        let what = format!("{} {name} in {parent}", if expire_only { "expire" } else { "drop" });
+        self.blocking(what, async move |kernel| kernel.invalidate_entry(parent, &name, expire_only).await)
+    }
+}
+
+/// The daemon looks at the opcodes of changes only.
+fn opcode_of(operation: &Operation) -> u32 {
+    match operation {
+        Operation::Write(_) => opcode::WRITE,
+        Operation::SetAttr(_) => opcode::SETATTR,
+        Operation::SetXattr { .. } => opcode::SETXATTR,
+        Operation::Open { .. } => opcode::OPEN,
+        Operation::Create { .. } => opcode::CREATE,
+        Operation::MkDir { .. } => opcode::MKDIR,
+        Operation::Link { .. } => opcode::LINK,
+        Operation::Unlink { .. } => opcode::UNLINK,
+        Operation::Rename { .. } => opcode::RENAME,
+        Operation::Fsync { .. } => opcode::FSYNC,
+        Operation::Flush { .. } => opcode::FLUSH,
+        _ => opcode::GETATTR,
+    }
+}
+
+/// For the trace: without long data.
+fn brief(message: &impl std::fmt::Debug) -> String {
+    format!("{message:?}").chars().take(700).collect()
+}

@@ -1,0 +1,273 @@
+//! A process on a simulated machine, and how its system calls enter the history.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use protocol::{Errno, SessionId, Timestamp};
+
+use super::env::{Env, STAMPS};
+use super::history::{Object, Record};
+use super::invariant::Invariant;
+use super::kernel::{Caller, Kernel};
+use super::models::Op;
+use super::workloads::{Phase, Tree};
+
+/// After a suspension the kernel's names may be stale for so long.
+const SUSPENSION_MS: u64 = 3_100;
+/// A daemon that runs invalidates attributes and pages within this time.
+const SOON_MS: u64 = 700;
+
+/// A time in which something did not run: its start as a stamp, and its end in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Gap {
+    since: u64,
+    until_ms: u64,
+}
+
+impl Gap {
+    /// Its start, if it ended less than `grace_ms` ago.
+    fn recent(self, now_ms: u64, grace_ms: u64) -> Option<u64> {
+        (self.until_ms > 0 && now_ms < self.until_ms + grace_ms).then_some(self.since)
+    }
+}
+
+/// What the checks know about a mount. It outlives the mount's restarts.
+#[derive(Default)]
+pub(super) struct Status {
+    pub(super) session: Cell<Option<SessionId>>,
+    /// The sessions that it has lost, or left behind when it was killed.
+    pub(super) lost: RefCell<Vec<SessionId>>,
+    /// Processes that are in a call or have a file open.
+    pub(super) active: Cell<u32>,
+    pub(super) completed: Cell<u64>,
+    /// The longest call since this was reset, in milliseconds.
+    pub(super) longest: RefCell<(u64, String)>,
+    /// When the renames and unlinks began that have not returned.
+    removals: RefCell<Vec<u64>>,
+    suspension: Cell<Gap>,
+    /// Of the daemon, by a freeze or a suspension.
+    stall: Cell<Gap>,
+}
+
+impl Status {
+    pub(super) fn losses(&self) -> usize {
+        self.lost.borrow().len()
+    }
+
+    /// The daemon, or the whole machine, stops from now until `until_ms`.
+    pub(super) fn note_stall(&self, env: &Env, until_ms: u64, is_suspension: bool) {
+        let now_ms = env.time.get();
+        if is_suspension {
+            self.suspension.set(Gap { since: self.names_since(env), until_ms });
+        }
+        let since =
+            self.stall.get().recent(now_ms, SOON_MS).unwrap_or(now_ms.saturating_sub(SOON_MS) * STAMPS);
+        self.stall.set(Gap { since, until_ms: until_ms.max(self.stall.get().until_ms) });
+    }
+
+    /// The kernel's names are at least as new as this. Until a rename or unlink has returned, it may still have the old name.
+    pub(super) fn names_since(&self, env: &Env) -> u64 {
+        let suspended = self.suspension.get().recent(env.time.get(), SUSPENSION_MS);
+        self.removals.borrow().iter().copied().chain(suspended).fold(env.stamp(), u64::min)
+    }
+
+    /// The same for attributes, which a daemon that runs expires at once after a suspension.
+    pub(super) fn attributes_since(&self, env: &Env) -> u64 {
+        let suspended = self.suspension.get().recent(env.time.get(), SUSPENSION_MS);
+        suspended
+            .filter(|_| self.stall.get().recent(env.time.get(), SOON_MS).is_some())
+            .unwrap_or_else(|| env.stamp())
+    }
+
+    /// The same for mapped pages.
+    pub(super) fn pages_since(&self, env: &Env) -> u64 {
+        let now_ms = env.time.get();
+        self.stall.get().recent(now_ms, SOON_MS).unwrap_or(now_ms.saturating_sub(SOON_MS) * STAMPS)
+    }
+}
+
+pub(super) struct Process {
+    pub(super) env: Rc<Env>,
+    pub(super) kernel: Rc<Kernel>,
+    pub(super) status: Rc<Status>,
+    pub(super) caller: Caller,
+}
+
+/// Counts a process as active while it lives.
+pub(super) struct Active(Rc<Status>);
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        self.0.active.set(self.0.active.get() - 1);
+    }
+}
+
+impl Process {
+    pub(super) async fn sleep(&self, ms: u64) {
+        self.kernel.executor.sleep(ms).await;
+    }
+
+    /// The pause between two calls.
+    pub(super) async fn think(&self) {
+        let longest = match self.env.phase.get() {
+            Phase::Solo(writer) if writer != self.kernel.mount => 12 * self.env.think_ms,
+            _ => self.env.pick(&[3, self.env.think_ms, 4 * self.env.think_ms]),
+        };
+        self.sleep(1 + self.env.below(longest)).await;
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        self.env.phase.get() != Phase::Idle
+    }
+
+    /// Waits until there is work to do.
+    pub(super) async fn start_work(&self) -> (Tree, Active) {
+        loop {
+            self.think().await;
+            if let Some(tree) = self.env.tree.get().filter(|_| self.is_wanted()) {
+                return (tree, self.activate());
+            }
+            self.sleep(200).await;
+        }
+    }
+
+    pub(super) fn activate(&self) -> Active {
+        self.status.active.set(self.status.active.get() + 1);
+        Active(self.status.clone())
+    }
+
+    /// Whether the next call is to change something.
+    pub(super) fn wants_change(&self) -> bool {
+        self.env.chance(match self.env.phase.get() {
+            Phase::Contended => 500,
+            Phase::Solo(writer) if writer == self.kernel.mount => 700,
+            Phase::Quiet => 40,
+            Phase::Solo(_) | Phase::Idle => 0,
+        })
+    }
+
+    pub(super) fn fail(&self, invariant: Invariant, details: &str) {
+        self.env.fail(invariant, &format!("mount {} pid {}: {details}", self.kernel.mount, self.caller.pid));
+    }
+
+    /// Checks that an error has a reason: a session that was lost since there were `losses`, or a full data server.
+    pub(super) fn check_error(&self, what: &str, errno: Errno, losses: usize) {
+        let has_reason = match errno {
+            Errno::EIO | Errno::ESTALE => self.status.losses() > losses,
+            Errno::ENOSPC => self.env.has_contents,
+            _ => false,
+        };
+        if !has_reason {
+            self.fail(Invariant::NoUnexpectedError, &format!("{what} failed with {errno:?}"));
+        }
+    }
+
+    pub(super) fn begin(&self, object: Object, name: &'static str) -> Syscall<'_> {
+        let (env, status) = (&self.env, &self.status);
+        Syscall {
+            process: self,
+            object,
+            name,
+            names_since: status.names_since(env),
+            attributes_since: status.attributes_since(env),
+            invoked: env.stamp(),
+            losses: status.losses(),
+            attempt: RefCell::new(None),
+            mtimes: RefCell::default(),
+        }
+    }
+}
+
+/// A system call in progress. If it is dropped with a change that has no result, that may or may not take effect.
+pub(super) struct Syscall<'a> {
+    process: &'a Process,
+    object: Object,
+    name: &'static str,
+    pub(super) invoked: u64,
+    pub(super) names_since: u64,
+    pub(super) attributes_since: u64,
+    pub(super) losses: usize,
+    attempt: RefCell<Option<Op>>,
+    /// The mtimes that its change has to outdate.
+    mtimes: RefCell<Vec<(Object, Timestamp)>>,
+}
+
+impl Syscall<'_> {
+    fn record(&self, op: Op, invoked: u64, is_optional: bool) {
+        let Process { env, kernel, status, caller } = self.process;
+        let session = status.lost.borrow().last().copied().filter(|_| is_optional);
+        env.log(|| {
+            format!(
+                "mount {} pid {} {:?} {op:?}{}",
+                kernel.mount,
+                caller.pid,
+                self.object,
+                if is_optional { " perhaps" } else { "" }
+            )
+        });
+        let record = Record { mount: kernel.mount, op, invoked, returned: env.stamp(), is_optional, session };
+        env.history.borrow_mut().record(self.object, record);
+    }
+
+    /// It is about to make this change.
+    pub(super) fn attempts(&self, op: Op) {
+        if matches!(op, Op::Unlink(_) | Op::Rename(..)) {
+            self.process.status.removals.borrow_mut().push(self.invoked);
+        }
+        self.attempt.replace(Some(op));
+    }
+
+    pub(super) fn will_change_mtime(&self, object: Object) {
+        self.mtimes.borrow_mut().push((object, self.process.env.history.borrow_mut().newest_mtime(object)));
+    }
+
+    /// The change was not made.
+    pub(super) fn refused(&self) {
+        self.attempt.take();
+    }
+
+    /// It saw something that was true at a moment between `since` and now.
+    pub(super) fn saw(&self, op: Op, since: u64) {
+        self.record(op, since, false);
+    }
+
+    pub(super) fn saw_mtime(&self, object: Object, mtime: Timestamp, since: u64) {
+        let checked = self.process.env.history.borrow_mut().check_mtime(object, mtime, since);
+        checked.unwrap_or_else(|details| self.process.fail(Invariant::ChangesShowInMtime, &details));
+    }
+
+    /// Ends the call; returns whether it succeeded.
+    pub(super) fn finish(self, result: Result<(), Errno>) -> bool {
+        let Process { env, status, .. } = self.process;
+        env.counts.borrow_mut().calls += 1;
+        let took = env.time.get().saturating_sub(self.invoked / STAMPS);
+        if took > status.longest.borrow().0 {
+            status.longest.replace((
+                took,
+                format!("{} on {:?} from {}", self.name, self.object, self.invoked / STAMPS),
+            ));
+        }
+        if let Err(errno) = result {
+            self.process.check_error(self.name, errno, self.losses);
+            return false;
+        }
+        status.completed.set(status.completed.get() + 1);
+        if let Some(op) = self.attempt.take() {
+            self.record(op, self.invoked, false);
+            for (object, seen) in self.mtimes.take() {
+                env.history.borrow_mut().outdate_mtime(object, seen, env.stamp());
+            }
+        }
+        true
+    }
+}
+
+impl Drop for Syscall<'_> {
+    fn drop(&mut self) {
+        self.process.status.removals.borrow_mut().retain(|invoked| *invoked != self.invoked);
+        if let Some(op) = self.attempt.take() {
+            self.process.env.counts.borrow_mut().unknown += 1;
+            self.record(op, self.invoked, true);
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Carries the messages of mounts to metadata and data servers, and back.
+//!
+//! As in QUIC, nothing is lost on a connection that lasts, and replies and pushes travel on different streams.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use protocol::data::{DataRequest, DataResponse};
+use protocol::frame::decode_header;
+use protocol::lease::HORIZON_MS;
+use protocol::{PgId, channel_kind};
+use serde::Serialize;
+use tokio::sync::oneshot;
+
+use super::link::{Endpoint, Link, Outbound, Peer, Request};
+use super::{Event, MOUNTS};
+use crate::sim::admin::server_at;
+use crate::sim::contents::{Parcel, data_server_at};
+use crate::sim::network::Stream;
+use crate::sim::world::{Asked, Happening, World};
+
+/// The first number of a connection to a data server; those to metadata servers are below.
+const DATA_LINKS: u64 = 1 << 40;
+/// A request to a data server may be held up for longer than its session lasts.
+const STRAY_MS_MAX: u64 = 14_000;
+
+/// What reaches a mount over a connection.
+pub(crate) enum Inbound {
+    Answer { call: u64, header: Vec<u8>, payload: Bytes, renews_leases: bool },
+    Push { kind: u8, frame: Vec<u8> },
+    Lost,
+}
+
+impl Inbound {
+    pub(crate) fn answer(call: u64, response: &impl Serialize, renews_leases: bool) -> Self {
+        Self::Answer { call, header: encoded(response), payload: Bytes::new(), renews_leases }
+    }
+
+    pub(crate) fn push(kind: u8, message: &impl Serialize) -> Self {
+        Self::Push { kind, frame: encoded(message) }
+    }
+}
+
+fn encoded(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(message).expect("messages encode")
+}
+
+/// A connection that is being opened.
+pub(crate) struct Handshake {
+    endpoint: Rc<Endpoint>,
+    address: SocketAddr,
+    connected: oneshot::Sender<Rc<Link>>,
+}
+
+#[derive(Default)]
+pub(super) struct Routes {
+    pub(super) links: BTreeMap<u64, Rc<Link>>,
+    last_number: u64,
+    /// Link and call of each request to a placement group. A sync of several groups has several.
+    parts: BTreeMap<u64, (u64, u64)>,
+}
+
+impl World {
+    pub(crate) fn is_mount_link(&self, connection: u64) -> bool {
+        self.mounts.routes.links.contains_key(&connection)
+    }
+
+    fn delay(&mut self) -> u64 {
+        self.rng.between(1, self.network.weather.delay_max_ms)
+    }
+
+    pub(super) fn send_outbound(&mut self, endpoint: &Rc<Endpoint>) -> Result<(), String> {
+        for outbound in endpoint.outbox.take() {
+            match outbound {
+                Outbound::Connect(address, connected) => {
+                    let handshake = Handshake { endpoint: endpoint.clone(), address, connected };
+                    let after = 2 * self.delay();
+                    self.schedule_in(after, Happening::Mount(Event::Handshake(handshake)));
+                }
+                Outbound::Request(link, request) => {
+                    self.mix(self.time << 24 | request.header.len() as u64);
+                    match self.mounts.routes.links.get(&link).cloned() {
+                        Some(link) if link.peer == Peer::Metadata => {
+                            self.ask_metadata_server(link.id, &request)?
+                        }
+                        Some(link) => self.ask_data_server(&link, request)?,
+                        None => {}
+                    }
+                }
+                Outbound::Close(link) => {
+                    self.forget_link(link);
+                    self.hang_up(link);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_link(&mut self, id: u64) {
+        self.mounts.routes.links.remove(&id).into_iter().for_each(|link| link.end());
+        self.mounts.routes.parts.retain(|_, (link, _)| *link != id);
+    }
+
+    pub(super) fn complete_handshake(&mut self, handshake: Handshake) -> Result<(), String> {
+        let Handshake { endpoint, address, connected } = handshake;
+        let mount = endpoint.mount;
+        if connected.is_closed() {
+            return Ok(());
+        }
+        let (id, peer) = if let Some(actor) = data_server_at(address) {
+            let Some(start) = self.start_of(actor).filter(|_| self.is_way_open(mount, actor)) else {
+                return Ok(());
+            };
+            self.mounts.routes.last_number += 1;
+            (DATA_LINKS + self.mounts.routes.last_number, Peer::Data { actor, start })
+        } else {
+            let server = server_at(address);
+            let runs =
+                self.servers.get(&server).is_some_and(|server| server.running.is_some() && !server.is_paused);
+            if !runs || !self.network.reaches(mount, server) {
+                return Ok(());
+            }
+            (self.network.connect(mount, server), Peer::Metadata)
+        };
+        self.log(|| format!("mount {mount} is connected to {address} over {id}"));
+        let link = Link::new(id, peer, endpoint);
+        self.mounts.routes.links.insert(id, link.clone());
+        let _ = connected.send(link);
+        self.step_mount(mount)
+    }
+
+    /// When a message arrives; `None` if the connection breaks over it.
+    fn arrival(&mut self, connection: u64, stream: Stream) -> Option<u64> {
+        let was_lost = self.network.connections.get(&connection)?.is_lost;
+        // A packet is lost and sent again: its stream falls behind the others.
+        let stall = if self.is_chaos && self.rng.chance(20) { self.rng.below(400) } else { 0 };
+        let at = self.network.arrival(connection, stream, self.time + stall, &mut self.rng);
+        if at.is_none() && !was_lost {
+            self.break_connection(connection);
+        }
+        at
+    }
+
+    fn ask_metadata_server(&mut self, connection: u64, request: &Request) -> Result<(), String> {
+        let asked = match request.kind {
+            channel_kind::CALLS => decode_header(&request.header).map(Asked::Call),
+            _ => decode_header(&request.header).map(Asked::Plain),
+        };
+        let asked = asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
+        let stream = if request.overtakes { Stream::UrgentRequests } else { Stream::Requests };
+        if let Some(at) = self.arrival(connection, stream) {
+            self.schedule(
+                at,
+                Happening::Request { connection, call: request.call, request: Box::new(asked) },
+            );
+        }
+        Ok(())
+    }
+
+    /// A metadata server's message to a mount.
+    pub(crate) fn send_to_mount(&mut self, link: u64, inbound: Inbound) {
+        let stream = if matches!(inbound, Inbound::Push { .. }) { Stream::Pushes } else { Stream::Replies };
+        if let Some(at) = self.arrival(link, stream) {
+            self.schedule(at, Happening::Mount(Event::Inbound { link, inbound }));
+        }
+    }
+
+    pub(crate) fn deliver_to_mount(&mut self, id: u64, inbound: Inbound) -> Result<(), String> {
+        let Some(link) = self.mounts.routes.links.get(&id).cloned() else { return Ok(()) };
+        let mount = link.endpoint.mount;
+        match inbound {
+            Inbound::Answer { call, header, payload, renews_leases } => {
+                if let Some(sent) = link.answer(call, header, payload).filter(|_| renews_leases) {
+                    self.host(mount).extend_horizon(sent + Duration::from_millis(HORIZON_MS));
+                }
+            }
+            Inbound::Push { kind, frame } => link.push(kind, frame),
+            Inbound::Lost => {
+                self.log(|| format!("mount {mount} has lost connection {id}"));
+                self.forget_link(id);
+            }
+        }
+        self.step_mount(mount)
+    }
+
+    // ---- data servers ---------------------------------------------------------------------------------------------
+
+    /// Whether a message passes between a mount and a data server. If not, the connection breaks.
+    fn passes(&mut self, link: &Link) -> bool {
+        let Peer::Data { actor, .. } = link.peer else { return false };
+        if !self.is_way_open(link.endpoint.mount, actor) || self.rng.chance(self.network.weather.loss / 4) {
+            self.break_data_link(link);
+        }
+        !link.is_broken.get()
+    }
+
+    fn break_data_link(&mut self, link: &Link) {
+        if !link.is_broken.replace(true) {
+            let after = self.rng.between(1, 2_000);
+            self.schedule_in(
+                after,
+                Happening::Mount(Event::Inbound { link: link.id, inbound: Inbound::Lost }),
+            );
+        }
+    }
+
+    /// Breaks the connections to data servers that have ended.
+    pub(super) fn break_dead_links(&mut self) {
+        let is_dead = |link: &&Rc<Link>| matches!(link.peer, Peer::Data { actor, start } if self.start_of(actor) != Some(start));
+        let dead: Vec<Rc<Link>> = self.mounts.routes.links.values().filter(is_dead).cloned().collect();
+        dead.iter().for_each(|link| self.break_data_link(link));
+    }
+
+    fn ask_data_server(&mut self, link: &Link, request: Request) -> Result<(), String> {
+        let Peer::Data { actor, start } = link.peer else { return Ok(()) };
+        if request.kind != channel_kind::DATA {
+            return Err("nobody writes through a mapping here".to_owned());
+        }
+        if !self.passes(link) {
+            return Ok(());
+        }
+        let asked = decode_header(&request.header)
+            .map_err(|error| format!("a mount's request does not decode: {error}"))?;
+        let strays = self.is_chaos && self.rng.chance(10);
+        let after = if strays { self.rng.below(STRAY_MS_MAX) } else { self.delay() };
+        for (pg, part) in by_group(asked)? {
+            let routes = &mut self.mounts.routes;
+            routes.last_number += 1;
+            routes.parts.insert(routes.last_number, (link.id, request.call));
+            let parcel = Box::new(Parcel::Request { call: routes.last_number, pg, request: part });
+            let (from, payload) = (link.endpoint.mount, request.payload.clone());
+            self.schedule_in(
+                after,
+                Happening::Mount(Event::ToDataServer { from, to: actor, start, parcel, payload }),
+            );
+        }
+        Ok(())
+    }
+
+    /// A data server answers a mount: with the first error of its groups, or the last reply.
+    pub(crate) fn answer_mount(&mut self, part: u64, response: &DataResponse, payload: Bytes) {
+        let routes = &mut self.mounts.routes;
+        let Some((id, call)) = routes.parts.remove(&part) else { return };
+        if response.is_err() {
+            routes.parts.retain(|_, other| *other != (id, call));
+        }
+        let is_complete = !routes.parts.values().any(|other| *other == (id, call));
+        if let Some(link) = routes.links.get(&id).cloned()
+            && is_complete
+            && self.passes(&link)
+        {
+            self.oracle.ledger.calls += 1;
+            let inbound = Inbound::Answer { call, header: encoded(response), payload, renews_leases: false };
+            let after = self.delay();
+            self.schedule_in(after, Happening::Mount(Event::Inbound { link: id, inbound }));
+        }
+    }
+}
+
+/// Whether an actor's number is that of a mount.
+pub(crate) fn is_mount(actor: u32) -> bool {
+    MOUNTS.contains(&actor)
+}
+
+/// What a data server's driver makes of a request.
+fn by_group(request: DataRequest) -> Result<Vec<(PgId, DataRequest)>, String> {
+    match &request {
+        DataRequest::Read { context, .. }
+        | DataRequest::Write { context, .. }
+        | DataRequest::Zero { context, .. }
+        | DataRequest::Measure { context } => Ok(vec![(context.object.pg(context.pg_num), request)]),
+        DataRequest::Sync { pgs, written } => {
+            let parts = pgs.iter().zip(written).map(|(extent, written)| {
+                (extent.pg, DataRequest::Sync { pgs: vec![*extent], written: vec![written.clone()] })
+            });
+            Ok(parts.collect())
+        }
+        other => Err(format!("a mount asks a data server for {other:?}")),
+    }
+}

@@ -1,0 +1,529 @@
+//! System calls on the [kernel model](super::kernel), with the locks and requests of Linux's VFS and `fs/fuse`.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fs_client::fuse::abi::fopen;
+use fs_client::fuse::operation::{FileLock, LockKind, LockRequest, SetAttr, Write};
+use fs_client::fuse::{Opened, Operation, Reply};
+use protocol::Errno;
+
+use super::invariant::Invariant;
+use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Stat};
+use super::listing::{self, Listed};
+
+/// A name in a directory of the root.
+#[derive(Clone, Debug)]
+pub(super) struct Path {
+    pub(super) directory: String,
+    pub(super) name: String,
+}
+
+/// An open file.
+pub(super) struct File {
+    dentry: Rc<Dentry>,
+    handle: u64,
+    flags: i32,
+    has_flock: Cell<bool>,
+}
+
+impl File {
+    /// The attributes that the kernel saw last.
+    pub(super) fn last_stat(&self) -> Stat {
+        self.dentry.inode.stat.get()
+    }
+}
+
+/// A reply of the wrong kind.
+const EPROTO: Errno = Errno(libc::EPROTO);
+
+/// Repeats a call once, without trusting cached names, if it meets a stale inode.
+async fn retrying<T>(call: impl AsyncFn(bool) -> Result<T, Errno>) -> Result<T, Errno> {
+    match call(false).await {
+        Err(Errno::ESTALE) => call(true).await,
+        result => result,
+    }
+}
+
+fn bytes_of(reply: Reply) -> Result<Vec<u8>, Errno> {
+    match reply {
+        Reply::Data(bytes) => Ok(bytes.into()),
+        Reply::DataParts(parts) => Ok(parts.concat()),
+        _ => Err(EPROTO),
+    }
+}
+
+impl Kernel {
+    // ---- paths ----------------------------------------------------------------------------------------------------
+
+    async fn ask_for_entry(
+        &self,
+        caller: Caller,
+        parent: &Inode,
+        operation: Operation,
+    ) -> Result<Found, Errno> {
+        match self.request(caller, parent.node, operation).await? {
+            Reply::Entry(entry) => Ok(entry.into()),
+            _ => Err(EPROTO),
+        }
+    }
+
+    fn add_dentry(&self, parent: &Inode, name: &str, found: &Found, asked_at: Option<u64>) -> Rc<Dentry> {
+        let inode = self.instantiate(found, asked_at);
+        let dentry = Rc::new(Dentry { inode, expires: Cell::new(self.expiry(found.entry_valid)) });
+        parent.children.borrow_mut().insert(name.to_owned(), dentry.clone());
+        dentry
+    }
+
+    /// `fuse_dentry_revalidate`, which needs no lock.
+    async fn cached(&self, caller: Caller, parent: &Inode, name: &str, distrust: bool) -> Option<Rc<Dentry>> {
+        let dentry = parent.children.borrow().get(name).cloned()?;
+        if !distrust && self.is_valid(&dentry.expires) {
+            return Some(dentry);
+        }
+        let version = self.version.get();
+        match self.ask_for_entry(caller, parent, Operation::Lookup { name: name.into() }).await {
+            Ok(found) if found.node == dentry.inode.node => {
+                self.instantiate(&found, Some(version));
+                dentry.expires.set(self.expiry(found.entry_valid));
+                return Some(dentry);
+            }
+            Ok(found) => self.forget(found.node),
+            Err(_) => {}
+        }
+        parent.children.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &dentry));
+        None
+    }
+
+    /// Under the directory's lock, shared or exclusive.
+    async fn lookup_locked(
+        &self,
+        caller: Caller,
+        parent: &Inode,
+        name: &str,
+        distrust: bool,
+    ) -> Result<Rc<Dentry>, Errno> {
+        let in_lookup = parent.in_lookup.borrow_mut().entry(name.to_owned()).or_default().clone();
+        let _turn = in_lookup.lock().await;
+        if let Some(dentry) = self.cached(caller, parent, name, distrust).await {
+            return Ok(dentry);
+        }
+        let version = self.version.get();
+        let found = self.ask_for_entry(caller, parent, Operation::Lookup { name: name.into() }).await?;
+        Ok(self.add_dentry(parent, name, &found, Some(version)))
+    }
+
+    /// As above, for the target of a creation or a rename, which the kernel always looks up again.
+    async fn lookup_target(
+        &self,
+        caller: Caller,
+        parent: &Inode,
+        name: &str,
+    ) -> Result<Option<Rc<Dentry>>, Errno> {
+        match self.lookup_locked(caller, parent, name, true).await {
+            Err(Errno::ENOENT) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn lookup(
+        &self,
+        caller: Caller,
+        parent: &Inode,
+        name: &str,
+        distrust: bool,
+    ) -> Result<Rc<Dentry>, Errno> {
+        if let Some(dentry) = self.cached(caller, parent, name, distrust).await {
+            return Ok(dentry);
+        }
+        let _lock = parent.lock.read().await;
+        self.lookup_locked(caller, parent, name, distrust).await
+    }
+
+    /// Each step checks permissions, for which it needs attributes.
+    async fn directory(&self, caller: Caller, name: &str, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+        self.attributes(caller, &self.root, None).await?;
+        let directory = self.lookup(caller, &self.root, name, distrust).await?;
+        self.attributes(caller, &directory.inode, None).await?;
+        Ok(directory)
+    }
+
+    async fn resolve(&self, caller: Caller, path: &Path, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+        let directory = self.directory(caller, &path.directory, distrust).await?;
+        self.lookup(caller, &directory.inode, &path.name, distrust).await
+    }
+
+    // ---- attributes -----------------------------------------------------------------------------------------------
+
+    async fn attributes(
+        &self,
+        caller: Caller,
+        inode: &Rc<Inode>,
+        handle: Option<u64>,
+    ) -> Result<Stat, Errno> {
+        if self.is_valid(&inode.expires) {
+            return Ok(inode.stat.get());
+        }
+        let version = self.version.get();
+        let Reply::Attributes(attr, valid) =
+            self.request(caller, inode.node, Operation::GetAttr { handle }).await?
+        else {
+            return Err(EPROTO);
+        };
+        self.set_attributes(inode, attr.into(), valid, Some(version));
+        Ok(attr.into())
+    }
+
+    pub(super) async fn stat(&self, caller: Caller, path: &Path) -> Result<Stat, Errno> {
+        retrying(async |distrust| {
+            let dentry = self.resolve(caller, path, distrust).await?;
+            self.attributes(caller, &dentry.inode, None).await
+        })
+        .await
+    }
+
+    pub(super) async fn stat_directory(&self, caller: Caller, name: &str) -> Result<Stat, Errno> {
+        let directory = self.lookup(caller, &self.root, name, false).await?;
+        self.attributes(caller, &directory.inode, None).await
+    }
+
+    pub(super) async fn fstat(&self, caller: Caller, file: &File) -> Result<Stat, Errno> {
+        self.attributes(caller, &file.dentry.inode, None).await
+    }
+
+    async fn setattr(&self, caller: Caller, inode: &Rc<Inode>, change: SetAttr) -> Result<(), Errno> {
+        let _lock = inode.lock.write().await;
+        let Reply::Attributes(attr, valid) =
+            self.request(caller, inode.node, Operation::SetAttr(change)).await?
+        else {
+            return Err(EPROTO);
+        };
+        self.set_attributes(inode, attr.into(), valid, None);
+        Ok(())
+    }
+
+    pub(super) async fn chmod(&self, caller: Caller, path: &Path, mode: u32) -> Result<(), Errno> {
+        retrying(async |distrust| {
+            let dentry = self.resolve(caller, path, distrust).await?;
+            self.setattr(caller, &dentry.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
+        })
+        .await
+    }
+
+    pub(super) async fn ftruncate(&self, caller: Caller, file: &File, size: u64) -> Result<(), Errno> {
+        let change = SetAttr { handle: Some(file.handle), size: Some(size), ..SetAttr::default() };
+        self.setattr(caller, &file.dentry.inode, change).await
+    }
+
+    pub(super) async fn fsetxattr(
+        &self,
+        caller: Caller,
+        file: &File,
+        name: &str,
+        value: Bytes,
+    ) -> Result<(), Errno> {
+        let inode = &file.dentry.inode;
+        let _lock = inode.lock.write().await;
+        let operation = Operation::SetXattr { name: name.into(), value, flags: 0, kill_sgid: false };
+        self.request(caller, inode.node, operation).await.map(|_| inode.expire())
+    }
+
+    pub(super) async fn fgetxattr(&self, caller: Caller, file: &File, name: &str) -> Result<Vec<u8>, Errno> {
+        let operation = Operation::GetXattr { name: name.into(), size: 256 };
+        bytes_of(self.request(caller, file.dentry.inode.node, operation).await?)
+    }
+
+    // ---- names ----------------------------------------------------------------------------------------------------
+
+    pub(super) async fn mkdir(&self, caller: Caller, name: &str) -> Result<(), Errno> {
+        let _lock = self.root.lock.write().await;
+        let operation = Operation::MkDir { name: name.into(), mode: 0o755, umask: 0 };
+        self.add_name(caller, &self.root, name, operation).await
+    }
+
+    /// `create_new_entry`, under the directory's lock.
+    async fn add_name(
+        &self,
+        caller: Caller,
+        parent: &Inode,
+        name: &str,
+        operation: Operation,
+    ) -> Result<(), Errno> {
+        if self.lookup_target(caller, parent, name).await?.is_some() {
+            return Err(Errno::EEXIST);
+        }
+        let found = self.ask_for_entry(caller, parent, operation).await?;
+        self.add_dentry(parent, name, &found, None);
+        parent.expire();
+        Ok(())
+    }
+
+    /// `open` with `O_CREAT | O_EXCL | O_RDWR`.
+    pub(super) async fn create(&self, caller: Caller, path: &Path, mode: u32) -> Result<File, Errno> {
+        let parent = &self.directory(caller, &path.directory, false).await?.inode;
+        let _lock = parent.lock.write().await;
+        if self.lookup_target(caller, parent, &path.name).await?.is_some() {
+            return Err(Errno::EEXIST);
+        }
+        let (name, flags) = (path.name.clone().into(), (libc::O_CREAT | libc::O_EXCL | libc::O_RDWR) as u32);
+        let operation =
+            Operation::Create { name, flags, mode: libc::S_IFREG | mode, umask: 0, kill_suid_gid: false };
+        let Reply::Created(entry, opened) = self.request(caller, parent.node, operation).await? else {
+            return Err(EPROTO);
+        };
+        parent.expire();
+        Ok(self.opened(self.add_dentry(parent, &path.name, &entry.into(), None), opened, libc::O_RDWR))
+    }
+
+    /// Tells `resolved` which file is about to get the name.
+    pub(super) async fn link(
+        &self,
+        caller: Caller,
+        from: &Path,
+        to: &Path,
+        resolved: impl Fn(Option<Stat>),
+    ) -> Result<(), Errno> {
+        retrying(async |distrust| {
+            resolved(None);
+            let source = self.resolve(caller, from, distrust).await?;
+            resolved(Some(source.inode.stat.get()));
+            let parent = &self.directory(caller, &to.directory, distrust).await?.inode;
+            let _locks = (parent.lock.write().await, source.inode.lock.write().await);
+            let operation = Operation::Link { source: source.inode.node, name: to.name.clone().into() };
+            self.add_name(caller, parent, &to.name, operation).await
+        })
+        .await
+    }
+
+    pub(super) async fn unlink(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
+        let parent = &self.directory(caller, &path.directory, false).await?.inode;
+        let _lock = parent.lock.write().await;
+        let dentry = self.lookup_locked(caller, parent, &path.name, false).await?;
+        let _victim = dentry.inode.lock.write().await;
+        self.request(caller, parent.node, Operation::Unlink { name: path.name.clone().into() }).await?;
+        parent.children.borrow_mut().remove(&path.name);
+        parent.expire();
+        self.unlinked(&dentry);
+        Ok(())
+    }
+
+    /// `fuse_entry_unlinked`
+    fn unlinked(&self, dentry: &Dentry) {
+        self.bump_version(&dentry.inode);
+        dentry.inode.expire();
+        dentry.expires.set(Duration::ZERO);
+    }
+
+    /// If the kernel finds one file under both names, it does nothing and returns that.
+    pub(super) async fn rename(&self, caller: Caller, from: &Path, to: &Path) -> Result<Option<Stat>, Errno> {
+        let old = &self.directory(caller, &from.directory, false).await?.inode;
+        let new = &self.directory(caller, &to.directory, false).await?.inode;
+        let (first, second) = if old.node <= new.node { (old, new) } else { (new, old) };
+        let _first = first.lock.write().await;
+        let _second = if Rc::ptr_eq(old, new) { None } else { Some(second.lock.write().await) };
+        let source = self.lookup_locked(caller, old, &from.name, false).await?;
+        let target = self.lookup_target(caller, new, &to.name).await?;
+        if target.as_ref().is_some_and(|target| Rc::ptr_eq(&target.inode, &source.inode)) {
+            return Ok(Some(source.inode.stat.get()));
+        }
+        let (name, new_name) = (from.name.clone().into(), to.name.clone().into());
+        self.request(caller, old.node, Operation::Rename { name, new_parent: new.node, new_name, flags: 0 })
+            .await?;
+        [old, new, &source.inode].into_iter().for_each(|inode| inode.expire());
+        target.iter().for_each(|target| self.unlinked(target));
+        // `d_move`: the name keeps its timeout.
+        old.children.borrow_mut().remove(&from.name);
+        new.children.borrow_mut().insert(to.name.clone(), source);
+        Ok(None)
+    }
+
+    /// Names and inode numbers.
+    pub(super) async fn list(
+        &self,
+        caller: Caller,
+        name: &str,
+        plus: bool,
+    ) -> Result<Vec<(String, u64)>, Errno> {
+        let directory = &self.directory(caller, name, false).await?.inode;
+        let Reply::Opened(Opened { handle, .. }) =
+            self.request(caller, directory.node, Operation::OpenDir { flags: 0 }).await?
+        else {
+            return Err(EPROTO);
+        };
+        let (mut names, mut offset) = (Vec::new(), 0);
+        let result = loop {
+            let (_lock, version) = (directory.lock.read().await, self.version.get());
+            let operation = Operation::ReadDir { handle, offset, size: PAGE as u32, plus };
+            let entries = match self.request(caller, directory.node, operation).await {
+                Ok(reply) => listing::parse(reply, plus),
+                Err(errno) => break Err(errno),
+            };
+            let Some(last) = entries.last() else { break Ok(names) };
+            offset = last.offset;
+            for Listed { name, inode, found, .. } in
+                entries.into_iter().filter(|entry| !entry.name.starts_with('.'))
+            {
+                found.iter().for_each(|found| self.link_listed(directory, &name, found, version));
+                names.push((name, inode));
+            }
+        };
+        self.send(caller, directory.node, Operation::ReleaseDir { handle, flags: 0 });
+        result
+    }
+
+    /// `fuse_direntplus_link`
+    fn link_listed(&self, parent: &Inode, name: &str, found: &Found, version: u64) {
+        let known = parent.children.borrow().get(name).cloned();
+        match known.filter(|dentry| dentry.inode.node == found.node) {
+            Some(dentry) => {
+                self.instantiate(found, Some(version));
+                dentry.expires.set(self.expiry(found.entry_valid));
+            }
+            None if parent.in_lookup.borrow().get(name).is_some_and(|turn| turn.try_lock().is_err()) => {
+                self.forget(found.node)
+            }
+            None => drop(self.add_dentry(parent, name, found, Some(version))),
+        }
+    }
+
+    // ---- open files -----------------------------------------------------------------------------------------------
+
+    pub(super) async fn open(&self, caller: Caller, path: &Path, flags: i32) -> Result<File, Errno> {
+        retrying(async |distrust| {
+            let dentry = self.resolve(caller, path, distrust).await?;
+            self.attributes(caller, &dentry.inode, None).await?;
+            let operation = Operation::Open { flags: flags as u32, kill_suid_gid: false };
+            let Reply::Opened(opened) = self.request(caller, dentry.inode.node, operation).await? else {
+                return Err(EPROTO);
+            };
+            if opened.flags & fopen::KEEP_CACHE == 0 {
+                dentry.inode.drop_pages(0..u64::MAX).await;
+            }
+            Ok(self.opened(dentry, opened, flags))
+        })
+        .await
+    }
+
+    fn opened(&self, dentry: Rc<Dentry>, opened: Opened, flags: i32) -> File {
+        if flags & libc::O_ACCMODE != libc::O_RDONLY && opened.flags & fopen::DIRECT_IO == 0 {
+            self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
+        }
+        File { dentry, handle: opened.handle, flags, has_flock: Cell::new(false) }
+    }
+
+    /// Nobody waits for the RELEASE, but the inode stays until it is answered.
+    pub(super) async fn close(&self, caller: Caller, file: File) {
+        let (node, handle) = (file.dentry.inode.node, file.handle);
+        let _ = self.request(caller, node, Operation::Flush { handle, lock_owner: caller.pid.into() }).await;
+        let (flags, flock_unlock) = (file.flags as u32, file.has_flock.get());
+        let released = self.send(
+            caller,
+            node,
+            Operation::Release { handle, flags, lock_owner: handle, flush: false, flock_unlock },
+        );
+        self.executor.spawn(async move {
+            let _ = released.await;
+            drop(file);
+        });
+    }
+
+    async fn request_bytes(
+        &self,
+        caller: Caller,
+        file: &File,
+        offset: u64,
+        size: u64,
+        is_direct: bool,
+    ) -> Result<Vec<u8>, Errno> {
+        let (handle, flags, lock_owner) =
+            (file.handle, file.flags as u32, is_direct.then_some(caller.pid.into()));
+        let operation = Operation::Read { handle, offset, size: size as u32, flags, lock_owner };
+        bytes_of(self.request(caller, file.dentry.inode.node, operation).await?)
+    }
+
+    pub(super) async fn pread(
+        &self,
+        caller: Caller,
+        file: &File,
+        offset: u64,
+        size: u64,
+    ) -> Result<Vec<u8>, Errno> {
+        self.request_bytes(caller, file, offset, size, true).await
+    }
+
+    /// A page through the page cache, as a mapping or `sendfile` reads it.
+    pub(super) async fn page(&self, caller: Caller, file: &File, page: u64) -> Result<Vec<u8>, Errno> {
+        let inode = &file.dentry.inode;
+        let _lock = inode.page_lock.lock().await;
+        if let Some(bytes) = inode.pages.borrow().get(&page) {
+            return Ok(bytes.clone());
+        }
+        inode.filling.set(Some(page));
+        let read = self.request_bytes(caller, file, page * PAGE, PAGE, false).await;
+        inode.filling.set(None);
+        let mut bytes = read?;
+        let (stat, end) = (inode.stat.get(), page * PAGE + bytes.len() as u64);
+        if end < stat.size.min((page + 1) * PAGE) {
+            inode.stat.set(Stat { size: end, ..stat });
+            inode.expire();
+        }
+        // Pages past the end of the file cannot be mapped.
+        let exists = !bytes.is_empty();
+        bytes.resize(PAGE as usize, 0);
+        inode.pages.borrow_mut().extend(exists.then(|| (page, bytes.clone())));
+        Ok(bytes)
+    }
+
+    /// Appends if there is no offset.
+    pub(super) async fn write(
+        &self,
+        caller: Caller,
+        file: &File,
+        offset: Option<u64>,
+        data: Bytes,
+    ) -> Result<(), Errno> {
+        let (inode, length) = (&file.dentry.inode, data.len() as u64);
+        let _lock = match offset {
+            Some(offset) if offset + length <= inode.stat.get().size => (Some(inode.lock.read().await), None),
+            _ => (None, Some(inode.lock.write().await)),
+        };
+        let flags = (file.flags | if offset.is_none() { libc::O_APPEND } else { 0 }) as u32;
+        let (handle, offset, lock_owner) =
+            (file.handle, offset.unwrap_or(inode.stat.get().size), Some(caller.pid.into()));
+        let write =
+            Write { handle, offset, data, flags, lock_owner, from_cache: false, kill_suid_gid: false };
+        let reply = self.request(caller, inode.node, Operation::Write(write)).await;
+        // `fuse_write_update_attr`
+        self.bump_version(inode);
+        inode.expire();
+        if reply? != Reply::Written(length as u32) {
+            return Err(EPROTO);
+        }
+        let stat = inode.stat.get();
+        inode.stat.set(Stat { size: stat.size.max(offset + length), ..stat });
+        Ok(())
+    }
+
+    pub(super) async fn fsync(&self, caller: Caller, file: &File) -> Result<(), Errno> {
+        let inode = &file.dentry.inode;
+        let _lock = inode.lock.write().await;
+        self.request(caller, inode.node, Operation::Fsync { handle: file.handle, data_only: false })
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn flock(
+        &self,
+        caller: Caller,
+        file: &File,
+        kind: LockKind,
+        wait: bool,
+    ) -> Result<(), Errno> {
+        file.has_flock.set(true);
+        let lock = FileLock { start: 0, end: i64::MAX as u64, kind, pid: caller.pid };
+        let lock = LockRequest { handle: file.handle, owner: file.handle, lock, flock: true };
+        self.request(caller, file.dentry.inode.node, Operation::SetLock { lock, wait }).await.map(drop)
+    }
+}

@@ -1,0 +1,118 @@
+//! [`Invariant::WaitsAreBounded`], in a cluster that has healed.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use protocol::Errno;
+
+use super::invariant::Invariant;
+use super::process::Process;
+use super::workloads::{Phase, Tree};
+use crate::sim::world::World;
+
+/// How long all mounts contend, and how long one call may take meanwhile. Two mounts that remove each other's cached
+/// names may block each other until their timeouts end.
+const CONTENTION_MS: u64 = 10_000;
+const CONTENDED_MS_MAX: u64 = 7_000;
+/// What a reader may cost a writer: one that answers, and one that is dead.
+const RECALL_MS_MAX: u64 = 500;
+const DEAD_READER_MS_MAX: u64 = 4_000;
+/// Round trips and disk syncs that a bound allows for on top.
+const ROUND_TRIPS: u64 = 20;
+
+/// What happens to a mount that has only read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reader {
+    Runs,
+    Frozen,
+    Killed,
+    CutOff,
+}
+
+impl World {
+    pub(crate) fn demand_bounded_waits(&mut self) -> Result<(), String> {
+        let leaders = self.counts.leaders;
+        let slack = ROUND_TRIPS * (2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms);
+        let waits = [self.contend()?, self.write_beside_a_reader()?];
+        match waits.into_iter().find(|(took, bound, _)| *took > bound + slack) {
+            // An election is a fault too.
+            Some((took, bound, what)) if self.counts.leaders == leaders => Err(Invariant::WaitsAreBounded
+                .violated(&format!("{what} took {took} ms; the bound is {bound} + {slack} ms"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the longest call's duration, its bound, and what it was.
+    fn contend(&mut self) -> Result<(u64, u64, String), String> {
+        self.mounts.hosts.values().for_each(|host| drop(host.status.longest.take()));
+        self.mounts.forced_phase = Some(Phase::Contended);
+        self.run_until(self.time + CONTENTION_MS)?;
+        self.mounts.forced_phase = None;
+        self.wait_for_idle_mounts()?;
+        let longest = self.mounts.hosts.iter().map(|(id, host)| (host.status.longest.take(), *id)).max();
+        let ((took, call), mount) = longest.unwrap_or_default();
+        Ok((took, CONTENDED_MS_MAX, format!("{call} of mount {mount}")))
+    }
+
+    /// The same for the changes of a file that another mount has read.
+    fn write_beside_a_reader(&mut self) -> Result<(u64, u64, String), String> {
+        let (ids, tree) = (self.mount_ids(), self.mounts.env.tree.get().ok_or("there is no tree")?);
+        let (writer, reader) = (ids[0], ids[1]);
+        self.run_program(writer, async move |process| create(process, tree).await)?;
+        // What was changed a moment ago may not be leased.
+        self.run_until(self.time + 1_500)?;
+        self.run_program(reader, async move |process| read(process, tree).await)?;
+        let fate = self.rng.pick(&[Reader::Runs, Reader::Frozen, Reader::Killed, Reader::CutOff]);
+        self.log(|| format!("mount {reader} has read, and now: {fate:?}"));
+        let until = self.time + 2 * DEAD_READER_MS_MAX;
+        match fate {
+            Reader::Runs => {}
+            Reader::Frozen => self.host(reader).freeze(until),
+            Reader::Killed => self.kill_mount(reader, until),
+            Reader::CutOff => self.cut_off_mount(reader, until),
+        }
+        let took = self.run_program(writer, async move |process| change(process, tree).await)?;
+        let bound = if fate == Reader::Runs { RECALL_MS_MAX } else { DEAD_READER_MS_MAX };
+        Ok((took, bound, format!("changing what mount {reader} ({fate:?}) had read")))
+    }
+
+    /// Runs a program to its end; returns how long it took.
+    fn run_program(
+        &mut self,
+        mount: u32,
+        program: impl AsyncFnOnce(&Process) -> Result<(), Errno> + 'static,
+    ) -> Result<u64, String> {
+        let (begun, ended) = (self.time, Rc::new(Cell::new(None)));
+        let end = ended.clone();
+        self.host(mount).spawn(|process| async move {
+            let losses = process.status.losses();
+            program(&process).await.unwrap_or_else(|errno| process.check_error("a probe", errno, losses));
+            end.set(Some(process.env.time.get()));
+        });
+        self.step_mount(mount)?;
+        self.wait_for_mounts("a probe does not end", |_| ended.get().is_some())?;
+        Ok(ended.get().map_or(0, |ended| ended - begun))
+    }
+}
+
+async fn create(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
+    let file = kernel.create(*caller, &tree.fixed("probe"), 0o644).await?;
+    kernel.close(*caller, file).await;
+    Ok(())
+}
+
+async fn read(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
+    let file = kernel.open(*caller, &tree.fixed("probe"), libc::O_RDONLY).await?;
+    let read = kernel.pread(*caller, &file, 0, 8).await;
+    kernel.close(*caller, file).await;
+    read.map(drop)
+}
+
+async fn change(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
+    let file = kernel.open(*caller, &tree.fixed("probe"), libc::O_RDWR).await?;
+    let written = kernel.write(*caller, &file, Some(0), Bytes::from_static(b"changed")).await;
+    kernel.close(*caller, file).await;
+    written?;
+    kernel.unlink(*caller, &tree.fixed("probe")).await
+}

@@ -1,0 +1,162 @@
+//! A process that writes, appends to, syncs, truncates, reads and removes a file that nobody else uses. When its mount is
+//! killed, its successor finds out what became of the file.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use protocol::{Errno, InodeId};
+
+use crate::sim::contents::{Block, FileModel, blocks, end_of};
+use crate::sim::mounts::invariant::Invariant;
+use crate::sim::mounts::process::Process;
+use crate::sim::mounts::syscalls::{File, Path};
+
+/// What is known about the file. It outlives the process.
+pub(in crate::sim::mounts) struct Owned {
+    model: RefCell<FileModel>,
+    inode: Cell<Option<InodeId>>,
+    /// Every file that had the name, and whether it was removed.
+    pub(in crate::sim::mounts) inodes: RefCell<BTreeMap<InodeId, bool>>,
+}
+
+impl Default for Owned {
+    fn default() -> Self {
+        Self { model: RefCell::new(FileModel::empty()), inode: Cell::new(None), inodes: RefCell::default() }
+    }
+}
+
+struct Owner {
+    process: Process,
+    owned: Rc<Owned>,
+    path: Path,
+}
+
+pub(in crate::sim::mounts) async fn run(process: Process, owned: Rc<Owned>) {
+    let path = Path { directory: format!("owner-{}", process.kernel.mount), name: "contents".to_owned() };
+    let owner = Owner { process, owned, path };
+    let Process { env, status, .. } = &owner.process;
+    loop {
+        let (_, _active) = owner.process.start_work().await;
+        // Until its end, a session's requests may still take effect.
+        if status.lost.borrow().iter().any(|session| !env.history.borrow().ended.contains_key(session)) {
+            continue;
+        }
+        let losses = status.losses();
+        match owner.visit().await {
+            Ok(()) => {}
+            // Writes were lost, and a sync says so.
+            Err(Errno::EIO) if env.trusts_only_syncs.get() => {}
+            Err(errno) => owner.process.check_error("a call on a private file", errno, losses),
+        }
+    }
+}
+
+fn start_of(block: Block) -> u64 {
+    end_of(block) - u64::from(block.place().1)
+}
+
+impl Owner {
+    async fn visit(&self) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = &self.process;
+        let file = self.open().await?;
+        let mut result = Ok(());
+        while result.is_ok() && self.process.is_wanted() && !env.chance(200) {
+            result = self.step(&file).await;
+            self.process.think().await;
+        }
+        kernel.close(*caller, file).await;
+        if env.chance(80) { kernel.unlink(*caller, &self.path).await } else { result }
+    }
+
+    async fn open(&self) -> Result<File, Errno> {
+        let (Process { kernel, caller, .. }, owned) = (&self.process, &self.owned);
+        let file = match kernel.open(*caller, &self.path, libc::O_RDWR).await {
+            Err(Errno::ENOENT) => {
+                owned.inodes.borrow_mut().extend(owned.inode.take().map(|inode| (inode, true)));
+                owned.model.replace(FileModel::empty());
+                match kernel.mkdir(*caller, &self.path.directory).await {
+                    Ok(()) | Err(Errno::EEXIST) => kernel.create(*caller, &self.path, 0o600).await?,
+                    Err(errno) => return Err(errno),
+                }
+            }
+            opened => opened?,
+        };
+        let inode = InodeId(file.last_stat().inode);
+        owned.inode.set(Some(inode));
+        owned.inodes.borrow_mut().insert(inode, false);
+        Ok(file)
+    }
+
+    fn check(&self, checked: Result<(), String>) {
+        if let Err(details) = checked {
+            self.process.fail(
+                Invariant::SyncedDataSurvives,
+                &format!("in file {:?} {details}", self.owned.inode.get()),
+            );
+        }
+    }
+
+    async fn step(&self, file: &File) -> Result<(), Errno> {
+        let (Process { env, kernel, caller, .. }, model) = (&self.process, &self.owned.model);
+        let size = kernel.fstat(*caller, file).await?.size;
+        self.check(model.borrow_mut().shown(size, env.trusts_only_syncs.get()));
+        let all: Vec<Block> = blocks().collect();
+        let (below, beyond) = all.split_at(all.partition_point(|block| end_of(*block) <= size));
+        let block = env.pick(&all);
+        match env.below(100) {
+            0..4 => self.truncate(file, 0).await,
+            4..25 => self.truncate(file, end_of(block)).await,
+            25..50 => self.read(file, below).await,
+            50..65 if !beyond.is_empty() => {
+                let (mut end, chunk) = (size, beyond[0].object);
+                for block in beyond.iter().filter(|block| block.object == chunk) {
+                    // The gap before a chunk's first block is too large to be written.
+                    let gap = Some(start_of(*block) - end).filter(|gap| *gap < 1 << 16);
+                    self.write(file, *block, gap, end).await?;
+                    end = end_of(*block);
+                }
+                Ok(())
+            }
+            _ => self.write(file, block, None, size).await,
+        }
+    }
+
+    async fn truncate(&self, file: &File, size: u64) -> Result<(), Errno> {
+        self.owned.model.borrow_mut().may_resize(size);
+        self.process.kernel.ftruncate(self.process.caller, file, size).await?;
+        self.owned.model.borrow_mut().resized(size);
+        Ok(())
+    }
+
+    async fn read(&self, file: &File, blocks: &[Block]) -> Result<(), Errno> {
+        let Process { env, kernel, caller, status } = &self.process;
+        let losses = status.losses();
+        for block in blocks {
+            let bytes = kernel.pread(*caller, file, start_of(*block), block.place().1.into()).await?;
+            // The end of a session may have changed the size.
+            if status.losses() == losses {
+                let found =
+                    |number| self.owned.model.borrow_mut().found(*block, number, env.trusts_only_syncs.get());
+                self.check(block.number_in(&bytes).and_then(found));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a block of a file of `size` bytes; with a `gap`, appends so many zeros and the block.
+    async fn write(&self, file: &File, block: Block, gap: Option<u64>, size: u64) -> Result<(), Errno> {
+        let (Process { env, kernel, caller, .. }, model) = (&self.process, &self.owned.model);
+        let number = env.fresh_value();
+        model.borrow_mut().may_resize(size.max(end_of(block)));
+        model.borrow_mut().may_write(block, number);
+        let data = [&vec![0; gap.unwrap_or(0) as usize][..], &block.filled_with(number)].concat();
+        kernel.write(*caller, file, gap.is_none().then(|| start_of(block)), data.into()).await?;
+        model.borrow_mut().written(block, number);
+        if env.chance(500) {
+            kernel.fsync(*caller, file).await?;
+            model.borrow_mut().synced(block, number);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! What the processes on each mount do.
+//!
+//! | file | processes |
+//! |---|---|
+//! | `names` | create, link, rename, unlink, stat and list a few names; keep files open that others unlink |
+//! | `files` | write, append to, truncate, chmod, read, stat and map a few files |
+//! | `locks` | take turns with `flock` |
+//! | `durability` | write, sync, truncate and remove a file of their own, while data servers lose power |
+
+pub(super) mod durability;
+pub(super) mod files;
+pub(super) mod locks;
+pub(super) mod names;
+
+use protocol::Errno;
+
+use super::history::Object;
+use super::models::{CHUNK_WORDS, Op, WORD};
+use super::process::Process;
+use super::syscalls::Path;
+
+/// How much the processes change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// They close their files and make no calls.
+    Idle,
+    /// Changes are rare, so caches fill.
+    Quiet,
+    /// This mount changes a lot, and the others look now and then.
+    Solo(u32),
+    /// Half of all calls are changes.
+    Contended,
+}
+
+/// Where the words of each shared file begin: one file stays inline, one grows past the inline limit, and one is used on both
+/// sides of a chunk boundary.
+const FIRST_WORDS: [u64; 3] = [0, protocol::map::INLINE_LIMIT_DEFAULT as u64 / WORD - 4, CHUNK_WORDS - 4];
+const FIRST_MODE: u32 = 0o600;
+
+/// The directories and files of one round.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tree {
+    number: u64,
+    /// How many of the shared files there are.
+    files: usize,
+}
+
+impl Tree {
+    /// Directories 0 and 1 hold the changing names, and 2 the files that stay.
+    fn directory(self, index: usize) -> String {
+        format!("t{}-{index}", self.number)
+    }
+
+    pub(super) fn fixed(self, name: &str) -> Path {
+        Path { directory: self.directory(2), name: name.to_owned() }
+    }
+
+    fn file(self, index: usize) -> Path {
+        self.fixed(&format!("f{index}"))
+    }
+}
+
+/// Makes the tree of the next round, with files in chunks if `with_chunks`.
+pub(super) async fn prepare(process: Process, with_chunks: bool) {
+    let _active = process.activate();
+    loop {
+        let tree = Tree {
+            number: process.env.fresh_value(),
+            files: if with_chunks { FIRST_WORDS.len() } else { 1 },
+        };
+        let losses = process.status.losses();
+        match make(&process, tree).await {
+            Ok(()) => {
+                for (index, first) in FIRST_WORDS.into_iter().enumerate().take(tree.files) {
+                    for op in [Op::Truncate(first + 2), Op::Chmod(FIRST_MODE)] {
+                        let call = process.begin(Object::File(index), "creation");
+                        call.attempts(op);
+                        call.finish(Ok(()));
+                    }
+                }
+                return process.env.tree.set(Some(tree));
+            }
+            Err(errno) => process.check_error("the preparation", errno, losses),
+        }
+        process.sleep(100).await;
+    }
+}
+
+async fn make(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
+    for index in 0..3 {
+        kernel.mkdir(*caller, &tree.directory(index)).await?;
+    }
+    let files = (0..tree.files).map(|index| (tree.file(index), FIRST_WORDS[index] + 2));
+    for (path, words) in files.chain([(tree.fixed(locks::NAME), 0)]) {
+        let file = kernel.create(*caller, &path, FIRST_MODE).await?;
+        let truncated = kernel.ftruncate(*caller, &file, words * WORD).await;
+        kernel.close(*caller, file).await;
+        truncated?;
+    }
+    Ok(())
+}
