@@ -5,11 +5,11 @@ use crate::daemon;
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail};
 use clap::Args;
+use fs_client::mount::RunOptions;
 use fs_client::mount_flags::FlagChanges;
 use fs_client::mount_options::{MountConfig, OptionList};
 use fs_client::remount;
 use protocol::text::escape;
-use protocol::transport::Resolver;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
@@ -26,8 +26,8 @@ pub(crate) struct MountCommand {
     #[command(flatten)]
     client: ClientArguments,
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
-    /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, noallow_other, and the generic options of mount(8) such as
-    /// nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
+    /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, memory=MIB (limits the cache; default 256), nokernel_cache,
+    /// noallow_other, and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Ignore unknown options, with a warning
@@ -64,13 +64,15 @@ impl MountCommand {
             print_warnings(&remainder.warnings);
         }
         let log_file = self.log_file.unwrap_or_else(|| default_log_file(&mountpoint));
+        let mut run = RunOptions::default();
+        (run.resolver, run.cache) = (client.resolver, remainder.cache);
         if self.foreground {
-            return serve(config, client.resolver, remainder.flags, || Ok(()));
+            return serve(config, run, remainder.flags, || Ok(()));
         }
         match daemon::start()? {
             daemon::Process::Parent(exit) => Ok(exit),
             daemon::Process::Child(child) => {
-                serve(config, client.resolver, remainder.flags, move || child.ready(&log_file))
+                serve(config, run, remainder.flags, move || child.ready(&log_file))
             }
         }
     }
@@ -82,7 +84,7 @@ fn print_warnings(warnings: &[String]) {
 
 fn serve(
     config: MountConfig,
-    resolver: Resolver,
+    run: RunOptions,
     flags: FlagChanges,
     is_ready: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
@@ -97,7 +99,7 @@ fn serve(
         let (ready, became_ready) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { drop(stopped.await) };
-        let mut running = pin!(fs_client::mount::run_with_resolver(config, resolver, ready, shutdown));
+        let mut running = pin!(fs_client::mount::run_with_options(config, run, ready, shutdown));
         tokio::select! {
             biased;
             ended = &mut running => return Ok(ended?),

@@ -3,6 +3,7 @@
 //! | module | what |
 //! |---|---|
 //! | [`meta`] | the session with the metadata cluster: leader, exactly-once changes, locks |
+//! | `core` | read and write leases as pure state machines |
 //! | [`data`] | reads and writes of chunks, routed by the cluster map |
 //! | [`fs`] | what each operation of the kernel means |
 //! | [`special`] | the directory `.zabfs` |
@@ -15,6 +16,7 @@
 
 mod backoff;
 mod buffer;
+mod core;
 pub mod data;
 pub mod fs;
 pub mod fuse;

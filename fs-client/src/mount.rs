@@ -10,7 +10,7 @@ use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::map_holder::MapHolder;
 use crate::meta::{MetaClient, MetaConfig};
-use crate::mount_options::{MountConfig, START_PATIENCE};
+use crate::mount_options::{CacheOptions, MountConfig, START_PATIENCE};
 use crate::os;
 use protocol::identity::{Identity, Role};
 use protocol::meta::{ClientInfo, MetaReply, ReadOp};
@@ -88,6 +88,29 @@ pub async fn run_with_resolver(
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
+    run_with_options(config, RunOptions { resolver, ..RunOptions::default() }, ready, shutdown).await
+}
+
+/// Settings beside those of [`MountConfig`].
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct RunOptions {
+    /// As in [`run_with_resolver`].
+    pub resolver: Resolver,
+    /// What is cached.
+    pub cache: CacheOptions,
+}
+
+/// As [`run`], with further settings.
+///
+/// # Errors
+/// As there.
+pub async fn run_with_options(
+    config: MountConfig,
+    RunOptions { resolver, cache }: RunOptions,
+    ready: oneshot::Sender<()>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), RunError> {
     let unusable = |why: String| RunError::Identity { dir: config.identity.clone(), why };
     let identity = Identity::load(&config.identity).map_err(|error| unusable(error.to_string()))?;
     let me = identity.me().clone();
@@ -114,6 +137,7 @@ pub async fn run_with_resolver(
         mountpoint: config.mountpoint.display().to_string(),
     };
     let fs = ZabFs::new(meta.clone(), data, fs_config, waiting.clone());
+    fs.set_cache_options(&cache);
     let timeout = options.request_timeout;
     tokio::task::spawn_local(fs.clone().keep_last_known());
     let mountpoint = config.mountpoint.clone();

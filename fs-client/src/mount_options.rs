@@ -14,8 +14,18 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 7] =
-    ["timeout", "session_timeout", "subtree", "read_ahead", "allow_other", "noallow_other", "fsname"];
+const FIXED_AT_MOUNT: [&str; 10] = [
+    "memory",
+    "kernel_cache",
+    "nokernel_cache",
+    "timeout",
+    "session_timeout",
+    "subtree",
+    "read_ahead",
+    "allow_other",
+    "noallow_other",
+    "fsname",
+];
 
 /// Everything that a mount needs to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +50,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, allow_other, noallow_other, fsname=NAME, and the generic options of \
+         subtree=/PATH, read_ahead=KIB, memory=MIB, nokernel_cache, allow_other, noallow_other, fsname=NAME, and the generic options of \
          mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -144,6 +154,44 @@ pub struct Remainder {
     pub flags: FlagChanges,
     /// One message for each option that has no effect.
     pub warnings: Vec<String>,
+    /// For [`RunOptions`](crate::mount::RunOptions).
+    pub cache: CacheOptions,
+}
+
+/// What a mount caches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheOptions {
+    /// The cache is sized to keep the mount process below this many bytes. Data in flight and mapped pages come on top.
+    pub memory_bytes: u64,
+    /// Whether the kernel caches names and attributes too.
+    pub kernel: bool,
+}
+
+impl Default for CacheOptions {
+    fn default() -> Self {
+        Self { memory_bytes: 2 * crate::core::cache::BYTES_MAX_DEFAULT as u64, kernel: true }
+    }
+}
+
+impl CacheOptions {
+    /// Whether the option is one of these.
+    fn apply(&mut self, option: &str) -> Result<bool, OptionError> {
+        match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
+            ("kernel_cache", None) => self.kernel = true,
+            ("nokernel_cache", None) => self.kernel = false,
+            ("memory", value) => {
+                let mib = value
+                    .and_then(|value| units::mebibytes::<u64>(value).ok())
+                    .filter(|mib| (64..1 << 30).contains(mib));
+                let wanted = "at least 64 MiB: a number of MiB, or a size such as 1G";
+                self.memory_bytes =
+                    mib.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })? << 20;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
 }
 
 impl<'a> OptionList<'a> {
@@ -198,6 +246,9 @@ impl<'a> OptionList<'a> {
         config: &mut MountConfig,
         remainder: &mut Remainder,
     ) -> Result<(), OptionError> {
+        if remainder.cache.apply(option)? {
+            return Ok(());
+        }
         match config.apply_one(option) {
             Err(OptionError::Unknown(_)) if self.sloppy => {
                 remainder.warnings.push(format!("ignoring the unknown mount option '{option}'"));
@@ -300,6 +351,18 @@ mod tests {
     }
 
     #[test]
+    fn cache_options_are_beside_the_configuration() {
+        let cache =
+            |text| OptionList::new([text], false).for_mount(&mut config()).map(|remainder| remainder.cache);
+        assert_eq!(cache("ro"), Ok(CacheOptions { memory_bytes: 256 << 20, kernel: true }));
+        assert_eq!(
+            cache("memory=1G,nokernel_cache"),
+            Ok(CacheOptions { memory_bytes: 1 << 30, kernel: false })
+        );
+        assert!(cache("memory=1").is_err_and(|error| error.to_string().contains("at least 64 MiB")));
+    }
+
+    #[test]
     fn sloppy_ignores_unknown_options_but_not_wrong_values() {
         let read = |text, sloppy| OptionList::new([text], sloppy).for_mount(&mut config());
         assert_eq!(read("vers=4", false), Err(OptionError::Unknown("vers=4".to_owned())));
@@ -312,7 +375,7 @@ mod tests {
         let current = ["rw", "relatime", "user_id=0", "allow_other"].map(str::to_owned);
         let list = OptionList::new(["ro,remount,user_id=0,allow_other,_netdev,timeout=5"], false);
         assert!(list.is_remount());
-        let Remainder { flags, warnings } = list.for_remount(&current).expect("all known");
+        let Remainder { flags, warnings, .. } = list.for_remount(&current).expect("all known");
         assert_eq!(flags.applied_to(&current), libc::MS_RDONLY | libc::MS_RELATIME);
         assert!(matches!(&warnings[..], [warning] if warning.contains("'timeout=5'")), "{warnings:?}");
         assert!(OptionList::new(["remount,speed=11"], false).for_remount(&current).is_err());

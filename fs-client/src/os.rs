@@ -11,7 +11,6 @@ pub(crate) fn boottime() -> Duration {
 
 /// How long the machine has been suspended since boot. Kernel timeouts do not run meanwhile. Two clocks are read one after
 /// the other, so the result is too low by the time between the readings, and never too high.
-#[allow(dead_code, reason = "for the kernel's caches")]
 pub(crate) fn suspended() -> Duration {
     let real = || clock(libc::CLOCK_BOOTTIME).saturating_sub(clock(libc::CLOCK_MONOTONIC));
     machine().map_or_else(real, |machine| machine.suspended())

@@ -126,6 +126,8 @@ pub struct Item {
     pub data_revision: u64,
     /// Of a directory: its parent.
     pub parent: InodeId,
+    /// It has no extended attributes. Said only with a body lease.
+    pub lacks_xattrs: bool,
     /// Its name and cookie in the directory that was read.
     pub entry: Option<(EntryName, u64)>,
     /// Where a file's bytes are.
@@ -135,7 +137,7 @@ pub struct Item {
 impl Item {
     /// An item without entry and view.
     pub fn new(attr: Attr, parts: Parts, data_revision: u64, parent: InodeId) -> Self {
-        Self { attr, parts, data_revision, parent, entry: None, view: None }
+        Self { attr, parts, data_revision, parent, lacks_xattrs: false, entry: None, view: None }
     }
 }
 

@@ -19,8 +19,14 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
 ];
 
 /// Directories of pure cores: state machines without I/O, clock, randomness or tasks.
-const CORES: &[&str] =
-    &["crush/src", "zab/src", "metadata-server/src/core", "metadata-server/src/state", "data-server/src/pg"];
+const CORES: &[&str] = &[
+    "crush/src",
+    "zab/src",
+    "metadata-server/src/core",
+    "metadata-server/src/state",
+    "data-server/src/pg",
+    "fs-client/src/core",
+];
 
 /// What a pure core never names, and why.
 const IMPURE: &[(&str, &str)] = &[

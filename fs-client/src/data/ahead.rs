@@ -4,9 +4,8 @@
 //! the object all the same, but for none of its bytes: if the answer has the same [`Stamp`], what is here is what it
 //! would have brought, and everything that is said of reads holds. Otherwise the bytes are asked for again.
 //!
-//! Where nobody else changes the object, its primary promises with each answer that it stays so for [`LEASE_MS`]. Until then
-//! nobody is asked: whoever reads on without a pause never waits for an answer, and small READs cost no more than large ones.
-//! A mount that may write to the file itself wants no promise, as it would have to wait for its end.
+//! Under a read lease on the file nobody has written since, and nobody is asked: whoever reads on without a pause never
+//! waits for an answer, and small READs cost no more than large ones.
 //!
 //! Bounds: [`PIECES_MAX`] pieces of at most [`IO_MAX`] bytes, of all files together. One that nobody came for in
 //! [`UNUSED_MAX`] gives way; where there is none, nothing more is read ahead. No more is read ahead than was read in
@@ -14,12 +13,9 @@
 
 use super::reading::{ReadBytes, Source, Stamp};
 use super::{Basis, ChunkedFile, DataClient, DataFailure, Piece};
-use crate::os;
 use crate::watch;
-use bytes::Bytes;
-use protocol::data::{IO_MAX, LEASE_MS};
-use protocol::{InodeId, MapEpoch, ObjectId, mutant};
-use std::collections::BTreeMap;
+use protocol::data::IO_MAX;
+use protocol::{InodeId, mutant};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -31,16 +27,13 @@ const AHEAD_BYTES: u64 = 8 << 20;
 const AHEAD_BYTES_CROWDED: u64 = 2 << 20;
 const PIECES_MAX: usize = 32;
 const UNUSED_MAX: Duration = Duration::from_secs(5);
-/// How long a promise counts, from when it was asked for: clocks may differ.
-const LEASE_VALID: Duration = Duration::from_millis(LEASE_MS * 4 / 5);
-/// Promises are looked through for ended ones beyond this many.
-const LEASES_SWEPT: usize = 64;
 
 /// A piece that was asked for ahead.
 struct Kept {
     basis: Basis,
     piece: Piece,
-    lease: bool,
+    /// Of the read lease under which it was asked for.
+    tenure: Option<u64>,
     /// When it was asked for, or read from last.
     used: Instant,
     /// Closed without a value if it could not be read.
@@ -59,16 +52,6 @@ impl Kept {
 #[derive(Default)]
 pub(super) struct ReadAhead {
     kept: Vec<Kept>,
-    leases: BTreeMap<ObjectId, Lease>,
-}
-
-/// What an object is for a moment.
-struct Lease {
-    stamp: Stamp,
-    /// In CLOCK_BOOTTIME.
-    until: Duration,
-    /// What the primary was told of fenced sessions. Of newer ones something may wait there for the end of the promise.
-    fence: MapEpoch,
 }
 
 /// Bytes for a READ.
@@ -76,29 +59,13 @@ struct Found {
     read: watch::Receiver<Option<ReadBytes>>,
     /// Where in them it begins.
     from: usize,
-    lease: bool,
+    tenure: Option<u64>,
 }
 
 impl ReadAhead {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.kept.is_empty()
-    }
-
-    /// The object's primary, being asked at `asked` by somebody who knew of this fence, promised that it stays like this.
-    pub(super) fn note_lease(&mut self, asked: Duration, object: ObjectId, stamp: Stamp, fence: MapEpoch) {
-        if self.leases.len() >= LEASES_SWEPT {
-            self.leases.retain(|_, lease| asked < lease.until);
-        }
-        self.leases.insert(object, Lease { stamp, until: asked + LEASE_VALID, fence });
-    }
-
-    /// What the object is now, if that was promised.
-    fn leased(&self, now: Duration, object: ObjectId, fence: MapEpoch) -> Option<Stamp> {
-        let lease = self.leases.get(&object)?;
-        let goes_on = now < lease.until || mutant!("read-lease-counts-for-ever");
-        let knows_fence = lease.fence >= fence || mutant!("read-lease-outlives-a-fence");
-        (goes_on && knows_fence).then_some(lease.stamp)
     }
 
     /// What holds all of a piece. Who reads to its end is the last who needs it.
@@ -109,9 +76,9 @@ impl ReadAhead {
         })?;
         let kept = &mut self.kept[index];
         kept.used = Instant::now();
-        let (from, lease) = ((piece.offset - kept.piece.offset) as usize, kept.lease);
+        let (from, tenure) = ((piece.offset - kept.piece.offset) as usize, kept.tenure);
         let read = if reach == piece.length { self.kept.swap_remove(index).read } else { kept.read.clone() };
-        Some(Found { read, from, lease })
+        Some(Found { read, from, tenure })
     }
 
     /// Makes room for one more.
@@ -123,7 +90,8 @@ impl ReadAhead {
 
 impl DataClient {
     /// Has the bytes sent that come next after a READ of `size` bytes that ends at `from`, up to `end`. `run`: bytes
-    /// that were read in sequence before that READ. `lease`: this mount does not write to the file.
+    /// that were read in sequence before that READ. `lease`: a read lease on the file may vouch for them, as this client
+    /// writes to it only under a write lease.
     pub fn read_ahead(
         self: &Rc<Self>,
         basis: &Basis,
@@ -163,14 +131,15 @@ impl DataClient {
         let (sender, read) = watch::channel(None);
         let (client, asked) = (self.clone(), basis.clone());
         spawn_local(async move {
-            let reading = timeout(UNUSED_MAX, client.fetch(&asked, piece, Source::Any, lease));
+            let reading = timeout(UNUSED_MAX, client.fetch(&asked, piece, Source::Any));
             tokio::select! {
                 biased;
                 read = reading => sender.send_replace(read.ok().and_then(Result::ok)),
                 () = sender.closed() => {}
             }
         });
-        ahead.kept.push(Kept { basis: basis.clone(), piece, lease, used: Instant::now(), read });
+        let tenure = self.meta.tenure(piece.object.inode).filter(|_| lease);
+        ahead.kept.push(Kept { basis: basis.clone(), piece, tenure, used: Instant::now(), read });
         true
     }
 
@@ -182,13 +151,25 @@ impl DataClient {
         source: Source,
     ) -> Result<Option<ReadBytes>, DataFailure> {
         let found = self.ahead.borrow_mut().find(basis, &piece);
-        let Some(Found { mut read, from, lease }) = found else { return Ok(None) };
-        let kept = async {
+        let Some(Found { mut read, from, tenure }) = found else { return Ok(None) };
+        let mut kept = async || {
             let read = read.wait_for(Option::is_some).await.ok()?;
             read.clone()
         };
-        let (kept, now) = tokio::join!(kept, self.look(basis, piece, source, lease));
-        let now = now?;
+        let is_leased = || tenure.is_some() && tenure == self.meta.tenure(piece.object.inode);
+        let leased = if is_leased() {
+            kept().await.filter(|kept| source != Source::Primary || kept.member.is_none())
+        } else {
+            None
+        };
+        let (kept, now) = match leased.filter(|_| is_leased()) {
+            Some(kept) => (Some(kept.clone()), kept),
+            None => {
+                let (kept, now) =
+                    tokio::join!(kept(), self.fetch(basis, Piece { length: 0, ..piece }, source));
+                (kept, now?)
+            }
+        };
         let is_right = |stamp: Stamp| stamp == now.stamp || mutant!("bytes-read-ahead-are-not-confirmed");
         let Some(kept) = kept.filter(|kept| is_right(kept.stamp)) else {
             self.ahead.borrow_mut().kept.retain(|kept| kept.piece.object != piece.object);
@@ -197,40 +178,5 @@ impl DataClient {
         self.count(|counts| counts.ahead += 1);
         let end = kept.bytes.len().min(from + piece.length as usize);
         Ok(Some(ReadBytes { bytes: kept.bytes.slice(from.min(end)..end), ..now }))
-    }
-
-    /// What the object is now, without any of its bytes.
-    pub(super) async fn look(
-        self: &Rc<Self>,
-        basis: &Basis,
-        piece: Piece,
-        source: Source,
-        lease: bool,
-    ) -> Result<ReadBytes, DataFailure> {
-        let leased = self.ahead.borrow().leased(os::boottime(), piece.object, self.meta.fence());
-        if let Some(stamp) = leased {
-            return Ok(ReadBytes { bytes: Bytes::new(), member: None, stamp });
-        }
-        // Only the primary can promise anything.
-        let source = if lease && source == Source::Any { Source::PrimaryFirst } else { source };
-        self.fetch(basis, Piece { length: 0, ..piece }, source, lease).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use protocol::PoolId;
-
-    #[test]
-    fn a_promise_ends_before_whoever_gave_it_thinks_so_and_with_each_fence() {
-        let object = ObjectId { pool: PoolId(1), inode: InodeId(9), chunk: 0 };
-        let (stamp, at) = (Stamp { version: 1, changed: 2 }, Duration::from_millis);
-        let mut ahead = ReadAhead::default();
-        ahead.note_lease(at(100), object, stamp, MapEpoch(7));
-        assert_eq!(ahead.leased(at(99 + LEASE_MS * 4 / 5), object, MapEpoch(7)), Some(stamp));
-        assert_eq!(ahead.leased(at(100 + LEASE_MS * 4 / 5), object, MapEpoch(7)), None);
-        assert_eq!(ahead.leased(at(100), object, MapEpoch(8)), None, "somebody was fenced since");
-        assert_eq!(ahead.leased(at(100), ObjectId { chunk: 1, ..object }, MapEpoch(7)), None);
     }
 }

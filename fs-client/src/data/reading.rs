@@ -5,7 +5,6 @@ use super::attempt::{self, Target};
 use super::policy::{Candidate, Choice};
 use super::servers::ServerKey;
 use super::{Basis, DataClient, DataFailure, Piece, room, within};
-use crate::os;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, ObjectContext, ReadFloor};
@@ -84,8 +83,6 @@ struct Wanted {
     context: ObjectContext,
     /// A server on this machine may say where the bytes are.
     near: bool,
-    /// A promise is welcome that the object stays as it is for a moment.
-    lease: bool,
 }
 
 impl Wanted {
@@ -97,7 +94,7 @@ impl Wanted {
             length,
             floor,
             near: self.near,
-            lease: self.lease,
+            lease: false,
         }
     }
 }
@@ -140,11 +137,11 @@ impl DataClient {
         source: Source,
     ) -> Result<ReadBytes, DataFailure> {
         if piece.length == 0 {
-            return self.look(basis, piece, source, false).await;
+            return self.fetch(basis, piece, source).await;
         }
         match self.read_kept(basis, piece, source).await? {
             Some(read) => Ok(read),
-            None => self.fetch(basis, piece, source, false).await,
+            None => self.fetch(basis, piece, source).await,
         }
     }
 
@@ -201,18 +198,17 @@ impl DataClient {
         Ok(read.into_values().collect())
     }
 
-    /// Has a data server read one piece. With `lease` it may promise that the object stays as it is for a moment.
+    /// Has a data server read one piece.
     pub(super) async fn fetch(
         self: &Rc<Self>,
         basis: &Basis,
         piece: Piece,
         source: Source,
-        lease: bool,
     ) -> Result<ReadBytes, DataFailure> {
         let room = room(&self.reading_kib, piece.length).await;
         let context = self.context(basis, piece.object);
         let near = self.near.are_wanted(self.started.elapsed(), piece.length);
-        let wanted = Wanted { piece, context, near, lease };
+        let wanted = Wanted { piece, context, near };
         within(room, self.fetch_wanted(basis.generation, wanted, source)).await
     }
 
@@ -224,12 +220,11 @@ impl DataClient {
     ) -> Result<ReadBytes, DataFailure> {
         let (piece, mut damaged) = (wanted.piece, 0);
         while damaged < DAMAGED_READS_MAX {
-            let asked = os::boottime();
             let (reply, payload) = match self.plan(&wanted, source) {
                 Some(plan) => self.race(generation, &wanted, plan).await?,
                 None => self.ask_primary(generation, &wanted).await?,
             };
-            let DataReply::Data { crc, at, member, changed, placed, leased } = reply else {
+            let DataReply::Data { crc, at, member, changed, placed, .. } = reply else {
                 return Err(DataFailure::Rejected("a read was answered by something else".to_owned()));
             };
             if crc != crc32c(&payload) && !mutant!("damage-on-the-way-is-read") {
@@ -238,9 +233,6 @@ impl DataClient {
                 continue;
             }
             let stamp = Stamp { version: at.version, changed };
-            if leased {
-                self.ahead.borrow_mut().note_lease(asked, piece.object, stamp, wanted.context.fence);
-            }
             let is_near = placed.is_some();
             let bytes = match placed {
                 None => payload,

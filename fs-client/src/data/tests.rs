@@ -4,11 +4,13 @@ use super::*;
 use crate::fs::testing::{attr, chunk_view};
 use crate::meta::MetaConfig;
 use crate::testing::Ca;
+use protocol::call::{Call, Reply, Request, Response};
 use protocol::crc32c::crc32c;
-use protocol::data::{DataError, DataResponse, LEASE_MS, PlacedPart, Placement, ReadFloor};
+use protocol::data::{DataError, DataResponse, PlacedPart, Placement, ReadFloor};
 use protocol::identity::Role;
+use protocol::lease::{Fetch, Fetched, Item, Parts, Renewed, WriteGrant, WriteMode};
 use protocol::map::{DataServerInfo, Member, PgConfig, Pool};
-use protocol::meta::{ClientInfo, MetaReply, MetaRequest, MetaResponse, ReadOp, WriteOp};
+use protocol::meta::{ClientInfo, MetaReply, MetaRequest, WriteOp};
 use protocol::replication::Position;
 use protocol::ticket::Ticket;
 use protocol::transport::TransportConfig;
@@ -165,8 +167,8 @@ async fn serve_metadata(endpoint: Endpoint, world: Shared) {
         spawn_local(async move {
             while let Ok((_, channel)) = connection.accept_channel().await {
                 let world = world.clone();
-                spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, request, _| {
-                    let response: MetaResponse = Ok(lead(&mut world.borrow_mut(), &request));
+                spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, call: Call, _| {
+                    let response: Response = Ok(lead(&mut world.borrow_mut(), &call.request));
                     async move { (response, Bytes::new()) }
                 }));
             }
@@ -174,28 +176,44 @@ async fn serve_metadata(endpoint: Endpoint, world: Shared) {
     }
 }
 
-fn lead(world: &mut World, request: &MetaRequest) -> MetaReply {
+fn lead(world: &mut World, request: &Request) -> Reply {
+    let session = MetaReply::Session {
+        session: SessionId(5),
+        timeout_ms: 10_000,
+        fence: FENCE,
+        now: Timestamp::default(),
+    };
     match request {
-        MetaRequest::OpenSession { .. } => {
-            let (session, fence, now) = (SessionId(5), FENCE, Timestamp::default());
-            MetaReply::Session { session, timeout_ms: 10_000, fence, now }
-        }
-        MetaRequest::Read(ReadOp::Confirm { inode, .. }) => {
+        Request::Meta(MetaRequest::OpenSession { .. }) => Reply::Meta(session),
+        Request::Reassert(_) | Request::Renew { .. } => Reply::Renewed(Renewed::new(session, 0, 100)),
+        Request::Fetch(Fetch::View { inode, .. }) => {
             if world.appends > 0 && world.holds == 0 {
                 world.appends -= 1;
                 world.size += 1;
             }
-            let view = Some(chunk_view(inode.0, world.size, world.size));
-            MetaReply::Confirmed { view, is_leased: false, map_epoch: MapEpoch(1) }
+            let view = chunk_view(inode.0, world.size, world.size);
+            let mut item =
+                Item::new(view.attr, Parts::BODY.only_if(world.leases), view.data_revision, InodeId::ROOT);
+            item.view = Some(Box::new(view));
+            let mut fetched = Fetched::default();
+            (fetched.stamp.map_epoch, fetched.items) = (MapEpoch(1), vec![item]);
+            Reply::Fetched(fetched)
         }
-        MetaRequest::Write { op: WriteOp::Hold(inode), .. } => {
-            world.holds += 1;
-            MetaReply::Held { view: chunk_view(inode.0, world.size, world.size), fence: MapEpoch(0) }
+        Request::ChangeLease { change, .. } => {
+            world.holds += u32::from(change.mode >= WriteMode::Extending);
+            let mut grant = WriteGrant::default();
+            (grant.mode, grant.view) =
+                (change.mode, Some(chunk_view(change.inode.0, world.size, world.size)));
+            Reply::Leased(grant, None)
         }
-        MetaRequest::Write { op: WriteOp::CommitWrite { inode, .. }, .. } => {
-            MetaReply::Written { attr: attr(inode.0, world.size), offset: 0, data_revision: world.size }
+        Request::Meta(MetaRequest::Write { op: WriteOp::CommitWrite { inode, .. }, .. }) => {
+            Reply::Meta(MetaReply::Written {
+                attr: attr(inode.0, world.size),
+                offset: 0,
+                data_revision: world.size,
+            })
         }
-        _ => MetaReply::Unchanged,
+        _ => Reply::Meta(MetaReply::Unchanged),
     }
 }
 
@@ -238,7 +256,7 @@ fn serve_one(world: &mut World, id: u32, request: &DataRequest, payload: &Bytes)
         return (Err(error), Bytes::new());
     }
     match request {
-        DataRequest::Read { context, length, floor, near, lease, .. } => {
+        DataRequest::Read { context, length, floor, near, .. } => {
             world.reads += 1;
             let elsewhere = if world.is_written_elsewhere { u64::from(world.reads) } else { 0 };
             let changed = world.changed + elsewhere;
@@ -251,10 +269,7 @@ fn serve_one(world: &mut World, id: u32, request: &DataRequest, payload: &Bytes)
                 world.written_behind = None;
                 world.changed += 1;
             }
-            (
-                Ok(DataReply::Data { crc, at: AT, member, changed, placed, leased: *lease && world.leases }),
-                data,
-            )
+            (Ok(DataReply::Data { crc, at: AT, member, changed, placed, leased: false }), data)
         }
         DataRequest::Write { .. } => {
             (Ok(DataReply::Written { allocated: 4096, at: AT, written: AT }), Bytes::new())
@@ -421,7 +436,7 @@ fn what_was_read_ahead_counts_while_nothing_changed_it() {
 }
 
 #[test]
-fn who_was_promised_that_nothing_changes_asks_nobody() {
+fn under_a_read_lease_bytes_that_were_read_ahead_are_not_confirmed() {
     run(async {
         let Setup { world, client, .. } = &setup().await;
         let file = ChunkedFile { pool: PoolId(1), inode: InodeId(9), chunk_size: 4096 };
@@ -434,15 +449,18 @@ fn who_was_promised_that_nothing_changes_asks_nobody() {
             client.read(&basis(), piece, Source::Any).await.expect("it is read");
             world.borrow().reads - before
         };
+        assert_eq!(questions(true).await, 1, "there is no lease");
         world.borrow_mut().leases = true;
-        assert_eq!(questions(false).await, 1, "who writes to the file wants no promise");
         let began = Instant::now();
+        client.meta().confirm(InodeId(9), 0).await.expect("a view");
         while questions(true).await > 0 {
-            assert!(began.elapsed() < Duration::from_secs(30), "it asks although it was promised");
+            assert!(began.elapsed() < Duration::from_secs(30), "it asks although it has the lease");
         }
-        world.borrow_mut().leases = false;
-        std::thread::sleep(Duration::from_millis(LEASE_MS));
-        assert_eq!(questions(true).await, 1, "the promise has ended");
+        assert_eq!(questions(false).await, 1, "the caller does not rely on it");
+        client.read_ahead(&basis(), &file, (0, 4096), 4096, 4096, true);
+        let change = protocol::lease::LeaseChange::new(InodeId(9), WriteMode::Shared);
+        client.meta().change_lease(0, change, None).await.map(drop).expect("a write lease");
+        assert_eq!(questions(true).await, 1, "this client may write");
     });
 }
 

@@ -4,6 +4,7 @@ use super::node::Node;
 use super::write::{Job, Round, pieces_of};
 use super::write_plan::Range;
 use super::{Answer, ZabFs};
+use crate::core::write_lease::Need;
 use crate::data::{Basis, DataFailure, WriteData};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use protocol::meta::{self, MetaReply, WriteOp};
@@ -97,13 +98,10 @@ impl ZabFs {
     /// Raises the size to `end` at least, and never lowers it.
     async fn extend(self: &Rc<Self>, node: &Node, end: u64, generation: u64) -> Result<(), Errno> {
         let _gate = node.gate.write().await;
-        // Under the hold nobody raises it further in between.
-        let view = self.take_hold(node, generation).await?;
+        // Under the lease nobody raises it further in between.
+        let (_using, view) = self.use_size(node, Need::Extend, generation).await?;
         if view.attr.size >= end {
             return Ok(());
-        }
-        if node.deferral.appends.are_lent() {
-            self.end_deferral(node).await;
         }
         let change = meta::SetAttr { size: Some(end), ..meta::SetAttr::default() };
         let answer =
@@ -145,6 +143,7 @@ impl ZabFs {
                     self.zero_inline(node, &job).await?
                 }
                 Layout::Chunks => {
+                    let _using = self.use_lease(node, Need::Overwrite, generation).await?;
                     let zeroed = self.zero_chunks(&view, &mut job).await;
                     self.commit(node, &view, end, zeroed, &job).await?
                 }
@@ -161,7 +160,7 @@ impl ZabFs {
     /// Under the hold, as zeros written where the file has ended meanwhile would make it longer.
     async fn zero_inline(self: &Rc<Self>, node: &Node, job: &Job) -> Result<Round, Errno> {
         let _gate = node.gate.write().await;
-        let view = self.take_hold(node, job.generation).await?;
+        let (_using, view) = self.use_size(node, Need::Extend, job.generation).await?;
         let Layout::Inline(bytes) = &view.layout else { return Ok(Round::Again) };
         let (range, have) = (job.range, bytes.len() as u64);
         // Beyond the bytes at hand it is zero already.

@@ -2,7 +2,7 @@
 
 use super::mappings::WHOLE_FILE;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs, expect_attr};
-use crate::backoff::Backoff;
+use crate::core::write_lease::Need;
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
@@ -30,6 +30,9 @@ impl ZabFs {
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         let attr = self.attr(request.node).await?;
         self.truncations.wait(request.node, request.pid).await;
+        if let Some(node) = self.nodes.find(attr.inode) {
+            node.cached_pages.wait_fresh().await;
+        }
         Ok(attr)
     }
 
@@ -106,6 +109,7 @@ impl ZabFs {
         if gives_mode {
             self.nodes.get(self.inode(node)).privileges.given();
         }
+        // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
     }
 
@@ -139,20 +143,15 @@ impl ZabFs {
         }
         let node = self.nodes.get(self.inode(node));
         let _gate = node.gate.write().await;
-        if node.deferral.appends.are_lent() {
-            self.end_deferral(&node).await;
+        drop(self.use_lease(&node, Need::Truncate, generation).await?);
+        let is_abandoned = || self.waiting.goes_on(&[unique]);
+        if is_abandoned() {
+            return Err(Errno::EINTR);
         }
         let op = WriteOp::Setattr { inode: node.inode, change };
-        let mut backoff = Backoff::short();
-        while !self.waiting.goes_on(&[unique]) {
-            let answer = self.meta.write_or_busy(generation, op.clone()).await;
-            node.forget_view();
-            match answer? {
-                Some(reply) => return expect_attr(reply, "a setattr"),
-                None => backoff.wait().await,
-            }
-        }
-        Err(Errno::EINTR)
+        let answer = self.meta.write_unless(Some(generation), op, is_abandoned).await;
+        node.forget_view();
+        expect_attr(answer?.ok_or(Errno::EINTR)?, "a setattr")
     }
 
     /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:

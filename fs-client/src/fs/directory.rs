@@ -5,10 +5,10 @@
 //! asks anew, and so does one that wants attributes.
 
 use super::handles::{Ahead, Handle};
-use super::{Answer, ZabFs, expect_attr};
+use super::{Answer, ZabFs};
+use crate::core::cache::Listed;
 use crate::fuse::{Directory, DirectoryEntry, Reply};
 use crate::meta::MetaFailure;
-use protocol::meta::{DirEntry, ReadOp};
 use protocol::{Errno, FileKind, InodeId};
 use std::rc::Rc;
 
@@ -37,55 +37,53 @@ impl ZabFs {
         }
         let mut position = offset.max(AFTER_DOTS);
         let is_next = |ahead: &Ahead| ahead.offset == position && offset >= AFTER_DOTS && !plus;
-        let mut ahead = open.ahead.take().filter(is_next);
+        let ahead = open.ahead.take().filter(is_next);
         let limit = (size / if plus { ENTRY_BYTES_PLUS } else { ENTRY_BYTES_PLAIN }).clamp(16, BATCH);
-        'full: loop {
-            let mut batch = match ahead.take() {
-                Some(batch) => batch,
-                None => self.fetch_entries(inode, position, limit).await?,
-            };
-            while let Some(entry) = batch.entries.front() {
-                if !self.list(entry, plus, &mut listing) {
-                    batch.offset = position;
-                    // In the next answer old attributes would pass for new ones, and the kernel would cut what was written
-                    // into mapped files that grew meanwhile.
-                    open.ahead.replace(Some(batch).filter(|_| !plus));
-                    break 'full;
-                }
-                position = offset_after(entry);
-                batch.entries.pop_front();
-            }
-            if batch.end {
+        // One batch per answer: nothing may be awaited once an entry has its timeouts.
+        let mut batch = match ahead {
+            Some(batch) => batch,
+            None => self.fetch_entries(inode, position, limit).await?,
+        };
+        while let Some(entry) = batch.entries.front() {
+            if !self.list(inode, entry, plus, &mut listing) {
+                batch.offset = position;
+                // In the next answer old attributes would pass for new ones, and the kernel would cut what was written
+                // into mapped files that grew meanwhile.
+                open.ahead.replace(Some(batch).filter(|_| !plus));
                 break;
             }
+            position = offset_after(entry);
+            batch.entries.pop_front();
         }
         Ok(Reply::Directory(listing))
     }
 
     async fn fetch_entries(&self, inode: InodeId, offset: u64, limit: u32) -> Result<Ahead, Errno> {
-        match self.meta.list(inode, offset - AFTER_DOTS, limit).await {
-            Ok((entries, end)) => {
-                // Nothing at all is the end, whatever the server says.
-                let end = end || entries.is_empty();
-                Ok(Ahead { offset, entries: entries.into(), end })
-            }
+        match self.meta.page(inode, offset - AFTER_DOTS, limit).await {
+            Ok(entries) => Ok(Ahead { offset, entries: entries.into() }),
             // Removed while it was open: it is empty.
             Err(MetaFailure::Errno(Errno::ENOENT | Errno::ESTALE)) => {
-                Ok(Ahead { offset, entries: [].into(), end: true })
+                Ok(Ahead { offset, entries: [].into() })
             }
             Err(failure) => Err(failure.into()),
         }
     }
 
     /// `false`: the answer is full.
-    fn list(&self, entry: &DirEntry, plus: bool, listing: &mut Directory) -> bool {
-        let shown = DirectoryEntry {
-            inode: entry.attr.inode.0,
-            offset: offset_after(entry),
-            kind: entry.attr.kind,
-            name: entry.name.as_bytes(),
-        };
-        if plus { listing.push_plus(&shown, Some(&self.entry(entry.attr))) } else { listing.push(&shown) }
+    fn list(&self, directory: InodeId, entry: &Listed, plus: bool, listing: &mut Directory) -> bool {
+        let (inode, kind, _) = entry.target;
+        let shown =
+            DirectoryEntry { inode: inode.0, offset: offset_after(entry), kind, name: entry.name.as_bytes() };
+        if !plus {
+            return listing.push(&shown);
+        }
+        if !listing.fits_plus(&shown) {
+            return false;
+        }
+        listing.push_plus(
+            &shown,
+            entry.attr.map(|attr| self.entry(attr, Some((directory, &entry.name)))).as_ref(),
+        )
     }
 
     async fn list_dots(&self, inode: InodeId, offset: u64, plus: bool, listing: &mut Directory) -> bool {
@@ -104,11 +102,11 @@ impl ZabFs {
         if inode == self.config.root {
             return Ok(inode);
         }
-        Ok(expect_attr(self.meta.read(ReadOp::Parent(inode)).await?, "a lookup")?.inode)
+        Ok(self.meta.attr_and_parent(inode).await?.1)
     }
 }
 
-fn offset_after(entry: &DirEntry) -> u64 {
+fn offset_after(entry: &Listed) -> u64 {
     // Cookies are below 2^63; two of them cannot be told from their neighbours, in no directory that exists.
-    entry.cookie.saturating_add(AFTER_DOTS).min(i64::MAX as u64)
+    entry.target.2.saturating_add(AFTER_DOTS).min(i64::MAX as u64)
 }

@@ -2,8 +2,8 @@
 
 use super::fence::{Loss, LostHandles};
 use super::node::Node;
+use crate::core::cache::Listed;
 use crate::special::SpecialHandle;
-use protocol::meta::DirEntry;
 use protocol::{Errno, InodeId, mutant};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -160,9 +160,7 @@ pub(crate) struct DirectoryHandle {
 pub(crate) struct Ahead {
     /// The kernel's offset before the first of them.
     pub(crate) offset: u64,
-    pub(crate) entries: std::collections::VecDeque<DirEntry>,
-    /// Nothing follows them.
-    pub(crate) end: bool,
+    pub(crate) entries: std::collections::VecDeque<Listed>,
 }
 
 /// The table of what is open. Numbers are never used again while the process lives.

@@ -79,7 +79,6 @@ impl Kernel {
     }
 
     /// Has the kernel drop the node's attributes; never blocks. It fails only when the mount is gone, and with it the cache.
-    #[allow(dead_code, reason = "for the kernel's caches")]
     pub(super) fn invalidate_attributes(&self, node: u64) -> Known {
         if let Some(model) = self.model.get() {
             return model.invalidate_attributes(node);
@@ -88,7 +87,6 @@ impl Kernel {
     }
 
     /// Has the kernel drop a name, and detach what is mounted on it. Waits for the directory's lock.
-    #[allow(dead_code, reason = "for the kernel's caches")]
     pub(super) async fn invalidate_entry(&self, parent: u64, name: &[u8]) -> io::Result<Known> {
         if let Some(model) = self.model.get() {
             return Ok(model.invalidate_entry(parent, name, false).await);
@@ -98,7 +96,6 @@ impl Kernel {
     }
 
     /// Has the kernel look a name up again at its next use. Waits for the directory's lock.
-    #[allow(dead_code, reason = "for the kernel's caches")]
     pub(super) async fn expire_entry(&self, parent: u64, name: &[u8]) -> io::Result<Known> {
         if let Some(model) = self.model.get() {
             return Ok(model.invalidate_entry(parent, name, true).await);

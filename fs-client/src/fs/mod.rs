@@ -11,31 +11,29 @@
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
 //! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
 //! | `fence` | processes that lost a lock |
-//! | [`session`] | recalled holds, lost sessions |
+//! | `leasing`, `lending`, `yielding` | write leases; the kernel's caches; deadlocks between those |
+//! | [`session`] | lost sessions |
 //! | [`vanished`] | what the kernel names and is gone |
 //! | [`special`](crate::special) | everything below `.zabfs` |
 //!
-//! Coherence. Until there are leases nothing is cached that another mount could find stale: names and attributes
-//! are valid for no time, files are FOPEN_DIRECT_IO, nothing but times and the size of appended files is deferred
-//! ([`deferral`], [`appends`]). A [`node::Node`] keeps a file's *view*
-//! (size, layout, truncations, inline bytes); a READ has the metadata leader confirm it while the data is on
-//! its way, unless the leader leased it a moment ago or this session has the *hold*: then no other session changes
-//! size or layout.
+//! Coherence (`docs/CACHING.md`). Names and attributes are cached under read leases, chunks are written under write
+//! leases, and files are FOPEN_DIRECT_IO. A [`node::Node`] keeps a file's *view* (size, layout, truncations, inline
+//! bytes). Without a lease, a READ has the metadata leader confirm it while the data is on its way.
 //!
 //! While no metadata server answers, the attributes of the mount's root (alone) are those seen last.
 //!
 //! Bounds: the dispatcher's on requests, [`meta`](crate::meta)'s and [`data`](crate::data)'s on what is in flight.
 
 mod allocate;
-mod appends;
 mod attributes;
 mod commits;
-mod deferral;
 mod directory;
 mod fence;
 mod handles;
 mod kept_locks;
 mod kernel;
+mod leasing;
+mod lending;
 mod locking;
 mod mappings;
 mod names;
@@ -45,7 +43,6 @@ mod posix_owners;
 mod privileges;
 mod ranges;
 mod read;
-mod seals;
 mod session;
 mod sharing;
 mod sync;
@@ -57,6 +54,7 @@ mod write;
 mod write_back;
 mod write_plan;
 mod xattrs;
+mod yielding;
 
 pub(crate) use fence::Loss;
 pub(crate) use handles::{FileHandle, Handle};
@@ -64,14 +62,16 @@ pub(crate) use kept_locks::RELEASE_TIMEOUT;
 
 use crate::backoff::Backoff;
 use crate::data::DataClient;
-use crate::fuse::{Entry, Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
+use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::{MetaClient, MetaFailure};
+use crate::mount_options::CacheOptions;
 use crate::processes::HANDLE_IOCTL;
 use crate::special::Special;
 use bytes::Bytes;
 use fence::{Effect, Fence};
 use handles::Handles;
 use kernel::Kernel;
+use lending::Lending;
 use mappings::Mappings;
 use node::Nodes;
 use protocol::meta::{MetaReply, Space};
@@ -86,11 +86,12 @@ use truncations::Truncations;
 use vanished::{Named, Vanished};
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 use write_back::PageRoom;
+use yielding::Yielded;
 
 /// Node id of the root of a mount.
 pub(crate) const ROOT_NODE: u64 = crate::fuse::abi::ROOT_NODE;
 
-/// Names and attributes are asked for each time.
+/// The timeout of names and attributes without a lease.
 pub(crate) const UNCACHED: Duration = Duration::ZERO;
 
 /// How often the last known state of the cluster is fetched for times without servers, and how long that may take.
@@ -125,6 +126,8 @@ pub struct ZabFs {
     page_room: PageRoom,
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
+    lending: Lending,
+    yielded: Yielded,
     mappings: Mappings,
     usages: Usages,
     truncations: Truncations,
@@ -160,6 +163,8 @@ impl ZabFs {
             page_room: PageRoom::default(),
             kernel: Kernel::default(),
             fence: Fence::default(),
+            lending: Lending::default(),
+            yielded: Yielded::default(),
             mappings: Mappings::default(),
             usages: Usages::default(),
             truncations: Truncations::default(),
@@ -175,12 +180,22 @@ impl ZabFs {
             destroyed: Notify::new(),
         });
         let listener = Rc::downgrade(&fs);
+        fs.meta.set_upstream(listener.clone());
         fs.meta.on_event(move |event| {
             if let Some(fs) = listener.upgrade() {
                 fs.handle_event(event);
             }
         });
         fs
+    }
+
+    /// Applies a mount's cache options; to be called before it serves.
+    pub fn set_cache_options(&self, options: &CacheOptions) {
+        // The other half is for buffers, connections and the allocator.
+        self.meta.set_cache_bytes(usize::try_from(options.memory_bytes / 2).unwrap_or(usize::MAX));
+        if !options.kernel {
+            self.lending.switch_off();
+        }
     }
 
     /// It is mounted, and the kernel can be told something.
@@ -255,20 +270,6 @@ impl ZabFs {
         if inode == self.config.root { ROOT_NODE } else { inode.0 }
     }
 
-    pub(crate) fn entry(&self, mut attr: Attr) -> Entry {
-        if let Some(node) = self.nodes.find(attr.inode) {
-            attr.size = node.deferral.appends.size(attr.size);
-        }
-        self.vanished.note_attr(&attr);
-        Entry {
-            node: self.node_id(attr.inode),
-            generation: 0,
-            attr,
-            entry_valid: UNCACHED,
-            attr_valid: UNCACHED,
-        }
-    }
-
     fn check_writable(&self) -> Result<(), Errno> {
         if self.config.read_only { Err(Errno::EROFS) } else { Ok(()) }
     }
@@ -313,8 +314,12 @@ impl ZabFs {
         let node = request.node;
         match operation {
             Operation::Lookup { name } => self.lookup(request, name).await,
-            Operation::GetAttr { .. } => Ok(Reply::Attributes(self.stat(request).await?, UNCACHED)),
-            Operation::Statx { .. } => Ok(Reply::Statx(self.stat(request).await?, UNCACHED)),
+            Operation::GetAttr { .. } => {
+                self.stat(request).await.map(|attr| Reply::Attributes(attr, self.attr_timeout(&attr)))
+            }
+            Operation::Statx { .. } => {
+                self.stat(request).await.map(|attr| Reply::Statx(attr, self.attr_timeout(&attr)))
+            }
             Operation::SetAttr(change) => self.setattr(request, change, &interrupt).await,
             Operation::ReadLink => self.readlink(node).await,
             Operation::Symlink { name, target } => self.symlink(request, name, target).await,
@@ -322,10 +327,10 @@ impl ZabFs {
                 self.mknod(request, name, mode & !umask, rdev).await
             }
             Operation::MkDir { name, mode, umask } => self.mkdir(request, name, mode & !umask).await,
-            Operation::Unlink { name } => self.unlink(node, name).await,
-            Operation::RmDir { name } => self.rmdir(node, name).await,
+            Operation::Unlink { name } => self.unlink(request, name, &interrupt).await,
+            Operation::RmDir { name } => self.rmdir(request, name, &interrupt).await,
             Operation::Rename { name, new_parent, new_name, flags } => {
-                self.rename(node, name, new_parent, new_name, flags).await
+                self.rename(request, name, (new_parent, new_name), flags, &interrupt).await
             }
             Operation::Link { source, name } => self.link(source, node, name).await,
             Operation::Open { flags, kill_suid_gid } => self.open(request, flags, kill_suid_gid).await,
@@ -391,12 +396,15 @@ impl Filesystem for ZabFs {
     }
 
     fn forget(&self, node: u64, lookups: u64) {
-        // The cluster's inodes keep no state here that the kernel could hold on to.
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
-        } else {
+        } else if self.lending.forget(node, lookups) {
             self.vanished.forget(InodeId(node));
         }
+    }
+
+    fn replied(&self) {
+        self.check_timeouts();
     }
 
     fn destroy(&self) {

@@ -1,7 +1,7 @@
 //! Names: looking up, making, removing, moving.
 
 use super::{Answer, ZabFs, expect_attr};
-use crate::fuse::{Reply, RequestHeader};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use crate::special;
 use bytes::Bytes;
@@ -15,10 +15,8 @@ impl ZabFs {
             return Ok(Reply::Entry(self.special_root()));
         }
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
-        if name != b"." {
-            self.usages.note_name(attr.inode, &name);
-        }
-        Ok(Reply::Entry(self.entry(attr)))
+        let name = EntryName::new(name).ok();
+        Ok(Reply::Entry(self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)))))
     }
 
     async fn look(self: &Rc<Self>, parent: u64, name: &[u8]) -> Result<Attr, Errno> {
@@ -26,7 +24,7 @@ impl ZabFs {
             b"." => self.meta.attr(self.inode(parent)).await?,
             // Nobody leaves the mount upwards.
             b".." if parent == super::ROOT_NODE => self.meta.attr(self.config.root).await?,
-            b".." => expect_attr(self.meta.read(ReadOp::Parent(self.inode(parent))).await?, "a lookup")?,
+            b".." => self.meta.attr(self.meta.attr_and_parent(self.inode(parent)).await?.1).await?,
             _ => self.meta.lookup(self.inode(parent), EntryName::new(name)?).await?,
         };
         if !self.settle_inode(attr.inode).await {
@@ -81,9 +79,10 @@ impl ZabFs {
 
     async fn make(self: &Rc<Self>, parent: u64, name: Vec<u8>, node: NewNode) -> Answer {
         let name = self.new_name(parent, name)?;
-        let op = WriteOp::Create { parent: self.inode(parent), name, node, handle: None };
+        let parent = self.inode(parent);
+        let op = WriteOp::Create { parent, name: name.clone(), node, handle: None };
         let attr = expect_attr(self.change(op).await?, "a creation")?;
-        Ok(Reply::Entry(self.entry(attr)))
+        Ok(Reply::Entry(self.made(attr, Some((parent, &name)))))
     }
 
     pub(super) async fn link(self: &Rc<Self>, source: u64, parent: u64, name: Vec<u8>) -> Answer {
@@ -91,31 +90,44 @@ impl ZabFs {
             return Err(Errno::EPERM);
         }
         let name = self.new_name(parent, name)?;
-        let op = WriteOp::Link { inode: self.inode(source), parent: self.inode(parent), name };
+        let parent = self.inode(parent);
+        let op = WriteOp::Link { inode: self.inode(source), parent, name: name.clone() };
         let attr = expect_attr(self.change(op).await?, "a link")?;
-        Ok(Reply::Entry(self.entry(attr)))
+        Ok(Reply::Entry(self.made(attr, Some((parent, &name)))))
     }
 
-    pub(super) async fn unlink(self: &Rc<Self>, parent: u64, name: Vec<u8>) -> Answer {
-        let name = self.new_name(parent, name)?;
-        self.change(WriteOp::Unlink { parent: self.inode(parent), name }).await?;
+    pub(super) async fn unlink(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        caller: &Interrupt,
+    ) -> Answer {
+        let name = self.new_name(request.node, name)?;
+        self.change_names(request, WriteOp::Unlink { parent: self.inode(request.node), name }, caller)
+            .await?;
         Ok(Reply::Done)
     }
 
-    pub(super) async fn rmdir(self: &Rc<Self>, parent: u64, name: Vec<u8>) -> Answer {
-        let name = self.new_name(parent, name)?;
-        self.change(WriteOp::Rmdir { parent: self.inode(parent), name }).await?;
+    pub(super) async fn rmdir(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        caller: &Interrupt,
+    ) -> Answer {
+        let name = self.new_name(request.node, name)?;
+        self.change_names(request, WriteOp::Rmdir { parent: self.inode(request.node), name }, caller).await?;
         Ok(Reply::Done)
     }
 
     pub(super) async fn rename(
         self: &Rc<Self>,
-        parent: u64,
+        request: RequestHeader,
         name: Vec<u8>,
-        new_parent: u64,
-        new_name: Vec<u8>,
+        (new_parent, new_name): (u64, Vec<u8>),
         flags: u32,
+        caller: &Interrupt,
     ) -> Answer {
+        let parent = request.node;
         let mode = match flags {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
@@ -132,7 +144,7 @@ impl ZabFs {
             new_parent: self.inode(new_parent),
             mode,
         };
-        self.change(op).await?;
+        self.change_names(request, op, caller).await?;
         Ok(Reply::Done)
     }
 

@@ -1,12 +1,11 @@
 //! What a mount knows about one inode while it has something to do with it.
 
 use super::commits::Commits;
-use super::deferral::Deferral;
 use super::kept_locks::KeptLocks;
+use super::leasing::Lease;
 use super::mappings::CachedPages;
 use super::posix_owners::PosixOwners;
 use super::privileges::Privileges;
-use super::seals::Seals;
 use super::sharing::Sharing;
 use super::sync::SyncHabit;
 use super::write_back::WriteBacks;
@@ -15,7 +14,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use tokio::sync::RwLock;
-use tokio::time::Instant;
 
 /// One inode in use.
 pub(crate) struct Node {
@@ -27,11 +25,8 @@ pub(crate) struct Node {
     newest: Cell<u64>,
     /// Pool and size of a file whose bytes went into the znode last: the next write may go there without a view.
     inline: Cell<Option<(PoolId, u64)>>,
-    /// This session has the exclusive right to change the size. Changed under the exclusive gate only, except
-    /// that a lost session takes it away.
-    pub(crate) hold: Cell<bool>,
-    /// After a recall, others get the hold first.
-    pub(crate) yield_until: Cell<Option<Instant>>,
+    /// What this session may do to its chunks.
+    pub(crate) lease: Lease,
     /// Members answered the last READ in a primary's place: that is right only if the metadata leader is asked, too.
     pub(super) members_answer: Cell<bool>,
     /// Handles that may write.
@@ -44,14 +39,10 @@ pub(crate) struct Node {
     pub(super) sharing: Sharing,
     /// Commits of overwrites on their way.
     pub(crate) commits: Commits,
-    /// Overwrites whose times are committed later.
-    pub(crate) deferral: Deferral,
     /// Whether a write has any to take.
     pub(super) privileges: Privileges,
     /// When programs sync it.
     pub(crate) sync_habit: SyncHabit,
-    /// Writes that this mount's own reads must see all of or nothing.
-    pub(super) seals: Seals,
     /// Pages of mappings that are on their way.
     pub(super) write_backs: WriteBacks,
     pub(super) cached_pages: CachedPages,
@@ -67,8 +58,7 @@ impl Node {
             view: RefCell::default(),
             newest: Cell::new(0),
             inline: Cell::new(None),
-            hold: Cell::new(false),
-            yield_until: Cell::new(None),
+            lease: Lease::new(inode),
             members_answer: Cell::new(false),
             writers: Cell::new(0),
             opened: Cell::new(0),
@@ -76,10 +66,8 @@ impl Node {
             posix_owners: PosixOwners::default(),
             sharing: Sharing::default(),
             commits: Commits::default(),
-            deferral: Deferral::default(),
             privileges: Privileges::default(),
             sync_habit: SyncHabit::default(),
-            seals: Seals::default(),
             write_backs: WriteBacks::default(),
             cached_pages: CachedPages::default(),
             posix_locks: KeptLocks::default(),
@@ -99,7 +87,7 @@ impl Node {
 
     /// Takes a view unless a newer one was seen, and returns it in any case.
     pub(crate) fn note_view(&self, mut view: FileView) -> Rc<FileView> {
-        view.attr.size = self.deferral.appends.size(view.attr.size);
+        view.attr.size = self.lease.get().size(view.attr.size);
         let view = Rc::new(view);
         if view.data_revision >= self.newest.get() {
             self.newest.set(view.data_revision);
@@ -144,7 +132,7 @@ impl Node {
             return;
         }
         if hold {
-            let attr = Attr { size: self.deferral.appends.size(attr.size), ..attr };
+            let attr = Attr { size: self.lease.get().size(attr.size), ..attr };
             let view = FileView { attr, data_revision, layout: Layout::Chunks, ..FileView::clone(view) };
             self.newest.set(data_revision);
             *slot = Some(Rc::new(view));

@@ -4,12 +4,12 @@ use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kept_locks::UnderWay;
 use super::names::new_node;
 use super::node::Node;
-use super::{Answer, ZabFs, expect_attr};
+use super::{Answer, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::{Opened, Reply, RequestHeader};
 use crate::meta::MetaFailure;
-use protocol::meta::{self, LockRequest, ReadOp, SetTime, WriteOp};
-use protocol::{Attr, EntryName, Errno, FileKind, FileView};
+use protocol::meta::{self, LockRequest, SetTime, WriteOp};
+use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -49,7 +49,10 @@ impl ZabFs {
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         let number = self.handles.number();
-        let view = self.meta.open_file(inode, number).await?;
+        let view = match flags as i32 & libc::O_ACCMODE {
+            libc::O_RDONLY => self.meta.open_to_read(inode, number).await?,
+            _ => self.meta.open_file(inode, number).await?,
+        };
         let opened = self.register(request, number, flags, view);
         if flags as i32 & libc::O_TRUNC != 0 {
             let change = meta::SetAttr {
@@ -86,8 +89,13 @@ impl ZabFs {
             };
             match self.meta.write_opening(opening.generation, number, op).await {
                 Ok(view) => {
-                    self.usages.note_name(view.attr.inode, name.as_bytes());
-                    return Ok(self.created(request, number, flags, view));
+                    return Ok(self.created(
+                        request,
+                        number,
+                        flags,
+                        view,
+                        Some((self.inode(request.node), &name)),
+                    ));
                 }
                 Err(MetaFailure::Errno(Errno::EEXIST)) if flags as i32 & libc::O_EXCL == 0 => {}
                 Err(failure) => return Err(failure.into()),
@@ -104,8 +112,7 @@ impl ZabFs {
     /// Another mount made the name between the kernel's lookup and this creation.
     async fn open_raced(self: &Rc<Self>, name: EntryName, opening: Opening) -> Answer {
         let Opening { request, flags, .. } = opening;
-        let lookup = ReadOp::Lookup { parent: self.inode(request.node), name: name.clone() };
-        let attr = expect_attr(self.meta.read(lookup).await?, "a lookup")?;
+        let attr = self.meta.lookup(self.inode(request.node), name.clone()).await?;
         self.usages.note_name(attr.inode, name.as_bytes());
         // The kernel checked nothing about this file. What is not plainly allowed it is to look at again.
         if attr.kind != FileKind::File || !is_plainly_allowed(&attr, request, flags) {
@@ -119,7 +126,7 @@ impl ZabFs {
         }
         let opened = self.open_inode(self.node_id(attr.inode), opening).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
-        Ok(Reply::Created(self.entry(attr), opened))
+        Ok(Reply::Created(self.made(attr, None), opened))
     }
 
     pub(super) async fn tmpfile(self: &Rc<Self>, request: RequestHeader, flags: u32, mode: u32) -> Answer {
@@ -128,18 +135,25 @@ impl ZabFs {
         let node = new_node(request, FileKind::File, mode);
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
         let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
-        Ok(self.created(request, number, flags, view))
+        Ok(self.created(request, number, flags, view, None))
     }
 
-    fn created(&self, request: RequestHeader, number: u64, flags: u32, view: FileView) -> Reply {
-        let entry = self.entry(view.attr);
+    fn created(
+        &self,
+        request: RequestHeader,
+        number: u64,
+        flags: u32,
+        view: FileView,
+        name: Option<(InodeId, &EntryName)>,
+    ) -> Reply {
+        let entry = self.made(view.attr, name);
         Reply::Created(entry, self.register(request, number, flags, view))
     }
 
     fn register(&self, request: RequestHeader, number: u64, flags: u32, view: FileView) -> Opened {
         let node = self.nodes.get(view.attr.inode);
         // The answer to an opening may have been overtaken by a change of this mount; reads check it anyway.
-        if !node.hold.get() {
+        if !node.lease.owns_size() {
             node.note_view(view);
         }
         let usage = self.usages.of(node.inode);
@@ -223,20 +237,11 @@ impl ZabFs {
         if node.opened.get() == 0 {
             self.stop_keeping(node).await;
         }
-        // Readers take it too, where a file changes all the time.
-        if !(node.hold.get() && node.writers.get() == 0) {
-            return self.meta.close_file(node.inode, file.number, false).await;
+        if node.writers.get() == 0 {
+            node.lease.change(|lease, _| lease.close());
+            self.leave_lease(node).await;
         }
-        // Until this is acknowledged nobody of this mount may take the hold again, or a repetition of this message
-        // behind a change of leader would give that one back.
-        let _gate = node.gate.write().await;
-        self.close_deferral(node).await;
-        let release_hold = node.hold.get() && node.writers.get() == 0;
-        if release_hold {
-            node.hold.set(false);
-            node.deferral.appends.lose();
-        }
-        self.meta.close_file(node.inode, file.number, release_hold).await;
+        self.meta.close_file(node.inode, file.number, false).await;
     }
 
     /// One descriptor was closed: POSIX locks of its owner go, and other mounts see what was written through mappings.

@@ -1,10 +1,9 @@
 //! Privileges of files: setuid, setgid and capabilities. Every write takes the capabilities, and one by anybody but root the rest.
 //!
 //! Only the metadata leader can, and the kernel asks for it with each such write, as it does not know whether there is
-//! anything to take. But while this mount has the right to [defer](super::deferral) nobody else gives the file privileges:
+//! anything to take. But while this mount has the exclusive lease nobody else gives the file privileges:
 //! once a write took them the next have nothing to take, and need not wait for the leader.
 
-use super::deferral::Deferral;
 use std::cell::Cell;
 
 /// What a mount knows of the privileges of one file.
@@ -21,8 +20,8 @@ pub(crate) struct Privileges {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Moment {
     given: u64,
-    /// How often the right to defer had been given back.
-    returned: u64,
+    /// Of the exclusive lease.
+    tenure: u64,
 }
 
 impl Privileges {
@@ -31,12 +30,12 @@ impl Privileges {
         self.given.set(self.given.get() + 1);
     }
 
-    /// To be asked before a write takes them under a right that had been given back so often.
-    pub(super) fn moment(&self, returned: u64) -> Moment {
-        Moment { given: self.given.get(), returned }
+    /// To be asked before a write takes them under the exclusive lease of this tenure.
+    pub(super) fn moment(&self, tenure: u64) -> Moment {
+        Moment { given: self.given.get(), tenure }
     }
 
-    /// A write took them, in a time with the right to defer that began no later than `moment`.
+    /// A write took them, under an exclusive lease that began no later than `moment`.
     pub(super) fn taken(&self, moment: Moment, with_set_id: bool) {
         self.taken.set(Some(moment));
         if with_set_id {
@@ -45,9 +44,9 @@ impl Privileges {
     }
 
     /// Whether there is surely nothing to take.
-    pub(super) fn are_gone(&self, deferral: &Deferral, with_set_id: bool) -> bool {
+    pub(super) fn are_gone(&self, tenure: Option<u64>, with_set_id: bool) -> bool {
         let taken = if with_set_id { &self.set_id_taken } else { &self.taken };
-        deferral.is_granted() && taken.get() == Some(self.moment(deferral.returned()))
+        tenure.is_some_and(|tenure| taken.get() == Some(self.moment(tenure)))
     }
 }
 
@@ -57,20 +56,20 @@ mod tests {
 
     #[test]
     fn they_are_gone_until_somebody_may_have_given_new_ones() {
-        let (privileges, deferral) = (Privileges::default(), Deferral::default());
-        privileges.taken(privileges.moment(deferral.returned()), true);
-        assert!(!privileges.are_gone(&deferral, true), "others may give it some at any time");
-        assert!(deferral.take_right(deferral.returned()));
-        assert!(privileges.are_gone(&deferral, true));
-        let before = privileges.moment(deferral.returned());
+        let privileges = Privileges::default();
+        privileges.taken(privileges.moment(1), true);
+        assert!(!privileges.are_gone(None, true), "others may give it some at any time");
+        assert!(!privileges.are_gone(Some(2), true), "or did between two leases");
+        assert!(privileges.are_gone(Some(1), true));
+        let before = privileges.moment(1);
         privileges.given();
-        assert!(!privileges.are_gone(&deferral, true));
+        assert!(!privileges.are_gone(Some(1), true));
         privileges.taken(before, true);
-        assert!(!privileges.are_gone(&deferral, true), "the write may have come first");
-        privileges.taken(privileges.moment(deferral.returned()), true);
-        assert!(privileges.are_gone(&deferral, true));
+        assert!(!privileges.are_gone(Some(1), true), "the write may have come first");
+        privileges.taken(privileges.moment(1), true);
+        assert!(privileges.are_gone(Some(1), true));
         privileges.given();
-        privileges.taken(privileges.moment(deferral.returned()), false);
-        assert!(privileges.are_gone(&deferral, false) && !privileges.are_gone(&deferral, true), "root wrote");
+        privileges.taken(privileges.moment(1), false);
+        assert!(privileges.are_gone(Some(1), false) && !privileges.are_gone(Some(1), true), "root wrote");
     }
 }

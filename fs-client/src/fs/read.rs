@@ -2,13 +2,13 @@
 //!
 //! The view at hand is used at once: data is asked for while the metadata leader confirms the view. "Unchanged"
 //! means that the view held from before this READ until the confirmation, so the bytes are those of one moment in
-//! between. Otherwise the data is asked for again under the view that came instead. For some milliseconds after a
-//! confirmation nobody else changes the view, and nobody is asked.
+//! between. Otherwise the data is asked for again under the view that came instead. Under a read lease
+//! nobody else changes the file, and nobody is asked.
 //!
 //! That holds for the bytes of one object. Where a READ shows several, or the end of the file, the view is confirmed
-//! *after* the data came: no [sealed](protocol::meta::WriteOp::Seal) write can have begun or ended in between, nor can the end
+//! *after* the data came: no other session's exclusive lease can have ended in between, nor can the end
 //! have moved, so that each write is seen as a whole or not at all, and none without those before it. Who meets one such
-//! change after the other takes the hold.
+//! change after the other takes the extending lease.
 //!
 //! Data of a member that is not primary counts only if that member's map was as new as the leader's, asked since the
 //! READ began: then no write that was acknowledged before can be missing. Otherwise the primary is asked.
@@ -17,6 +17,7 @@ use super::node::Node;
 use super::write_plan::shows_several;
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
+use crate::core::write_lease::Need;
 use crate::data::{Basis, DataFailure, Piece, ReadBytes, Source};
 use crate::fuse::{Interrupt, Reply};
 use crate::os;
@@ -83,7 +84,14 @@ impl ZabFs {
     ) -> Answer {
         let node = self.nodes.get(self.inode(id));
         self.begin_fill(&node).await;
-        let parts = self.read(id, handle, offset, size).await?;
+        self.meta.lease_pages(node.inode, node.view().map_or(0, |view| view.data_revision)).await?;
+        // An invalidation that began during the wait does not cover the lease's end.
+        self.note_fill(&node);
+        let parts = self.read(id, handle, offset, size).await;
+        if node.opened.get() == 0 {
+            self.meta.forget_pages(node.inode);
+        }
+        let parts = parts?;
         // Otherwise the kernel never gets these bytes, and may have newer ones by now.
         if !caller.is_abandoned() {
             self.finish_fill(&node, offset, size, &parts);
@@ -108,7 +116,7 @@ impl ZabFs {
                     None => continue,
                 }
             }
-            let seals = node.seals.open().await;
+            let wholes = node.lease.between_wholes().await;
             let (view, read, confirmed) = match (fresh.take(), node.view()) {
                 (Some(confirmed), _) => {
                     let read = self.fetch(&confirmed.view, offset, size, source).await;
@@ -171,7 +179,7 @@ impl ZabFs {
                 }
             };
             // Of this mount's own writes the leader keeps nobody here from reading.
-            if !node.seals.are_as(seals) && self.shows_several(&view, offset, size).await {
+            if node.lease.get().wholes() != Some(wholes) && self.shows_several(&view, offset, size).await {
                 continue;
             }
             match read {
@@ -194,17 +202,16 @@ impl ZabFs {
         Err(Errno::EIO)
     }
 
-    /// Reads under the hold and the gate, so that nobody changes size or layout meanwhile. `None`: the hold was lost.
+    /// Reads under the extending lease and the gate, so that nobody changes size or layout. `None`: the lease was lost.
     async fn read_held(
         self: &Rc<Self>,
         node: &Node,
         offset: u64,
         size: u32,
     ) -> Result<Option<Vec<Bytes>>, Errno> {
-        // Whoever wants the hold back waits behind this.
         let _gate = node.gate.write().await;
         let generation = self.meta.generation();
-        let view = match self.take_hold(node, generation).await {
+        let (_using, view) = match self.use_size(node, Need::Read, generation).await {
             Err(_) if self.meta.generation() != generation => return Ok(None),
             held => held?,
         };
@@ -220,16 +227,16 @@ impl ZabFs {
         shows_several(view, offset, size.into(), self.data.shape(view).await)
     }
 
-    /// Whether nobody else can have changed the size or layout: this session has the hold, and has surely not
+    /// Whether nobody else can have changed the size or layout: this session's lease says so, and it has surely not
     /// expired.
     pub(super) fn is_surely_held(&self, node: &Node, view: &FileView) -> bool {
-        node.hold.get()
+        node.lease.owns_size()
             && view.layout == Layout::Chunks
             && node.view().is_some_and(|now| now.data_revision == view.data_revision)
             && self.is_session_valid()
     }
 
-    /// Whether nobody else changes the size or layout now, as the metadata leader promised a moment ago.
+    /// Whether a read lease says that nobody else changes the file now.
     fn is_leased(&self, node: &Node, view: &FileView) -> bool {
         node.view().is_some_and(|now| now.data_revision == view.data_revision)
             && self.meta.is_view_leased(node.inode, view.data_revision)
@@ -292,8 +299,7 @@ impl ZabFs {
     async fn read_ahead(&self, node: &Node, read: (u64, u32), run: u64) {
         if let Some(view) = node.view().filter(|view| view.layout == Layout::Chunks) {
             let file = self.data.chunked(&view).await;
-            let lease = node.writers.get() == 0 && self.meta.trusts_clocks();
-            self.data.read_ahead(&self.basis(&view), &file, read, run, view.attr.size, lease);
+            self.data.read_ahead(&self.basis(&view), &file, read, run, view.attr.size, true);
         }
     }
 

@@ -1,14 +1,12 @@
-//! What becomes of open files when a hold is recalled or the session is lost.
+//! What becomes of open files when a write lease is recalled or the session is lost.
 
 use super::handles::Lost;
-use super::write::YIELD;
 use super::{FileHandle, ZabFs};
+use crate::core::write_lease::Recall;
 use crate::meta::{MetaEvent, MetaFailure};
-use protocol::meta::WriteOp;
-use protocol::{Errno, InodeId};
+use protocol::Errno;
 use std::rc::Rc;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 /// Files opened anew at once after a session was lost.
 const REOPENING_MAX: usize = 64;
@@ -16,10 +14,8 @@ const REOPENING_MAX: usize = 64;
 impl ZabFs {
     pub(super) fn handle_event(self: &Rc<Self>, event: MetaEvent) {
         match event {
-            MetaEvent::RecallHold(inode) => {
-                tokio::task::spawn_local(self.clone().give_hold_back(inode));
-            }
-            MetaEvent::Settle(inode) => self.settle_for_others(inode),
+            MetaEvent::RecallHold(inode) => self.recall_lease(inode, Recall::Return),
+            MetaEvent::Settle(inode) => self.recall_lease(inode, Recall::Downgrade),
             MetaEvent::ReturnLocks(resource) => self.return_for_others(&resource),
             MetaEvent::SessionLost(_) => self.lose_session(),
             MetaEvent::SessionOpened(generation) => {
@@ -28,29 +24,12 @@ impl ZabFs {
         }
     }
 
-    /// Finishes what uses the hold, then gives it back.
-    async fn give_hold_back(self: Rc<Self>, inode: InodeId) {
-        let node = self.nodes.get(inode);
-        let _gate = node.gate.write().await;
-        self.close_deferral(&node).await;
-        node.hold.set(false);
-        node.deferral.appends.lose();
-        node.yield_until.set(Some(Instant::now() + YIELD));
-        let generation = self.meta.generation();
-        // Also if it is not held (any more): the answer to the recall is what the other mount waits for.
-        match self.meta.write_in(Some(generation), WriteOp::ReleaseHold { inode, dirty: false }).await {
-            Ok(_) | Err(MetaFailure::SessionLost) => {}
-            Err(failure) => tracing::warn!(%inode, %failure, "a hold was not given back"),
-        }
-    }
-
     fn lose_session(self: &Rc<Self>) {
         let mut losses: Vec<_> = self.handles.files().iter().filter_map(|file| file.lose_session()).collect();
         losses.extend(self.handles.specials().iter().filter_map(|special| special.lose()));
         self.lose_all_locks(losses);
         for node in self.nodes.all() {
-            node.hold.set(false);
-            node.deferral.lose();
+            node.lease.lose();
             node.privileges.given();
             node.locks(false).lose();
             node.locks(true).lose();

@@ -4,7 +4,7 @@
 //! on every in-sync replica, but not on stable storage: that is asked of the primaries of all groups that the file
 //! can have chunks in, because another mount may have written to any of them.
 //!
-//! What is [deferred](super::deferral) is not waited for, so `fdatasync` is the same. The right to defer is durable: whatever
+//! What is [deferred](super::leasing) is not waited for, so `fdatasync` is the same. The exclusive lease is durable: whatever
 //! dies, the leader asks the data servers for the size and takes that moment for the times, as it would after a commit.
 //!
 //! A program that extends a file and syncs it again and again would wait for the commit of the new size and then for the

@@ -86,7 +86,7 @@ impl Vanished {
         comes_first
     }
 
-    fn is_retrying(&self, thread: u32) -> bool {
+    pub(super) fn is_retrying(&self, thread: u32) -> bool {
         self.threads.borrow().iter().any(|(other, at, _)| *other == thread && at.elapsed() < A_MOMENT)
     }
 

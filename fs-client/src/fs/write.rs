@@ -1,39 +1,39 @@
 //! WRITE.
 //!
-//! The ways ([`write_plan`](super::write_plan)): into the znode; over chunk bytes below the size; and, whenever size or
-//! layout change or others could see a part of it, under the *hold*. Chunk bytes go to the data servers first, all pieces
+//! The ways ([`write_plan`](super::write_plan)): into the znode; over chunk bytes below the size, under any
+//! [write lease](super::leasing); past the size, under the extending one. Chunk bytes go to the data servers first, all pieces
 //! at once, then the metadata leader commits size, times and space: bytes beyond the committed size are never shown.
 //! Whatever finds the file truncated or spilled meanwhile is done again under a fresh view, as new data operations.
 //!
-//! Appends one after the other leave the commit of the size for later ([`appends`](super::appends)).
+//! Under the exclusive lease, overwrites and appends leave their commit for later.
 //!
-//! Others see all of a write or nothing: it is one operation on one object, or behind the committed size, or the file is
-//! *sealed* meanwhile ([`WriteOp::Seal`]): then whoever reads waits for its commit.
+//! Others see all of a write or nothing: it is one operation on one object, or behind the committed size, or it is made
+//! under the exclusive lease, which readers wait for.
 
 use super::commits::{Basis as CommitBasis, Closed, Turn};
 use super::node::Node;
 use super::write_plan::{Range, Way, way};
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
+use crate::core::write_lease::Need;
 use crate::data::{Basis, ChunkedFile, DataFailure, Piece, Shape, WriteData};
 use crate::fuse::operation::Write;
 use crate::fuse::{Interrupt, Reply};
 use crate::meta::MetaFailure;
 use bytes::Bytes;
 use protocol::data::IO_MAX;
+use protocol::lease::Appended;
 use protocol::meta::{MetaReply, WriteOp};
 use protocol::{Attr, Errno, FileView, Layout, mutant};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 /// A WRITE that met this many truncations in a row fails with EIO.
 const ROUNDS_MAX: u32 = 1000;
 /// Times that were committed so long before the bytes were there are committed again.
 const TIMES_AHEAD: Duration = Duration::from_millis(50);
-/// After giving the hold back on request, this mount lets others take it first.
-pub(super) const YIELD: Duration = Duration::from_millis(25);
 
 /// A write on its way.
 pub(super) struct Job {
@@ -53,7 +53,7 @@ pub(super) struct Job {
 impl Job {
     /// Whether the metadata leader may have privileges to take from the file.
     pub(super) fn takes_privileges(&self, node: &Node) -> bool {
-        !node.privileges.are_gone(&node.deferral, self.kill_privileges)
+        !node.privileges.are_gone(node.lease.get().exclusive_tenure(), self.kill_privileges)
     }
 }
 
@@ -126,8 +126,8 @@ impl ZabFs {
                     self.write_inline(node, job).await?
                 }
                 Way::Overwrite => {
-                    self.consider_deferring(node, job.generation).await;
                     let _gate = node.gate.read().await;
+                    let _using = self.use_lease(node, Need::Overwrite, job.generation).await?;
                     job.reached_chunks = true;
                     self.overwrite(node, job).await?
                 }
@@ -135,13 +135,7 @@ impl ZabFs {
                 Way::Hold | Way::Whole | Way::Inline => {
                     let _gate = node.gate.write().await;
                     job.reached_chunks = true;
-                    match self.write_under_hold(node, job).await {
-                        Ok(round) => round,
-                        Err(errno) => {
-                            self.abandon_hold(node, job.generation).await;
-                            return Err(errno);
-                        }
-                    }
+                    self.write_owning_size(node, job).await?
                 }
             };
             match done {
@@ -184,7 +178,7 @@ impl ZabFs {
         let data = match job.data.mask() {
             None => job.data.bytes.clone(),
             Some(mask) => {
-                // Only write-backs have masks, and they hold the exclusive gate and the hold: nobody else writes meanwhile.
+                // Only write-backs have masks, and they have the exclusive gate and the extending lease: nobody else writes meanwhile.
                 let view = self.fetch_view(node, 0).await?;
                 let Layout::Inline(bytes) = &view.layout else { return Ok(Round::Again) };
                 mask.merge(bytes.get(job.range.offset as usize..).unwrap_or_default(), &job.data.bytes)
@@ -260,49 +254,75 @@ impl ZabFs {
             self.write_chunks(view, job.range.offset, job.data.clone(), job.generation).await;
         job.allocated = allocated;
         if written.is_ok() && allocated == 0 && self.may_defer(node, view) {
-            self.defer_times(node);
+            self.defer(node, None);
             return Ok(Round::Done);
         }
         self.commit(node, view, end, written, job).await
     }
 
     /// Under the exclusive gate.
-    async fn write_under_hold(self: &Rc<Self>, node: &Node, job: &mut Job) -> Result<Round, Errno> {
-        let (view, way, start, end) = loop {
-            let view = self.take_hold(node, job.generation).await?;
-            if job.from_cache && job.range.end(view.attr.size) > view.attr.size {
-                return Ok(Round::Again);
-            }
-            let way = self.way(&view, job.range).await;
-            if way == Way::Inline {
-                // Of a mapping, or the file was cut to nothing while this waited.
-                return self.write_inline(node, job).await;
-            }
-            let start = job.range.start(&view);
-            let end = start.checked_add(job.range.length).ok_or(Errno::EFBIG)?;
-            if end > self.data.chunked(&view).await.size_max() {
-                return Err(Errno::EFBIG);
-            }
-            if self.is_append(node, &view, start, job).await && self.may_append(node, &view, end).await {
-                return self.append(node, &view, end, job).await;
-            }
-            if !node.deferral.appends.are_lent() {
-                break (view, way, start, end);
-            }
-            // Only whole appends may lie behind the committed size then.
-            self.end_deferral(node).await;
-            if node.deferral.appends.are_lent() {
-                return Ok(Round::Again);
-            }
-            // Not from the gate on: what waits there may be the next piece of the same write(2).
-            node.forget_view();
+    async fn write_owning_size(self: &Rc<Self>, node: &Node, job: &mut Job) -> Result<Round, Errno> {
+        let mut need = match node.view() {
+            Some(view) => self.need_of(&view, job).await,
+            None => Need::Extend,
         };
-        let (view, _seal) = match way {
-            Way::Whole => (self.seal(node, job.generation).await?, Some(node.seals.begin())),
-            _ => (view, None),
-        };
+        loop {
+            let (using, view) = self.use_size(node, need, job.generation).await?;
+            // Another mount may have changed the size before this one had the lease.
+            let needed = self.need_of(&view, job).await;
+            if needed > need {
+                need = needed;
+                continue;
+            }
+            let written = self.write_leased(node, &view, job, need).await;
+            if written.is_err() {
+                // What an extension left past the committed size is cut before the next one begins.
+                node.lease.change(|lease, _| lease.discard());
+                drop(using);
+                self.leave_lease(node).await;
+                node.forget_view();
+            }
+            return written;
+        }
+    }
+
+    async fn need_of(&self, view: &FileView, job: &Job) -> Need {
+        let (start, shape) = (job.range.start(view), self.data.shape(view).await);
+        let is_append = view.layout == Layout::Chunks
+            && start == view.attr.size
+            && is_one_operation(start, job.range.length, shape);
+        match way(view, job.range, shape) {
+            Way::Whole => Need::Whole,
+            Way::Hold if is_append => Need::Append,
+            _ => Need::Extend,
+        }
+    }
+
+    async fn write_leased(
+        self: &Rc<Self>,
+        node: &Node,
+        view: &FileView,
+        job: &mut Job,
+        need: Need,
+    ) -> Result<Round, Errno> {
+        if job.from_cache && job.range.end(view.attr.size) > view.attr.size {
+            return Ok(Round::Again);
+        }
+        let way = self.way(view, job.range).await;
+        if way == Way::Inline {
+            // Of a mapping, or the file was cut to nothing while this waited.
+            return self.write_inline(node, job).await;
+        }
+        let start = job.range.start(view);
+        let end = start.checked_add(job.range.length).ok_or(Errno::EFBIG)?;
+        if end > self.data.chunked(view).await.size_max() {
+            return Err(Errno::EFBIG);
+        }
+        if need == Need::Append {
+            node.lease.change(|lease, _| lease.begin_append(end));
+        }
         // Before the new bytes, which may overlap: two overlapping writes are never in flight at once.
-        match self.spill(&view, job).await {
+        match self.spill(view, job).await {
             Ok(()) => {}
             // What was lost may be of any file, whose fsync will say so.
             Err(DataFailure::Stale | DataFailure::LostWrites) => return Ok(Round::Again),
@@ -310,18 +330,24 @@ impl ZabFs {
         }
         let (data, generation) = (job.data.clone(), job.generation);
         let (allocated, written) = match way {
-            Way::Whole => self.write_backwards(&view, start, data, generation).await,
-            _ => self.write_chunks(&view, start, data, generation).await,
+            Way::Whole => self.write_backwards(view, start, data, generation).await,
+            _ => self.write_chunks(view, start, data, generation).await,
         };
         job.allocated += allocated;
         if written.is_err() {
-            return self.commit(node, &view, end, written, job).await;
+            return self.commit(node, view, end, written, job).await;
         }
-        self.sync_ahead(node, &view, start..end, job.generation).await;
-        match way {
-            Way::Hold => self.commit_extension(node, &view, end, job).await,
-            _ => self.commit(node, &view, end, written, job).await,
+        let may_defer = need == Need::Append && !job.takes_privileges(node) && self.is_session_valid();
+        if may_defer && node.lease.get().may_defer_append(end) {
+            self.defer(
+                node,
+                Some(Appended::new(view.truncate_seq(), end, std::mem::take(&mut job.allocated))),
+            );
+            node.grow(end);
+            return Ok(Round::Done);
         }
+        self.sync_ahead(node, view, start..end, job.generation).await;
+        self.commit(node, view, end, written, job).await
     }
 
     /// Copies what a file has in its znode to stable storage of data servers. It is durable where it is, so any mount's
@@ -339,63 +365,6 @@ impl ZabFs {
         }
         let groups = self.data.groups_of(&self.data.chunked(view).await, 0..length);
         self.data.sync(job.generation, groups).await
-    }
-
-    /// Makes sure that this session has the hold, and returns the current view. Under the exclusive gate.
-    pub(super) async fn take_hold(
-        self: &Rc<Self>,
-        node: &Node,
-        generation: u64,
-    ) -> Result<Rc<FileView>, Errno> {
-        if node.hold.get() {
-            return match node.view() {
-                Some(view) => Ok(view),
-                None => self.fetch_view(node, 0).await,
-            };
-        }
-        if let Some(until) = node.yield_until.take()
-            && until > Instant::now()
-        {
-            sleep_until(until).await;
-        }
-        match self.meta.write_in(Some(generation), WriteOp::Hold(node.inode)).await? {
-            MetaReply::Held { view, fence } => {
-                self.meta.note_fence(fence);
-                node.deferral.appends.lose();
-                // A session that was lost in this very moment took its holds with it.
-                node.hold.set(self.meta.generation() == generation);
-                Ok(node.note_view(view))
-            }
-            _ => Err(MetaFailure::Unexpected("a hold").into()),
-        }
-    }
-
-    /// From now until the next commit nobody else reads the file. Under the hold.
-    async fn seal(&self, node: &Node, generation: u64) -> Result<Rc<FileView>, Errno> {
-        match self.meta.write_in(Some(generation), WriteOp::Seal(node.inode)).await? {
-            MetaReply::Held { view, fence } => {
-                self.meta.note_fence(fence);
-                Ok(node.note_view(view))
-            }
-            _ => Err(MetaFailure::Unexpected("a seal").into()),
-        }
-    }
-
-    /// An extension failed half-way: what it left past the committed size is cut. Under the exclusive gate.
-    async fn abandon_hold(self: &Rc<Self>, node: &Node, generation: u64) {
-        if !node.hold.get() {
-            return;
-        }
-        self.end_deferral(node).await;
-        if !node.hold.replace(false) {
-            return;
-        }
-        node.forget_view();
-        let op = WriteOp::ReleaseHold { inode: node.inode, dirty: true };
-        match self.meta.write_in(Some(generation), op).await {
-            Ok(_) | Err(MetaFailure::SessionLost) => {}
-            Err(failure) => tracing::warn!(inode = %node.inode, %failure, "a hold was not given back"),
-        }
     }
 
     /// Writes the last chunk first: it may need space, and if there is none, nothing that others see has changed.
@@ -482,8 +451,8 @@ impl ZabFs {
         allocated: i64,
         job: &Job,
     ) -> Result<Round, Errno> {
-        // With the right to defer, one commit of its own spares the next writes theirs.
-        if allocated != 0 || job.kill_privileges || node.deferral.is_granted() {
+        // Under the exclusive lease, one commit of its own spares the next writes theirs.
+        if allocated != 0 || job.kill_privileges || node.lease.get().exclusive_tenure().is_some() {
             return self.commit_write(node, view, end, allocated, job).await;
         }
         let basis = CommitBasis { generation: job.generation, truncate_seq: view.truncate_seq() };
@@ -535,10 +504,9 @@ impl ZabFs {
         job: &Job,
     ) -> Result<Round, Errno> {
         let op = commit_op(node, view.truncate_seq(), end, allocated, job.kill_privileges);
-        let has_right = node.deferral.is_granted();
-        let moment = node.privileges.moment(node.deferral.returned());
+        let moment = node.lease.get().exclusive_tenure().map(|tenure| node.privileges.moment(tenure));
         let round = self.send_commit(node, job.generation, op).await?;
-        if has_right && round == Round::Done {
+        if let Some(moment) = moment.filter(|_| round == Round::Done) {
             node.privileges.taken(moment, job.kill_privileges);
         }
         Ok(round)
@@ -557,7 +525,7 @@ impl ZabFs {
     }
 
     fn note_committed(&self, node: &Node, attr: Attr, data_revision: u64) {
-        node.note_commit(attr, data_revision, node.hold.get());
+        node.note_commit(attr, data_revision, node.lease.owns_size());
     }
 }
 
@@ -571,9 +539,9 @@ pub(super) fn pieces_of(file: &ChunkedFile, offset: u64, length: u64) -> Result<
 }
 
 /// Whether a write is one data operation.
-pub(super) fn is_one_operation(start: u64, length: u64, shape: Shape) -> bool {
+fn is_one_operation(start: u64, length: u64, shape: Shape) -> bool {
     let chunk_size = u64::from(shape.chunk_size);
-    length <= u64::from(IO_MAX) && start / chunk_size == (start + length - 1) / chunk_size
+    length <= u64::from(IO_MAX) && start / chunk_size == start.saturating_add(length - 1) / chunk_size
 }
 
 #[cfg(test)]

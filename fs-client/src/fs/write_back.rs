@@ -268,7 +268,7 @@ mod tests {
         let fs = file_system(setup);
         let node = fs.nodes.get(InodeId(FILE));
         node.note_view(chunk_view(FILE, 100_000, 100_000));
-        node.hold.set(true);
+        node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
         (fs, node)
     }
 

@@ -50,7 +50,7 @@ fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
         let fs = file_system(&setup);
         let node = fs.nodes.get(InodeId(INODE));
         node.note_view(inline_view(INODE, b"durable", 1));
-        node.hold.set(true);
+        node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
         let mut job = Job {
             range: Range { offset: 20_000, length: 1, append: false },
             data: Bytes::from_static(b"x").into(),
@@ -60,7 +60,7 @@ fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
             reached_chunks: false,
             from_cache: false,
         };
-        assert_eq!(fs.write_under_hold(&node, &mut job).await, Ok(Round::Done));
+        assert_eq!(fs.write_owning_size(&node, &mut job).await, Ok(Round::Done));
         assert_eq!(setup.world.borrow().syncs.len(), 1);
     });
 }
@@ -95,7 +95,7 @@ fn a_failed_fsync_leaves_the_file_dirty() {
         let fs = file_system(&setup);
         let node = fs.nodes.get(InodeId(INODE));
         node.note_view(chunk_view(INODE, 4096, 1));
-        node.hold.set(true);
+        node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
         let number = fs.handles.number();
         let file = FileHandle::new(number, node, libc::O_RDWR as u32);
         fs.handles.insert(number, Handle::File(file.clone()));
@@ -120,7 +120,7 @@ fn lost_writes_are_told_to_every_file_that_has_some() {
         let open = |inode| {
             let node = fs.nodes.get(InodeId(inode));
             node.note_view(chunk_view(inode, 4096, 1));
-            node.hold.set(true);
+            node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
             let number = fs.handles.number();
             let file = FileHandle::new(number, node, libc::O_RDWR as u32);
             fs.handles.insert(number, Handle::File(file.clone()));

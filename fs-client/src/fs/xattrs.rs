@@ -6,7 +6,7 @@ use crate::meta::MetaFailure;
 use crate::processes;
 use bytes::Bytes;
 use protocol::Errno;
-use protocol::meta::{MetaReply, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
+use protocol::meta::{MetaReply, POOL_XATTR, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
 use std::rc::Rc;
 
@@ -45,6 +45,9 @@ impl ZabFs {
 
     pub(super) async fn getxattr(&self, node: u64, name: Vec<u8>, size: u32) -> Answer {
         check_name(&name)?;
+        if name != POOL_XATTR && self.meta.lacks_xattrs(self.inode(node)) {
+            return Err(Errno::ENODATA);
+        }
         match self.meta.read(ReadOp::Getxattr { inode: self.inode(node), name }).await? {
             MetaReply::Bytes(value) => sized(value, size),
             _ => Err(MetaFailure::Unexpected("a getxattr").into()),
@@ -52,22 +55,18 @@ impl ZabFs {
     }
 
     pub(super) async fn listxattr(&self, request: RequestHeader, size: u32) -> Answer {
-        match self.meta.read(ReadOp::Listxattr(self.inode(request.node))).await? {
-            MetaReply::Names(mut names) => {
-                // The kernel checks who reads a trusted attribute, and leaves the listing to the file system.
-                let is_trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
-                if names.iter().any(is_trusted) && !self.is_administrator(request) {
-                    names.retain(|name| !is_trusted(name));
-                }
-                let mut list = Vec::new();
-                for name in names {
-                    list.extend_from_slice(&name);
-                    list.push(0);
-                }
-                sized(list, size)
-            }
-            _ => Err(MetaFailure::Unexpected("a listxattr").into()),
+        let mut names = self.meta.list_xattrs(self.inode(request.node)).await?;
+        // The kernel checks who reads a trusted attribute, and leaves the listing to the file system.
+        let is_trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
+        if names.iter().any(is_trusted) && !self.is_administrator(request) {
+            names.retain(|name| !is_trusted(name));
         }
+        let mut list = Vec::new();
+        for name in names {
+            list.extend_from_slice(&name);
+            list.push(0);
+        }
+        sized(list, size)
     }
 
     fn is_administrator(&self, request: RequestHeader) -> bool {

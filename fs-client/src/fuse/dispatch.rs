@@ -293,6 +293,7 @@ impl<F: Filesystem> Shared<F> {
             Some(Finished::Abandoned(pending)) => self.undo(&pending, reply),
             None => {}
         }
+        self.filesystem.replied();
     }
 
     fn answer(self: &Rc<Self>, pending: &Pending, reply: Reply) {

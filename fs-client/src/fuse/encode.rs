@@ -127,6 +127,11 @@ impl Directory {
         self.bytes.is_empty()
     }
 
+    /// Whether [`push_plus`](Self::push_plus) would take the entry.
+    pub(crate) fn fits_plus(&self, entry: &DirectoryEntry<'_>) -> bool {
+        self.fits(ENTRY_SIZE + DIRENT_SIZE, entry)
+    }
+
     fn fits(&self, fixed: usize, entry: &DirectoryEntry<'_>) -> bool {
         self.bytes.len() + (fixed + entry.name.len()).next_multiple_of(8) <= self.size_max
     }

@@ -71,6 +71,9 @@ pub trait Filesystem: 'static {
     /// not block.
     fn forget(&self, node: u64, lookups: u64);
 
+    /// The reply of the operation that ended last has just been written or discarded. Called inline, must not block.
+    fn replied(&self) {}
+
     /// The mount is gone: no further request will come. Operations may still be running.
     fn destroy(&self);
 }

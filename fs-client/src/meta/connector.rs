@@ -4,10 +4,11 @@
 //! first answer is the right one. A link that falls silent stays in use while others are asked in parallel: a
 //! slow leader is not a dead one, and an attachment elsewhere ends the older one.
 
-use super::link::MetaLink;
+use super::link::SessionLink;
 use super::{Attachment, MetaClient, MetaEvent, SUSPECT_AFTER, Session};
 use crate::os;
 use protocol::InodeId;
+use protocol::call::{Reply, Request};
 use protocol::meta::{MetaError, MetaReply, MetaRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,8 +22,8 @@ use tokio::time::{Instant, sleep};
 const PATROL_EVERY: Duration = Duration::from_millis(100);
 /// A request that waits this long is followed by a heartbeat, to tell a slow answer from a dead leader.
 const PING_AFTER: Duration = Duration::from_millis(250);
-/// Longest time between heartbeats, whatever the session timeout.
-const HEARTBEAT_MAX: Duration = Duration::from_secs(2);
+/// Longest time between heartbeats, whatever the session timeout: they renew the read leases.
+const HEARTBEAT_MAX: Duration = Duration::from_millis(750);
 /// Time between heartbeats while locks are waited for: their grants come from a leader that must be alive.
 const HEARTBEAT_WAITING: Duration = Duration::from_millis(500);
 /// Servers that do not lead are kept connected, so that the next leader is found without a handshake.
@@ -30,7 +31,7 @@ const WARM_EVERY: Duration = Duration::from_secs(2);
 
 /// A link whose server attached it to the session.
 struct Found {
-    link: Rc<MetaLink>,
+    link: Rc<SessionLink>,
     session: Session,
     fence: protocol::MapEpoch,
     /// A new session rather than the one at hand.
@@ -45,7 +46,7 @@ type Search = Pin<Box<dyn Future<Output = Found>>>;
 pub(super) async fn run(client: Rc<MetaClient>) {
     tokio::task::spawn_local(keep_warm(client.clone()));
     let mut successor = None;
-    let mut silent: Option<Rc<MetaLink>> = None;
+    let mut silent: Option<Rc<SessionLink>> = None;
     loop {
         let found = match successor.take() {
             Some(found) => found,
@@ -84,9 +85,10 @@ fn install(client: &Rc<MetaClient>, found: &Found) -> bool {
         (state.attachments, state.ordered.positions())
     };
     tracing::debug!(leader = %found.link.address, session = %found.session.id, "attached");
-    client.has_leased.set(false);
     client.attachment.send_replace(Some(Attachment { number, link: found.link.clone() }));
-    // First, as what is sent from here on says which replies the leader may forget.
+    client.reassert(&found.link);
+    client.queue.wake_all();
+    // Before any change, as what is sent from here on says which replies the leader may forget.
     correct_handles(client, &found.named);
     // In order, before anything new.
     for position in positions {
@@ -124,7 +126,7 @@ fn correct_handles(client: &Rc<MetaClient>, named: &BTreeMap<u64, InodeId>) {
     }
 }
 
-fn detach(client: &MetaClient, link: &Rc<MetaLink>) {
+fn detach(client: &MetaClient, link: &Rc<SessionLink>) {
     client.attachment.send_if_modified(|attachment| {
         let is_current = attachment.as_ref().is_some_and(|current| Rc::ptr_eq(&current.link, link));
         if is_current {
@@ -136,11 +138,12 @@ fn detach(client: &MetaClient, link: &Rc<MetaLink>) {
 }
 
 /// Watches over the attached link; returns when it is of no use any more, with its successor if there is one.
-async fn supervise(client: &Rc<MetaClient>, link: &Rc<MetaLink>) -> Option<Found> {
+async fn supervise(client: &Rc<MetaClient>, link: &Rc<SessionLink>) -> Option<Found> {
     let mut generations = client.watch_generation();
     generations.mark_unchanged();
     let mut beaten = Instant::now();
     let mut asking_others: Option<Search> = None;
+    let mut doubted_until = Instant::now();
     loop {
         client.session()?;
         tokio::select! {
@@ -148,6 +151,8 @@ async fn supervise(client: &Rc<MetaClient>, link: &Rc<MetaLink>) -> Option<Found
             () = link.broken() => return None,
             _ = generations.changed() => return None,
             found = poll_search(&mut asking_others) => return Some(found),
+            // It holds changes back until this session has attached, however idle that is.
+            () = client.new_leader.notified() => doubted_until = Instant::now() + SUSPECT_AFTER,
             () = sleep(PATROL_EVERY) => {}
         }
         let since = beaten.elapsed();
@@ -155,7 +160,7 @@ async fn supervise(client: &Rc<MetaClient>, link: &Rc<MetaLink>) -> Option<Found
             beaten = Instant::now();
             tokio::task::spawn_local(beat(client.clone(), link.clone()));
         }
-        if !link.is_silent(SUSPECT_AFTER) {
+        if !link.is_silent(SUSPECT_AFTER) && Instant::now() >= doubted_until {
             asking_others = None;
         } else if asking_others.is_none() {
             tracing::debug!(leader = %link.address, "the leader is silent; asking the other servers");
@@ -177,31 +182,16 @@ fn heartbeat_interval(client: &MetaClient) -> Duration {
     if client.waits.borrow().is_empty() { ordinary } else { ordinary.min(HEARTBEAT_WAITING) }
 }
 
-async fn beat(client: Rc<MetaClient>, link: Rc<MetaLink>) {
-    let sent = os::boottime();
+async fn beat(client: Rc<MetaClient>, link: Rc<SessionLink>) {
     let low_water = client.state.borrow().low_water();
-    match link.call_past(&MetaRequest::Heartbeat { low_water }).await {
-        Ok(Ok(MetaReply::Session { session, timeout_ms, fence, now })) => {
-            client.note_fence(fence);
-            let mut state = client.state.borrow_mut();
-            if let Some(at_hand) = &mut state.session
-                && at_hand.id == session
-            {
-                let renewed = session_of(session, timeout_ms, sent, now);
-                at_hand.valid_until = at_hand.valid_until.max(renewed.valid_until);
-                at_hand.cluster_time = at_hand.cluster_time.max(now);
-            }
-        }
-        Ok(Ok(_)) => {}
-        Ok(Err(MetaError::SessionExpired)) => client.expired_on(&link),
-        Ok(Err(MetaError::NotLeader { leader })) => {
-            client.learn(leader.map(|(_, address)| address));
-            client.abandon_link(&link);
-        }
-        Ok(Err(MetaError::NotAttached)) => client.abandon_link(&link),
-        Ok(Err(error)) => tracing::debug!(%error, "a heartbeat was not taken"),
-        Err(_) => client.abandon_link(&link),
-    }
+    // A renewal must not overtake the reassertion.
+    let is_confirmed = client.cache.borrow().is_confirmed();
+    let request = if is_confirmed {
+        Request::Renew { low_water }
+    } else {
+        Request::Meta(MetaRequest::Heartbeat { low_water })
+    };
+    client.renew(link, request.into()).await;
 }
 
 /// Asks every server until one attaches a link to the session.
@@ -237,8 +227,8 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
             let (request, opening) = request(&client);
             let named = named_in(&request);
             let sent = os::boottime();
-            let why = match link.call(&request).await {
-                Ok(Ok(MetaReply::Session { session, timeout_ms, fence, now })) => {
+            let why = match link.call(&request.into()).await {
+                Ok(Ok(Reply::Meta(MetaReply::Session { session, timeout_ms, fence, now }))) => {
                     link.mend();
                     let session = session_of(session, timeout_ms, sent, now);
                     return Some(Found { link, session, fence, opened: opening, named });
@@ -291,7 +281,7 @@ fn named_in(request: &MetaRequest) -> BTreeMap<u64, InodeId> {
     }
 }
 
-fn session_of(
+pub(super) fn session_of(
     id: protocol::SessionId,
     timeout_ms: u32,
     sent: Duration,
@@ -302,15 +292,15 @@ fn session_of(
 }
 
 /// The link to `address`, opened if there is none.
-async fn link_to(client: &Rc<MetaClient>, address: SocketAddr) -> Option<Rc<MetaLink>> {
+async fn link_to(client: &Rc<MetaClient>, address: SocketAddr) -> Option<Rc<SessionLink>> {
     let at_hand = client.state.borrow().links.get(&address).cloned();
     if let Some(link) = at_hand.filter(|link| link.is_open()) {
         return Some(link);
     }
     let pushed = Rc::downgrade(client);
-    let opening = MetaLink::open(&client.network, address, move |push| {
+    let opening = SessionLink::open(&client.network, address, move |notice| {
         if let Some(client) = pushed.upgrade() {
-            client.pushed(push);
+            client.noticed(address, notice);
         }
     });
     match opening.await {
@@ -328,8 +318,8 @@ async fn link_to(client: &Rc<MetaClient>, address: SocketAddr) -> Option<Rc<Meta
 /// Servers come and go: the leader says who they are now. What was told at the start is only the first hint.
 async fn learn_servers(client: &MetaClient) {
     let Some(Attachment { link, .. }) = client.attachment.borrow().clone() else { return };
-    let asking = tokio::time::timeout(WARM_EVERY, link.call(&MetaRequest::MetadataServers)).await;
-    if let Ok(Ok(Ok(MetaReply::MetadataServers(servers)))) = asking {
+    let asking = tokio::time::timeout(WARM_EVERY, link.call(&MetaRequest::MetadataServers.into())).await;
+    if let Ok(Ok(Ok(Reply::Meta(MetaReply::MetadataServers(servers))))) = asking {
         let addresses: Vec<SocketAddr> = servers.members.iter().filter_map(|member| member.address).collect();
         if addresses.contains(&link.address) {
             let mut state = client.state.borrow_mut();
@@ -347,8 +337,14 @@ async fn keep_warm(client: Rc<MetaClient>) {
         let is_attached = client.attachment.borrow().is_some();
         let addresses = client.state.borrow().addresses.clone();
         for address in addresses {
-            if is_attached {
-                link_to(&client, address).await;
+            let is_linked = client.state.borrow().links.get(&address).is_some_and(|link| link.is_open());
+            if is_attached
+                && !is_linked
+                && let Some(link) = link_to(&client, address).await
+            {
+                // A server sends notices only after a first call.
+                let _ =
+                    tokio::time::timeout(WARM_EVERY, link.call(&MetaRequest::MetadataServers.into())).await;
             }
         }
     }

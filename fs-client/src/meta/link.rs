@@ -2,11 +2,14 @@
 
 use crate::net::{Connection, Network, Rpc};
 use bytes::Bytes;
+use protocol::call::{Call, Notice, Response};
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::meta::{MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcError;
 use protocol::transport::{Expect, TransportError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,11 +21,36 @@ use tokio::time::Instant;
 /// found at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A link for plain requests.
+pub(super) type MetaLink = Link<MetaRequest>;
+/// A session's link.
+pub(super) type SessionLink = Link<Call>;
+
+/// A kind of request, with what goes with it.
+pub(super) trait Protocol: Serialize + 'static {
+    type Response: DeserializeOwned;
+    type Push: DeserializeOwned;
+    /// Channel kinds of requests and of pushes.
+    const CHANNELS: (u8, u8);
+}
+
+impl Protocol for MetaRequest {
+    type Response = MetaResponse;
+    type Push = Push;
+    const CHANNELS: (u8, u8) = (channel_kind::META, channel_kind::PUSH);
+}
+
+impl Protocol for Call {
+    type Response = Response;
+    type Push = Notice;
+    const CHANNELS: (u8, u8) = (channel_kind::CALLS, channel_kind::NOTICES);
+}
+
 /// A connection with its calls. Closed when dropped.
-pub(super) struct MetaLink {
+pub(super) struct Link<P: Protocol> {
     pub(super) address: SocketAddr,
     connection: Connection,
-    rpc: Rpc<MetaRequest, MetaResponse>,
+    rpc: Rpc<P, P::Response>,
     flight: RefCell<Flight>,
     broken: Cell<bool>,
     breaking: Notify,
@@ -47,12 +75,12 @@ impl Flight {
     }
 }
 
-impl MetaLink {
+impl<P: Protocol> Link<P> {
     /// Connects. What the server pushes goes to `push` as long as the link lives.
     pub(super) async fn open(
         network: impl Into<Network>,
         address: SocketAddr,
-        push: impl Fn(Push) + 'static,
+        push: impl Fn(P::Push) + 'static,
     ) -> Result<Rc<Self>, TransportError> {
         let network = network.into();
         let connecting = network.connect(address, Expect::role(Role::Metadata));
@@ -60,7 +88,7 @@ impl MetaLink {
             Ok(connected) => connected?,
             Err(_) => return Err(TransportError::Unanswered { address, waited: CONNECT_TIMEOUT }),
         };
-        let rpc = Rpc::new(&connection, channel_kind::META);
+        let rpc = Rpc::new(&connection, P::CHANNELS.0);
         let link = Rc::new(Self {
             address,
             connection: connection.clone(),
@@ -70,7 +98,7 @@ impl MetaLink {
             breaking: Notify::new(),
         });
         let listener = Rc::downgrade(&link);
-        tokio::task::spawn_local(connection.receive(channel_kind::PUSH, move |message| {
+        tokio::task::spawn_local(connection.receive(P::CHANNELS.1, move |message| {
             if let Some(link) = listener.upgrade() {
                 link.flight.borrow_mut().heard();
                 push(message);
@@ -80,28 +108,25 @@ impl MetaLink {
     }
 
     /// Sends a request. It leaves at the first poll, so polling several calls once each sends them in that order.
-    pub(super) async fn call(&self, request: &MetaRequest) -> Result<MetaResponse, RpcError> {
+    pub(super) async fn call(&self, request: &P) -> Result<P::Response, RpcError> {
         self.call_for_payload(request).await.map(|(response, _)| response)
     }
 
     /// As [`Self::call`], for an answer that has a payload.
-    pub(super) async fn call_for_payload(
-        &self,
-        request: &MetaRequest,
-    ) -> Result<(MetaResponse, Bytes), RpcError> {
+    pub(super) async fn call_for_payload(&self, request: &P) -> Result<(P::Response, Bytes), RpcError> {
         self.heed(self.rpc.call(request, Bytes::new())).await
     }
 
     /// As [`Self::call`], but past the requests that wait to be served: a session must not expire behind its own work.
-    pub(super) async fn call_past(&self, request: &MetaRequest) -> Result<MetaResponse, RpcError> {
+    pub(super) async fn call_past(&self, request: &P) -> Result<P::Response, RpcError> {
         self.heed(self.rpc.call_past(request)).await.map(|(response, _)| response)
     }
 
     /// Waits for an answer and notes what it says about the link.
     async fn heed(
         &self,
-        call: impl Future<Output = Result<(MetaResponse, Bytes), RpcError>>,
-    ) -> Result<(MetaResponse, Bytes), RpcError> {
+        call: impl Future<Output = Result<(P::Response, Bytes), RpcError>>,
+    ) -> Result<(P::Response, Bytes), RpcError> {
         let in_flight = InFlight::begin(&self.flight);
         let answer = call.await;
         drop(in_flight);
@@ -161,7 +186,7 @@ impl MetaLink {
     }
 }
 
-impl Drop for MetaLink {
+impl<P: Protocol> Drop for Link<P> {
     fn drop(&mut self) {
         self.connection.close("the client does not need it any more");
     }

@@ -1,12 +1,9 @@
 //! Taking locks and queueing for them.
 
-use super::ordered::failure_of;
-use super::{MetaClient, MetaFailure};
+use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use protocol::Errno;
-use protocol::meta::{
-    LockEntry, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, ReadOp, WriteOp,
-};
+use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp, WriteOp};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -212,19 +209,18 @@ async fn request(
     let op = WriteOp::Lock { resource, request, wait: true, holder };
     let mut backoff = Backoff::short();
     loop {
-        match client.write_once(generation, op.clone()).await? {
-            Ok(MetaReply::Granted { token, fence }) => {
+        match client.write_once(generation, &op, None).await? {
+            Attempt::Done(MetaReply::Granted { token, fence }) => {
                 client.note_fence(fence);
                 return Ok(Asked::Granted(token));
             }
-            Ok(MetaReply::Queued { waiter }) => return Ok(Asked::Queued(waiter)),
-            Ok(_) => return Err(MetaFailure::Unexpected("a lock")),
-            Err(MetaError::Busy) => tokio::select! {
+            Attempt::Done(MetaReply::Queued { waiter }) => return Ok(Asked::Queued(waiter)),
+            Attempt::Done(_) => return Err(MetaFailure::Unexpected("a lock")),
+            Attempt::Busy | Attempt::Queued(_) => tokio::select! {
                 biased;
-                () = backoff.wait() => {}
                 () = wish.closed() => return Ok(Asked::Nothing),
+                () = backoff.wait() => {}
             },
-            Err(error) => return Err(failure_of(error)),
         }
     }
 }

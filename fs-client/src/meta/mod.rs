@@ -9,6 +9,9 @@
 //! | [`MetaClient::write`] | in order, with a sequence number | sent again in order under the same number |
 //! | [`MetaClient::open_file`], [`MetaClient::close_file`] | when attached / in order | sent again: idempotent |
 //!
+//! Lookups, attributes, listings and opens are answered under read leases where there are any (`fetching`, `caching`).
+//! A call that meets another session's lease waits for the leader to wake it (`queued`).
+//!
 //! Nothing here fails because a server is away: calls wait. When the session itself is lost (it expired, or a
 //! data server says that it was fenced), what was in flight fails with [`MetaFailure::SessionLost`] and is never
 //! sent again; the *generation* rises, a new session is opened, and requests that belong to an older generation
@@ -20,42 +23,51 @@
 
 pub mod backup;
 pub mod bench;
+mod caching;
 mod connector;
 mod error;
+mod fetching;
 pub mod leader;
-mod leases;
 mod link;
 mod locks;
 mod ordered;
+mod queued;
 pub mod reader;
 pub mod status;
 mod waits;
 
+pub(crate) use caching::Upstream;
 pub use error::MetaFailure;
 pub use locks::{LockAsk, LockWait};
+use queued::LeaseWait;
+pub(crate) use queued::Wait;
 
 use crate::backoff::Backoff;
+use crate::core::cache::{Cache, Targets};
+use crate::core::prefetch::Prefetch;
 use crate::map_holder::MapHolder;
 use crate::net::Network;
 use crate::os;
 use crate::sequence::SequenceWindow;
 use crate::watch;
-use leases::Leases;
-use link::MetaLink;
+use link::SessionLink;
 use ordered::{ORDERED_MAX, Ordered, Outcome, Verdict, failure_of};
+use protocol::call::{Call, Notice, QueueTicket, Reply, Request, Response};
+use protocol::lease::{LeaseChange, WriteGrant};
 use protocol::meta::{
-    ClientInfo, ClusterStatus, DirEntry, LockResource, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
-    REPLIES_MAX, ReadOp, WriteOp,
+    ClientInfo, ClusterStatus, LockResource, MetaError, MetaReply, MetaRequest, Push, REPLIES_MAX, ReadOp,
+    WriteOp,
 };
 use protocol::transport::Endpoint;
 use protocol::transport::rpc::RpcError;
-use protocol::{Attr, EntryName, Errno, FileView, InodeId, MapEpoch, SessionId, Timestamp};
+use protocol::{Errno, FileView, InodeId, MapEpoch, SessionId, Timestamp};
+use queued::Queue;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore};
@@ -67,6 +79,18 @@ pub const SPAN_MAX: u64 = REPLIES_MAX / 2;
 pub const READS_MAX: usize = 2048;
 /// Nothing heard for this long while an answer is due: the leader may be gone.
 pub(crate) const SUSPECT_AFTER: Duration = Duration::from_millis(400);
+
+/// A queued change asks this often whether its caller still wants it.
+const RECONSIDER_EVERY: Duration = Duration::from_millis(10);
+
+/// How one attempt at a change ended.
+pub(crate) enum Attempt<T> {
+    Done(T),
+    /// Not executed: another session's lease is in the way.
+    Queued(Wait),
+    /// Not executed for another reason that passes.
+    Busy,
+}
 
 /// How to reach the cluster and what to ask of it.
 #[derive(Clone, Debug)]
@@ -102,9 +126,14 @@ pub struct MetaClient {
     state: RefCell<State>,
     fence: Cell<MapEpoch>,
     waits: RefCell<Waits>,
-    leases: RefCell<Leases>,
-    /// The leader has leased something since it was attached.
-    has_leased: Cell<bool>,
+    cache: RefCell<Cache>,
+    prefetch: RefCell<Prefetch>,
+    upstream: OnceCell<Weak<dyn Upstream>>,
+    /// A directory for each recall that waits for the kernel to drop a name.
+    dropping: RefCell<Vec<InodeId>>,
+    queue: Rc<Queue>,
+    /// A server that is not attached says that it leads.
+    new_leader: Notify,
     /// The link that is attached, with the number of its attachment.
     attachment: watch::Sender<Option<Attachment>>,
     generation: watch::Sender<u64>,
@@ -121,7 +150,7 @@ pub struct MetaClient {
 #[derive(Clone)]
 struct Attachment {
     number: u64,
-    link: Rc<MetaLink>,
+    link: Rc<SessionLink>,
 }
 
 struct State {
@@ -130,12 +159,14 @@ struct State {
     session: Option<Session>,
     window: SequenceWindow,
     ordered: Ordered,
+    /// What the changes among those may affect, by position.
+    targets: BTreeMap<u64, Targets>,
     /// Open handles, which every new attachment names.
     handles: BTreeMap<u64, InodeId>,
     /// Handles that the last attachment did not name and that the leader is being told of.
     unnamed: usize,
     addresses: Vec<SocketAddr>,
-    links: BTreeMap<SocketAddr, Rc<MetaLink>>,
+    links: BTreeMap<SocketAddr, Rc<SessionLink>>,
     attachments: u64,
     /// Why each server could not be used the last time, for people.
     problems: BTreeMap<SocketAddr, String>,
@@ -175,6 +206,7 @@ impl MetaClient {
             session: None,
             window: SequenceWindow::new(SPAN_MAX),
             ordered: Ordered::default(),
+            targets: BTreeMap::new(),
             handles: BTreeMap::new(),
             unnamed: 0,
             addresses: config.addresses.clone(),
@@ -190,8 +222,12 @@ impl MetaClient {
             state: RefCell::new(state),
             fence: Cell::new(MapEpoch(0)),
             waits: RefCell::default(),
-            leases: RefCell::default(),
-            has_leased: Cell::default(),
+            cache: RefCell::default(),
+            prefetch: RefCell::default(),
+            upstream: OnceCell::new(),
+            dropping: RefCell::default(),
+            queue: Rc::default(),
+            new_leader: Notify::new(),
             attachment: watch::Sender::new(None),
             generation: watch::Sender::new(0),
             progress: Notify::new(),
@@ -201,6 +237,7 @@ impl MetaClient {
             closing: Cell::new(false),
         });
         tokio::task::spawn_local(connector::run(client.clone()));
+        tokio::task::spawn_local(caching::maintain(client.clone()));
         client
     }
 
@@ -266,92 +303,9 @@ impl MetaClient {
         self.ask(MetaRequest::Read(op)).await
     }
 
-    /// Attributes of an inode.
-    pub async fn attr(&self, inode: InodeId) -> Result<Attr, MetaFailure> {
-        if let Some(attr) = self.leases.borrow().inode(os::boottime(), inode) {
-            return Ok(attr);
-        }
-        let asking = self.asking();
-        let (attr, is_leased) = seen(self.read(ReadOp::SeeInode(inode)).await?)?;
-        let attr = attr.ok_or(MetaFailure::Errno(Errno::ENOENT))?;
-        self.remember(&asking, is_leased, |leases| leases.note_inode(asking.at, attr));
-        Ok(attr)
-    }
-
-    /// The view of a file if it has another number than `known`, and the newest map epoch.
-    pub async fn confirm(
-        &self,
-        inode: InodeId,
-        known: u64,
-    ) -> Result<(Option<FileView>, MapEpoch), MetaFailure> {
-        let asking = self.asking();
-        let reply = self.read(ReadOp::Confirm { inode, known }).await?;
-        let MetaReply::Confirmed { view, is_leased, map_epoch } = reply else {
-            return Err(MetaFailure::Unexpected("a question for a view"));
-        };
-        self.remember(&asking, is_leased, |leases| leases.note_view(asking.at, inode, view.as_ref(), known));
-        Ok((view, map_epoch))
-    }
-
-    /// Whether nobody else changes the size or layout of a file now, of which the view with this number is known.
-    pub fn is_view_leased(&self, inode: InodeId, data_revision: u64) -> bool {
-        self.leases.borrow().view(os::boottime(), inode) == Some(data_revision)
-    }
-
-    /// Whether promises count that end by the clock: metadata servers may be told to give none.
-    pub fn trusts_clocks(&self) -> bool {
-        self.has_leased.get()
-    }
-
-    /// What a directory has under a name, or ENOENT.
-    pub async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, MetaFailure> {
-        let remembered = self.leases.borrow().entry(os::boottime(), parent, &name);
-        if let Some(attr) = remembered {
-            return attr.ok_or(MetaFailure::Errno(Errno::ENOENT));
-        }
-        let asking = self.asking();
-        let op = ReadOp::SeeEntry { parent, name: name.clone() };
-        let (attr, is_leased) = seen(self.read(op).await?)?;
-        self.remember(&asking, is_leased, |leases| leases.note_entry(asking.at, parent, name, attr));
-        attr.ok_or(MetaFailure::Errno(Errno::ENOENT))
-    }
-
-    /// Entries of a directory behind `cookie`, and whether nothing follows.
-    pub async fn list(
-        &self,
-        inode: InodeId,
-        cookie: u64,
-        limit: u32,
-    ) -> Result<(Vec<DirEntry>, bool), MetaFailure> {
-        let asking = self.asking();
-        let reply = self.read(ReadOp::SeeEntries { inode, cookie, limit }).await?;
-        let MetaReply::SeenEntries { entries, end, are_leased } = reply else {
-            return Err(MetaFailure::Unexpected("a readdir"));
-        };
-        self.remember(&asking, !are_leased.is_empty(), |leases| {
-            for (entry, _) in entries.iter().zip(are_leased).filter(|(_, is_leased)| *is_leased) {
-                leases.note_entry(asking.at, inode, entry.name.clone(), Some(entry.attr));
-            }
-        });
-        Ok((entries, end))
-    }
-
-    /// To be called before something is asked for that may be leased.
-    fn asking(&self) -> Asking {
-        Asking { at: os::boottime(), idle: self.when_idle() }
-    }
-
-    /// Notes what the leader leased, unless this mount changed something since it asked.
-    fn remember(&self, asking: &Asking, is_leased: bool, note: impl FnOnce(&mut Leases)) {
-        self.has_leased.set(self.has_leased.get() || is_leased);
-        if is_leased && asking.idle.is_some() && asking.idle == self.when_idle() {
-            note(&mut self.leases.borrow_mut());
-        }
-    }
-
-    /// The same before and after something was asked for: nothing that this mount changes overlapped with it.
-    fn when_idle(&self) -> Option<(u64, u64)> {
-        Some((self.generation(), self.state.borrow().window.when_idle()?))
+    /// The calls that wait for another session's lease.
+    pub(crate) fn lease_waits(&self) -> Vec<LeaseWait> {
+        self.queue.list()
     }
 
     /// Changes something, exactly once.
@@ -365,12 +319,33 @@ impl MetaClient {
         generation: Option<u64>,
         op: WriteOp,
     ) -> Result<MetaReply, MetaFailure> {
-        let mut backoff = Backoff::short();
+        let reply = self.write_unless(generation, op, || false).await?;
+        Ok(reply.expect("it is never given up"))
+    }
+
+    /// As [`write_in`](Self::write_in), but `None` once `give_up` says so while the change waits unexecuted.
+    pub(crate) async fn write_unless(
+        self: &Rc<Self>,
+        generation: Option<u64>,
+        op: WriteOp,
+        give_up: impl Fn() -> bool,
+    ) -> Result<Option<MetaReply>, MetaFailure> {
+        let (mut backoff, mut ticket) = (Backoff::short(), None);
         loop {
-            match self.write_once(generation, op.clone()).await? {
-                Err(MetaError::Busy) => backoff.wait().await,
-                Err(error) => return Err(failure_of(error)),
-                Ok(reply) => return Ok(reply),
+            match self.write_once(generation, &op, ticket.take()).await? {
+                Attempt::Done(reply) => return Ok(Some(reply)),
+                Attempt::Busy => backoff.wait().await,
+                Attempt::Queued(wait) => {
+                    ticket = Some(wait.ticket);
+                    while tokio::time::timeout(RECONSIDER_EVERY, wait.woken()).await.is_err() {
+                        if give_up() {
+                            return Ok(None);
+                        }
+                    }
+                }
+            }
+            if give_up() {
+                return Ok(None);
             }
         }
     }
@@ -381,11 +356,23 @@ impl MetaClient {
         generation: u64,
         op: WriteOp,
     ) -> Result<Option<MetaReply>, MetaFailure> {
-        match self.write_once(Some(generation), op).await? {
-            Err(MetaError::Busy) => Ok(None),
-            Err(error) => Err(failure_of(error)),
-            Ok(reply) => Ok(Some(reply)),
+        match self.write_once(Some(generation), &op, None).await? {
+            Attempt::Done(reply) => Ok(Some(reply)),
+            Attempt::Queued(_) | Attempt::Busy => Ok(None),
         }
+    }
+
+    /// Asks once for a change of this session's write lease on a file.
+    pub(crate) async fn change_lease(
+        self: &Rc<Self>,
+        generation: u64,
+        change: LeaseChange,
+        ticket: Option<QueueTicket>,
+    ) -> Result<Attempt<WriteGrant>, MetaFailure> {
+        let call =
+            |sequence, low_water| Call::new(Request::ChangeLease { sequence, low_water, change }, ticket);
+        let done = |reply| if let Reply::Leased(grant, _) = reply { Some(grant) } else { None };
+        self.attempt(Some(generation), Targets::inode(change.inode), call, done).await
     }
 
     /// As [`write_in`](Self::write_in) for an operation that opens `handle`: from now on the handle is named to
@@ -406,36 +393,17 @@ impl MetaClient {
             return Ok(view);
         }
         // Another leader may have answered from what its predecessor executed.
-        self.open_file(view.attr.inode, handle).await
-    }
-
-    /// Opens a handle; its number must never have been used in this session.
-    pub async fn open_file(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
-        self.state.borrow_mut().handles.insert(handle, inode);
-        let asking = self.asking();
-        match self.ask(MetaRequest::OpenFile { inode, handle }).await {
-            Ok(MetaReply::Confirmed { view: Some(view), is_leased, .. }) => {
-                // Again: a session lost meanwhile took its handles with it, and this one is of the next.
-                self.state.borrow_mut().handles.insert(handle, inode);
-                self.remember(&asking, is_leased, |leases| {
-                    leases.note_view(asking.at, inode, Some(&view), 0)
-                });
-                Ok(view)
-            }
-            other => {
-                self.state.borrow_mut().handles.remove(&handle);
-                other.and(Err(MetaFailure::Unexpected("an open")))
-            }
-        }
+        self.open_at_leader(view.attr.inode, handle).await
     }
 
     /// Closes a handle; returns when that is acknowledged or the session is lost.
     pub async fn close_file(self: &Rc<Self>, inode: InodeId, handle: u64, release_hold: bool) {
         self.state.borrow_mut().handles.remove(&handle);
-        if self.session().is_none() {
+        let is_local = self.cache.borrow_mut().close(inode, handle);
+        if self.session().is_none() || (is_local && !release_hold) {
             return;
         }
-        let request = MetaRequest::CloseFile { inode, handle, release_hold };
+        let request = MetaRequest::CloseFile { inode, handle, release_hold }.into();
         let (position, answer) = self.state.borrow_mut().ordered.push(request);
         self.transmit(position);
         if let Ok(Outcome::Answered(Err(error))) = answer.await {
@@ -455,6 +423,8 @@ impl MetaClient {
                 }
             }
             self.closing.set(true);
+            let stale = self.cache.borrow_mut().lose();
+            self.drop_stale(stale);
             self.ask(MetaRequest::CloseSession).await
         };
         match tokio::time::timeout(patience, ending).await {
@@ -480,13 +450,16 @@ impl MetaClient {
             state.nonce = os::random_u128();
             state.window = SequenceWindow::new(SPAN_MAX);
             state.handles.clear();
+            state.targets.clear();
             // What is on its way there would be taken for a word of the next session.
             state.links.clear();
         }
         self.attachment.send_replace(None);
         self.generation.send_modify(|generation| *generation += 1);
         self.waits.borrow_mut().clear();
-        self.leases.borrow_mut().clear();
+        self.queue.wake_all();
+        let stale = self.cache.borrow_mut().lose();
+        self.drop_stale(stale);
         self.state.borrow_mut().ordered.lose();
         self.progress.notify_waiters();
         self.tell(MetaEvent::SessionLost(self.generation()));
@@ -522,12 +495,26 @@ impl MetaClient {
 
     /// Sends something idempotent until a leader answers it.
     async fn ask(&self, request: MetaRequest) -> Result<MetaReply, MetaFailure> {
-        let _room = self.reads.acquire().await.expect("this semaphore is never closed");
-        let mut backoff = Backoff::short();
+        match self.call(Request::Meta(request), InodeId(0)).await? {
+            (_, Reply::Meta(reply)) => Ok(reply),
+            _ => Err(MetaFailure::Unexpected("a request")),
+        }
+    }
+
+    /// Likewise for any request, about `subject`. The answer comes with the number of its attachment.
+    async fn call(&self, request: Request, subject: InodeId) -> Result<(u64, Reply), MetaFailure> {
+        let (mut call, mut backoff) = (Call::from(request), Backoff::short());
         loop {
-            let Attachment { link, .. } = self.attached().await;
-            match link.call(&request).await {
-                Ok(Ok(reply)) => return Ok(reply),
+            let room = self.reads.acquire().await.expect("this semaphore is never closed");
+            let Attachment { number, link } = self.attached().await;
+            let answer = link.call(&call).await;
+            drop(room);
+            match answer {
+                Ok(Ok(Reply::Queued(queued))) => {
+                    call.ticket = Some(queued.ticket);
+                    self.queue.enter(subject, queued, self.attachments() != number).woken().await;
+                }
+                Ok(Ok(reply)) => return Ok((number, reply)),
                 Ok(Err(MetaError::Busy | MetaError::Overloaded)) => backoff.wait().await,
                 Ok(Err(MetaError::NotLeader { leader })) => {
                     self.learn(leader.map(|(_, address)| address));
@@ -561,21 +548,21 @@ impl MetaClient {
     }
 
     /// Detaches `link` at once, so that nobody asks it again, and has the connector look for the leader.
-    fn abandon_link(&self, link: &Rc<MetaLink>) {
+    fn abandon_link(&self, link: &Rc<SessionLink>) {
         link.mark_broken();
-        let is_current =
-            self.attachment.borrow().as_ref().is_some_and(|current| Rc::ptr_eq(&current.link, link));
-        if is_current {
+        if self.is_current(link) {
             self.attachment.send_replace(None);
         }
     }
 
+    fn is_current(&self, link: &Rc<SessionLink>) -> bool {
+        self.attachment.borrow().as_ref().is_some_and(|current| Rc::ptr_eq(&current.link, link))
+    }
+
     /// The server at the end of `link` says that the session expired. Believed only of the current link: an older
     /// one may speak of an older session.
-    fn expired_on(&self, link: &Rc<MetaLink>) {
-        let is_current =
-            self.attachment.borrow().as_ref().is_some_and(|current| Rc::ptr_eq(&current.link, link));
-        if is_current {
+    fn expired_on(&self, link: &Rc<SessionLink>) {
+        if self.is_current(link) {
             self.lose_session("the metadata cluster says that it expired");
         }
     }
@@ -583,29 +570,53 @@ impl MetaClient {
     async fn write_once(
         self: &Rc<Self>,
         generation: Option<u64>,
-        op: WriteOp,
-    ) -> Result<MetaResponse, MetaFailure> {
-        let mut op = Some(op);
-        loop {
+        op: &WriteOp,
+        ticket: Option<QueueTicket>,
+    ) -> Result<Attempt<MetaReply>, MetaFailure> {
+        let write = |sequence, low_water| MetaRequest::Write { sequence, low_water, op: op.clone() };
+        let call = |sequence, low_water| Call::new(Request::Meta(write(sequence, low_water)), ticket);
+        let done = |reply| {
+            if let Reply::Changed(reply, _) | Reply::Meta(reply) = reply { Some(reply) } else { None }
+        };
+        self.attempt(generation, Targets::of(op), call, done).await
+    }
+
+    /// Has one call executed at most once. `call` makes it from sequence number and low-water mark.
+    async fn attempt<T>(
+        self: &Rc<Self>,
+        generation: Option<u64>,
+        targets: Targets,
+        call: impl Fn(u64, u64) -> Call,
+        done: impl FnOnce(Reply) -> Option<T>,
+    ) -> Result<Attempt<T>, MetaFailure> {
+        let (response, attachment) = loop {
             let sequence = self.room(generation).await?;
-            let again = if generation.is_none() { op.clone() } else { None };
-            let Some(op_now) = op.take() else { return Err(MetaFailure::SessionLost) };
-            self.leases.borrow_mut().forget_changed(&op_now);
-            let answer = {
+            let (mut affected, attachment) = (targets.clone(), self.attachments());
+            self.begin_change(&mut affected);
+            let (position, answer) = {
                 let mut state = self.state.borrow_mut();
-                let low_water = state.low_water();
-                let request = MetaRequest::Write { sequence, low_water, op: op_now };
-                let (position, answer) = state.ordered.push(request);
-                drop(state);
-                self.transmit(position);
-                answer
+                let call = call(sequence, state.low_water());
+                let (position, answer) = state.ordered.push(call);
+                state.targets.insert(position, affected);
+                (position, answer)
             };
+            self.transmit(position);
             match answer.await {
-                Ok(Outcome::Answered(response)) => return Ok(response),
+                Ok(Outcome::Answered(response)) => break (response, attachment),
                 // Nothing was sent, and it belongs to no particular session: the next one may carry it.
-                Ok(Outcome::LostUnsent) if again.is_some() => op = again,
+                Ok(Outcome::LostUnsent) if generation.is_none() => {}
                 _ => return Err(MetaFailure::SessionLost),
             }
+        };
+        match response {
+            Ok(Reply::Queued(queued)) => {
+                let (subject, is_void) =
+                    (targets.subject().unwrap_or(InodeId(0)), self.attachments() != attachment);
+                Ok(Attempt::Queued(self.queue.enter(subject, queued, is_void)))
+            }
+            Ok(reply) => done(reply).map(Attempt::Done).ok_or(MetaFailure::Unexpected("a change")),
+            Err(MetaError::Busy) => Ok(Attempt::Busy),
+            Err(error) => Err(failure_of(error)),
         }
     }
 
@@ -664,8 +675,8 @@ impl MetaClient {
         self: &Rc<Self>,
         position: u64,
         number: u64,
-        link: &Rc<MetaLink>,
-        answer: Result<MetaResponse, RpcError>,
+        link: &Rc<SessionLink>,
+        answer: Result<Response, RpcError>,
     ) {
         let response = match answer {
             Ok(response) => response,
@@ -674,6 +685,11 @@ impl MetaClient {
         };
         if let Err(MetaError::NotLeader { leader: Some((_, address)) }) = &response {
             self.learn(Some(*address));
+        }
+        // Before the caller wakes, and also if it is gone.
+        if self.state.borrow().ordered.judge(position, number, &response).is_none() {
+            let targets = self.state.borrow_mut().targets.remove(&position);
+            targets.into_iter().for_each(|targets| self.end_change(&targets, &response));
         }
         let verdict = self.state.borrow_mut().ordered.answer(position, number, response);
         match verdict {
@@ -711,7 +727,31 @@ impl MetaClient {
         }
     }
 
-    /// Something came without being asked for.
+    /// The server at `address` sent something without being asked.
+    fn noticed(self: &Rc<Self>, address: SocketAddr, notice: Notice) {
+        let is_attached = self.leader_address() == Some(address);
+        match notice {
+            Notice::Meta(push) => self.pushed(push),
+            Notice::Recall(recall) if is_attached => self.recall(recall),
+            Notice::Retry(ticket) if is_attached => self.queue.wake(ticket),
+            Notice::Leading if !is_attached => self.new_leader.notify_waiters(),
+            _ => {}
+        }
+    }
+
+    /// The leader confirmed the session after a request that was `sent` then.
+    fn note_session(&self, sent: Duration, reply: &MetaReply) {
+        let MetaReply::Session { session, timeout_ms, fence, now } = *reply else { return };
+        self.note_fence(fence);
+        if let Some(at_hand) =
+            self.state.borrow_mut().session.as_mut().filter(|at_hand| at_hand.id == session)
+        {
+            let renewed = connector::session_of(session, timeout_ms, sent, now);
+            at_hand.valid_until = at_hand.valid_until.max(renewed.valid_until);
+            at_hand.cluster_time = at_hand.cluster_time.max(now);
+        }
+    }
+
     fn pushed(self: &Rc<Self>, push: Push) {
         match push {
             Push::LockGranted { resource, waiter, token, fence } => {
@@ -744,19 +784,6 @@ impl MetaClient {
     /// Data operations carry at least this map epoch from now on.
     pub(crate) fn note_fence(&self, fence: MapEpoch) {
         self.fence.set(self.fence.get().max(fence));
-    }
-}
-
-/// When something was asked for, and what [`MetaClient::when_idle`] was then.
-struct Asking {
-    at: Duration,
-    idle: Option<(u64, u64)>,
-}
-
-fn seen(reply: MetaReply) -> Result<(Option<Attr>, bool), MetaFailure> {
-    match reply {
-        MetaReply::Seen { attr, is_leased } => Ok((attr, is_leased)),
-        _ => Err(MetaFailure::Unexpected("a look")),
     }
 }
 

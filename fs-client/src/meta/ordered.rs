@@ -1,7 +1,8 @@
 //! Requests that take effect in order and exactly once, until each has its final answer. Pure.
 
 use super::error::MetaFailure;
-use protocol::meta::{MetaError, MetaRequest, MetaResponse};
+use protocol::call::{Call, Request, Response};
+use protocol::meta::{MetaError, MetaRequest};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::oneshot;
@@ -14,7 +15,7 @@ pub(super) const ORDERED_MAX: usize = 1024;
 #[allow(clippy::large_enum_variant, reason = "short-lived, and the large one is the common one")]
 pub(super) enum Outcome {
     /// The final answer.
-    Answered(MetaResponse),
+    Answered(Response),
     /// The session was lost; whether the request took effect is not known.
     LostInFlight,
     /// The session was lost before the request was sent at all.
@@ -37,7 +38,7 @@ pub(super) enum Verdict {
 }
 
 struct Entry {
-    request: Rc<MetaRequest>,
+    request: Rc<Call>,
     reply: oneshot::Sender<Outcome>,
     /// Number of the attachment that it was last sent over.
     sent_over: Option<u64>,
@@ -54,7 +55,7 @@ pub(super) struct Ordered {
 
 impl Ordered {
     /// Appends a request.
-    pub(super) fn push(&mut self, request: MetaRequest) -> (u64, oneshot::Receiver<Outcome>) {
+    pub(super) fn push(&mut self, request: Call) -> (u64, oneshot::Receiver<Outcome>) {
         let (reply, receiver) = oneshot::channel();
         let position = self.next;
         self.next += 1;
@@ -74,10 +75,11 @@ impl Ordered {
 
     /// The request at `position` is sent over attachment number `attachment` now. It lets the leader forget no reply from
     /// `low_water` on, whatever it said when it was made.
-    pub(super) fn send(&mut self, position: u64, attachment: u64, low_water: u64) -> Option<Rc<MetaRequest>> {
+    pub(super) fn send(&mut self, position: u64, attachment: u64, low_water: u64) -> Option<Rc<Call>> {
         let entry = self.entries.get_mut(&position)?;
-        if matches!(*entry.request, MetaRequest::Write { low_water: said, .. } if said > low_water)
-            && let MetaRequest::Write { low_water: said, .. } = Rc::make_mut(&mut entry.request)
+        if numbers(&entry.request).is_some_and(|(_, said)| said > low_water)
+            && let Request::Meta(MetaRequest::Write { low_water: said, .. })
+            | Request::ChangeLease { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
         {
             *said = low_water;
         }
@@ -93,25 +95,28 @@ impl Ordered {
 
     /// An answer came over attachment number `attachment`. One that came over an older attachment than the
     /// request was last sent over decides nothing: its "try again" could be outdated by an execution.
-    pub(super) fn answer(&mut self, position: u64, attachment: u64, response: MetaResponse) -> Verdict {
+    pub(super) fn answer(&mut self, position: u64, attachment: u64, response: Response) -> Verdict {
+        self.judge(position, attachment, &response)
+            .unwrap_or_else(|| Verdict::Final(self.finish(position, response)))
+    }
+
+    /// What [`answer`](Self::answer) would say; `None` if the answer is final.
+    pub(super) fn judge(&self, position: u64, attachment: u64, response: &Response) -> Option<Verdict> {
         match self.entries.get(&position) {
             Some(entry) if entry.sent_over == Some(attachment) => {}
-            _ => return Verdict::Superseded,
+            _ => return Some(Verdict::Superseded),
         }
         match response {
-            Err(MetaError::Overloaded) => Verdict::AgainSoon,
-            Err(MetaError::NotLeader { .. } | MetaError::NotAttached) => Verdict::LinkUseless,
-            Err(MetaError::SessionExpired) => Verdict::Expired,
-            last => Verdict::Final(self.finish(position, last)),
+            Err(MetaError::Overloaded) => Some(Verdict::AgainSoon),
+            Err(MetaError::NotLeader { .. } | MetaError::NotAttached) => Some(Verdict::LinkUseless),
+            Err(MetaError::SessionExpired) => Some(Verdict::Expired),
+            _ => None,
         }
     }
 
-    fn finish(&mut self, position: u64, last: MetaResponse) -> Option<u64> {
+    fn finish(&mut self, position: u64, last: Response) -> Option<u64> {
         let entry = self.entries.remove(&position)?;
-        let sequence = match *entry.request {
-            MetaRequest::Write { sequence, .. } => Some(sequence),
-            _ => None,
-        };
+        let sequence = numbers(&entry.request).map(|(sequence, _)| sequence);
         // Nobody listens any more if the caller was dropped at shutdown.
         let _ = entry.reply.send(Outcome::Answered(last));
         sequence
@@ -123,6 +128,15 @@ impl Ordered {
             let outcome = if entry.sent == 0 { Outcome::LostUnsent } else { Outcome::LostInFlight };
             let _ = entry.reply.send(outcome);
         }
+    }
+}
+
+/// Sequence number and low-water mark of a call that is executed exactly once.
+fn numbers(call: &Call) -> Option<(u64, u64)> {
+    match call.request {
+        Request::Meta(MetaRequest::Write { sequence, low_water, .. })
+        | Request::ChangeLease { sequence, low_water, .. } => Some((sequence, low_water)),
+        _ => None,
     }
 }
 
@@ -146,10 +160,11 @@ pub(super) fn failure_of(error: MetaError) -> MetaFailure {
 mod tests {
     use super::*;
     use protocol::Errno;
+    use protocol::call::Reply;
     use protocol::meta::MetaReply;
 
     fn push(ordered: &mut Ordered) -> (u64, oneshot::Receiver<Outcome>) {
-        ordered.push(MetaRequest::CloseSession)
+        ordered.push(MetaRequest::CloseSession.into())
     }
 
     #[test]
@@ -161,8 +176,8 @@ mod tests {
         for position in [first, second, third] {
             ordered.send(position, 1, u64::MAX);
         }
-        assert_eq!(ordered.answer(third, 1, Ok(MetaReply::Done)), Verdict::Final(None));
-        assert_eq!(answered.try_recv(), Ok(Outcome::Answered(Ok(MetaReply::Done))));
+        assert_eq!(ordered.answer(third, 1, Ok(Reply::Meta(MetaReply::Done))), Verdict::Final(None));
+        assert_eq!(answered.try_recv(), Ok(Outcome::Answered(Ok(Reply::Meta(MetaReply::Done)))));
         assert_eq!(ordered.positions(), [first, second]);
     }
 
@@ -207,10 +222,10 @@ mod tests {
     fn a_request_that_is_sent_again_lets_fewer_replies_be_forgotten() {
         let mut ordered = Ordered::default();
         let op = protocol::meta::WriteOp::Hold(protocol::InodeId(5));
-        let (position, _answer) = ordered.push(MetaRequest::Write { sequence: 6, low_water: 6, op });
+        let (position, _answer) = ordered.push(MetaRequest::Write { sequence: 6, low_water: 6, op }.into());
         for (most, expected) in [(u64::MAX, 6), (0, 0)] {
             let sent = ordered.send(position, 1, most).expect("it has no answer yet");
-            assert!(matches!(*sent, MetaRequest::Write { low_water, .. } if low_water == expected));
+            assert_eq!(numbers(&sent), Some((6, expected)));
         }
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::testing::Ca;
 use bytes::Bytes;
 use protocol::identity::Role;
-use protocol::meta::{LockHolderInfo, LockRequest, LockResource, SetAttr};
+use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaResponse, SetAttr};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
 use protocol::transport::{Connection, Endpoint, TransportConfig};
 use protocol::{EntryName, Errno, channel_kind};
@@ -80,14 +80,17 @@ async fn accept(endpoint: Endpoint, index: usize, world: Shared) {
 
 async fn serve(connection: Connection, index: usize, world: Shared) {
     while let Ok((kind, channel)) = connection.accept_channel().await {
-        assert_eq!(kind, channel_kind::META);
+        assert_eq!(kind, channel_kind::CALLS);
         let (world, connection) = (world.clone(), connection.clone());
-        spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, request, _| {
+        spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, call: Call, _| {
             let (world, connection) = (world.clone(), connection.clone());
             async move {
                 if world.borrow().mute.contains(&index) {
                     std::future::pending::<()>().await;
                 }
+                let Request::Meta(request) = call.request else {
+                    return (Ok(Reply::Meta(MetaReply::Done)), Bytes::new());
+                };
                 let is_held = |world: &World| world.held.is_some_and(|held| held(&request));
                 if is_held(&world.borrow()) {
                     world.borrow_mut().waited += 1;
@@ -98,7 +101,7 @@ async fn serve(connection: Connection, index: usize, world: Shared) {
                     connection.close("lost in this test");
                     std::future::pending::<()>().await;
                 }
-                (answer, Bytes::new())
+                (answer.map(Reply::Meta), Bytes::new()) as (Response, Bytes)
             }
         }));
     }
@@ -346,10 +349,11 @@ fn ask() -> LockAsk {
 
 async fn grant(world: &Shared, waiter: u64) {
     let connection = world.borrow().attached.clone().expect("attached");
-    let (mut sender, _receiver) = connection.open_channel(channel_kind::PUSH).await.expect("opens").split();
+    let (mut sender, _receiver) =
+        connection.open_channel(channel_kind::NOTICES).await.expect("opens").split();
     let push =
         Push::LockGranted { resource: ask().resource, waiter, token: waiter + 1000, fence: MapEpoch(4) };
-    sender.send(&push, Bytes::new()).await.expect("sent");
+    sender.send(&Notice::Meta(push), Bytes::new()).await.expect("sent");
     sender.finish().await.expect("finished");
 }
 

@@ -185,7 +185,7 @@ impl ZabFs {
             (_, b".") => parent,
             (ROOT, b"..") => {
                 let root = self.meta.read(ReadOp::Getattr(self.config.root)).await?;
-                return Ok(Reply::Entry(self.entry(crate::fs::expect_attr(root, "a lookup")?)));
+                return Ok(Reply::Entry(self.entry(crate::fs::expect_attr(root, "a lookup")?, None)));
             }
             (_, b"..") => ROOT,
             (ROOT, name) => ENTRIES
@@ -275,12 +275,21 @@ impl ZabFs {
         let reached = status.is_some();
         let cluster =
             text::status(reached, status.or_else(|| self.meta.last_status().map(into_stale)).as_ref());
-        cluster + &text::reads(self.data.read_counts()) + &self.kernel.limitations().describe()
+        cluster
+            + &text::reads(self.data.read_counts())
+            + &text::cache(self.meta.cache_usage())
+            + &self.kernel.limitations().describe()
     }
 
     fn waiting_text(&self) -> String {
         let requests = self.waiting.list(std::time::Instant::now());
-        text::waiting(&requests, self.meta.unanswered_writes(), self.data.unsynced_groups())
+        let leases: Vec<_> = self
+            .meta
+            .lease_waits()
+            .into_iter()
+            .map(|wait| (self.node_id(wait.subject), wait.queued))
+            .collect();
+        text::waiting(&requests, &leases, self.meta.unanswered_writes(), self.data.unsynced_groups())
     }
 }
 

@@ -1,9 +1,11 @@
 //! What special files say. Pure.
 
+use crate::core::cache::Usage;
 use crate::data::ReadCounts;
 use crate::fuse::waiting::InFlight;
 use crate::status_text;
 use protocol::Timestamp;
+use protocol::call::Queued;
 use protocol::meta::{ClusterStatus, LockEntry};
 use protocol::text::escape_word;
 use std::fmt::Write;
@@ -36,7 +38,12 @@ pub(super) fn reads(counts: ReadCounts) -> String {
 }
 
 /// `.zabfs/waiting`.
-pub(super) fn waiting(requests: &[InFlight], writes: usize, groups: usize) -> String {
+pub(super) fn waiting(
+    requests: &[InFlight],
+    leases: &[(u64, Queued)],
+    writes: usize,
+    groups: usize,
+) -> String {
     let mut text = format!(
         "{} requests in flight, {writes} changes unacknowledged, {groups} placement groups not synced\n",
         requests.len()
@@ -44,9 +51,46 @@ pub(super) fn waiting(requests: &[InFlight], writes: usize, groups: usize) -> St
     for request in requests {
         let InFlight { operation, node, pid, age, abandoned } = request;
         let note = if *abandoned { " (its caller is gone)" } else { "" };
-        let _ = writeln!(text, "{operation} inode {node} pid {pid} for {:.1} s{note}", age.as_secs_f64());
+        let lease = leases
+            .iter()
+            .find(|(subject, _)| subject == node)
+            .map(|(_, queued)| format!(": {}", awaited(queued)));
+        let (age, lease) = (age.as_secs_f64(), lease.unwrap_or_default());
+        let _ = writeln!(text, "{operation} inode {node} pid {pid} for {age:.1} s{note}{lease}");
+    }
+    for (node, queued) in
+        leases.iter().filter(|(node, _)| requests.iter().all(|request| request.node != *node))
+    {
+        let _ = writeln!(text, "a call about inode {node} {}", awaited(queued));
     }
     text
+}
+
+fn awaited(queued: &Queued) -> String {
+    let Queued { ticket, session, client, .. } = queued;
+    let holder = match client.host.as_str() {
+        "" => format!("session {session}"),
+        host => format!(
+            "session {session} (host {} pid {} mount {})",
+            escape_word(host),
+            client.pid,
+            escape_word(&client.mountpoint)
+        ),
+    };
+    match ticket.inode.0 {
+        0 => format!("waits for {holder} to reassert its leases"),
+        inode => format!("waits for {holder} and its lease on inode {inode}"),
+    }
+}
+
+/// What `.zabfs/status` says of the cache.
+pub(super) fn cache(usage: Usage) -> String {
+    let Usage { leases, leases_max, bytes, bytes_max } = usage;
+    format!(
+        "  cache: {leases} of {leases_max} read leases, {} of {} MiB\n",
+        bytes.div_ceil(1 << 20),
+        bytes_max >> 20
+    )
 }
 
 /// A lock opened for reading.
@@ -137,7 +181,16 @@ mod tests {
             age: Duration::from_millis(1500),
             abandoned: true,
         };
-        let text = waiting(&[request], 2, 3);
+        let client = protocol::meta::ClientInfo { host: "b".into(), pid: 7, mountpoint: "/mnt/a\nb".into() };
+        let queued =
+            Queued::new(protocol::call::QueueTicket::new(protocol::InodeId(12), 1), SessionId(4), client);
+        let blocked = waiting(std::slice::from_ref(&request), &[(request.node, queued)], 0, 0);
+        assert!(
+            blocked.contains("waits for session 4 (host b pid 7 mount /mnt/a")
+                && blocked.lines().count() == 2,
+            "{blocked}"
+        );
+        let text = waiting(&[request], &[], 2, 3);
         assert!(text.ends_with("READ inode 5 pid 77 for 1.5 s (its caller is gone)\n"), "{text}");
     }
 }

@@ -3,6 +3,7 @@
 //! | event | pages that are written back and dropped |
 //! |---|---|
 //! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared |
+//! | the file's read lease is recalled, or lost | all of the file's |
 //! | this mount writes or zeroes a range | that range: a fault may have read the old bytes meanwhile |
 //! | [`baselines`] exceed [`BASELINE_BYTES_MAX`] | the next ones in turn |
 //!
@@ -41,6 +42,9 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `/proc` does not show a process during its `exec`, which may be waiting for this very unlock.
 const PROC_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A `stat` waits this long for stale pages to be dropped, which may be waiting for data servers.
+const STALE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
@@ -84,11 +88,37 @@ pub(crate) struct CachedPages {
     dropped: Cell<u64>,
     /// The session generation in which each running invalidation began.
     invalidations: RefCell<Vec<u64>>,
+    /// Invalidations after a recall that have not ended.
+    stale: Cell<u32>,
+    fresh: Notify,
 }
 
 impl CachedPages {
     pub(super) fn are_there(&self) -> bool {
         self.fills.get() > self.dropped.get()
+    }
+
+    /// Whether another mount may have changed pages that the kernel still has.
+    pub(super) fn are_stale(&self) -> bool {
+        self.stale.get() > 0
+    }
+
+    pub(super) fn begin_stale(&self) {
+        self.stale.set(self.stale.get() + 1);
+    }
+
+    pub(super) fn end_stale(&self) {
+        self.stale.set(self.stale.get() - 1);
+        if !self.are_stale() {
+            self.fresh.notify_waiters();
+        }
+    }
+
+    /// Size and mtime do not tell the kernel that pages are stale: a program may have restored both.
+    pub(super) async fn wait_fresh(&self) {
+        if self.are_stale() {
+            let _ = timeout(STALE_TIMEOUT, self.fresh.notified()).await;
+        }
     }
 
     /// The generation that a write-back belongs to. Pages that an unlock flushes must not outlive the lock's session.
@@ -106,7 +136,7 @@ impl ZabFs {
         }
     }
 
-    fn note_fill(&self, node: &Node) {
+    pub(super) fn note_fill(&self, node: &Node) {
         node.cached_pages.fills.set(node.cached_pages.fills.get() + 1);
         if node.opened.get() > 0 {
             self.mappings.files.borrow_mut().insert(node.inode);
@@ -164,6 +194,7 @@ impl ZabFs {
         }
         if node.opened.get() == 0 {
             self.mappings.files.borrow_mut().remove(&node.inode);
+            self.meta.forget_pages(node.inode);
         }
     }
 

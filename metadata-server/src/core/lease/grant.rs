@@ -320,7 +320,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             parts = parts - Parts::BODY;
         }
         let parts = leases.table.grant(to.session, id, parts, self.core.leases_max);
-        Ok(Item::new(inode.attr, parts, inode.data_revision, inode.parent))
+        let mut item = Item::new(inode.attr, parts, inode.data_revision, inode.parent);
+        if parts.has(Parts::BODY) {
+            let prefix = key::prefix1(key::XATTR, id.0);
+            item.lacks_xattrs = machine.committed().scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty();
+        }
+        Ok(item)
     }
 
     /// What the transaction that was just applied did to its own session's read leases. `created`: a new inode.

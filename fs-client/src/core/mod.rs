@@ -1,0 +1,12 @@
+//! The client's lease decisions as state machines without I/O, clock or tasks (`docs/CACHING.md`). Times are of
+//! CLOCK_BOOTTIME.
+//!
+//! | module | job | driver |
+//! |---|---|---|
+//! | [`cache`] | read leases, and what is cached under them here and in the kernel | `meta::caching` |
+//! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
+//! | [`write_lease`] | one file's write lease, and the commits deferred under it | `fs::leasing` |
+
+pub(crate) mod cache;
+pub(crate) mod prefetch;
+pub(crate) mod write_lease;

@@ -1,0 +1,161 @@
+//! What the kernel caches under this mount's read leases: timeouts in replies, and invalidations on recall.
+
+use super::mappings::WHOLE_FILE;
+use super::{UNCACHED, ZabFs};
+use crate::core::cache::Name;
+use crate::fuse::Entry;
+use crate::fuse::notify::Known;
+use crate::meta::Upstream;
+use crate::os;
+use fuser::InitFlags;
+use protocol::{Attr, EntryName, InodeId};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+
+/// What the kernel has been given.
+#[derive(Default)]
+pub(super) struct Lending {
+    /// The kernel gets no timeouts.
+    is_off: Cell<bool>,
+    /// Lookups by node that the kernel has not forgotten: as many as it has inodes.
+    lookups: RefCell<BTreeMap<u64, u64>>,
+    /// Inodes with timeouts in the reply that is being made, and when the first was computed.
+    unwritten: RefCell<Vec<InodeId>>,
+    since: Cell<Duration>,
+}
+
+impl Lending {
+    pub(super) fn switch_off(&self) {
+        self.is_off.set(true);
+    }
+
+    /// The time from which a timeout for `inode` in the next reply counts.
+    fn begin(&self, inode: InodeId) -> Duration {
+        let (now, mut unwritten) = (os::boottime(), self.unwritten.borrow_mut());
+        if unwritten.is_empty() {
+            self.since.set(now);
+        }
+        if unwritten.last() != Some(&inode) {
+            unwritten.push(inode);
+        }
+        now
+    }
+
+    /// Whether the kernel has forgotten the node altogether.
+    pub(super) fn forget(&self, node: u64, lookups: u64) -> bool {
+        let mut all = self.lookups.borrow_mut();
+        match all.get_mut(&node) {
+            Some(count) if *count > lookups => {
+                *count -= lookups;
+                false
+            }
+            _ => {
+                all.remove(&node);
+                true
+            }
+        }
+    }
+}
+
+impl ZabFs {
+    /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
+    pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+        let entry = self.made(attr, name);
+        Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
+    }
+
+    /// As [`entry`](Self::entry) for a new name. Its attributes get no timeout: the kernel would take them even if they
+    /// are invalidated before it consumes the reply.
+    pub(super) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+        if let Some(node) = self.nodes.find(attr.inode) {
+            attr.size = node.lease.get().size(attr.size);
+        }
+        self.vanished.note_attr(&attr);
+        let node = self.node_id(attr.inode);
+        *self.lending.lookups.borrow_mut().entry(node).or_default() += 1;
+        if let Some((_, name)) = name {
+            self.usages.note_name(attr.inode, name.as_bytes());
+        }
+        let entry_valid = match name.filter(|_| !self.lending.is_off.get()) {
+            Some((parent, name)) => {
+                self.meta.lend_name(self.lending.begin(attr.inode), parent, name, attr.inode)
+            }
+            None => UNCACHED,
+        };
+        Entry { node, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
+    }
+
+    /// For how long the kernel may use these attributes, in a reply that follows without a wait.
+    pub(super) fn attr_timeout(&self, attr: &Attr) -> Duration {
+        if self.lending.is_off.get() {
+            return UNCACHED;
+        }
+        let now = self.lending.begin(attr.inode);
+        // `fstat` has to come here and wait until they are dropped.
+        let has_stale_pages = self.nodes.find(attr.inode).is_some_and(|node| node.cached_pages.are_stale());
+        if has_stale_pages { UNCACHED } else { self.meta.lend_attr(now, attr) }
+    }
+
+    /// A timeout starts when the kernel gets the reply, and this process may have been stopped before it wrote that.
+    pub(super) fn check_timeouts(&self) {
+        let mut unwritten = self.lending.unwritten.take();
+        if !unwritten.is_empty() {
+            self.meta.lent_late(self.lending.since.get(), &unwritten);
+            unwritten.clear();
+        }
+        self.lending.unwritten.replace(unwritten);
+    }
+
+    /// These names were removed or moved for a caller that was gone by then, so the kernel does not know.
+    pub(super) fn drop_names(self: &Rc<Self>, names: Vec<Name>) {
+        for name in names {
+            spawn_local(self.clone().drop_name(name));
+        }
+    }
+}
+
+impl Upstream for ZabFs {
+    fn drop_attributes(&self, inode: InodeId) -> bool {
+        let node = self.node_id(inode);
+        // A node that the kernel was given and does not know is in a reply that its caller has not consumed.
+        self.kernel.invalidate_attributes(node) == Known::Yes
+            || !self.lending.lookups.borrow().contains_key(&node)
+    }
+
+    fn drop_name(self: Rc<Self>, (parent, name): Name) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move {
+            if let Err(error) = self.kernel.invalidate_entry(self.node_id(parent), name.as_bytes()).await {
+                tracing::debug!(%parent, %error, "a name was not invalidated");
+            }
+        })
+    }
+
+    fn expire_names(self: Rc<Self>, names: Vec<Name>) {
+        // Such a kernel would drop them instead, and detach what is mounted there.
+        if self.kernel.limitations().missing & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0 {
+            return;
+        }
+        spawn_local(async move {
+            for (parent, name) in names {
+                if self.kernel.expire_entry(self.node_id(parent), name.as_bytes()).await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+
+    fn drop_pages(self: Rc<Self>, inode: InodeId) {
+        if let Some(node) = self.nodes.find(inode).filter(|node| node.cached_pages.are_there()) {
+            node.cached_pages.begin_stale();
+            let dropping = self.invalidate(node.clone(), WHOLE_FILE);
+            spawn_local(async move {
+                let _ = dropping.await;
+                node.cached_pages.end_stale();
+            });
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! The driver of the [cache](crate::core::cache): renewals, recalls and releases.
+
+use super::link::SessionLink;
+use super::{Attachment, MetaClient, start_in_order};
+use crate::backoff::Backoff;
+use crate::core::cache::{Name, Recalled, Stale, Targets, Usage};
+use crate::os;
+use protocol::InodeId;
+use protocol::call::{Call, Reply, Request, Response};
+use protocol::lease::{Recall, WriteMode};
+use protocol::meta::{MetaError, MetaReply};
+use protocol::{Attr, EntryName};
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+/// How often the cache is trimmed, and the clocks are checked for a suspension.
+const MAINTAIN_EVERY: Duration = Duration::from_millis(100);
+/// Entries that one round of maintenance makes room for.
+const EVICTIONS_PER_ROUND: usize = 1024;
+
+/// What keeps copies of cached answers: the kernel.
+pub(crate) trait Upstream {
+    /// Drops an inode's attributes without blocking. `false` if a reply with them may not be consumed yet.
+    fn drop_attributes(&self, inode: InodeId) -> bool;
+
+    /// Drops a name, and what is mounted on it. It waits for the directory's lock.
+    fn drop_name(self: Rc<Self>, name: Name) -> Pin<Box<dyn Future<Output = ()>>>;
+
+    /// Has names looked up again, in the background.
+    fn expire_names(self: Rc<Self>, names: Vec<Name>);
+
+    /// Drops a file's pages, in the background.
+    fn drop_pages(self: Rc<Self>, inode: InodeId);
+}
+
+impl MetaClient {
+    pub(crate) fn set_upstream(&self, upstream: Weak<dyn Upstream>) {
+        // There is one mount per session.
+        let _ = self.upstream.set(upstream);
+    }
+
+    /// Limits what cached entries take.
+    pub(crate) fn set_cache_bytes(&self, bytes: usize) {
+        self.cache.borrow_mut().set_bytes_max(bytes);
+    }
+
+    pub(crate) fn cache_usage(&self) -> Usage {
+        self.cache.borrow().usage()
+    }
+
+    /// For how long the kernel may use these attributes.
+    pub(crate) fn lend_attr(&self, now: Duration, attr: &Attr) -> Duration {
+        self.cache.borrow_mut().lend_attr(now, attr)
+    }
+
+    /// For how long the kernel may resolve this name by itself.
+    pub(crate) fn lend_name(
+        &self,
+        now: Duration,
+        parent: InodeId,
+        name: &EntryName,
+        inode: InodeId,
+    ) -> Duration {
+        self.cache.borrow_mut().lend_name(now, parent, name, inode)
+    }
+
+    /// Timeouts that were given for `inodes` at `given` have reached the kernel only now.
+    pub(crate) fn lent_late(&self, given: Duration, inodes: &[InodeId]) {
+        let stale = self.cache.borrow_mut().delay(given, os::boottime().saturating_sub(given), Some(inodes));
+        self.drop_stale(stale);
+    }
+
+    /// Whether a recall waits for the kernel's lock on `directory`.
+    pub(crate) fn is_dropping_name_in(&self, directory: InodeId) -> bool {
+        self.dropping.borrow().contains(&directory)
+    }
+
+    fn upstream(&self) -> Option<Rc<dyn Upstream>> {
+        self.upstream.get()?.upgrade()
+    }
+
+    pub(super) fn drop_stale(&self, stale: Stale) {
+        let Some(upstream) = self.upstream() else { return };
+        self.drop_attributes(stale.attributes);
+        stale.pages.into_iter().for_each(|inode| upstream.clone().drop_pages(inode));
+        if !stale.names.is_empty() {
+            upstream.expire_names(stale.names);
+        }
+    }
+
+    fn drop_attributes(&self, inodes: Vec<InodeId>) {
+        if let Some(upstream) = self.upstream() {
+            inodes.into_iter().for_each(|inode| _ = upstream.drop_attributes(inode));
+        }
+    }
+
+    /// A change is about to be sent.
+    pub(super) fn begin_change(self: &Rc<Self>, targets: &mut Targets) {
+        let lent = self.cache.borrow_mut().begin_change(targets);
+        self.drop_attributes(lent);
+        self.send_releases();
+    }
+
+    /// A change has its final answer.
+    pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
+        let mut cache = self.cache.borrow_mut();
+        if let (Ok(Reply::Leased(grant, _)), Some(inode)) = (response, targets.subject()) {
+            self.note_fence(grant.fence);
+            cache.set_written(inode, grant.mode != WriteMode::None);
+        }
+        let lent = match response {
+            Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
+                self.note_fence(update.stamp.fence);
+                cache.update(os::boottime(), update)
+            }
+            Ok(Reply::Queued(_)) | Err(_) => Vec::new(),
+            Ok(_) => cache.doubt(targets),
+        };
+        cache.end_change(targets);
+        drop(cache);
+        self.drop_attributes(lent);
+        self.send_releases();
+    }
+
+    /// Tells the leader what was given up. If that is lost, so is the attachment, and the next one names what is left.
+    pub(super) fn send_releases(&self) {
+        while let Some(release) = { self.cache.borrow_mut().poll_release() } {
+            let Some(Attachment { link, .. }) = self.attachment.borrow().clone() else { continue };
+            start_in_order(async move {
+                let answer = link.call(&Request::Release(release).into()).await;
+                if !matches!(answer, Ok(Ok(_) | Err(MetaError::Overloaded))) {
+                    link.mark_broken();
+                }
+            });
+        }
+    }
+
+    pub(super) fn recall(self: &Rc<Self>, recall: Recall) {
+        let recalled = self.cache.borrow_mut().begin_recall(os::boottime(), recall);
+        let (client, attachment) = (self.clone(), self.attachments());
+        start_in_order(async move {
+            if let Some(upstream) = client.upstream() {
+                client.clear_upstream(upstream, recall.inode, recalled).await;
+            }
+            let is_current = client.attachments() == attachment;
+            client.cache.borrow_mut().end_recall(os::boottime(), recall, is_current);
+            client.send_releases();
+        });
+    }
+
+    /// Returns when the kernel has dropped what was recalled, or its timeouts have passed.
+    async fn clear_upstream(&self, upstream: Rc<dyn Upstream>, inode: InodeId, recalled: Recalled) {
+        if recalled.pages {
+            upstream.clone().drop_pages(inode);
+        }
+        if let Some(until) = recalled.attributes {
+            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(16));
+            while !upstream.drop_attributes(inode) && os::boottime() < until {
+                backoff.wait().await;
+            }
+        }
+        let Some(until) = recalled.names else { return };
+        while let Some(name) = { self.cache.borrow().name_in_kernel(inode) } {
+            self.dropping.borrow_mut().push(name.0);
+            // It goes on after the timeout, for a caller that was stopped before it took its reply.
+            let dropping = spawn_local(upstream.clone().drop_name(name.clone()));
+            let _ = timeout(until.saturating_sub(os::boottime()), dropping).await;
+            let mut directories = self.dropping.borrow_mut();
+            if let Some(index) = directories.iter().position(|directory| *directory == name.0) {
+                directories.swap_remove(index);
+            }
+            self.cache.borrow_mut().name_dropped(inode, &name);
+        }
+    }
+
+    /// Names the leases that outlive the last attachment. It has to precede everything else on the new one.
+    pub(super) fn reassert(self: &Rc<Self>, link: &Rc<SessionLink>) {
+        let (leases, stale) = self.cache.borrow_mut().attach(os::boottime());
+        self.drop_stale(stale);
+        start_in_order(self.clone().renew(link.clone(), Request::Reassert(leases).into()));
+    }
+
+    /// Extends the session and its read leases. A link on which that fails is given up.
+    pub(super) async fn renew(self: Rc<Self>, link: Rc<SessionLink>, call: Call) {
+        let (attachment, sent) = (self.attachments(), os::boottime());
+        let is_reassertion = matches!(call.request, Request::Reassert(_));
+        let answer = if is_reassertion { link.call(&call).await } else { link.call_past(&call).await };
+        match answer {
+            Ok(Ok(Reply::Meta(session))) => self.note_session(sent, &session),
+            Ok(Ok(Reply::Renewed(renewed))) => {
+                self.note_session(sent, &renewed.session);
+                let MetaReply::Session { timeout_ms, .. } = renewed.session else { return };
+                let term = Duration::from_millis(timeout_ms.into());
+                if self.attachments() == attachment
+                    && self.is_current(&link)
+                    && !self.cache.borrow_mut().renew(
+                        os::boottime(),
+                        sent,
+                        term,
+                        renewed.recalled,
+                        renewed.limit,
+                    )
+                {
+                    self.abandon_link(&link);
+                }
+                self.progress.notify_waiters();
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(MetaError::SessionExpired)) => self.expired_on(&link),
+            Ok(Err(MetaError::NotLeader { leader })) => {
+                self.learn(leader.map(|(_, address)| address));
+                self.abandon_link(&link);
+            }
+            Ok(Err(error)) if !is_reassertion && error != MetaError::NotAttached => {
+                tracing::debug!(%error, "a heartbeat was not taken");
+            }
+            Ok(Err(_)) | Err(_) if self.attachments() != attachment => {}
+            Ok(Err(_)) | Err(_) => self.abandon_link(&link),
+        }
+    }
+}
+
+/// Trims the cache, and expires the kernel's after a suspension, during which its timeouts stood still.
+pub(super) async fn maintain(client: Rc<MetaClient>) {
+    let (mut checked, mut suspended) = (os::boottime(), os::suspended());
+    while !client.closing.get() {
+        sleep(MAINTAIN_EVERY).await;
+        let (now, total) = (os::boottime(), os::suspended().max(suspended));
+        let stale = client.cache.borrow_mut().delay(checked, total - suspended, None);
+        (checked, suspended) = (now, total);
+        client.drop_stale(stale);
+        client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
+        client.send_releases();
+    }
+}

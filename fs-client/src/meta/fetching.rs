@@ -1,0 +1,235 @@
+//! Reads that the cache answers if it can, and that take leases otherwise.
+
+use super::{MetaClient, MetaFailure};
+use crate::core::cache::Listed;
+use crate::core::prefetch::{Page, Wanted};
+use crate::os;
+use protocol::call::{Reply, Request};
+use protocol::lease::{Fetch, Fetched, Item, Parts};
+use protocol::meta::{DirEntry, MetaReply, ReadOp};
+use protocol::{Attr, EntryName, Errno, FileView, InodeId, MapEpoch};
+
+/// Entries that are fetched at once of a directory whose listing can be cached.
+const LISTING_PAGE: u32 = 1024;
+
+fn only(fetched: Fetched) -> Result<Item, MetaFailure> {
+    fetched.items.into_iter().next().ok_or(MetaFailure::Unexpected("a fetch"))
+}
+
+impl MetaClient {
+    async fn fetch(&self, subject: InodeId, fetch: Fetch) -> Result<Fetched, MetaFailure> {
+        let (attachment, reply) = self.call(Request::Fetch(fetch.clone()), subject).await?;
+        let Reply::Fetched(mut fetched) = reply else { return Err(MetaFailure::Unexpected("a fetch")) };
+        self.note_fence(fetched.stamp.fence);
+        // The leases of an earlier attachment that were not reasserted are void.
+        if self.attachment.borrow().as_ref().is_some_and(|current| current.number == attachment) {
+            self.cache.borrow_mut().accept(os::boottime(), &fetch, &mut fetched);
+            self.send_releases();
+        }
+        Ok(fetched)
+    }
+
+    /// Attributes of an inode.
+    pub async fn attr(&self, inode: InodeId) -> Result<Attr, MetaFailure> {
+        Ok(self.attr_and_parent(inode).await?.0)
+    }
+
+    /// Attributes of an inode, and the parent that it has if it is a directory.
+    pub(crate) async fn attr_and_parent(&self, inode: InodeId) -> Result<(Attr, InodeId), MetaFailure> {
+        if let Some(cached) = self.cache.borrow_mut().attr(os::boottime(), inode) {
+            return Ok(cached);
+        }
+        let item = only(self.fetch(inode, Fetch::Attributes(inode)).await?)?;
+        Ok((item.attr, item.parent))
+    }
+
+    /// What a directory has under a name, or ENOENT.
+    pub async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, MetaFailure> {
+        let cached = || self.cache.borrow_mut().lookup(os::boottime(), parent, &name);
+        let mut found = cached();
+        if found.is_some() {
+            self.prefetch.borrow_mut().hit(parent, Wanted::Attributes);
+        } else if self.prefetch(parent, Wanted::Attributes).await {
+            found = cached();
+        }
+        if found.is_none() {
+            let fetched = self.fetch(parent, Fetch::Entry { parent, name }).await?;
+            let item = fetched.items.first();
+            if let Some((_, cookie)) = item.and_then(|item| item.entry.as_ref()) {
+                self.note_found(parent, Wanted::Attributes, *cookie);
+            }
+            found = Some(item.map(|item| item.attr));
+        }
+        found.flatten().ok_or(MetaFailure::Errno(Errno::ENOENT))
+    }
+
+    fn note_found(&self, directory: InodeId, wanted: Wanted, cookie: u64) {
+        if let Some((attr, _)) = self.cache.borrow_mut().attr(os::boottime(), directory) {
+            self.prefetch.borrow_mut().found(directory, wanted, cookie, attr.size);
+        }
+    }
+
+    /// After a miss in a directory that nobody else is changing: whether a page of its entries was fetched.
+    async fn prefetch(&self, parent: InodeId, wanted: Wanted) -> bool {
+        let now = os::boottime();
+        let is_leased = self.cache.borrow().data_revision(now, parent).is_some();
+        let page = is_leased.then(|| self.prefetch.borrow_mut().miss(now, parent, wanted)).flatten();
+        let Some(Page { cookie, limit }) = page else { return false };
+        let fetch = Fetch::Entries { parent, cookie, limit, views: wanted == Wanted::Views };
+        // The request that follows meets the same error.
+        let fetched = self.fetch(parent, fetch).await.unwrap_or_default();
+        let leased = fetched.items.iter().filter(|item| item.parts.has(Parts::BODY)).count();
+        let last = fetched.items.last().and_then(|item| item.entry.as_ref()).map(|(_, cookie)| *cookie);
+        let next = last.filter(|_| !fetched.end && 2 * leased >= fetched.items.len());
+        self.prefetch.borrow_mut().fetched(parent, wanted, next);
+        true
+    }
+
+    /// Entries of a directory behind `cookie`, and whether nothing follows.
+    pub async fn list(
+        &self,
+        inode: InodeId,
+        cookie: u64,
+        limit: u32,
+    ) -> Result<(Vec<DirEntry>, bool), MetaFailure> {
+        let fetched =
+            self.fetch(inode, Fetch::Entries { parent: inode, cookie, limit, views: false }).await?;
+        let entry = |item: Item| item.entry.map(|(name, cookie)| DirEntry { name, cookie, attr: item.attr });
+        Ok((fetched.items.into_iter().filter_map(entry).collect(), fetched.end))
+    }
+
+    /// As [`list`](Self::list), from the cache if it has them: then some may lack attributes. Empty at the end.
+    pub(crate) async fn page(
+        &self,
+        inode: InodeId,
+        cookie: u64,
+        limit: u32,
+    ) -> Result<Vec<Listed>, MetaFailure> {
+        let now = os::boottime();
+        if let Some(page) = self.cache.borrow_mut().list(now, inode, cookie, limit as usize) {
+            return Ok(page);
+        }
+        let is_leased = self.cache.borrow().can_list_after(now, inode, cookie);
+        let (entries, _) = self.list(inode, cookie, if is_leased { LISTING_PAGE } else { limit }).await?;
+        let listed = |DirEntry { name, cookie, attr }| Listed {
+            name,
+            target: (attr.inode, attr.kind, cookie),
+            attr: Some(attr),
+        };
+        Ok(entries.into_iter().take(limit as usize).map(listed).collect())
+    }
+
+    /// The view of a file if it has another number than `known`, and a map epoch that covers every write to it so far.
+    pub async fn confirm(
+        &self,
+        inode: InodeId,
+        known: u64,
+    ) -> Result<(Option<FileView>, MapEpoch), MetaFailure> {
+        if let Some(cached) = self.cache.borrow().view(os::boottime(), inode, known) {
+            return Ok(cached);
+        }
+        let fetched = self.fetch(inode, Fetch::View { inode, known, pages: false }).await?;
+        let map_epoch = fetched.stamp.map_epoch;
+        let view = only(fetched)?.view.filter(|view| known == 0 || view.data_revision != known);
+        Ok((view.map(|view| *view), map_epoch))
+    }
+
+    /// Whether nobody else changes a file now, of which the view with this number is known.
+    pub fn is_view_leased(&self, inode: InodeId, data_revision: u64) -> bool {
+        self.cache.borrow().data_revision(os::boottime(), inode) == Some(data_revision)
+    }
+
+    /// Whether leases count that end by the clock: metadata servers may be told to grant none.
+    pub fn trusts_clocks(&self) -> bool {
+        self.cache.borrow().has_leased()
+    }
+
+    /// Equal numbers before and after something was read from a file mean that it is still current.
+    pub(crate) fn tenure(&self, inode: InodeId) -> Option<u64> {
+        self.cache.borrow().tenure(os::boottime(), inode)
+    }
+
+    /// Takes a lease that tells when the pages which the kernel is about to fill become stale.
+    pub(crate) async fn lease_pages(&self, inode: InodeId, known: u64) -> Result<(), MetaFailure> {
+        while !self.cache.borrow_mut().use_pages(inode) {
+            let progress = self.progress.notified();
+            if !self.cache.borrow().is_confirmed() {
+                progress.await;
+                continue;
+            }
+            let attachment = self.attachments();
+            self.fetch(inode, Fetch::View { inode, known, pages: true }).await?;
+            // If the lease is recalled already, that drops these pages too.
+            if self.attachments() == attachment && self.attachment.borrow().is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Nobody has the file open.
+    pub(crate) fn forget_pages(&self, inode: InodeId) {
+        self.cache.borrow_mut().forget_pages(inode);
+    }
+
+    /// The names of an inode's extended attributes.
+    pub(crate) async fn list_xattrs(&self, inode: InodeId) -> Result<Vec<Vec<u8>>, MetaFailure> {
+        if self.lacks_xattrs(inode) {
+            return Ok(Vec::new());
+        }
+        match self.read(ReadOp::Listxattr(inode)).await? {
+            MetaReply::Names(names) => Ok(names),
+            _ => Err(MetaFailure::Unexpected("a listxattr")),
+        }
+    }
+
+    /// Whether a lease says that the inode has no extended attributes.
+    pub(crate) fn lacks_xattrs(&self, inode: InodeId) -> bool {
+        self.cache.borrow().lacks_xattrs(os::boottime(), inode)
+    }
+
+    /// Opens a handle; its number must never have been used in this session.
+    pub async fn open_file(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
+        match self.open_cached(inode, handle) {
+            Some(view) => Ok(view),
+            None => self.open_at_leader(inode, handle).await,
+        }
+    }
+
+    pub(super) async fn open_at_leader(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
+        self.state.borrow_mut().handles.insert(handle, inode);
+        let opened = self.fetch(inode, Fetch::Open { inode, handle }).await.and_then(only);
+        match opened.and_then(|item| item.view.ok_or(MetaFailure::Unexpected("an open"))) {
+            Ok(view) => {
+                // Again: a session lost meanwhile took its handles with it, and this one is of the next.
+                self.state.borrow_mut().handles.insert(handle, inode);
+                Ok(*view)
+            }
+            Err(failure) => {
+                self.state.borrow_mut().handles.remove(&handle);
+                Err(failure)
+            }
+        }
+    }
+
+    /// As [`open_file`](Self::open_file) for a reader, which may be about to read the file's siblings too.
+    pub(crate) async fn open_to_read(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
+        let place = self.cache.borrow().place(inode);
+        let Some((parent, cookie)) = place else { return self.open_file(inode, handle).await };
+        if let Some(view) = self.open_cached(inode, handle) {
+            self.prefetch.borrow_mut().hit(parent, Wanted::Views);
+            return Ok(view);
+        }
+        self.note_found(parent, Wanted::Views, cookie.saturating_sub(1));
+        self.prefetch(parent, Wanted::Views).await;
+        self.open_file(inode, handle).await
+    }
+
+    fn open_cached(&self, inode: InodeId, handle: u64) -> Option<FileView> {
+        // An attachment on its way would not name the handle.
+        let view =
+            self.is_reachable().then(|| self.cache.borrow_mut().open(os::boottime(), inode, handle))??;
+        self.state.borrow_mut().handles.insert(handle, inode);
+        Some(view)
+    }
+}
