@@ -22,6 +22,8 @@ pub(crate) const TESTS: &[Row] = &[
     ("scenarios::closes_appends_and_attributes_behave_as_on_a_disk", (120, 120), calls),
     ("scenarios::timeouts_and_kills_leave_nobody_waiting", (120, 120), waits),
     ("scenarios::an_old_kernel_runs_databases_and_keeps_submounts", (120, 120), old_kernel),
+    ("scenarios::the_kernel_caches_and_sees_every_change", (120, 120), caching),
+    ("scenarios::a_silent_mount_delays_writers_until_its_horizon", (120, 120), horizons),
 ];
 
 const TIMEOUT_SECONDS: &str = "3";
@@ -102,6 +104,25 @@ fn old_kernel(scene: &Scene) -> anyhow::Result<()> {
     stage.play("kernel", "a_timeout_leaves_mounts_below_the_name", &[&stage.servers(Server::metadata)?])
 }
 
+fn caching(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("caching", "cached_names_and_attributes_follow_every_change", &[])?;
+    stage.play("caching", "a_file_opened_under_a_lease_survives_its_removal", &[])?;
+    stage.play("caching", "mappings_and_sendfile_see_another_mounts_write", &[])?;
+    stage.play("caching", "two_mounts_remove_each_others_cached_names", &[])?;
+    stage.play("caching", "a_change_after_a_failover_recalls_what_was_cached", &[&stage.leader()?])?;
+    let uncached = mount(scene, &stage.cluster, "c", Some("nokernel_cache"))?;
+    let stage = Stage { mounts: [uncached, stage.mounts[1].clone()], ..stage };
+    stage.play("caching", "without_the_kernel_cache_every_stat_reaches_the_mount", &[&stage.first_mount()?])
+}
+
+fn horizons(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("caching", "a_warm_tree_is_read_without_the_servers", &[&stage.servers(Server::metadata)?])?;
+    stage.play("caching", "a_frozen_reader_delays_a_writer_once", &[&stage.first_mount()?])?;
+    stage.play("caching", "a_killed_reader_delays_a_writer_once", &[&stage.first_mount()?])
+}
+
 /// A cluster with two mounts.
 struct Stage {
     cluster: TestCluster,
@@ -131,6 +152,11 @@ impl Stage {
     /// Its pid.
     fn first_mount(&self) -> anyhow::Result<String> {
         self.pid(&Target::Mount(self.mounts[0].clone()))
+    }
+
+    /// The pid of the metadata leader.
+    fn leader(&self) -> anyhow::Result<String> {
+        self.pid(&Target::Server(self.cluster.leader(Duration::from_secs(30) * PATIENCE)?))
     }
 
     /// The pids of the three servers of one kind, separated by commas.

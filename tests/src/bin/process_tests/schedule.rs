@@ -13,6 +13,7 @@ const ALONE: &[&str] = &[
     "locks::a_dead_mount",
     "locks::a_killed_",
     "locks::a_lock_file",
+    "scenarios::a_silent_mount",
     "scenarios::timeouts_and_kills",
     // They use what the whole machine shares: loop devices, named network namespaces, the disk's free space.
     "coherence::the_next_call",
