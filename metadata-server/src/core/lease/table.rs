@@ -15,6 +15,13 @@ struct Lease {
     number: u64,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    number: u64,
+    /// The holder's when the recall was sent.
+    horizon: u64,
+}
+
 #[derive(Debug, Default)]
 struct Holder {
     inodes: BTreeSet<InodeId>,
@@ -32,8 +39,8 @@ pub(super) struct Table {
     holders: BTreeMap<SessionId, Holder>,
     /// Holders whose leases are not in the table: they may have any until their horizon.
     unknown: BTreeSet<SessionId>,
-    /// Unacknowledged recalls of a group of parts, with the holder's horizon when each was sent.
-    recalls: BTreeMap<(InodeId, SessionId, Parts), u64>,
+    /// Unacknowledged recalls of a group of parts.
+    recalls: BTreeMap<(InodeId, SessionId, Parts), Pending>,
     /// When a recall, or the wait for an unknown holder, is over. Entries may outlive their reason.
     deadlines: BTreeSet<(u64, InodeId)>,
 }
@@ -159,7 +166,7 @@ impl Table {
             self.recalls.entry((inode, session, group)).or_insert_with(|| {
                 // A holder without pages would drop them for nothing.
                 recalled = recalled | (group - Parts::PAGES.only_if(!held.has(Parts::PAGES)));
-                holder.horizon
+                Pending { number: holder.number + 1, horizon: holder.horizon }
             });
         }
         (recalled != Parts::NONE).then(|| {
@@ -179,20 +186,24 @@ impl Table {
         asking: Option<SessionId>,
     ) -> Option<SessionId> {
         let range = (inode, SessionId(0), Parts::NONE)..=(inode, SessionId(u64::MAX), Parts::ALL);
-        let recalls =
-            self.recalls.range(range).filter(|((.., group), horizon)| now < **horizon && group.has(parts));
+        let recalls = self
+            .recalls
+            .range(range)
+            .filter(|((.., group), recall)| now < recall.horizon && group.has(parts));
         recalls.map(|((_, session, _), _)| *session).find(|session| Some(*session) != asking)
     }
 
     /// The session gave up parts of a lease. Returns the groups of parts whose recall that completes.
     pub(super) fn release(&mut self, session: SessionId, released: Recall) -> Parts {
         let Recall { inode, parts, number, .. } = released;
-        // A newer grant is on its way to the session.
-        let Some(lease) = self.leases.get_mut(&(inode, session)).filter(|lease| lease.number <= number)
-        else {
-            return Parts::NONE;
-        };
-        lease.parts = lease.parts - parts;
+        let Some(lease) = self.leases.get_mut(&(inode, session)) else { return Parts::NONE };
+        for group in GROUPS {
+            // Otherwise a newer grant is on its way to the session. None includes a group that is being recalled.
+            let recall = self.recalls.get(&(inode, session, group));
+            if lease.number <= number || recall.is_some_and(|recall| recall.number <= number) {
+                lease.parts = lease.parts - (parts & group);
+            }
+        }
         let left = lease.parts;
         if left == Parts::NONE {
             self.leases.remove(&(inode, session));
@@ -261,6 +272,18 @@ mod tests {
         assert_eq!(table.holders(FILE, BOTH, None), [ONE]);
         table.release(ONE, Recall::new(FILE, BOTH, second));
         assert_eq!((table.holders(FILE, BOTH, None), table.count(ONE)), (vec![], 0));
+    }
+
+    #[test]
+    fn a_grant_of_other_parts_does_not_void_the_answer_to_a_recall() {
+        let mut table = table();
+        let (_, granted) = grant(&mut table, FILE, Parts::BODY);
+        grant(&mut table, FILE, Parts::BODY);
+        let recall = table.recall(FILE, ONE, Parts::CONTENTS).expect("it is new");
+        assert_eq!(grant(&mut table, FILE, BOTH).0, Parts::NAME);
+        assert_eq!(table.release(ONE, Recall::new(FILE, BOTH, granted)), Parts::NONE, "it predates a grant");
+        assert_eq!(table.release(ONE, recall), Parts::CONTENTS);
+        assert_eq!(table.held(FILE, ONE), Parts::NAME);
     }
 
     #[test]
