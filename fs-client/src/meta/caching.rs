@@ -223,7 +223,8 @@ impl MetaClient {
     }
 }
 
-/// Trims the cache, and expires the kernel's after a suspension, during which its timeouts stood still.
+/// Trims the cache, drops pages at the horizon, and expires the kernel's caches after a suspension, during which its
+/// timeouts stood still.
 pub(super) async fn maintain(client: Rc<MetaClient>) {
     let (mut checked, mut suspended) = (os::boottime(), os::suspended());
     while !client.closing.get() {
@@ -232,6 +233,8 @@ pub(super) async fn maintain(client: Rc<MetaClient>) {
         let stale = client.cache.borrow_mut().delay(checked, total - suspended, None);
         (checked, suspended) = (now, total);
         client.drop_stale(stale);
+        let lapsed = client.cache.borrow_mut().lapse_pages(now);
+        client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
         client.send_releases();
     }

@@ -1,6 +1,6 @@
 //! How leases end: by recall, by eviction, or with an attachment.
 
-use super::entry::NameLease;
+use super::entry::{Entry, NameLease};
 use super::serve::CONSUMED_WITHIN;
 use super::{Cache, Name, Series};
 use protocol::InodeId;
@@ -213,6 +213,17 @@ impl Cache {
         self.withdrawn.clear();
         self.bytes = 0;
         stale
+    }
+
+    /// Pages have no timeout in the kernel, so they have to be dropped when the horizon passes.
+    pub(crate) fn lapse_pages(&mut self, now: Duration) -> Stale {
+        if now < self.horizon {
+            return Stale::default();
+        }
+        let lapse = |(inode, entry): (&InodeId, &mut Box<Entry>)| {
+            std::mem::take(&mut entry.has_pages).then_some(*inode)
+        };
+        Stale { pages: self.entries.iter_mut().filter_map(lapse).collect(), ..Stale::default() }
     }
 
     /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.
