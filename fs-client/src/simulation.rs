@@ -119,5 +119,6 @@ pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, o
     let interrupt = fs.waiting.register(header, &operation, opcode, tokio::time::Instant::now().into_std());
     let reply = fs.clone().handle(header, operation, interrupt).await;
     fs.waiting.finish(header.unique);
+    fs.replied();
     reply
 }

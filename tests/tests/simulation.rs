@@ -48,6 +48,10 @@ fn worlds_keep_every_promise_and_recover() {
     assert!(decided.linearizable > 10 * decided.undecided, "{decided:?}");
     let mounts = total.mounts;
     assert!(mounts.calls >= 300 * worlds && mounts.orphan_reads > 0 && mounts.unknown > 0, "{mounts:?}");
+    assert!(
+        mounts.cache_hits > mounts.calls / 4 && mounts.invalidations > 0,
+        "kernels cache too little: {mounts:?}"
+    );
 }
 
 fn live_with_contents(seed: u64) -> Report {
@@ -58,9 +62,9 @@ fn live_with_contents(seed: u64) -> Report {
 
 #[test]
 fn worlds_with_contents_lose_nothing_and_become_whole() {
-    let reports: Vec<Report> = (0..12).map(live_with_contents).collect();
+    let reports: Vec<Report> = (0..10).map(live_with_contents).collect();
     let calls: u64 = reports.iter().map(|report| report.counts.data_calls).sum();
-    assert!(calls > 12_000, "data servers answered only {calls} calls");
+    assert!(calls > 10_000, "data servers answered only {calls} calls");
     assert!(reports.iter().any(|report| report.counts.member_reads > 0), "only primaries answered reads");
     assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
 }

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::history::History;
+use super::history::{History, Object};
 use super::invariant::Invariant;
 use super::workloads::{Phase, Tree};
 use crate::simulation::rng::Rng;
@@ -53,6 +53,8 @@ pub(super) struct Env {
     /// The files of this round.
     pub(super) tree: Cell<Option<Tree>>,
     pub(super) history: RefCell<History>,
+    /// The objects of the changes that have returned in this step.
+    pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,
     pub(super) failure: RefCell<Option<String>>,
     /// `None` if nobody reads the trace.
@@ -73,6 +75,7 @@ impl Env {
             trusts_only_syncs: Cell::new(false),
             tree: Cell::new(None),
             history: RefCell::default(),
+            changed: RefCell::default(),
             counts: RefCell::default(),
             failure: RefCell::default(),
             lines: is_traced.then(RefCell::default),

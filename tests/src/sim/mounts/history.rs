@@ -15,7 +15,8 @@ const STEPS_MAX: usize = 100_000;
 /// What has a history of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Object {
-    Names,
+    /// Of one group.
+    Names(usize),
     File(usize),
     /// Only its mtime is followed.
     Directory(usize),

@@ -19,9 +19,6 @@ use super::workloads::{files, locks, names};
 /// The daemon's timers fire at most so late: with requests in flight, and without.
 const TICK_MS: [u64; 2] = [10, 50];
 
-/// The client does not refresh mapped pages yet.
-const MAPPINGS_ARE_COHERENT: bool = false;
-
 /// From the start of a mount until it is killed.
 struct Mounted {
     kernel: Rc<Kernel>,
@@ -91,9 +88,7 @@ impl Host {
             self.spawn(files::run);
         }
         self.spawn(names::keep_open);
-        if MAPPINGS_ARE_COHERENT {
-            self.spawn(files::map);
-        }
+        self.spawn(files::map);
         self.spawn(locks::run);
         if self.env.has_contents {
             self.spawn(|process| durability::run(process, self.owned.clone()));

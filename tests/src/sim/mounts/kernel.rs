@@ -198,7 +198,11 @@ impl Kernel {
         self.in_flight.set(self.in_flight.get() + 1);
         let reply = receiver.await.unwrap_or(Reply::Error(Errno(libc::ENOTCONN)));
         self.in_flight.set(self.in_flight.get() - 1);
-        let delay = self.scheduling_delay();
+        // Most of all where it hurts: when a recall could overtake a timeout.
+        let has_timeout =
+            matches!(&reply, Reply::Entry(entry) if !entry.entry_valid.max(entry.attr_valid).is_zero());
+        let is_late = has_timeout && self.env.is_chaos.get() && self.env.chance(700);
+        let delay = if is_late { CONSUMPTION_MS_MAX } else { self.scheduling_delay() };
         self.env
             .log(|| format!("kernel {} #{unique} is consumed in {delay} ms: {}", self.mount, brief(&reply)));
         self.executor.sleep(delay).await;

@@ -195,7 +195,14 @@ impl World {
         }
         env.failure.take().map_or(Ok(()), Err)?;
         promise.map_or(Ok(()), |(session, until)| self.oracle.confirmed(session, until))?;
-        endpoint.map_or(Ok(()), |endpoint| self.send_outbound(&endpoint))
+        endpoint.map_or(Ok(()), |endpoint| self.send_outbound(&endpoint))?;
+        for object in env.changed.take() {
+            for other in self.mount_ids().into_iter().filter(|other| *other != id) {
+                self.host(other).spawn(|process| workloads::follow(process, object));
+                self.step_mount(other)?;
+            }
+        }
+        Ok(())
     }
 
     // ---- faults ---------------------------------------------------------------------------------------------------
@@ -208,12 +215,16 @@ impl World {
             return;
         }
         let what = match self.rng.below(100) {
-            0..35 => {
+            0..30 => {
                 self.host(id).freeze(until);
                 "is frozen"
             }
-            35..45 => {
+            30..45 => {
                 self.host(id).suspend(until);
+                if self.rng.chance(700) {
+                    // Its network takes a while to come back.
+                    self.cut_off_mount(id, until + 3_000);
+                }
                 "is suspended"
             }
             45..60 => {

@@ -15,7 +15,7 @@ use super::workloads::{Phase, Tree};
 /// After a suspension the kernel's names may be stale for so long.
 const SUSPENSION_MS: u64 = 3_100;
 /// A daemon that runs invalidates attributes and pages within this time.
-const SOON_MS: u64 = 700;
+pub(super) const SOON_MS: u64 = 700;
 
 /// A time in which something did not run: its start as a stamp, and its end in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -254,6 +254,7 @@ impl Syscall<'_> {
         status.completed.set(status.completed.get() + 1);
         if let Some(op) = self.attempt.take() {
             self.record(op, self.invoked, false);
+            env.changed.borrow_mut().push(self.object);
             for (object, seen) in self.mtimes.take() {
                 env.history.borrow_mut().outdate_mtime(object, seen, env.stamp());
             }

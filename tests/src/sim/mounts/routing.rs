@@ -136,7 +136,13 @@ impl World {
     fn arrival(&mut self, connection: u64, stream: Stream) -> Option<u64> {
         let was_lost = self.network.connections.get(&connection)?.is_lost;
         // A packet is lost and sent again: its stream falls behind the others.
-        let stall = if self.is_chaos && self.rng.chance(20) { self.rng.below(400) } else { 0 };
+        let is_push = matches!(stream, Stream::Pushes);
+        let longest = if is_push && self.rng.chance(300) { 6_000 } else { 400 };
+        let stall = if self.is_chaos && self.rng.chance(if is_push { 60 } else { 20 }) {
+            self.rng.below(longest)
+        } else {
+            0
+        };
         let at = self.network.arrival(connection, stream, self.time + stall, &mut self.rng);
         if at.is_none() && !was_lost {
             self.break_connection(connection);
@@ -224,7 +230,10 @@ impl World {
         }
         let asked = decode_header(&request.header)
             .map_err(|error| format!("a mount's request does not decode: {error}"))?;
-        let strays = self.is_chaos && self.rng.chance(10);
+        // Most of all where it hurts: when the session may be about to end.
+        let is_cut_off =
+            self.leader().is_some_and(|leader| !self.network.reaches(link.endpoint.mount, leader));
+        let strays = self.is_chaos && self.rng.chance(if is_cut_off { 500 } else { 5 });
         let after = if strays { self.rng.below(STRAY_MS_MAX) } else { self.delay() };
         for (pg, part) in by_group(asked)? {
             let routes = &mut self.mounts.routes;

@@ -21,6 +21,13 @@ pub(super) struct Path {
     pub(super) name: String,
 }
 
+/// A dentry's inode, and which of their timeouts have not ended.
+pub(super) struct Cached {
+    pub(super) stat: Stat,
+    pub(super) has_name: bool,
+    pub(super) has_attributes: bool,
+}
+
 /// An open file.
 pub(super) struct File {
     dentry: Rc<Dentry>,
@@ -153,6 +160,21 @@ impl Kernel {
     async fn resolve(&self, caller: Caller, path: &Path, distrust: bool) -> Result<Rc<Dentry>, Errno> {
         let directory = self.directory(caller, &path.directory, distrust).await?;
         self.lookup(caller, &directory.inode, &path.name, distrust).await
+    }
+
+    /// What the kernel has of a name in a directory of the root, or of that directory, without asking the daemon.
+    pub(super) fn peek(&self, directory: &str, name: Option<&str>) -> Option<Cached> {
+        let mut dentry = self.root.children.borrow().get(directory).cloned()?;
+        if let Some(name) = name {
+            let child = dentry.inode.children.borrow().get(name).cloned()?;
+            dentry = child;
+        }
+        let now = self.clock.monotonic();
+        Some(Cached {
+            stat: dentry.inode.stat.get(),
+            has_name: now < dentry.expires.get(),
+            has_attributes: now < dentry.inode.expires.get(),
+        })
     }
 
     // ---- attributes -----------------------------------------------------------------------------------------------
@@ -298,9 +320,13 @@ impl Kernel {
     }
 
     pub(super) async fn unlink(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
-        let parent = &self.directory(caller, &path.directory, false).await?.inode;
+        retrying(async |distrust| self.try_unlink(caller, path, distrust).await).await
+    }
+
+    async fn try_unlink(&self, caller: Caller, path: &Path, distrust: bool) -> Result<(), Errno> {
+        let parent = &self.directory(caller, &path.directory, distrust).await?.inode;
         let _lock = parent.lock.write().await;
-        let dentry = self.lookup_locked(caller, parent, &path.name, false).await?;
+        let dentry = self.lookup_locked(caller, parent, &path.name, distrust).await?;
         let _victim = dentry.inode.lock.write().await;
         self.request(caller, parent.node, Operation::Unlink { name: path.name.clone().into() }).await?;
         parent.children.borrow_mut().remove(&path.name);
@@ -318,12 +344,22 @@ impl Kernel {
 
     /// If the kernel finds one file under both names, it does nothing and returns that.
     pub(super) async fn rename(&self, caller: Caller, from: &Path, to: &Path) -> Result<Option<Stat>, Errno> {
-        let old = &self.directory(caller, &from.directory, false).await?.inode;
-        let new = &self.directory(caller, &to.directory, false).await?.inode;
+        retrying(async |distrust| self.try_rename(caller, from, to, distrust).await).await
+    }
+
+    async fn try_rename(
+        &self,
+        caller: Caller,
+        from: &Path,
+        to: &Path,
+        distrust: bool,
+    ) -> Result<Option<Stat>, Errno> {
+        let old = &self.directory(caller, &from.directory, distrust).await?.inode;
+        let new = &self.directory(caller, &to.directory, distrust).await?.inode;
         let (first, second) = if old.node <= new.node { (old, new) } else { (new, old) };
         let _first = first.lock.write().await;
         let _second = if Rc::ptr_eq(old, new) { None } else { Some(second.lock.write().await) };
-        let source = self.lookup_locked(caller, old, &from.name, false).await?;
+        let source = self.lookup_locked(caller, old, &from.name, distrust).await?;
         let target = self.lookup_target(caller, new, &to.name).await?;
         if target.as_ref().is_some_and(|target| Rc::ptr_eq(&target.inode, &source.inode)) {
             return Ok(Some(source.inode.stat.get()));

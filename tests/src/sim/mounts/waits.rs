@@ -6,8 +6,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use protocol::Errno;
 
+use super::env::STAMPS;
 use super::invariant::Invariant;
-use super::process::Process;
+use super::process::{Process, SOON_MS};
 use super::workloads::{Phase, Tree};
 use crate::sim::world::World;
 
@@ -20,6 +21,8 @@ const RECALL_MS_MAX: u64 = 500;
 const DEAD_READER_MS_MAX: u64 = 4_000;
 /// Round trips and disk syncs that a bound allows for on top.
 const ROUND_TRIPS: u64 = 20;
+
+const CHANGED: &[u8] = b"changed";
 
 /// What happens to a mount that has only read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +66,9 @@ impl World {
         // What was changed a moment ago may not be leased.
         self.run_until(self.time + 1_500)?;
         self.run_program(reader, async move |process| read(process, tree).await)?;
+        let (is_open, changed_at) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(None)));
+        self.host(reader).spawn(|process| keep_open(process, tree, is_open.clone(), changed_at.clone()));
+        self.wait_for_mounts("a probe does not open its file", |_| is_open.get())?;
         let fate = self.rng.pick(&[Reader::Runs, Reader::Frozen, Reader::Killed, Reader::CutOff]);
         self.log(|| format!("mount {reader} has read, and now: {fate:?}"));
         let until = self.time + 2 * DEAD_READER_MS_MAX;
@@ -73,6 +79,7 @@ impl World {
             Reader::CutOff => self.cut_off_mount(reader, until),
         }
         let took = self.run_program(writer, async move |process| change(process, tree).await)?;
+        changed_at.set(Some(self.time));
         let bound = if fate == Reader::Runs { RECALL_MS_MAX } else { DEAD_READER_MS_MAX };
         Ok((took, bound, format!("changing what mount {reader} ({fate:?}) had read")))
     }
@@ -98,8 +105,9 @@ impl World {
 
 async fn create(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
     let file = kernel.create(*caller, &tree.fixed("probe"), 0o644).await?;
+    let written = kernel.write(*caller, &file, Some(0), Bytes::from_static(b"created")).await;
     kernel.close(*caller, file).await;
-    Ok(())
+    written
 }
 
 async fn read(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
@@ -109,9 +117,30 @@ async fn read(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<()
     read.map(drop)
 }
 
+/// Opens and maps the file, under its lease if the mount has one, and reads it when it has been changed and unlinked.
+async fn keep_open(process: Process, tree: Tree, is_open: Rc<Cell<bool>>, changed_at: Rc<Cell<Option<u64>>>) {
+    let (Process { env, kernel, caller, status }, _active) = (&process, process.activate());
+    let losses = status.losses();
+    let Ok(file) = kernel.open(*caller, &tree.fixed("probe"), libc::O_RDONLY).await else {
+        return is_open.set(true);
+    };
+    let mapped = kernel.page(*caller, &file, 0).await;
+    is_open.set(true);
+    while changed_at.get().is_none_or(|at| status.pages_since(env) <= at * STAMPS) {
+        process.sleep(SOON_MS / 4).await;
+    }
+    match mapped.and(kernel.page(*caller, &file, 0).await) {
+        _ if status.losses() > losses => {}
+        Ok(page) if page.starts_with(CHANGED) => {}
+        Ok(_) => process.fail(Invariant::PagesBecomeFresh, "a probe's mapping does not show a write"),
+        Err(errno) => process.fail(Invariant::OpenFilesSurvive, &format!("{errno:?} in a probe")),
+    }
+    kernel.close(*caller, file).await;
+}
+
 async fn change(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
     let file = kernel.open(*caller, &tree.fixed("probe"), libc::O_RDWR).await?;
-    let written = kernel.write(*caller, &file, Some(0), Bytes::from_static(b"changed")).await;
+    let written = kernel.write(*caller, &file, Some(0), Bytes::from_static(CHANGED)).await;
     kernel.close(*caller, file).await;
     written?;
     kernel.unlink(*caller, &tree.fixed("probe")).await

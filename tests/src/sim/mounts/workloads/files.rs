@@ -48,16 +48,38 @@ pub(in crate::sim::mounts) async fn run(process: Process) {
 /// Reads the files through the page cache. A mount has one such process.
 pub(in crate::sim::mounts) async fn map(process: Process) {
     loop {
-        let (tree, _active) = process.start_work().await;
+        let (tree, active) = process.start_work().await;
         let Some(shared) = Shared::open(&process, tree, libc::O_RDONLY).await else { continue };
-        while process.is_wanted() && !process.env.chance(50) && shared.read_page().await {
+        let sends_file = process.env.chance(300);
+        while process.is_wanted() && !process.env.chance(40) && shared.read_page(sends_file).await {
             process.sleep(process.env.below(600)).await;
         }
         process.kernel.close(process.caller, shared.file).await;
         // A mapping keeps writers from their leases.
-        drop(_active);
+        drop(active);
         process.sleep(process.env.below(20_000)).await;
     }
+}
+
+/// See [`super::follow`].
+pub(super) async fn follow(process: &Process, tree: Tree, index: usize, asks: bool) {
+    let (call, path) = (process.begin(Object::File(index), "stat"), tree.file(index));
+    match process.kernel.peek(&path.directory, Some(&path.name)).filter(|cached| cached.has_attributes) {
+        Some(cached) => saw_stat(&call, index, cached.stat),
+        // Rarely, or no writer would keep an exclusive lease.
+        None if asks && process.env.chance(300) => {
+            let result =
+                process.kernel.stat(process.caller, &path).await.map(|stat| saw_stat(&call, index, stat));
+            call.finish(result);
+        }
+        None => {}
+    }
+}
+
+fn saw_stat(call: &Syscall<'_>, index: usize, Stat { size, mode, mtime, .. }: Stat) {
+    let size = if size.is_multiple_of(WORD) { size / WORD } else { u64::MAX };
+    call.saw(Op::Stat { size, mode }, call.attributes_since);
+    call.saw_mtime(Object::File(index), mtime, call.attributes_since);
 }
 
 impl<'a> Shared<'a> {
@@ -77,22 +99,35 @@ impl<'a> Shared<'a> {
         call
     }
 
-    /// Makes one call, or a burst of appends; returns whether the descriptor is still of use.
+    /// Makes one call, or a few of a kind without a pause; returns whether the descriptor is still of use.
     async fn step(&self) -> bool {
+        let env = &self.process.env;
+        let (is_change, kind) = (self.process.wants_change(), env.below(100));
+        let is_io = kind < if is_change { 66 } else { 40 };
+        for _ in 0..if is_io { env.pick(&[1, 1, 2, 5]) } else { 1 } {
+            if !self.call(is_change, kind).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn call(&self, is_change: bool, kind: u64) -> bool {
         let (env, first) = (&self.process.env, FIRST_WORDS[self.index]);
-        match (self.process.wants_change(), env.below(100)) {
-            (true, 0..45) => self.write(Some(first + env.below(WINDOW))).await,
-            (true, 45..60) => self.write(None).await,
-            (true, 60..66) => self.write(None).await && self.write(None).await && self.write(None).await,
+        match (is_change, kind) {
+            (true, 0..35) => self.write(Some(first + env.below(WINDOW))).await,
+            // Mostly across the boundary.
+            (true, 35..50) => self.write(Some(first + 3)).await,
+            (true, 50..66) => self.write(None).await,
             (true, 66..68) => self.truncate(0).await,
-            (true, 68..78) => self.truncate(first + env.below(WINDOW + 1)).await,
+            (true, 68..78) => self.truncate(first + env.pick(&[env.below(WINDOW), WINDOW + 2])).await,
             (true, 78..88) => self.chmod().await,
             (true, 88..93) => self.set_xattr().await,
             (true, _) => self.fsync().await,
             (false, 0..40) => self.read(first + env.pick(&[0, 0, 0, 4])).await,
             (false, 40..44) => self.read(0).await,
             (false, 44..50) => self.get_xattr().await,
-            (false, 50..54) => self.list().await,
+            (false, 50..58) => self.list().await,
             (false, _) => self.stat().await,
         }
     }
@@ -166,23 +201,17 @@ impl<'a> Shared<'a> {
             true => kernel.stat(*caller, &self.tree.file(self.index)).await,
             false => kernel.fstat(*caller, &self.file).await,
         };
-        let result = stat.map(|stat| self.saw_stat(&call, stat));
+        let result = stat.map(|stat| saw_stat(&call, self.index, stat));
         call.finish(result)
     }
 
-    fn saw_stat(&self, call: &Syscall<'_>, Stat { size, mode, mtime, .. }: Stat) {
-        let size = if size.is_multiple_of(WORD) { size / WORD } else { u64::MAX };
-        call.saw(Op::Stat { size, mode }, call.attributes_since);
-        call.saw_mtime(Object::File(self.index), mtime, call.attributes_since);
-    }
-
     /// Through a mapping, or by `sendfile` after `fstat`.
-    async fn read_page(&self) -> bool {
+    async fn read_page(&self, sends_file: bool) -> bool {
         let (Process { env, kernel, caller, status }, call) = (self.process, self.begin("a page fault"));
         let mut since = status.pages_since(env);
-        if env.chance(200) {
+        if sends_file {
             match kernel.fstat(*caller, &self.file).await {
-                Ok(stat) => self.saw_stat(&call, stat),
+                Ok(stat) => saw_stat(&call, self.index, stat),
                 Err(errno) => return call.finish(Err(errno)),
             }
             if call.attributes_since + 1 == call.invoked {

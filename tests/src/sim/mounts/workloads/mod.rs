@@ -35,6 +35,8 @@ pub(super) enum Phase {
 /// Where the words of each shared file begin: one file stays inline, one grows past the inline limit, and one is used on both
 /// sides of a chunk boundary.
 const FIRST_WORDS: [u64; 3] = [0, protocol::map::INLINE_LIMIT_DEFAULT as u64 / WORD - 4, CHUNK_WORDS - 4];
+/// With so many processes in calls, no further one starts: the mount is probably stuck.
+const ACTIVE_MAX: u32 = 16;
 const FIRST_MODE: u32 = 0o600;
 
 /// The directories and files of one round.
@@ -46,17 +48,24 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Directories 0 and 1 hold the changing names, and 2 the files that stay.
-    fn directory(self, index: usize) -> String {
-        format!("t{}-{index}", self.number)
-    }
-
     pub(super) fn fixed(self, name: &str) -> Path {
-        Path { directory: self.directory(2), name: name.to_owned() }
+        Path { directory: format!("t{}", self.number), name: name.to_owned() }
     }
 
     fn file(self, index: usize) -> Path {
         self.fixed(&format!("f{index}"))
+    }
+}
+
+/// Runs the moment a change has returned on another mount, when a stale cache is most likely to show. It takes all that the
+/// kernel would answer by itself, and sometimes asks the daemon too.
+pub(super) async fn follow(process: Process, object: Object) {
+    let (Some(tree), _active) = (process.env.tree.get(), process.activate()) else { return };
+    let asks = process.status.active.get() < ACTIVE_MAX && process.env.chance(300);
+    match object {
+        Object::Names(index) => names::follow(&process, tree, index, asks).await,
+        Object::File(index) => files::follow(&process, tree, index, asks).await,
+        Object::Directory(_) => {}
     }
 }
 
@@ -70,13 +79,11 @@ pub(super) async fn prepare(process: Process, with_chunks: bool) {
         };
         let losses = process.status.losses();
         match make(&process, tree).await {
-            Ok(()) => {
-                for (index, first) in FIRST_WORDS.into_iter().enumerate().take(tree.files) {
-                    for op in [Op::Truncate(first + 2), Op::Chmod(FIRST_MODE)] {
-                        let call = process.begin(Object::File(index), "creation");
-                        call.attempts(op);
-                        call.finish(Ok(()));
-                    }
+            Ok(changes) => {
+                for (object, op) in changes {
+                    let call = process.begin(object, "the preparation");
+                    call.attempts(op);
+                    call.finish(Ok(()));
                 }
                 return process.env.tree.set(Some(tree));
             }
@@ -86,10 +93,14 @@ pub(super) async fn prepare(process: Process, with_chunks: bool) {
     }
 }
 
-async fn make(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<(), Errno> {
-    for index in 0..3 {
-        kernel.mkdir(*caller, &tree.directory(index)).await?;
+/// Returns the changes that the histories begin with.
+async fn make(process: &Process, tree: Tree) -> Result<Vec<(Object, Op)>, Errno> {
+    let Process { kernel, caller, .. } = process;
+    let mut changes = names::make(process, tree).await?;
+    for (index, first) in FIRST_WORDS.into_iter().enumerate().take(tree.files) {
+        changes.extend([Op::Truncate(first + 2), Op::Chmod(FIRST_MODE)].map(|op| (Object::File(index), op)));
     }
+    kernel.mkdir(*caller, &tree.file(0).directory).await?;
     let files = (0..tree.files).map(|index| (tree.file(index), FIRST_WORDS[index] + 2));
     for (path, words) in files.chain([(tree.fixed(locks::NAME), 0)]) {
         let file = kernel.create(*caller, &path, FIRST_MODE).await?;
@@ -97,5 +108,5 @@ async fn make(Process { kernel, caller, .. }: &Process, tree: Tree) -> Result<()
         kernel.close(*caller, file).await;
         truncated?;
     }
-    Ok(())
+    Ok(changes)
 }

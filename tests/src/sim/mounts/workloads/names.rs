@@ -1,4 +1,7 @@
 //! Processes that share a few names in two directories.
+//!
+//! A mount stops giving name timeouts in a directory where a name was recalled, so the processes move on to another group of
+//! names every few seconds.
 
 use std::cell::Cell;
 
@@ -12,12 +15,52 @@ use crate::sim::mounts::models::{NAMES, Op, Tag};
 use crate::sim::mounts::process::{Process, Syscall};
 use crate::sim::mounts::syscalls::Path;
 
-fn directory_of(name: usize) -> usize {
-    name % 2
+const GROUPS: usize = 8;
+const GROUP_MS: u64 = 8_000;
+
+/// [`NAMES`] names, which alternate between two directories.
+#[derive(Clone, Copy)]
+struct Group {
+    tree: Tree,
+    index: usize,
 }
 
-fn path(tree: Tree, name: usize) -> Path {
-    Path { directory: tree.directory(directory_of(name)), name: format!("n{name}") }
+impl Group {
+    fn current(process: &Process, tree: Tree) -> Self {
+        Self { tree, index: (process.env.time.get() / GROUP_MS) as usize % GROUPS }
+    }
+
+    fn names(self) -> Object {
+        Object::Names(self.index)
+    }
+
+    fn parent(self, name: usize) -> Object {
+        Object::Directory(2 * self.index + name % 2)
+    }
+
+    fn path(self, name: usize) -> Path {
+        Path {
+            directory: format!("t{}-{}-{}", self.tree.number, self.index, name % 2),
+            name: format!("n{name}"),
+        }
+    }
+}
+
+/// Makes the directories, with a file in each. Returns the changes that the histories begin with.
+pub(super) async fn make(process: &Process, tree: Tree) -> Result<Vec<(Object, Op)>, Errno> {
+    let mut changes = Vec::new();
+    for (group, name) in (0..2 * GROUPS).map(|index| (Group { tree, index: index / 2 }, index % 2)) {
+        let (path, caller) = (group.path(name), creator(process));
+        process.kernel.mkdir(caller, &path.directory).await?;
+        let file = process.kernel.create(caller, &path, 0o644).await?;
+        changes.push((group.names(), Op::Create(name, tag(process, file.last_stat()))));
+        process.kernel.close(caller, file).await;
+    }
+    Ok(changes)
+}
+
+fn creator(process: &Process) -> Caller {
+    Caller { gid: process.env.fresh_value() as Tag, ..process.caller }
 }
 
 fn any_name(process: &Process) -> usize {
@@ -33,17 +76,43 @@ fn tag(process: &Process, stat: Stat) -> Tag {
 pub(in crate::sim::mounts) async fn run(process: Process) {
     loop {
         let (tree, _active) = process.start_work().await;
+        let group = Group::current(&process, tree);
         let (name, other) = (any_name(&process), any_name(&process));
         match (process.wants_change(), process.env.below(100)) {
-            (true, 0..35) => create(&process, tree, name).await,
-            (true, 35..55) => unlink(&process, tree, name).await,
-            (true, 55..85) => rename(&process, tree, name, other).await,
-            (true, _) => link(&process, tree, name, other).await,
-            (false, 0..10) => list(&process, tree, directory_of(name)).await,
-            (false, 10..20) => stat_directory(&process, tree, directory_of(name)).await,
-            (false, 20..22) => process.kernel.shrink(),
-            (false, _) => stat(&process, tree, name).await,
+            (true, 0..35) => create(&process, group, name).await,
+            (true, 35..55) => unlink(&process, group, name).await,
+            (true, 55..85) => rename(&process, group, name, other).await,
+            (true, _) => link(&process, group, name, other).await,
+            (false, 0..10) => list(&process, group, name).await,
+            (false, 10..20) => stat_directory(&process, group, name).await,
+            (false, 20..30) => process.kernel.shrink(),
+            (false, _) => stat(&process, group, name).await,
         }
+    }
+}
+
+/// See [`super::follow`].
+pub(super) async fn follow(process: &Process, tree: Tree, index: usize, asks: bool) {
+    let group = Group { tree, index };
+    let call = process.begin(group.names(), "stat");
+    for name in 0..NAMES {
+        let path = group.path(name);
+        if let Some(cached) =
+            process.kernel.peek(&path.directory, Some(&path.name)).filter(|cached| cached.has_name)
+        {
+            call.saw(Op::Resolved(name, cached.stat.gid), call.names_since);
+            if cached.has_attributes {
+                call.saw(Op::LinkCount(cached.stat.gid, cached.stat.nlink), call.names_since);
+            }
+        }
+        if let Some(cached) =
+            process.kernel.peek(&path.directory, None).filter(|cached| cached.has_attributes)
+        {
+            call.saw_mtime(group.parent(name), cached.stat.mtime, call.attributes_since);
+        }
+    }
+    if asks {
+        stat(process, group, any_name(process)).await;
     }
 }
 
@@ -69,12 +138,12 @@ fn finish_on_free(call: Syscall<'_>, name: usize, result: Result<(), Errno>) {
     }
 }
 
-async fn create(process: &Process, tree: Tree, name: usize) {
-    let caller = Caller { gid: process.env.fresh_value() as Tag, ..process.caller };
-    let call = process.begin(Object::Names, "create");
+async fn create(process: &Process, group: Group, name: usize) {
+    let caller = creator(process);
+    let call = process.begin(group.names(), "create");
     call.attempts(Op::Create(name, caller.gid));
-    call.will_change_mtime(Object::Directory(directory_of(name)));
-    let created = process.kernel.create(caller, &path(tree, name), 0o644).await;
+    call.will_change_mtime(group.parent(name));
+    let created = process.kernel.create(caller, &group.path(name), 0o644).await;
     finish_on_free(call, name, created.as_ref().map(drop).map_err(|errno| *errno));
     if let Ok(file) = created {
         tag(process, file.last_stat());
@@ -82,18 +151,18 @@ async fn create(process: &Process, tree: Tree, name: usize) {
     }
 }
 
-async fn unlink(process: &Process, tree: Tree, name: usize) {
-    let call = process.begin(Object::Names, "unlink");
+async fn unlink(process: &Process, group: Group, name: usize) {
+    let call = process.begin(group.names(), "unlink");
     call.attempts(Op::Unlink(name));
-    call.will_change_mtime(Object::Directory(directory_of(name)));
-    let result = process.kernel.unlink(process.caller, &path(tree, name)).await;
+    call.will_change_mtime(group.parent(name));
+    let result = process.kernel.unlink(process.caller, &group.path(name)).await;
     finish_on_existing(call, name, result);
 }
 
-async fn rename(process: &Process, tree: Tree, from: usize, to: usize) {
-    let call = process.begin(Object::Names, "rename");
+async fn rename(process: &Process, group: Group, from: usize, to: usize) {
+    let call = process.begin(group.names(), "rename");
     call.attempts(Op::Rename(from, to));
-    let result = process.kernel.rename(process.caller, &path(tree, from), &path(tree, to)).await;
+    let result = process.kernel.rename(process.caller, &group.path(from), &group.path(to)).await;
     if let Ok(Some(stat)) = result {
         call.refused();
         [from, to]
@@ -104,9 +173,9 @@ async fn rename(process: &Process, tree: Tree, from: usize, to: usize) {
 }
 
 /// The kernel resolves the old name first, so that is a step of its own.
-async fn link(process: &Process, tree: Tree, from: usize, to: usize) {
-    let (call, source) = (process.begin(Object::Names, "link"), Cell::new(None));
-    call.will_change_mtime(Object::Directory(directory_of(to)));
+async fn link(process: &Process, group: Group, from: usize, to: usize) {
+    let (call, source) = (process.begin(group.names(), "link"), Cell::new(None));
+    call.will_change_mtime(group.parent(to));
     let resolved = |stat: Option<Stat>| {
         source.set(stat.map(|stat| tag(process, stat)));
         call.refused();
@@ -115,7 +184,7 @@ async fn link(process: &Process, tree: Tree, from: usize, to: usize) {
             call.attempts(Op::Link(to, tag));
         }
     };
-    let result = process.kernel.link(process.caller, &path(tree, from), &path(tree, to), resolved).await;
+    let result = process.kernel.link(process.caller, &group.path(from), &group.path(to), resolved).await;
     match (result, source.get()) {
         (Err(Errno::ENOENT | Errno::ESTALE), Some(tag)) => {
             call.refused();
@@ -127,9 +196,9 @@ async fn link(process: &Process, tree: Tree, from: usize, to: usize) {
     }
 }
 
-async fn stat(process: &Process, tree: Tree, name: usize) {
-    let call = process.begin(Object::Names, "stat");
-    let result = process.kernel.stat(process.caller, &path(tree, name)).await;
+async fn stat(process: &Process, group: Group, name: usize) {
+    let call = process.begin(group.names(), "stat");
+    let result = process.kernel.stat(process.caller, &group.path(name)).await;
     if let Ok(stat) = result {
         call.saw(Op::Resolved(name, tag(process, stat)), call.names_since);
         call.saw(Op::LinkCount(stat.gid, stat.nlink), call.names_since);
@@ -137,21 +206,21 @@ async fn stat(process: &Process, tree: Tree, name: usize) {
     finish_on_existing(call, name, result.map(drop));
 }
 
-async fn stat_directory(process: &Process, tree: Tree, index: usize) {
-    let call = process.begin(Object::Names, "stat of a directory");
-    let result = process.kernel.stat_directory(process.caller, &tree.directory(index)).await;
-    let result =
-        result.map(|stat| call.saw_mtime(Object::Directory(index), stat.mtime, call.attributes_since));
+async fn stat_directory(process: &Process, group: Group, sibling: usize) {
+    let call = process.begin(group.names(), "stat of a directory");
+    let result = process.kernel.stat_directory(process.caller, &group.path(sibling).directory).await;
+    let result = result.map(|stat| call.saw_mtime(group.parent(sibling), stat.mtime, call.attributes_since));
     call.finish(result);
 }
 
 /// A listing is not atomic: each name is an observation of its own.
-async fn list(process: &Process, tree: Tree, index: usize) {
-    let call = process.begin(Object::Names, "readdir");
-    let result = process.kernel.list(process.caller, &tree.directory(index), process.env.chance(600)).await;
+async fn list(process: &Process, group: Group, sibling: usize) {
+    let call = process.begin(group.names(), "readdir");
+    let result =
+        process.kernel.list(process.caller, &group.path(sibling).directory, process.env.chance(600)).await;
     if let Ok(entries) = &result {
-        for name in (0..NAMES).filter(|name| directory_of(*name) == index) {
-            let tag = match entries.iter().find(|(listed, _)| *listed == path(tree, name).name) {
+        for name in (0..NAMES).filter(|name| group.parent(*name) == group.parent(sibling)) {
+            let tag = match entries.iter().find(|(listed, _)| *listed == group.path(name).name) {
                 Some((_, inode)) => process.env.history.borrow().tags.get(inode).copied(),
                 None => Some(0),
             };
@@ -166,16 +235,17 @@ pub(in crate::sim::mounts) async fn keep_open(process: Process) {
     let Process { env, kernel, status, caller } = &process;
     loop {
         let (tree, _active) = process.start_work().await;
+        let group = Group::current(&process, tree);
         let (name, losses) = (any_name(&process), status.losses());
-        let call = process.begin(Object::Names, "open");
-        let opened = kernel.open(*caller, &path(tree, name), libc::O_RDONLY).await;
+        let call = process.begin(group.names(), "open");
+        let opened = kernel.open(*caller, &group.path(name), libc::O_RDONLY).await;
         if let Ok(file) = &opened {
             call.saw(Op::Resolved(name, tag(&process, file.last_stat())), call.names_since);
         }
         finish_on_existing(call, name, opened.as_ref().map(drop).map_err(|errno| *errno));
         let Ok(file) = opened else { continue };
         process.sleep(env.below(env.pick(&[100, 2_000, 8_000]))).await;
-        let call = process.begin(Object::Names, "fstat");
+        let call = process.begin(group.names(), "fstat");
         let read = kernel.pread(*caller, &file, 0, 8).await;
         match read.and(kernel.fstat(*caller, &file).await) {
             Ok(stat) => {
