@@ -84,7 +84,9 @@ impl ZabFs {
     ) -> Answer {
         let node = self.nodes.get(self.inode(id));
         self.begin_fill(&node).await;
-        self.meta.lease_pages(node.inode, node.view().map_or(0, |view| view.data_revision)).await?;
+        let (known, recalls) =
+            (node.view().map_or(0, |view| view.data_revision), node.cached_pages.recalls());
+        self.meta.lease_pages(node.inode, known, || node.cached_pages.recalls() != recalls).await?;
         // An invalidation that began during the wait does not cover the lease's end.
         self.note_fill(&node);
         let parts = self.read(id, handle, offset, size).await;

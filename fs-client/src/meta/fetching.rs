@@ -1,6 +1,7 @@
 //! Reads that the cache answers if it can, and that take leases otherwise.
 
 use super::{MetaClient, MetaFailure};
+use crate::backoff::Backoff;
 use crate::core::cache::Listed;
 use crate::core::prefetch::{Page, Wanted};
 use crate::os;
@@ -149,18 +150,33 @@ impl MetaClient {
         self.cache.borrow().tenure(os::boottime(), inode)
     }
 
-    /// Takes a lease that tells when the pages which the kernel is about to fill become stale.
-    pub(crate) async fn lease_pages(&self, inode: InodeId, known: u64) -> Result<(), MetaFailure> {
-        while !self.cache.borrow_mut().use_pages(inode) {
-            let progress = self.progress.notified();
+    /// Takes a lease that tells when the pages which the kernel is about to fill become stale. That is needless once
+    /// `is_dropped` says that an invalidation waits for them.
+    pub(crate) async fn lease_pages(
+        &self,
+        inode: InodeId,
+        known: u64,
+        is_dropped: impl Fn() -> bool,
+    ) -> Result<(), MetaFailure> {
+        let mut backoff = Backoff::short();
+        for attempt in 0.. {
+            if self.cache.borrow_mut().use_pages(inode) || is_dropped() {
+                break;
+            }
+            if attempt > 1 {
+                backoff.wait().await;
+            }
+            let (progress, attachment) = (self.progress.notified(), self.attachments());
             if !self.cache.borrow().is_confirmed() {
                 progress.await;
                 continue;
             }
-            let attachment = self.attachments();
-            self.fetch(inode, Fetch::View { inode, known, pages: true }).await?;
-            // If the lease is recalled already, that drops these pages too.
-            if self.attachments() == attachment && self.attachment.borrow().is_some() {
+            let granted = only(self.fetch(inode, Fetch::View { inode, known, pages: true }).await?)?.parts;
+            // A recall is on its way, or the session has as many leases as it can.
+            if !granted.has(Parts::PAGES)
+                && self.attachments() == attachment
+                && self.attachment.borrow().is_some()
+            {
                 break;
             }
         }

@@ -280,7 +280,9 @@ impl Cache {
         let tenure = self.tenures;
         let is_current = item.parts.has(Parts::BODY) && !self.series.is_overtaken(inode, stamp.number);
         self.edit(inode, |entry| match &mut entry.body {
-            Some(body) if is_current && entry.number <= stamp.number => body.tenure = tenure,
+            Some(body) if is_current && entry.number <= stamp.number && entry.recalls == 0 => {
+                body.tenure = tenure
+            }
             body => *body = None,
         });
         let is_newest = self.entries.get(&inode).is_none_or(|entry| entry.number <= stamp.number);

@@ -88,8 +88,9 @@ pub(crate) struct CachedPages {
     dropped: Cell<u64>,
     /// The session generation in which each running invalidation began.
     invalidations: RefCell<Vec<u64>>,
-    /// Invalidations after a recall that have not ended.
+    /// Invalidations after a recall: those that have not ended, and all.
     stale: Cell<u32>,
+    recalls: Cell<u64>,
     fresh: Notify,
 }
 
@@ -105,6 +106,12 @@ impl CachedPages {
 
     pub(super) fn begin_stale(&self) {
         self.stale.set(self.stale.get() + 1);
+        self.recalls.set(self.recalls.get() + 1);
+    }
+
+    /// If this changes during a READ, an invalidation waits for its pages.
+    pub(super) fn recalls(&self) -> u64 {
+        self.recalls.get()
     }
 
     pub(super) fn end_stale(&self) {
