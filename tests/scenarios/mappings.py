@@ -59,8 +59,13 @@ def another_mount_writes_and_truncates(a, b):
         view[1] = ord("m")
         there.write_bytes(b"new")
         os.truncate(there, size)
+        view.flush()
+        # The recall writes the dirty page back, before or after the new contents.
+        found = there.read_bytes()
+        expect(found[:3] in (b"new", b"nmw") and found[3:] == bytes(size - 3), True, f"after O_TRUNC: {found[:21]}")
+        view[2] = ord("m")
         view.close()
-        expect(there.read_bytes(), b"nmw" + bytes(size - 3), "after O_TRUNC")
+        expect(there.read_bytes(), found[:2] + b"m" + bytes(size - 3), "after the next store")
 
 
 def two_mounts_store_to_alternate_bytes(a, b):
