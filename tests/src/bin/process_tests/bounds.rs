@@ -1,4 +1,4 @@
-//! Full disks, and the embedded cluster of `zabfs dev`.
+//! Full disks, the memory of caches, and the embedded cluster of `zabfs dev`.
 
 use std::fs;
 use std::io::Write;
@@ -8,17 +8,21 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{Options, Settings, Signal, is_mounted, spawn_logged, wait_until};
+use cluster_tests::harness::{
+    MountCall, Options, Settings, Signal, Target, is_mounted, spawn_logged, wait_until,
+};
 use cluster_tests::programs::{self, zabfs_binary};
 use cluster_tests::workload::bytes;
 
 use crate::Row;
+use crate::maintenance::zabfs;
 use crate::programs::SHORT;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("bounds::full_data_servers_give_enospc_and_recover", (180, 180), full),
     ("bounds::dev_mounts_and_keeps_its_files", (60, 60), dev),
+    ("bounds::walks_stay_within_the_memory_of_mounts_and_leader", (180, 1800), walks),
 ];
 
 /// What each data server may hold.
@@ -53,6 +57,57 @@ fn full(scene: &Scene) -> anyhow::Result<()> {
     })?;
     ensure!(fs::read(mnt.join("again"))? == bytes(7, 20 << 20), "a file written after the full one went");
     Ok(())
+}
+
+/// One mount walks a large tree, then many do, each taking as many leases as it gets.
+fn walks(scene: &Scene) -> anyhow::Result<()> {
+    const LEADER_MIB: u64 = 256;
+    let (files, mount_mib, mounts) = scene.size((30_000, 64, 2), (300_000, 256, 50));
+    let cluster = scene.cluster_with(&Options { data: 0, ..Options::default() })?;
+    let fill = ["bench", "metadata", "--keep", "--rows", "fill", "--znodes", &files.to_string()];
+    zabfs(&cluster, &fill, Duration::from_secs(600))?.success()?;
+    let check = |target: &Target, limit_mib: u64| {
+        let status = fs::read_to_string(format!("/proc/{}/status", cluster.find(target)?.1.pid()))?;
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak memory")?;
+        let peak_mib = peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10;
+        println!("{target:?}: at most {peak_mib} MiB");
+        ensure!(peak_mib < limit_mib, "{target:?} took {peak_mib} MiB");
+        Ok(())
+    };
+    let mountpoints: Vec<_> =
+        (0..mounts).map(|number| scene.scratch(&format!("m{number}"))).collect::<Result<_, _>>()?;
+    for (number, mountpoint) in mountpoints.iter().enumerate() {
+        cluster.mount(&MountCall {
+            options: Some(format!("memory={mount_mib}")),
+            ..MountCall::at(mountpoint)
+        })?;
+        // The others stop at twice their share of the leader's leases.
+        let wanted = if number == 0 { files } else { files.min(40_000) };
+        let seen = stat_files(mountpoint, wanted)?;
+        ensure!(seen == wanted, "only {seen} of {wanted} files were found");
+        if number == 0 {
+            let status = fs::read_to_string(mountpoint.join(".zabfs/status"))?;
+            let cache =
+                status.lines().find(|line| line.contains("cache:")).context("no line on the cache")?;
+            println!("{cache}");
+            ensure!(!cache.contains("cache: 0 of"), "nothing is cached");
+            check(&Target::Mount(mountpoint.clone()), mount_mib)?;
+        }
+    }
+    check(&Target::Server(cluster.leader(Duration::from_secs(30))?), LEADER_MIB)
+}
+
+/// Calls `lstat` on up to `most` files below `directory`, and returns on how many.
+fn stat_files(directory: &Path, most: u64) -> std::io::Result<u64> {
+    let mut seen = 0;
+    for entry in fs::read_dir(directory)? {
+        if seen == most {
+            break;
+        }
+        let entry = entry?;
+        seen += if entry.metadata()?.is_dir() { stat_files(&entry.path(), most - seen)? } else { 1 };
+    }
+    Ok(seen)
 }
 
 /// Appends known pieces of 1 MiB until one fails; whole pieces only count.
