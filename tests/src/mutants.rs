@@ -1,9 +1,10 @@
 //! The known bugs that `scripts/mutants` brings back, and which suite has to notice each.
 //!
-//! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources has a row here or
-//! in `data` and every row a switch (a test compares).
+//! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources, or in a patch of
+//! `tests/mutants`, has a row here, in `data` or in `leases`, and every row a switch (a test compares).
 
 mod data;
+mod leases;
 
 /// Something that may notice a bug. Each is a bounded run with fixed seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +66,7 @@ const fn mutant(
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static Mutant> {
-    MUTANTS.iter().chain(data::MUTANTS)
+    MUTANTS.iter().chain(data::MUTANTS).chain(leases::MUTANTS)
 }
 
 /// Those of zab and of the metadata.
@@ -346,7 +347,7 @@ mod tests {
             let path = entry.path();
             if path.is_dir() {
                 switches(&path, found);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
+            } else if path.extension().is_some_and(|extension| extension == "rs" || extension == "patch") {
                 let text = std::fs::read_to_string(&path).expect("a source file");
                 let names = text.split("mutant!(\"").skip(1).filter_map(|rest| rest.split('"').next());
                 found.extend(names.map(str::to_owned));
@@ -358,12 +359,27 @@ mod tests {
     fn every_switch_has_a_row_and_every_row_a_switch() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
         let mut found = BTreeSet::new();
-        for sources in ["zab/src", "protocol/src", "metadata-server/src", "data-server/src", "fs-client/src"]
-        {
+        let crates = ["zab/src", "protocol/src", "metadata-server/src", "data-server/src", "fs-client/src"];
+        for sources in crates.into_iter().chain(["tests/mutants"]) {
             switches(&root.join(sources), &mut found);
         }
         let listed: BTreeSet<String> = all().map(|mutant| mutant.name.to_owned()).collect();
         assert_eq!(listed.len(), all().count(), "a name is listed twice");
         assert_eq!(found, listed);
+    }
+
+    #[test]
+    fn every_patch_applies() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
+        for mutant in leases::MUTANTS {
+            let mut patch = std::process::Command::new("patch");
+            patch.args(["--dry-run", "--strip=1", "--batch", "--forward", "--quiet"]).current_dir(root);
+            let status = patch.arg(format!("--input=tests/mutants/{}.patch", mutant.name)).status();
+            assert!(
+                status.expect("patch(1) is installed").success(),
+                "{} does not apply any more",
+                mutant.name
+            );
+        }
     }
 }

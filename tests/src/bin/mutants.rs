@@ -85,8 +85,9 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     if chosen.is_empty() {
         bail!("no mutant has such a name; --list prints them");
     }
-    let programs = build()?;
     let suites = |mutant: &Mutant| if cli.every_suite { SUITES.to_vec() } else { mutant.suites.to_vec() };
+    let is_simulated = |suite| matches!(suite, Suite::Sim | Suite::Contents);
+    let programs = build(!chosen.iter().flat_map(|mutant| suites(mutant)).all(is_simulated))?;
     let mut sound = BTreeSet::new();
     let mut survivors = Vec::new();
     println!("{:<36} {:<16} {:<10} {:>6}  what", "mutant", "lesson", "killed by", "s");
@@ -125,11 +126,13 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
 /// Programs by package and target.
 type Programs = BTreeMap<(String, String), PathBuf>;
 
-/// Builds the suites, once.
-fn build() -> anyhow::Result<Programs> {
+/// Builds the simulator, and the other suites if `with_tests`.
+fn build(with_tests: bool) -> anyhow::Result<Programs> {
     let mut programs = compile(&["build", "--bin", "sim"])?;
     let tests = ["--test=sim", "--test=paper", "--test=model", "--test=namespace_model", "--test=core"];
-    programs.extend(compile(&[&["test", "--no-run", "--lib"], &tests[..]].concat())?);
+    if with_tests {
+        programs.extend(compile(&[&["test", "--no-run", "--lib"], &tests[..]].concat())?);
+    }
     Ok(programs)
 }
 

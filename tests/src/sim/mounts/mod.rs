@@ -221,6 +221,7 @@ impl World {
             }
             30..45 => {
                 self.host(id).suspend(until);
+                self.host(id).spawn(workloads::look_after_suspension);
                 if self.rng.chance(700) {
                     // Its network takes a while to come back.
                     self.cut_off_mount(id, until + 3_000);

@@ -29,6 +29,7 @@ const CHANGED: &[u8] = b"changed";
 enum Reader {
     Runs,
     Frozen,
+    Suspended,
     Killed,
     CutOff,
 }
@@ -69,12 +70,17 @@ impl World {
         let (is_open, changed_at) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(None)));
         self.host(reader).spawn(|process| keep_open(process, tree, is_open.clone(), changed_at.clone()));
         self.wait_for_mounts("a probe does not open its file", |_| is_open.get())?;
-        let fate = self.rng.pick(&[Reader::Runs, Reader::Frozen, Reader::Killed, Reader::CutOff]);
+        let fate =
+            self.rng.pick(&[Reader::Runs, Reader::Frozen, Reader::Suspended, Reader::Killed, Reader::CutOff]);
         self.log(|| format!("mount {reader} has read, and now: {fate:?}"));
         let until = self.time + 2 * DEAD_READER_MS_MAX;
         match fate {
             Reader::Runs => {}
             Reader::Frozen => self.host(reader).freeze(until),
+            Reader::Suspended => {
+                self.host(reader).suspend(until);
+                self.cut_off_mount(reader, until + 2 * SOON_MS);
+            }
             Reader::Killed => self.kill_mount(reader, until),
             Reader::CutOff => self.cut_off_mount(reader, until),
         }
@@ -128,6 +134,16 @@ async fn keep_open(process: Process, tree: Tree, is_open: Rc<Cell<bool>>, change
     is_open.set(true);
     while changed_at.get().is_none_or(|at| status.pages_since(env) <= at * STAMPS) {
         process.sleep(SOON_MS / 4).await;
+    }
+    let path = tree.fixed("probe");
+    if kernel
+        .peek(&path.directory, Some(&path.name))
+        .is_some_and(|cached| cached.has_attributes && cached.stat.nlink > 0)
+    {
+        process.fail(
+            Invariant::Linearizable,
+            "the kernel still has the attributes from before a probe's unlink",
+        );
     }
     match mapped.and(kernel.page(*caller, &file, 0).await) {
         _ if status.losses() > losses => {}

@@ -16,7 +16,7 @@ use protocol::Errno;
 
 use super::history::Object;
 use super::models::{CHUNK_WORDS, Op, WORD};
-use super::process::Process;
+use super::process::{Process, SOON_MS};
 use super::syscalls::Path;
 
 /// How much the processes change.
@@ -66,6 +66,18 @@ pub(super) async fn follow(process: Process, object: Object) {
         Object::Names(index) => names::follow(&process, tree, index, asks).await,
         Object::File(index) => files::follow(&process, tree, index, asks).await,
         Object::Directory(_) => {}
+    }
+}
+
+/// Starts when the machine resumes, and takes what the kernel still has when the daemon should have noticed.
+pub(super) async fn look_after_suspension(process: Process) {
+    process.sleep(SOON_MS + 10).await;
+    let Some(tree) = process.env.tree.get() else { return };
+    for index in 0..names::GROUPS {
+        names::follow(&process, tree, index, false).await;
+    }
+    for index in 0..tree.files {
+        files::follow(&process, tree, index, false).await;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::sim::mounts::models::{NAMES, Op, Tag};
 use crate::sim::mounts::process::{Process, Syscall};
 use crate::sim::mounts::syscalls::Path;
 
-const GROUPS: usize = 8;
+pub(super) const GROUPS: usize = 8;
 const GROUP_MS: u64 = 8_000;
 
 /// [`NAMES`] names, which alternate between two directories.
