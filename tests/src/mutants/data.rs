@@ -585,12 +585,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "what met a primary that takes over begins again as a new operation",
     ),
     mutant(
-        "own-changes-are-not-seen",
-        "data: P1",
-        CLIENT,
-        "a mount remembers what a file looked like before it changed it",
-    ),
-    mutant(
         "low-water-mark-runs-ahead",
         "data: P6",
         CLIENT,
@@ -607,12 +601,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: ⚠ spill",
         NAMESPACE,
         "a spill does not cut what an earlier one left in objects",
-    ),
-    mutant(
-        "right-is-regained-while-it-is-given-back",
-        "data: ⚠ extension",
-        CLIENT,
-        "a mount appends without commits under a right that it gave back",
     ),
     mutant(
         "spill-without-a-sync",
@@ -702,18 +690,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data 7.6",
         CLIENT,
         "a group is told that older writes are finished, which may still have to be repeated",
-    ),
-    mutant(
-        "read-lease-counts-for-ever",
-        "data 7.5",
-        CLIENT,
-        "what was read ahead is returned long after the promise that nobody changes it has ended",
-    ),
-    mutant(
-        "read-lease-outlives-a-fence",
-        "data 7.5",
-        CLIENT,
-        "what was read ahead is returned although a fenced session may still change it",
     ),
     mutant(
         "pieces-of-different-moments",

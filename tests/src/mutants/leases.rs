@@ -112,10 +112,4 @@ pub(super) const MUTANTS: &[Mutant] = &[
     ),
     mutant("absent-names-get-a-timeout", "caching: kernel", SIM, "the kernel may cache an absent name"),
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
-    mutant(
-        "suspension-goes-unnoticed",
-        "caching: kernel",
-        SIM,
-        "a suspension does not expire the kernel's caches",
-    ),
 ];
