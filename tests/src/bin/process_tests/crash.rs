@@ -57,7 +57,7 @@ fn killed_mount(scene: &Scene) -> anyhow::Result<()> {
         let sitter =
             if busy { Some(spawn(&mut bash_command(&mnt.join("d"), "exec sleep 600"))?) } else { None };
         kill_under_calls(&cluster, &mnt).with_context(|| format!("busy: {busy}"))?;
-        let dead = fs::metadata(&mnt).err().and_then(|error| error.raw_os_error());
+        let dead = fs::File::open(&mnt).err().and_then(|error| error.raw_os_error());
         ensure!(dead == Some(libc::ENOTCONN), "the dead mountpoint answers with errno {dead:?}");
         cluster.mount(&MountCall::at(&mnt)).context("mount over the dead mountpoint")?;
         // Size and every byte outside what the writers may have written.
