@@ -148,6 +148,10 @@ impl Upstream for ZabFs {
         });
     }
 
+    fn may_have_dirty_pages(&self, inode: InodeId) -> bool {
+        self.nodes.find(inode).is_some_and(|node| node.mappers.get() > 0)
+    }
+
     fn drop_pages(self: Rc<Self>, inode: InodeId) {
         if let Some(node) = self.nodes.find(inode).filter(|node| node.cached_pages.are_there()) {
             node.cached_pages.begin_stale();

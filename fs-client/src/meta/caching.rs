@@ -34,6 +34,9 @@ pub(crate) trait Upstream {
 
     /// Drops a file's pages, in the background.
     fn drop_pages(self: Rc<Self>, inode: InodeId);
+
+    /// Whether a mapping may have stored into the pages, so that dropping them writes them back.
+    fn may_have_dirty_pages(&self, inode: InodeId) -> bool;
 }
 
 impl MetaClient {
@@ -233,7 +236,14 @@ pub(super) async fn maintain(client: Rc<MetaClient>) {
         let stale = client.cache.borrow_mut().delay(checked, total - suspended, None);
         (checked, suspended) = (now, total);
         client.drop_stale(stale);
-        let lapsed = client.cache.borrow_mut().lapse_pages(now);
+        let mut lapsed = client.cache.borrow_mut().lapse_pages(now);
+        // The session may have expired, and a write-back that starts in it would lose its pages.
+        if let Some(upstream) = client.upstream() {
+            let kept: Vec<InodeId>;
+            (kept, lapsed.pages) =
+                lapsed.pages.into_iter().partition(|inode| upstream.may_have_dirty_pages(*inode));
+            kept.into_iter().for_each(|inode| client.cache.borrow_mut().keep_lapsed_pages(inode));
+        }
         client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
         client.send_releases();

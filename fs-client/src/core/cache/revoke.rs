@@ -226,6 +226,11 @@ impl Cache {
         Stale { pages: self.entries.iter_mut().filter_map(lapse).collect(), ..Stale::default() }
     }
 
+    /// Pages that `lapse_pages` named stay in the kernel, so a recall still has to drop them.
+    pub(crate) fn keep_lapsed_pages(&mut self, inode: InodeId) {
+        self.entries.entry(inode).and_modify(|entry| entry.has_pages = true);
+    }
+
     /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.
     pub(crate) fn delay(&mut self, since: Duration, pause: Duration, inodes: Option<&[InodeId]>) -> Stale {
         let mut stale = Stale::default();
