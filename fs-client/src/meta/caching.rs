@@ -236,14 +236,9 @@ pub(super) async fn maintain(client: Rc<MetaClient>) {
         let stale = client.cache.borrow_mut().delay(checked, total - suspended, None);
         (checked, suspended) = (now, total);
         client.drop_stale(stale);
-        let mut lapsed = client.cache.borrow_mut().lapse_pages(now);
-        // The session may have expired, and a write-back that starts in it would lose its pages.
-        if let Some(upstream) = client.upstream() {
-            let kept: Vec<InodeId>;
-            (kept, lapsed.pages) =
-                lapsed.pages.into_iter().partition(|inode| upstream.may_have_dirty_pages(*inode));
-            kept.into_iter().for_each(|inode| client.cache.borrow_mut().keep_lapsed_pages(inode));
-        }
+        let upstream = client.upstream();
+        let may_be_dirty = |inode| upstream.as_ref().is_some_and(|kernel| kernel.may_have_dirty_pages(inode));
+        let lapsed = client.cache.borrow_mut().lapse_pages(now, may_be_dirty);
         client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
         client.send_releases();

@@ -215,20 +215,18 @@ impl Cache {
         stale
     }
 
-    /// Pages have no timeout in the kernel, so they have to be dropped when the horizon passes.
-    pub(crate) fn lapse_pages(&mut self, now: Duration) -> Stale {
+    /// Pages have no timeout in the kernel, so they have to be dropped when the horizon passes. Those that may be
+    /// dirty stay: dropping them starts a write-back, which loses them if the session has expired.
+    pub(crate) fn lapse_pages(&mut self, now: Duration, may_be_dirty: impl Fn(InodeId) -> bool) -> Stale {
         if now < self.horizon {
             return Stale::default();
         }
         let lapse = |(inode, entry): (&InodeId, &mut Box<Entry>)| {
-            std::mem::take(&mut entry.has_pages).then_some(*inode)
+            let lapses = entry.has_pages && !may_be_dirty(*inode);
+            entry.has_pages &= !lapses;
+            lapses.then_some(*inode)
         };
         Stale { pages: self.entries.iter_mut().filter_map(lapse).collect(), ..Stale::default() }
-    }
-
-    /// Pages that `lapse_pages` named stay in the kernel, so a recall still has to drop them.
-    pub(crate) fn keep_lapsed_pages(&mut self, inode: InodeId) {
-        self.entries.entry(inode).and_modify(|entry| entry.has_pages = true);
     }
 
     /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.

@@ -168,6 +168,16 @@ fn an_attachment_reasserts_what_the_kernel_has_and_a_late_one_nothing() {
 }
 
 #[test]
+fn pages_go_at_the_horizon_unless_they_may_be_dirty() {
+    let mut cache = filled();
+    assert!(cache.use_pages(FILE));
+    assert_eq!(cache.lapse_pages(NOW, |_| false).pages, []);
+    assert_eq!(cache.lapse_pages(NOW + TERM, |_| true).pages, []);
+    assert_eq!(cache.lapse_pages(NOW + TERM, |_| false).pages, [FILE], "its last writer has closed it");
+    assert_eq!(cache.lapse_pages(NOW + TERM, |_| false).pages, []);
+}
+
+#[test]
 fn a_suspension_expires_what_the_kernel_has() {
     let mut cache = filled();
     cache.lend_attr(NOW, &attr(FILE.0, 3));
