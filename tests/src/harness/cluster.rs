@@ -638,9 +638,9 @@ impl Cluster {
 /// Whether a mount serves its root. Asked by another process: a mount that does not answer must not hang us.
 /// The bare directory is no answer: it shows for a moment when a mount process replaces a dead mount.
 fn answers(mountpoint: &Path) -> Result<(), String> {
-    // Never cached, unlike the root, which a dead mount's kernel still shows for a moment.
     let mut stat = Command::new("stat");
-    stat.args(["--format=%d", "--"]).args([mountpoint.join(".zabfs"), mountpoint.join("..")]);
+    // Without the kernel's cache, which shows a dead mount's root for a moment.
+    stat.args(["--cached=never", "--format=%d", "--"]).args([mountpoint.join("."), mountpoint.join("..")]);
     let output = programs::run(&mut stat, Duration::from_secs(5)).and_then(Output::success);
     let devices = output.map_err(|error| format!("its root does not answer: {error:#}"))?;
     match devices.split_once('\n') {
