@@ -6,6 +6,7 @@
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
+use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
 
 /// A request, and its place in a queue if it has waited before.
@@ -64,6 +65,22 @@ pub enum Request {
         /// The change.
         change: LeaseChange,
     },
+    /// Changes znodes as a whole, exactly once, as the superuser. Ephemeral ones end with this session →
+    /// [`Reply::ZnodesChanged`] or [`Reply::Queued`]
+    ChangeZnodes {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The changes.
+        ops: Vec<znode::Op>,
+    },
+    /// A linearizable read as the superuser → [`Reply::ZnodeRead`]
+    ReadZnode(znode::Read),
+    /// The events after a revision; `None` for an empty page at the present one → [`Reply::ZnodeEvents`]
+    ZnodeEvents(Option<u64>),
+    /// → [`Reply::Export`] or [`Reply::Queued`]
+    Export(export::Step),
 }
 
 /// A successful answer to a [`Call`].
@@ -84,6 +101,14 @@ pub enum Reply {
     Fetched(Fetched),
     /// Nothing was done, because a lease is in the way. Repeat the call with the ticket after [`Notice::Retry`].
     Queued(Queued),
+    /// What changes of znodes did.
+    ZnodesChanged(znode::Outcomes),
+    /// What was read of a znode, and at which revision.
+    ZnodeRead(Result<znode::Reading, znode::Error>, u64),
+    /// A part of the event log.
+    ZnodeEvents(Result<znode::EventPage, znode::Error>),
+    /// The exported directory, if there is one.
+    Export(Option<export::Export>),
 }
 
 /// What travels back.
@@ -102,6 +127,8 @@ pub enum Notice {
     Retry(QueueTicket),
     /// This server has become the leader and waits for sessions to attach.
     Leading,
+    /// The event log has grown since this connection read its last page. The notice may overtake that page.
+    ZnodeEvents,
 }
 
 /// A place in the queue of an inode. It is void on any other attachment.

@@ -305,4 +305,6 @@ pub struct WriteGrant {
     pub fence: MapEpoch,
     /// `None` if the file is gone.
     pub view: Option<FileView>,
+    /// The file's inline limit, where it is not that of its pool.
+    pub inline_limit: Option<u32>,
 }

@@ -6,6 +6,7 @@
 //! | [`id`], [`name`], [`attr`], [`errno`] | the vocabulary |
 //! | [`meta`] | client and data server → metadata cluster |
 //! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
+//! | [`znode`] | the exported directory as znodes |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ends`] | what a client remembers of groups' orders |
@@ -43,6 +44,7 @@ pub mod text;
 pub mod ticket;
 pub mod transport;
 pub mod units;
+pub mod znode;
 
 /// Kinds of channels, for [`transport::Connection::open_channel`].
 pub mod channel_kind {
@@ -64,6 +66,8 @@ pub mod channel_kind {
     pub const CALLS: u8 = 7;
     /// Frames of [`Notice`](crate::call::Notice), opened by a metadata server on a connection that uses [`CALLS`].
     pub const NOTICES: u8 = 8;
+    /// Frames of [`Batch`](crate::znode::forward::Batch) from a metadata server to the leader.
+    pub const FORWARD: u8 = 9;
 }
 
 pub use attr::{Attr, FileKind, FileView, Layout, Timestamp, Truncation};

@@ -1,0 +1,61 @@
+//! What the metadata server tells the protocol's state machine.
+
+use protocol::SessionId;
+use protocol::znode::forward::Receipt;
+use protocol::znode::{Error, Event, Id, Read, Reading};
+
+/// The metadata server's committed state.
+pub trait Host {
+    /// The newest revision that is applied here.
+    fn revision(&self) -> u64;
+
+    /// Whether a directory is exported and served.
+    fn is_exported(&self) -> bool;
+
+    /// Reads at [`Self::revision`], with the ACL checked. The tree includes `/zookeeper`.
+    ///
+    /// # Errors
+    /// The client's answer.
+    fn read(&self, session: SessionId, caller: &[Id], read: &Read) -> Result<Reading, Error>;
+
+    /// Figures for the four-letter words.
+    fn status(&self) -> ServerStatus;
+}
+
+/// A server's part in the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mode {
+    /// It is the only member.
+    Standalone,
+    /// It leads.
+    Leader,
+    /// It follows, with a vote.
+    Follower,
+    /// It follows without a vote.
+    Observer,
+}
+
+/// See [`Host::status`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServerStatus {
+    /// The server's number.
+    pub id: u32,
+    /// `None` without a leader.
+    pub mode: Option<Mode>,
+    /// Inodes of the whole file system, which has no separate count of znodes.
+    pub inodes: u64,
+}
+
+/// What the transaction that was just applied means for ZooKeeper clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Commit {
+    /// Its events.
+    pub events: Vec<Event>,
+    /// The answer to the request that it executed, which may be another server's.
+    pub receipt: Option<Receipt>,
+    /// Sessions that were opened or moved, with the connection that speaks for them now, or that ended (`None`).
+    pub sessions: Vec<(SessionId, Option<u64>)>,
+}
