@@ -11,17 +11,19 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
     ("zab", &[]),
     ("protocol", &["crush"]),
     ("checked-file", &["protocol"]),
-    ("metadata-server", &["zab", "protocol", "checked-file", "crush"]),
+    ("zookeeper", &["protocol"]),
+    ("metadata-server", &["zab", "protocol", "checked-file", "crush", "zookeeper"]),
     ("data-server", &["protocol", "checked-file", "crush"]),
     ("fs-client", &["protocol", "crush"]),
-    ("cli", &["crush", "zab", "protocol", "metadata-server", "data-server", "fs-client"]),
-    ("tests", &["crush", "zab", "protocol", "metadata-server", "data-server", "fs-client"]),
+    ("cli", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
+    ("tests", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
 ];
 
 /// Directories of pure cores: state machines without I/O, clock, randomness or tasks.
 const CORES: &[&str] = &[
     "crush/src",
     "zab/src",
+    "zookeeper/src",
     "metadata-server/src/core",
     "metadata-server/src/state",
     "data-server/src/pg",
@@ -68,7 +70,7 @@ fn dependencies_point_downwards_only() {
 
 #[test]
 fn pure_crates_depend_on_nothing_impure() {
-    for member in ["crush", "zab"] {
+    for member in ["crush", "zab", "zookeeper"] {
         for dependency in dependencies(member) {
             let is_impure = ["tokio", "quinn", "rand", "redb", "libc", "fuser", "socket2", "rustls"];
             assert!(!is_impure.contains(&dependency.as_str()), "{member} must not depend on {dependency}");

@@ -1,0 +1,273 @@
+//! All connections of one server.
+
+use crate::codes::event;
+use crate::connection::Connection;
+use crate::context::{Context, Shared};
+use crate::limits::{BUFFERED_BYTES_MAX, LEADERLESS_TIMEOUT_MS};
+use crate::{Commit, Config, ConnectionId, Host, watches, words};
+use protocol::SessionId;
+use protocol::znode::forward::Batch;
+use protocol::znode::{Acl, EventKind, Id};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::net::SocketAddr;
+
+/// ZooKeeper's protocol on one metadata server. Times are milliseconds of a monotonic clock.
+///
+/// ```text
+/// handle_connected, handle_certificate, handle_disconnected
+/// wants_input → handle_input → serve → output → handle_written → is_finished     one connection's cycle
+/// poll_ready          connections whose cycle must run although their socket has no news
+/// poll_batch          for the leader
+/// handle_commit       directly after every applied transaction
+/// handle_leader, handle_snapshot, handle_tick
+/// ```
+pub struct Server {
+    shared: Shared,
+    connections: BTreeMap<ConnectionId, Box<Connection>>,
+    /// The connection of this server that speaks for each session.
+    sessions: BTreeMap<SessionId, ConnectionId>,
+    ready: BTreeSet<ConnectionId>,
+    /// Of all connections.
+    buffered_bytes: usize,
+    leaderless_since: Option<u64>,
+}
+
+impl Server {
+    /// A server without a leader. Session passwords derive from `seed`, so it must be secret and never used again.
+    pub fn new(config: Config, seed: [u8; 32]) -> Self {
+        Self {
+            shared: Shared::new(config, seed),
+            connections: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            ready: BTreeSet::new(),
+            buffered_bytes: 0,
+            leaderless_since: None,
+        }
+    }
+
+    // ---- one connection -----------------------------------------------------------------------------------------
+
+    /// A client has connected. `None` if there are too many: close its socket.
+    pub fn handle_connected(&mut self, address: SocketAddr, now: u64) -> Option<ConnectionId> {
+        if self.connections.len() >= self.shared.config.connections_max {
+            self.shared.warn(address, "there are too many connections; see --zookeeper-max-connections", now);
+            return None;
+        }
+        let id = u64::from_le_bytes(self.shared.random());
+        self.connections.insert(id, Box::new(Connection::new(id, address, now)));
+        Some(id)
+    }
+
+    /// The client has shown a valid certificate with this subject.
+    pub fn handle_certificate(&mut self, id: ConnectionId, subject: &str, now: u64) {
+        self.update(id, now, |connection, shared| {
+            connection.add_identity(Id::new("x509", subject), shared, now)
+        });
+    }
+
+    /// The client's TLS handshake has failed. This only logs it.
+    pub fn handle_tls_failure(&mut self, id: ConnectionId, error: &dyn Display, now: u64) {
+        if let Some(connection) = self.connections.get(&id) {
+            self.shared.warn_with(
+                connection.address,
+                "its TLS handshake failed",
+                format_args!(": {error}"),
+                now,
+            );
+        }
+    }
+
+    /// The socket is closed. Call this once for every connection, also for one that [`Self::is_finished`].
+    pub fn handle_disconnected(&mut self, id: ConnectionId, now: u64) {
+        self.update(id, now, |connection, shared| connection.close(shared, now));
+        self.buffered_bytes -= self.connections.remove(&id).map_or(0, |gone| gone.buffered_bytes());
+        self.ready.remove(&id);
+    }
+
+    /// Whether to read from the socket.
+    pub fn wants_input(&self, id: ConnectionId) -> bool {
+        self.connections.get(&id).is_some_and(|connection| connection.wants_input())
+    }
+
+    /// Bytes have arrived. [`Self::serve`] acts on them.
+    pub fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: u64) {
+        self.update(id, now, |connection, _| connection.push_input(bytes));
+    }
+
+    /// Executes and forwards requests. Returns true if it stopped early for fairness: call it again soon.
+    pub fn serve(&mut self, id: ConnectionId, host: &dyn Host, now: u64) -> bool {
+        let word = self.connections.get(&id).and_then(|connection| connection.first_word());
+        let connections = self.connections.values().map(Box::as_ref);
+        let text = word.and_then(|word| words::answer(&word, &self.shared, connections, host));
+        let serve = |connection: &mut Connection, shared: &mut Shared| {
+            if let Some(text) = &text {
+                connection.close_with(text, shared, now);
+            }
+            connection.serve(&mut Context { shared, host, now })
+        };
+        self.update(id, now, serve).unwrap_or(false)
+    }
+
+    /// What to write to the socket.
+    pub fn output(&self, id: ConnectionId) -> &[u8] {
+        self.connections.get(&id).map_or(&[], |connection| connection.output())
+    }
+
+    /// So many bytes of the output were written. Returns true if requests may have waited for that: call [`Self::serve`].
+    pub fn handle_written(&mut self, id: ConnectionId, count: usize, now: u64) -> bool {
+        self.update(id, now, |connection, _| connection.consume_output(count)).unwrap_or(false)
+    }
+
+    /// Whether to close the socket.
+    pub fn is_finished(&self, id: ConnectionId) -> bool {
+        self.connections
+            .get(&id)
+            .is_none_or(|connection| connection.is_closed() && connection.output().is_empty())
+    }
+
+    /// The next connection that something other than its own socket has changed.
+    pub fn poll_ready(&mut self) -> Option<ConnectionId> {
+        self.ready.pop_first()
+    }
+
+    // ---- the quorum ---------------------------------------------------------------------------------------------
+
+    /// Whether [`Self::poll_batch`] has something.
+    pub fn has_batch(&self) -> bool {
+        self.shared.forwarder.has_batch()
+    }
+
+    /// The next batch for the leader. If one may have been lost, call [`Self::handle_leader`].
+    pub fn poll_batch(&mut self) -> Option<Batch> {
+        self.shared.forwarder.poll_batch()
+    }
+
+    /// There is a new link to the leader of this epoch, or none any more.
+    ///
+    /// Nothing is ever sent twice, so connections with forwarded requests are closed. The others are kept for a while.
+    pub fn handle_leader(&mut self, epoch: Option<u64>, host: &dyn Host, now: u64) {
+        self.shared.forwarder.reset(epoch);
+        self.leaderless_since = if epoch.is_some() { None } else { self.leaderless_since.or(Some(now)) };
+        self.close_where(now, Connection::awaits_receipt);
+        for connection in self.connections.values_mut() {
+            connection.report_if_heard(&mut self.shared);
+            self.ready.insert(connection.id);
+        }
+        self.grant_turns(host, now);
+    }
+
+    /// The state was replaced, so events are missing. Clients get them from setWatches when they reconnect.
+    pub fn handle_snapshot(&mut self, now: u64) {
+        self.close_where(now, |connection| !connection.awaits_handshake());
+    }
+
+    /// A transaction was applied. Call this before the next one is.
+    pub fn handle_commit(&mut self, commit: &Commit, host: &dyn Host, now: u64) {
+        for change in &commit.events {
+            let kind = match change.kind {
+                EventKind::Created => event::CREATED,
+                EventKind::Deleted => event::DELETED,
+                _ => event::DATA_CHANGED,
+            };
+            self.fire(kind, &change.path, change.acl.as_deref(), host, now);
+            if let Some(parent) = watches::parent(&change.path).filter(|_| kind != event::DATA_CHANGED) {
+                self.fire(event::CHILDREN_CHANGED, parent, change.parent_acl.as_deref(), host, now);
+            }
+        }
+        for (session, owner) in &commit.sessions {
+            let Some(&id) = self.sessions.get(session).filter(|id| Some(**id) != *owner) else { continue };
+            if owner.is_some() || !self.connections[&id].is_ending_session() {
+                self.wake(id, now, |connection, shared| connection.close(shared, now));
+            }
+        }
+        if let Some(receipt) = &commit.receipt {
+            self.shared.forwarder.complete(receipt.tag);
+            self.wake(receipt.tag.connection, now, |connection, shared| {
+                connection.handle_receipt(receipt, &mut Context { shared, host, now });
+            });
+            self.grant_turns(host, now);
+        }
+    }
+
+    /// Call this every [`TICK_MS`](crate::limits::TICK_MS).
+    pub fn handle_tick(&mut self, host: &dyn Host, now: u64) {
+        if self.leaderless_since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT_MS) {
+            self.close_where(now, |connection| !connection.awaits_handshake());
+        }
+        for id in self.shared.forwarder.expire(now) {
+            self.wake(id, now, |connection, shared| {
+                connection.refuse("the leader did not answer", shared, now)
+            });
+        }
+        for id in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.update(id, now, |connection, shared| connection.tick(shared, now));
+            if self.is_finished(id) {
+                self.ready.insert(id);
+            }
+        }
+        self.grant_turns(host, now);
+    }
+
+    fn fire(&mut self, kind: i32, path: &str, acl: Option<&[Acl]>, host: &dyn Host, now: u64) {
+        for id in self.shared.watches.fire(kind, path) {
+            self.wake(id, now, |connection, shared| {
+                connection.notify(kind, path, acl, &mut Context { shared, host, now })
+            });
+        }
+    }
+
+    fn grant_turns(&mut self, host: &dyn Host, now: u64) {
+        while let Some(id) = self.shared.forwarder.next_turn() {
+            self.wake(id, now, |connection, shared| {
+                connection.grant_turn();
+                connection.serve(&mut Context { shared, host, now });
+            });
+        }
+    }
+
+    fn close_where(&mut self, now: u64, is_affected: impl Fn(&Connection) -> bool) {
+        let affected = self.connections.values().filter(|connection| is_affected(connection));
+        for id in affected.map(|connection| connection.id).collect::<Vec<_>>() {
+            self.wake(id, now, |connection, shared| connection.close(shared, now));
+        }
+    }
+
+    /// As [`Self::update`], and reports the connection as ready.
+    fn wake(&mut self, id: ConnectionId, now: u64, change: impl FnOnce(&mut Connection, &mut Shared)) {
+        if self.update(id, now, change).is_some() {
+            self.ready.insert(id);
+        }
+    }
+
+    /// Changes a connection, if it exists, and keeps the index of sessions and the limit on buffers.
+    fn update<T>(
+        &mut self,
+        id: ConnectionId,
+        now: u64,
+        change: impl FnOnce(&mut Connection, &mut Shared) -> T,
+    ) -> Option<T> {
+        let connection = self.connections.get_mut(&id)?;
+        let (session, bytes) = (connection.session(), connection.buffered_bytes());
+        let result = change(connection, &mut self.shared);
+        match (session, connection.session()) {
+            (None, Some(opened)) => _ = self.sessions.insert(opened, id),
+            (Some(closed), None) if self.sessions.get(&closed) == Some(&id) => {
+                _ = self.sessions.remove(&closed)
+            }
+            _ => {}
+        }
+        self.buffered_bytes = self.buffered_bytes + connection.buffered_bytes() - bytes;
+        if self.buffered_bytes > BUFFERED_BYTES_MAX {
+            self.abort_largest(now);
+        }
+        Some(result)
+    }
+
+    fn abort_largest(&mut self, now: u64) {
+        let largest = self.connections.values().max_by_key(|connection| connection.buffered_bytes());
+        let id = largest.expect("a connection holds the bytes").id;
+        let cause = "the buffers of all connections are full";
+        self.wake(id, now, |connection, shared| connection.abort(cause, shared, now));
+    }
+}

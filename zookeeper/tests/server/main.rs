@@ -1,0 +1,12 @@
+//! A [`zookeeper::Server`] as clients and the leader see it.
+
+// Lets the helpers use `unwrap`, as tests may.
+#![cfg(test)]
+
+mod auth;
+mod fixture;
+mod frames;
+mod limits;
+mod ordering;
+mod sessions;
+mod watches;
