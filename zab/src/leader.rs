@@ -741,6 +741,12 @@ impl Leader {
         }
     }
 
+    pub(crate) fn expedite(&mut self, core: &Core, follower: PeerId) {
+        if let Some(session) = self.sessions.get_mut(&follower) {
+            session.awaited = core.log.last();
+        }
+    }
+
     /// Chooses the fewest followers that are a quorum with us; the next commits can do without the others. Who was
     /// chosen stays, unless a commit had to do without it.
     fn choose_spares(&mut self, core: &Core) {
@@ -749,11 +755,13 @@ impl Leader {
             .iter()
             .filter(|(peer, session)| session.is_serving() && self.counts(core, **peer, session));
         let mut ranked: Vec<_> = serving
-            .map(|(peer, session)| (Reverse(session.acked >= core.commit), session.is_spare, *peer))
+            .map(|(peer, session)| {
+                (Reverse(session.acked >= core.commit), !session.is_expedited(), session.is_spare, *peer)
+            })
             .collect();
         ranked.sort_unstable();
         let mut chosen = BTreeSet::new();
-        for (_, _, peer) in ranked {
+        for (.., peer) in ranked {
             let is_quorum = core.is_quorum(|peer, uuid| {
                 Leader::is_me(core, peer, uuid)
                     || (chosen.contains(&peer) && self.session_of(peer, uuid).is_some())
@@ -764,7 +772,7 @@ impl Leader {
             chosen.insert(peer);
         }
         for (peer, session) in &mut self.sessions {
-            session.is_spare = session.is_serving() && !chosen.contains(peer);
+            session.is_spare = session.is_serving() && !chosen.contains(peer) && !session.is_expedited();
         }
     }
 

@@ -362,6 +362,14 @@ impl Peer {
         }
     }
 
+    /// Leader: a client of `follower` waits for what has been proposed, so that follower or observer gets it and its
+    /// commit at once, even if a quorum does not need it.
+    pub fn expedite(&mut self, follower: PeerId) {
+        if let State::Leading(leader) = &mut self.state {
+            leader.expedite(&self.core, follower);
+        }
+    }
+
     /// A leader that is about to stop lets the others elect at once instead of after a timeout. It stays out of that
     /// election.
     pub fn step_down(&mut self, now: Tick) {

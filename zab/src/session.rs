@@ -45,6 +45,8 @@ pub(crate) struct Session {
     pub(crate) recorded: u64,
     /// It serves, and a quorum goes on without it.
     pub(crate) is_spare: bool,
+    /// One of its clients waits for the commit of this position.
+    pub(crate) awaited: Zxid,
     seq: u64,
     /// The last position sent.
     sent: Zxid,
@@ -81,6 +83,7 @@ impl Session {
             disk_ok: true,
             recorded: 0,
             is_spare: false,
+            awaited: Zxid::ZERO,
             seq: 0,
             sent: Zxid::ZERO,
             on_its_way: VecDeque::new(),
@@ -266,6 +269,11 @@ impl Session {
     /// Whether there is anything new to tell it.
     pub(crate) fn is_behind(&self, core: &Core) -> bool {
         self.sent < core.log.last() || self.commit_told < core.commit
+    }
+
+    /// Whether it has not been told of a commit that one of its clients waits for.
+    pub(crate) fn is_expedited(&self) -> bool {
+        self.commit_told < self.awaited
     }
 
     /// How many transactions it lacks of what is committed; `None` while it does not serve.

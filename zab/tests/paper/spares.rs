@@ -63,6 +63,19 @@ fn a_spare_follower_gets_proposals_and_their_commits_in_one_message() {
 }
 
 #[test]
+fn a_spare_follower_whose_client_waits_hears_proposal_and_commit_at_once() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let epoch = rig.lead_with_spare_c();
+    let zxid = rig.peer.propose(Bytes::from_static(b"x"), rig.now).expect("it leads");
+    rig.peer.expedite(C);
+    rig.poll();
+    assert_eq!(rig.proposed()[1], [[zxid]]);
+    rig.sync().hear(C, ack(C, epoch, 0, zxid));
+    assert_eq!(rig.peer.committed(), zxid);
+    assert!(!rig.said_to(C).is_empty(), "it is told of the commit");
+}
+
+#[test]
 fn a_follower_without_which_a_commit_went_ahead_is_the_spare_one() {
     let mut rig = Rig::new(record(A, 1), vec![]);
     let epoch = rig.lead_with_spare_c();
