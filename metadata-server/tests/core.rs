@@ -27,6 +27,8 @@ mod deferral;
 mod leases;
 #[path = "core/locks.rs"]
 mod locks;
+#[path = "core/znodes/mod.rs"]
+mod znodes;
 
 const TIMEOUT_MS: u32 = 4_000;
 
@@ -87,6 +89,8 @@ struct Rig {
     sequence: u64,
     responses: BTreeMap<u64, Response>,
     notices: Vec<(u64, Notice)>,
+    /// What the transactions so far meant for ZooKeeper's clients.
+    commits: Vec<zookeeper::Commit>,
 }
 
 /// A client that is attached.
@@ -145,6 +149,7 @@ impl Rig {
             sequence: 0,
             responses: BTreeMap::new(),
             notices: Vec::new(),
+            commits: Vec::new(),
         };
         rig.lead();
         rig.settle();
@@ -193,6 +198,7 @@ impl Rig {
         let now = self.now();
         for (zxid, txn) in std::mem::take(&mut self.quorum.proposed) {
             self.core.handle_applied(zxid, &txn, &mut self.quorum, now);
+            self.commits.extend(self.core.take_znode_commit());
         }
         self.poll();
     }
@@ -215,10 +221,14 @@ impl Rig {
     }
 
     fn connect(&mut self) -> u64 {
+        self.connect_as(Certificate::Client)
+    }
+
+    fn connect_as(&mut self, role: Certificate) -> u64 {
         self.asked += 1;
         let identity = PeerIdentity {
             cluster: ClusterId([7; 16]),
-            role: Certificate::Client,
+            role,
             name: "client".to_owned(),
             id: 1,
             limits: Limits::NONE,

@@ -319,6 +319,13 @@ impl Builder {
         while let Some(session) = self.numbers(key::ENDING, 0, 1)?.first().copied() {
             self.transact(|prep| prep.go_on_ending(SessionId(session)))?;
         }
+        for table in [key::ZNODE_SESSION, key::ORPHANING] {
+            while let Some(session) = self.numbers(table, 0, 1)?.first().copied() {
+                self.transact(|prep| prep.end_ephemerals(SessionId(session)))?;
+            }
+        }
+        // Watchers have seen events that the backup lacks, and are told of a gap.
+        while !self.transact(|prep| prep.trim_events(0))? {}
         Ok(ended)
     }
 

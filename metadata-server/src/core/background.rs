@@ -83,12 +83,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn tick(&mut self) {
         let now = self.now.ms;
         self.expire_leases();
+        self.run_due_lanes();
         if now >= self.core.tick_at {
             self.core.tick_at = now + TICK_MS;
             // Not leading any more is no failure: the next leader does it.
             let _ = self.form_cluster();
             self.expire();
             self.release();
+            self.tend_znodes();
             self.take_out();
         }
         if self.core.planner.next_deadline().is_some_and(|at| now >= at) {

@@ -4,7 +4,7 @@ use crate::quorum::PeerStatus;
 use bytes::Bytes;
 use protocol::meta::Refusals;
 use protocol::transport::EndpointStats;
-use zab::{ChangeError, Membership, MembershipChange, Peer, ProposeError, ReadError, Tick, Zxid};
+use zab::{ChangeError, Membership, MembershipChange, Peer, PeerId, ProposeError, ReadError, Tick, Zxid};
 
 /// The calls into the quorum. None of them waits, and none calls back: what they cause comes through the core's
 /// `handle_*`.
@@ -23,6 +23,9 @@ pub trait Broadcast {
 
     /// Leader: whether no other leader can exist at this moment.
     fn lease_valid(&self) -> bool;
+
+    /// Leader: a client of `follower` waits for what has been proposed. See [`Peer::expedite`].
+    fn expedite(&mut self, _follower: PeerId) {}
 
     /// The other metadata servers, for people.
     fn peers(&self) -> Vec<PeerStatus>;
@@ -71,6 +74,10 @@ impl Broadcast for AtPeer<'_> {
 
     fn lease_valid(&self) -> bool {
         self.peer.lease_valid(self.now)
+    }
+
+    fn expedite(&mut self, follower: PeerId) {
+        self.peer.expedite(follower);
     }
 
     fn peers(&self) -> Vec<PeerStatus> {

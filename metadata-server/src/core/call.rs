@@ -7,6 +7,7 @@ use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::lease::write_mode;
+use crate::state::prep::znode::inline_limit;
 use crate::state::prep::{data, load};
 use crate::state::record::Inode;
 use protocol::call::{Call, Reply, Request};
@@ -62,6 +63,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Fetch(fetch) => self
                 .confirm_read(client, Step::Fetch(Box::new(Fetching { fetch, ticket, is_settled: false }))),
             Request::Release(release) => self.release_leases(client, &release),
+            Request::ChangeZnodes { sequence, low_water, ops } => {
+                self.write(client, (sequence, low_water), Change::Znodes(&ops, ticket))
+            }
+            Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),
+            Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
+            Request::Export(step) => self.export(client, &step, ticket),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }
@@ -87,6 +94,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if let Some(inode) = load::<Inode>(&state, &key::inode(id))? {
             grant.mode = write_mode(&state, &inode, session)?;
             grant.reach = if grant.mode == WriteMode::Exclusive { inode.reach } else { 0 };
+            grant.inline_limit = inline_limit(&state, &inode)?;
             grant.view = Some(data::view(&state, &inode)?);
         }
         Ok(grant)

@@ -9,14 +9,16 @@ use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::lease::{Allowed, write_mode};
 use crate::state::prep::load;
+use crate::state::prep::znode::Caller;
 use crate::state::read::{may_open, opened};
-use crate::state::record::Inode;
-use protocol::call::QueueTicket;
+use crate::state::record::{Inode, encode};
+use protocol::call::{QueueTicket, Reply};
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
 use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
+use protocol::znode::{DATA_BYTES_MAX, Id, Op};
 use protocol::{Errno, FileView, InodeId, SessionId};
 use std::collections::BTreeSet;
 use zab::{Zxid, mutant};
@@ -31,13 +33,15 @@ pub(super) enum Change<'a> {
     Plain(&'a WriteOp),
     Called(&'a WriteOp, Option<QueueTicket>),
     Lease(&'a LeaseChange, Option<QueueTicket>),
+    /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
+    Znodes(&'a [Op], Option<QueueTicket>),
 }
 
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
             Self::Plain(op) | Self::Called(op, _) => Some(op),
-            Self::Lease(..) => None,
+            Self::Lease(..) | Self::Znodes(..) => None,
         }
     }
 
@@ -45,6 +49,13 @@ impl<'a> Change<'a> {
     fn done(self, session: SessionId, reply: MetaReply, effects: Option<Effects>) -> Step {
         let (leased, created) = match (self, &reply) {
             (Self::Plain(_), _) => return Step::Say(Ok(reply)),
+            (Self::Znodes(..), reply) => {
+                let outcomes =
+                    if let MetaReply::Bytes(bytes) = reply { postcard::from_bytes(bytes).ok() } else { None };
+                let other =
+                    || Step::Say(Err(MetaError::Refused("the sequence number was another request's".into())));
+                return outcomes.map_or_else(other, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
+            }
             (Self::Lease(change, _), _) => (Some(change.inode), None),
             (
                 Self::Called(WriteOp::Create { .. }, _),
@@ -73,7 +84,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket) | Change::Lease(_, ticket) = change
+        if let Change::Called(_, ticket) | Change::Lease(_, ticket) | Change::Znodes(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
@@ -105,6 +116,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         change: Change<'_>,
     ) -> Result<Allowed, MetaError> {
         let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
+        if !write && matches!(change, Change::Znodes(..)) {
+            return Err(Errno::EROFS.into());
+        }
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
         if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
             return Err(Errno::EROFS.into());
@@ -128,11 +142,19 @@ impl<D: Disk, T> Turn<'_, D, T> {
     ) -> (Zxid, Result<(MetaReply, Effects), MetaError>) {
         let needless = self.kept_by_replies(session, finished);
         let most = change.op().and_then(|op| self.core.room.most(op));
-        let (zxid, result) = self.propose_for(Some(session), |prep| {
+        let growth_max = self.core.room.growth_max();
+        // No update tells a session what its change of znodes did, so its own leases are recalled too.
+        let asking = Some(session).filter(|_| !matches!(change, Change::Znodes(..)));
+        let (zxid, result) = self.propose_for(asking, |prep| {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
                 Change::Lease(change, _) => {
                     prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?
+                }
+                Change::Znodes(ops, _) => {
+                    prep.check_open(session)?;
+                    let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
+                    MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
                 }
             };
             most.map_or(Ok(()), |most| prep.check_room(most))?;

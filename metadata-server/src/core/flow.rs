@@ -13,7 +13,7 @@ use protocol::meta::{
     MetaResponse, ReadOp,
 };
 use protocol::ticket::{TicketKey, TicketSecret};
-use protocol::{EntryName, FileView, InodeId, MapEpoch, Revision, SessionId};
+use protocol::{EntryName, FileView, InodeId, MapEpoch, Revision, SessionId, znode};
 use zab::{ReadError, Zxid, mutant};
 
 /// Who waits for the end of it.
@@ -86,6 +86,9 @@ pub(super) enum Step {
     Renew {
         low_water: u64,
     },
+    ReadZnode(znode::Read),
+    ZnodeEvents(Option<u64>),
+    ShowExport,
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -296,6 +299,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::Changed(changed) => self.changed(client, changed),
             Step::Fetch(fetching) => self.fetch(client, fetching),
             Step::Renew { low_water } => self.renew_leases(client, low_water),
+            Step::ReadZnode(read) => self.read_znode(client, &read),
+            Step::ZnodeEvents(after) => self.read_events(client, after),
+            Step::ShowExport => self.show_export(),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),

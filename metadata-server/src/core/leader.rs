@@ -4,6 +4,7 @@
 
 use super::inquiries::Inquiries;
 use super::lease::Leases;
+use super::znode::Znodes;
 use crate::state::planner::Positions;
 use crate::state::record::{Session, SessionKind};
 use protocol::lease::HORIZON_MS;
@@ -95,6 +96,7 @@ pub struct LeaderMemory {
     /// What clients may cache.
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
+    pub(super) znodes: Znodes,
     last_tick: u64,
 }
 

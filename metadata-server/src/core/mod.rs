@@ -33,6 +33,7 @@
 //! | `room` | what may still be made when the disk is nearly full |
 //! | [`leader`] | what a leader knows beyond the replicated state |
 //! | `lease` | read leases, their recalls, and the calls that wait for a lease |
+//! | `znode` | znodes for ZooKeeper's clients and the client library |
 //!
 //! # When an answer leaves
 //!
@@ -63,11 +64,13 @@ mod room;
 mod session;
 mod setup;
 mod status;
+mod znode;
 
 pub(crate) use broadcast::refusals;
 pub use broadcast::{AtPeer, Broadcast};
 pub use lease::LEASES_MAX_DEFAULT;
 pub use purge::{Trim, TrimFailed, UNDER_WAY_MAX};
+pub use znode::Overrun;
 
 use crate::state::key::Key;
 use crate::state::layers::{Disk, StoreError, Writes};
@@ -236,6 +239,8 @@ pub struct Core<D, T> {
     /// Of the committed secret, once there is one: it never changes then.
     tickets: Option<TicketKey>,
     is_failed: bool,
+    /// Of a read that could not stop the server itself.
+    read_failure: Cell<Option<StoreError>>,
     leases_max: usize,
     outputs: VecDeque<Action<T>>,
 }
@@ -274,6 +279,7 @@ impl<D: Disk, T> Core<D, T> {
             room: Room::default(),
             tickets: None,
             is_failed: false,
+            read_failure: Cell::new(None),
             leases_max: LEASES_MAX_DEFAULT,
             outputs: VecDeque::new(),
         })
@@ -286,6 +292,9 @@ impl<D: Disk, T> Core<D, T> {
 
     /// The next thing to do.
     pub fn poll_action(&mut self) -> Option<Action<T>> {
+        if let Some(error) = self.read_failure.take() {
+            self.fail(error.to_string());
+        }
         self.outputs.pop_front()
     }
 
@@ -318,6 +327,7 @@ impl<D: Disk, T> Core<D, T> {
             self.planner.next_deadline(),
             self.purger.next_deadline(),
             self.leader.leases.next_deadline(),
+            self.leader.znodes.next_deadline(),
         ];
         let leader = leader.into_iter().flatten().min().filter(|_| self.is_leader());
         let behind = self.behind.front().map(Behind::gives_up_at);
@@ -375,6 +385,7 @@ impl<D: Disk, T> Core<D, T> {
     /// A connection ended. What it asked for goes on; the answers may be thrown away.
     pub fn handle_disconnected(&mut self, client: ClientId) {
         let Some(gone) = self.clients.remove(&client) else { return };
+        self.leader.znodes.forget_client(client);
         if gone.refused.get() > 1 {
             tracing::warn!("{} at {} was refused {} times", gone.peer, gone.address, gone.refused.get());
         }

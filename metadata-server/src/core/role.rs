@@ -2,6 +2,7 @@
 
 use super::flow::Asker;
 use super::leader::LeaderMemory;
+use super::znode::Znodes;
 use super::{Action, Core, Now, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
@@ -36,6 +37,7 @@ impl<D: Disk, T> Core<D, T> {
             sessions.iter().filter(|(_, s)| s.kind == SessionKind::Client).map(|(id, _)| *id).collect();
         self.machine.open = OpenTable::new(clients);
         self.leader = LeaderMemory::new(now.ms, sessions);
+        self.leader.znodes = Znodes::load(&self.machine.committed(), now.ms)?;
         for (id, clock) in self.leader.clocks.iter_mut().filter(|_| !mutant!("new-leader-forgets-replies")) {
             let prefix = key::prefix1(key::REPLY, id.0);
             let rows = self.machine.committed().scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
@@ -143,6 +145,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
             }
             self.wake_applied();
+            if self.core.machine.has_new_events() {
+                self.announce_events();
+            }
         }
         if let Some(delta) = applied.map {
             self.core.publish_map(&delta);

@@ -45,8 +45,13 @@ impl Room {
                 | WriteOp::Setxattr { .. }
                 | WriteOp::WriteInline { .. }
         );
+        self.growth_max().filter(|_| makes_something)
+    }
+
+    /// Likewise, with any change that may make something.
+    pub(super) fn growth_max(&self) -> Option<i64> {
         // A row grows a little with the time in it; names and files take more.
-        self.left.filter(|_| makes_something).map(|left| left.max(32))
+        self.left.map(|left| left.max(32))
     }
 
     /// A change was proposed by which the state grows.

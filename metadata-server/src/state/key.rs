@@ -23,6 +23,13 @@
 //! | 11 | sessions that ended and own something yet | session | – |
 //! | 12 | files whose end data servers have to be asked for | inode | – |
 //! | 13 | shared-write leases | inode, session | – |
+//! | 14 | znodes | inode | `Znode` |
+//! | 15 | sessions of ZooKeeper's clients | session | `ZnodeSession` |
+//! | 16 | ephemeral znodes | session, inode | path |
+//! | 17 | sessions that ended and still have ephemeral znodes | session | – |
+//! | 18 | znodes to sweep | milliseconds, inode | – |
+//! | 19 | event log | revision | events |
+//! | 1a | the answer to the last forwarded request | – | `Receipt` |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -75,6 +82,20 @@ tables! {
     MEASURE = 0x12,
     /// inode, session
     WRITER = 0x13,
+    /// inode → Znode
+    ZNODE = 0x14,
+    /// session → ZnodeSession
+    ZNODE_SESSION = 0x15,
+    /// session, inode → path
+    EPHEMERAL = 0x16,
+    /// session
+    ORPHANING = 0x17,
+    /// milliseconds, inode
+    SWEEP = 0x18,
+    /// revision → events
+    EVENT = 0x19,
+    /// → Receipt
+    RECEIPT = 0x1a,
 }
 
 /// Kinds of [`MAP`] keys.
@@ -188,6 +209,41 @@ pub(crate) fn writer(inode: InodeId, session: SessionId) -> Key {
 /// Key that says that a session has a shared-write lease.
 pub(crate) fn owned_writer(session: SessionId, inode: InodeId) -> Key {
     owned(session, OWNED_WRITER, &inode.0.to_be_bytes())
+}
+
+/// Key of the exported directory.
+pub(crate) fn export() -> Key {
+    system("export")
+}
+
+/// Key of what a znode has beyond its inode.
+pub(crate) fn znode(inode: InodeId) -> Key {
+    table1(ZNODE, inode.0)
+}
+
+/// Key of a ZooKeeper client's session.
+pub(crate) fn znode_session(session: SessionId) -> Key {
+    table1(ZNODE_SESSION, session.0)
+}
+
+/// Key of an ephemeral znode.
+pub(crate) fn ephemeral(session: SessionId, inode: InodeId) -> Key {
+    table2(EPHEMERAL, session.0, inode.0)
+}
+
+/// Key that says that a session has ended and still has ephemeral znodes.
+pub(crate) fn orphaning(session: SessionId) -> Key {
+    table1(ORPHANING, session.0)
+}
+
+/// Key of a znode that may be due at `ms` since 1970.
+pub(crate) fn sweep(ms: u64, inode: InodeId) -> Key {
+    table2(SWEEP, ms, inode.0)
+}
+
+/// Key of a transaction's events.
+pub(crate) fn event(revision: u64) -> Key {
+    table1(EVENT, revision)
 }
 
 /// Key of a session's pin on an unlinked inode.

@@ -331,6 +331,11 @@ impl<'a> Draft<'a> {
         self.writes.insert(key, None);
     }
 
+    /// Forgets the changes so far.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::new(self.base);
+    }
+
     /// Bytes that the changes take in a transaction, or a little less than this.
     pub fn bytes(&self) -> usize {
         self.bytes

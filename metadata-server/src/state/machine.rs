@@ -6,6 +6,7 @@ use super::open::OpenTable;
 use super::prep::{Prep, PrepError, load};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::txn::Txn;
+use super::znode::CommitRows;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::map::{ClusterMap, DataServerInfo, MapDelta, PgConfig, Pool};
@@ -34,6 +35,8 @@ pub struct Machine<D> {
     /// Bounded as what the quorum has in flight is.
     under_way: VecDeque<(Bytes, Txn)>,
     map: ClusterMap,
+    /// Of the transaction that was applied last.
+    commit_rows: CommitRows,
     /// Leader memory; empty elsewhere.
     pub open: OpenTable,
 }
@@ -103,6 +106,7 @@ impl<D: Disk> Machine<D> {
             proposed,
             under_way,
             map,
+            commit_rows: CommitRows::default(),
             open: OpenTable::default(),
         })
     }
@@ -204,6 +208,7 @@ impl<D: Disk> Machine<D> {
     /// Applies a committed transaction: the only way in which committed state changes.
     /// An empty one is the quorum's own business and moves only the position.
     pub fn apply(&mut self, zxid: zab::Zxid, bytes: &[u8]) -> Result<Applied, ApplyError> {
+        self.commit_rows = CommitRows::default();
         if bytes.is_empty() {
             self.progress = Progress { zab_epoch: zxid.epoch, counter: zxid.counter, ..self.progress };
             return Ok(Applied::default());
@@ -224,11 +229,22 @@ impl<D: Disk> Machine<D> {
         if self.proposed.0 < txn.revision {
             self.proposed = (txn.revision, txn.time);
         }
+        self.commit_rows = CommitRows::of(&txn.writes);
         self.layers.commit(txn.revision, txn.writes);
         if let Some(delta) = applied.map.clone() {
             self.map.apply(delta).expect("the map follows the same transactions");
         }
         Ok(Applied { pushes: txn.pushes, ..applied })
+    }
+
+    /// Whether the transaction that was applied last has events of znodes.
+    pub(crate) fn has_new_events(&self) -> bool {
+        self.commit_rows.has_events()
+    }
+
+    /// What that transaction means for ZooKeeper's clients.
+    pub(crate) fn take_commit_rows(&mut self) -> CommitRows {
+        std::mem::take(&mut self.commit_rows)
     }
 
     /// The transaction with this wire form: if it is the very bytes that were proposed here, the one at hand.

@@ -20,3 +20,4 @@ pub mod record;
 mod row_cache;
 mod rows;
 pub mod txn;
+pub(crate) mod znode;

@@ -9,7 +9,7 @@ use protocol::lease::{
 use protocol::meta::SetAttr;
 
 impl Rig {
-    fn call(&mut self, owner: Owner, request: Request, ticket: Option<QueueTicket>) -> Response {
+    pub(super) fn call(&mut self, owner: Owner, request: Request, ticket: Option<QueueTicket>) -> Response {
         self.asked += 1;
         let (token, now) = (self.asked, self.now());
         self.core.handle_call(owner.connection, token, Call::new(request, ticket), &mut self.quorum, now);
@@ -19,21 +19,21 @@ impl Rig {
     }
 
     /// A session that caches.
-    fn mount(&mut self, nonce: u128) -> Owner {
+    pub(super) fn mount(&mut self, nonce: u128) -> Owner {
         self.quorum.has_lease = true;
         let owner = self.open(nonce);
         self.call(owner, Request::Reassert(Vec::new()), None).expect("it is attached");
         owner
     }
 
-    fn fetch(&mut self, owner: Owner, fetch: Fetch) -> Fetched {
+    pub(super) fn fetch(&mut self, owner: Owner, fetch: Fetch) -> Fetched {
         match self.call(owner, Request::Fetch(fetch), None) {
             Ok(Reply::Fetched(fetched)) => fetched,
             other => panic!("a fetch was answered by {other:?}"),
         }
     }
 
-    fn change(&mut self, owner: Owner, op: WriteOp, ticket: Option<QueueTicket>) -> Response {
+    pub(super) fn change(&mut self, owner: Owner, op: WriteOp, ticket: Option<QueueTicket>) -> Response {
         self.sequence += 1;
         let write = MetaRequest::Write { sequence: self.sequence, low_water: self.sequence, op };
         self.call(owner, Request::Meta(write), ticket)
@@ -45,17 +45,17 @@ impl Rig {
         self.call(owner, Request::ChangeLease { sequence, low_water, change }, ticket)
     }
 
-    fn lease(&mut self, owner: Owner, inode: InodeId, mode: WriteMode) -> Response {
+    pub(super) fn lease(&mut self, owner: Owner, inode: InodeId, mode: WriteMode) -> Response {
         self.change_lease(owner, LeaseChange::new(inode, mode), None)
     }
 
     /// The notices to `owner` since the last time.
-    fn told(&mut self, owner: Owner) -> Vec<Notice> {
+    pub(super) fn told(&mut self, owner: Owner) -> Vec<Notice> {
         self.notices.extract_if(.., |(to, _)| *to == owner.connection).map(|(_, notice)| notice).collect()
     }
 
     /// Acknowledges the recalls that `owner` got, and returns them.
-    fn acknowledge(&mut self, owner: Owner, open: &[(InodeId, u64)]) -> Vec<(InodeId, Parts)> {
+    pub(super) fn acknowledge(&mut self, owner: Owner, open: &[(InodeId, u64)]) -> Vec<(InodeId, Parts)> {
         let recall = |notice| if let Notice::Recall(recall) = notice { Some(recall) } else { None };
         let mut release = Release::default();
         release.leases = self.told(owner).into_iter().filter_map(recall).collect::<Vec<Recall>>();
@@ -66,7 +66,7 @@ impl Rig {
     }
 
     /// Lets time pass, in steps that do not count as a pause of the server. Only `living` renew their sessions.
-    fn renew_for(&mut self, ms: u64, living: &[Owner]) {
+    pub(super) fn renew_for(&mut self, ms: u64, living: &[Owner]) {
         let end = self.ms + ms;
         while self.ms < end {
             self.ms = end.min(self.ms + 500);

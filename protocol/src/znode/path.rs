@@ -11,8 +11,7 @@ pub const PATH_BYTES_MAX: usize = 4096;
 
 /// Whether ZooKeeper allows this name. It checks UTF-16 units, so it refuses everything above the basic plane.
 pub fn is_legal_name(name: &str) -> bool {
-    let is_illegal =
-        |c: char| matches!(c, '/' | '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
+    let is_illegal = |c: char| matches!(c, '/' | '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
     !matches!(name, "" | "." | "..") && !name.contains(is_illegal)
 }
 
@@ -38,7 +37,8 @@ pub fn join(parent: &str, name: &str) -> String {
 
 /// Whether `path` is `ancestor` or lies below it.
 pub fn is_within(path: &str, ancestor: &str) -> bool {
-    path.strip_prefix(ancestor).is_some_and(|rest| ancestor == "/" || rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(ancestor)
+        .is_some_and(|rest| ancestor == "/" || rest.is_empty() || rest.starts_with('/'))
 }
 
 #[cfg(test)]

@@ -20,6 +20,8 @@ use protocol::{EntryName, Errno, FileKind, InodeId, Layout, SessionId};
 
 /// A page of entries ends when its views have this many inline bytes.
 const PAGE_BYTES_MAX: usize = 512 << 10;
+/// Larger inline files come without their view: the page has to fit a frame.
+const PAGE_VIEW_BYTES_MAX: u64 = 64 << 10;
 /// Most handles that one release registers.
 const OPEN_MAX: usize = 65_536;
 
@@ -247,7 +249,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 return Ok(());
             }
             let mut item = self.entry(to, (parent, name, cookie), &inode, None)?;
-            if views && item.parts.has(Parts::BODY) && inode.attr.kind == FileKind::File {
+            let fits = inode.chunked || inode.attr.size <= PAGE_VIEW_BYTES_MAX;
+            if views && item.parts.has(Parts::BODY) && inode.attr.kind == FileKind::File && fits {
                 bytes += self.add_view(&mut item, &inode)?;
             }
             fetched.items.push(item);

@@ -205,7 +205,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn send_retries(&mut self) {
         while let Some((session, ticket)) = self.core.leader.leases.queues.poll_woken() {
-            self.notify(session, Notice::Retry(ticket));
+            if !self.core.leader.znodes.wake(session) {
+                self.notify(session, Notice::Retry(ticket));
+            }
         }
     }
 

@@ -317,7 +317,10 @@ impl Prep<'_> {
     }
 
     pub(super) fn inline_limit(&self, inode: &Inode) -> Result<u32> {
-        Ok(self.pool(inode)?.map_or(INLINE_LIMIT_DEFAULT, |p| p.inline_limit))
+        match super::znode::inline_limit(&self.draft, inode)? {
+            Some(limit) => Ok(limit),
+            None => Ok(self.pool(inode)?.map_or(INLINE_LIMIT_DEFAULT, |p| p.inline_limit)),
+        }
     }
 }
 

@@ -34,9 +34,7 @@ impl Prep<'_> {
         change: &LeaseChange,
         allowed: Allowed,
     ) -> Result<()> {
-        if !self.is_open(session)? {
-            return Err(MetaError::SessionExpired.into());
-        }
+        self.check_open(session)?;
         let id = change.inode;
         if self.find_inode(id)?.is_none() {
             return Ok(());

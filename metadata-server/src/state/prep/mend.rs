@@ -159,7 +159,7 @@ impl Prep<'_> {
         if self.cookies >= 7 {
             return Ok(());
         }
-        entry.cookie = self.next_cookie();
+        entry.cookie = self.next_cookie()?;
         self.draft.put(key::dentry(parent, name), encode(&entry));
         self.draft.put(key::order(parent, entry.cookie), name.as_bytes().to_vec().into());
         Ok(())
@@ -185,7 +185,7 @@ impl Prep<'_> {
         } else {
             inode.attr.nlink = 1;
         }
-        let cookie = self.next_cookie();
+        let cookie = self.next_cookie()?;
         self.add_entry(&mut directory, &name, &inode, cookie);
         self.put_inode(&directory);
         self.put_inode(&inode);
@@ -225,7 +225,7 @@ impl Prep<'_> {
         let mut made = self.inode_record(attr, InodeId::ROOT);
         made.pool = root.pool;
         self.count_in_pool(&made, true)?;
-        let cookie = self.next_cookie();
+        let cookie = self.next_cookie()?;
         root.attr.nlink += 1;
         self.add_entry(&mut root, &name, &made, cookie);
         self.put_inode(&root);

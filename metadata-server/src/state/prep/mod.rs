@@ -18,6 +18,7 @@ pub(crate) mod pool;
 mod restore;
 mod session;
 mod system;
+pub(crate) mod znode;
 
 pub use map::{PgUpdate, Registration};
 pub use session::NewSession;
@@ -27,9 +28,11 @@ use super::layers::{Draft, StoreError, View};
 use super::open::OpenTable;
 use super::record::{Counters, Inode, encode};
 use super::txn::Txn;
+use super::znode::ExportRow;
 use protocol::meta::{MetaError, MetaReply, Push, WriteOp};
 use protocol::{EntryName, Errno, InodeId, MapEpoch, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
+use std::cell::Cell;
 
 /// The pool that new files go to.
 pub const DEFAULT_POOL: PoolId = PoolId(1);
@@ -64,21 +67,39 @@ pub struct Prep<'a> {
     /// Time that it will have.
     time: Timestamp,
     pushes: Vec<(SessionId, Push)>,
+    /// How many it has handed out, and the last.
     cookies: u64,
+    last_cookie: u64,
+    /// Once it has been read.
+    export: Cell<Option<Option<ExportRow>>>,
+    events: znode::Events,
 }
 
 impl<'a> Prep<'a> {
     /// Starts transaction number `revision` at `time` on top of `base`.
     pub fn new(base: &'a dyn View, open: &'a OpenTable, revision: u64, time: Timestamp) -> Self {
-        Self { draft: Draft::new(base), open, revision, time, pushes: Vec::new(), cookies: 0 }
+        Self {
+            draft: Draft::new(base),
+            open,
+            revision,
+            time,
+            pushes: Vec::new(),
+            cookies: 0,
+            last_cookie: 0,
+            export: Cell::new(None),
+            events: znode::Events::default(),
+        }
     }
 
     /// Executes a client's change. Pushes that must go out even though the request is refused (recalls) are
     /// left in `self`: see [`Self::into_pushes`].
     pub fn execute(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
-        if !self.is_open(session)? {
-            return Err(MetaError::SessionExpired.into());
-        }
+        self.check_open(session)?;
+        self.execute_mounted(session, op)
+    }
+
+    /// Executes a change without regard to znodes.
+    fn execute_plain(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
         match op {
             WriteOp::Create { parent, name, node, handle } => {
                 self.create(*parent, name, node, handle.is_some())
@@ -150,6 +171,7 @@ impl<'a> Prep<'a> {
 
     /// The finished transaction. Whatever touched the map raises its epoch.
     pub fn finish(mut self) -> Result<Txn> {
+        self.log_events()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;
@@ -220,11 +242,19 @@ impl<'a> Prep<'a> {
         Ok(self.load(&key::system("map_epoch"))?.unwrap_or_default())
     }
 
-    /// A directory position that no entry ever had.
-    fn next_cookie(&mut self) -> u64 {
+    /// A directory position that no entry ever had. A revision has seven; a transaction that needs more takes those of
+    /// later ones, and records how far it went.
+    fn next_cookie(&mut self) -> Result<u64> {
+        if self.cookies == 0 {
+            self.last_cookie =
+                self.load(&key::system("last_cookie"))?.unwrap_or(0u64).max(self.revision << 3);
+        }
         self.cookies += 1;
-        assert!(self.cookies < 8, "one operation makes at most two entries");
-        self.revision << 3 | self.cookies
+        self.last_cookie += 1;
+        if self.last_cookie >> 3 > self.revision {
+            self.draft.put(key::system("last_cookie"), encode(&self.last_cookie));
+        }
+        Ok(self.last_cookie)
     }
 
     /// Names that mounts reserve cannot be made, moved or removed.

@@ -30,7 +30,7 @@ impl Prep<'_> {
         if inode.is_directory() {
             add_link(&mut directory)?;
         }
-        let cookie = self.next_cookie();
+        let cookie = self.next_cookie()?;
         self.add_entry(&mut directory, name, &inode, cookie);
         self.put_inode(&directory);
         self.put_inode(&inode);
@@ -75,7 +75,7 @@ impl Prep<'_> {
         inode.attr.nlink += 1;
         inode.attr.ctime = self.time;
         inode.linkable = false;
-        let cookie = self.next_cookie();
+        let cookie = self.next_cookie()?;
         self.add_entry(&mut directory, name, &inode, cookie);
         self.put_inode(&directory);
         self.put_inode(&inode);
@@ -140,7 +140,7 @@ impl Prep<'_> {
             self.replace_target(new_parent, new_name, source, target)?;
         }
         // A name that is replaced keeps its place, or a listing under way would show it twice.
-        let cookie = target.map_or_else(|| self.next_cookie(), |target| target.cookie);
+        let cookie = target.map_or_else(|| self.next_cookie(), |target| Ok(target.cookie))?;
         self.move_entry((parent, name, source), (new_parent, new_name, cookie))?;
         Ok(MetaReply::Done)
     }
@@ -238,11 +238,11 @@ impl Prep<'_> {
         Ok(MetaReply::Done)
     }
 
-    fn dentry(&self, parent: InodeId, name: &EntryName) -> Result<Option<Dentry>> {
+    pub(super) fn dentry(&self, parent: InodeId, name: &EntryName) -> Result<Option<Dentry>> {
         self.load(&key::dentry(parent, name))
     }
 
-    fn new_inode(&mut self, directory: &Inode, node: &NewNode) -> Result<Inode> {
+    pub(super) fn new_inode(&mut self, directory: &Inode, node: &NewNode) -> Result<Inode> {
         check_target(node)?;
         let is_device = matches!(node.kind, FileKind::CharDevice | FileKind::BlockDevice);
         let mut counters = self.counters()?;
@@ -330,7 +330,7 @@ impl Prep<'_> {
         self.touch_directory(directory);
     }
 
-    fn remove_entry(&mut self, directory: &mut Inode, name: &EntryName, dentry: Dentry) {
+    pub(super) fn remove_entry(&mut self, directory: &mut Inode, name: &EntryName, dentry: Dentry) {
         let parent = directory.attr.inode;
         self.draft.delete(key::dentry(parent, name));
         self.draft.delete(key::order(parent, dentry.cookie));
@@ -369,7 +369,7 @@ impl Prep<'_> {
     }
 
     /// A file lost a name; with the last one it is destroyed unless somebody has it open.
-    fn drop_link(&mut self, inode: InodeId) -> Result<()> {
+    pub(super) fn drop_link(&mut self, inode: InodeId) -> Result<()> {
         let mut inode = self.inode(inode)?;
         inode.attr.nlink = inode.attr.nlink.saturating_sub(1);
         inode.attr.ctime = self.time;

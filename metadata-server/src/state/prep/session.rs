@@ -63,6 +63,7 @@ impl Prep<'_> {
         for (reply, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.delete(reply);
         }
+        self.orphan_ephemerals(id)?;
         if !self.release_owned(id)? {
             self.draft.put(key::ending(id), bytes::Bytes::new());
         }
@@ -122,6 +123,10 @@ impl Prep<'_> {
     /// its own, as nobody would ever take it away again.
     pub(super) fn is_open(&self, id: SessionId) -> Result<bool> {
         Ok(self.draft.get(&key::session(id))?.is_some())
+    }
+
+    pub(crate) fn check_open(&self, id: SessionId) -> Result<()> {
+        if self.is_open(id)? { Ok(()) } else { Err(MetaError::SessionExpired.into()) }
     }
 
     /// Releases the pins that a session turned out not to need: at least one, and as many as fit into one transaction, so ask

@@ -1,0 +1,75 @@
+//! The leader serves the znode calls of the client library.
+
+use crate::core::flow::{Flow, Next, Step};
+use crate::core::{Action, ClientId, Turn};
+use crate::state::layers::Disk;
+use crate::state::znode::event_page;
+use protocol::call::{Notice, QueueTicket, Reply};
+use protocol::identity::Role;
+use protocol::meta::MetaError;
+use protocol::znode::{DATA_BYTES_MAX, Error, Id, Read, Reading, export};
+use zookeeper::Host;
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    /// Once a read of committed state is linearizable.
+    pub(in crate::core) fn read_znode(&mut self, client: ClientId, read: &Read) -> Flow {
+        let session = self.session(client)?;
+        let reading = self.core.znode_host(self.quorum).read(session, &[Id::superuser()], read);
+        let reading = reading.and_then(|reading| match &reading {
+            // The reply has to fit a frame.
+            Reading::Children(names, _) | Reading::Paths(names)
+                if names.iter().map(|name| name.len() + 2).sum::<usize>() > DATA_BYTES_MAX =>
+            {
+                Err(Error::TooLarge)
+            }
+            _ => Ok(reading),
+        });
+        Ok(Next::Answer(Reply::ZnodeRead(reading, self.revision().0)))
+    }
+
+    /// Likewise.
+    pub(in crate::core) fn read_events(&mut self, client: ClientId, after: Option<u64>) -> Flow {
+        let page = event_page(&self.core.machine.committed(), self.revision().0, after);
+        let page = self.core.stored(page)?;
+        if page.as_ref().is_ok_and(|page| page.is_last) && self.core.clients.contains_key(&client) {
+            self.core.leader.znodes.watchers.insert(client);
+        }
+        Ok(Next::Answer(Reply::ZnodeEvents(page)))
+    }
+
+    /// The transaction that was just applied has events.
+    pub(in crate::core) fn announce_events(&mut self) {
+        let watchers = std::mem::take(&mut self.core.leader.znodes.watchers);
+        self.core.outputs.extend(
+            watchers.into_iter().map(|client| Action::Notice { client, notice: Notice::ZnodeEvents }),
+        );
+    }
+
+    pub(in crate::core) fn export(
+        &mut self,
+        client: ClientId,
+        step: &export::Step,
+        ticket: Option<QueueTicket>,
+    ) -> Flow {
+        let session = self.session(client)?;
+        if *step == export::Step::Show {
+            return self.confirm_read(client, Step::ShowExport);
+        }
+        if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
+            return Err(MetaError::Refused("only administrators export a directory".into()));
+        }
+        let (zxid, export) = self.propose(|prep| prep.change_export(step));
+        let step = match (self.queue_or_leave(session, ticket), export) {
+            (Some(queued), _) => Step::Answer(queued),
+            (None, Ok(export)) => Step::Answer(Reply::Export(export)),
+            (None, Err(error)) => Step::Say(Err(error)),
+        };
+        Ok(Next::Applied(zxid, step))
+    }
+
+    pub(in crate::core) fn show_export(&mut self) -> Flow {
+        let export = crate::state::znode::export(&self.core.machine.committed());
+        let export = self.core.stored(export)?.map(|row| export::Export::new(row.directory, row.is_served));
+        Ok(Next::Answer(Reply::Export(export)))
+    }
+}

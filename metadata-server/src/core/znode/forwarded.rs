@@ -1,0 +1,177 @@
+//! The leader executes forwarded requests, ends sessions, sweeps and trims the event log.
+
+use super::lanes::{HANDSHAKES, SWEEPS, Work};
+use crate::core::{Broadcast, Core, Now, Turn};
+use crate::state::key;
+use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::znode::EVENT_BYTES_MAX;
+use crate::state::znode::{export, milliseconds};
+use protocol::call::Reply;
+use protocol::meta::MetaError;
+use protocol::znode::forward::{Answer, Batch, Request, Tag};
+use protocol::{MetadataServerId, SessionId};
+use zab::{PeerId, Role};
+
+/// Work that waits for a lease is woken. In case that is lost, it is also retried after this many milliseconds.
+const RETRY_MS: u64 = 500;
+/// Work that found the quorum overloaded, or needs another transaction, goes on after this many.
+const CONTINUE_MS: u64 = 2;
+/// Most ended sessions whose ephemeral znodes are being deleted at once.
+const ORPHANING_MAX: usize = 64;
+
+/// A server has forwarded far more requests than it may have outstanding.
+#[derive(Debug, thiserror::Error)]
+#[error("too many forwarded ZooKeeper requests wait at the leader")]
+#[non_exhaustive]
+pub struct Overrun;
+
+impl<D: Disk, T> Core<D, T> {
+    /// Requests of the ZooKeeper clients of server `from`, which may be this one. They are dropped unless this server
+    /// leads the batch's epoch.
+    ///
+    /// # Errors
+    /// Nothing of the batch was taken. Its connections have to be closed.
+    pub fn handle_forwarded(
+        &mut self,
+        from: MetadataServerId,
+        batch: Batch,
+        quorum: &mut impl Broadcast,
+        now: Now,
+    ) -> Result<(), Overrun> {
+        if self.is_failed || self.role != (Role::Leading { epoch: batch.epoch }) {
+            return Ok(());
+        }
+        let znodes = &mut self.leader.znodes;
+        batch.heard.iter().for_each(|session| znodes.clocks.heard(now.ms, *session));
+        if !batch.requests.is_empty() && !znodes.lanes.has_room_for(from) {
+            return Err(Overrun);
+        }
+        let mut turn = self.turn(quorum, now);
+        for (tag, request) in batch.requests {
+            let lane = match &request {
+                Request::Change { session, .. } | Request::Close(session) => *session,
+                // It must not be told that a session goes on which is about to end.
+                Request::Resume { session, .. } if turn.core.leader.znodes.clocks.is_ending(*session) => {
+                    *session
+                }
+                _ => HANDSHAKES,
+            };
+            turn.enqueue(lane, Work::Forwarded { from, tag, request });
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    fn enqueue(&mut self, lane: SessionId, work: Work) {
+        if self.core.leader.znodes.lanes.push(lane, work) {
+            self.run_lane(lane);
+        }
+    }
+
+    pub(in crate::core) fn run_due_lanes(&mut self) {
+        for lane in self.core.leader.znodes.lanes.take_due(self.now.ms) {
+            self.run_lane(lane);
+        }
+    }
+
+    fn run_lane(&mut self, lane: SessionId) {
+        while let Some((work, ticket)) = self.core.leader.znodes.lanes.pop(lane) {
+            let delay = match self.attempt(&work) {
+                Ok(true) => None,
+                Ok(false) | Err(MetaError::Overloaded) => Some(CONTINUE_MS),
+                Err(MetaError::Busy | MetaError::NotLeader { .. }) => Some(RETRY_MS),
+                Err(error) => {
+                    tracing::warn!("work on znodes failed and is tried again: {error}; run `zabfs fsck`");
+                    Some(RETRY_MS)
+                }
+            };
+            if let Some(delay) = delay {
+                self.core.leader.znodes.lanes.park(lane, work, self.now.ms + delay);
+            }
+            if let Some(Reply::Queued(queued)) = self.queue_or_leave(lane, ticket) {
+                self.core.leader.znodes.lanes.set_ticket(lane, queued.ticket);
+            }
+            if delay.is_some() {
+                return;
+            }
+        }
+    }
+
+    /// Proposes the next transaction of `work`. `false` if it needs another.
+    fn attempt(&mut self, work: &Work) -> Result<bool, MetaError> {
+        match work {
+            Work::Forwarded { from, tag, request } => {
+                let is_answered = self.execute_forwarded(*tag, request)?;
+                if *from != self.core.config.id {
+                    self.quorum.expedite(PeerId(from.0));
+                }
+                Ok(is_answered)
+            }
+            Work::End(session) => {
+                let is_done = self.propose(|prep| prep.end_ephemerals(*session)).1?;
+                self.core.leader.znodes.clocks.remove(*session);
+                Ok(is_done)
+            }
+            Work::Sweep => self.propose(|prep| prep.sweep_znodes()).1,
+        }
+    }
+
+    fn execute_forwarded(&mut self, tag: Tag, request: &Request) -> Result<bool, MetaError> {
+        let is_refused = matches!(request, Request::Open { .. }) && self.core.leader.znodes.clocks.is_full();
+        let growth_max = self.core.room.growth_max();
+        let (_, answer) = self.propose(|prep| match is_refused {
+            true => Ok(Some(prep.put_receipt(tag, Answer::Expired))),
+            false => prep.execute_forwarded(tag, request, growth_max),
+        });
+        let (answer, clocks) = (answer?, &mut self.core.leader.znodes.clocks);
+        match (request, &answer) {
+            (
+                Request::Open { timeout_ms, .. } | Request::Resume { timeout_ms, .. },
+                Some(Answer::Session(session)),
+            ) => {
+                clocks.start(self.now.ms, *session, *timeout_ms);
+            }
+            (Request::Close(session), None | Some(Answer::Closed)) => clocks.remove(*session),
+            _ => {}
+        }
+        Ok(answer.is_some())
+    }
+
+    /// The leader's periodic work.
+    pub(in crate::core) fn tend_znodes(&mut self) {
+        for session in self.core.leader.znodes.clocks.expire(self.now.ms) {
+            tracing::info!("ZooKeeper session {:#x} was silent for its timeout and ends", session.0);
+            self.enqueue(session, Work::End(session));
+        }
+        let export = export(&self.core.machine.proposed());
+        let Ok(Some(export)) = self.core.stored(export) else { return };
+        if export.event_bytes > EVENT_BYTES_MAX {
+            // If it is refused, the next tick tries again.
+            let _ = self.propose(|prep| prep.trim_events(EVENT_BYTES_MAX / 16 * 15));
+        }
+        let due = self.due_work();
+        for (lane, work) in self.core.stored(due).unwrap_or_default() {
+            if !self.core.leader.znodes.lanes.has_work(lane) {
+                self.enqueue(lane, work);
+            }
+        }
+    }
+
+    fn due_work(&self) -> Result<Vec<(SessionId, Work)>, StoreError> {
+        let state = self.core.machine.proposed();
+        let orphaning = state.scan(&[key::ORPHANING], &[key::ORPHANING + 1], ORPHANING_MAX)?;
+        let sessions = orphaning.iter().filter_map(|(row, _)| key::number_at(row, 1)).map(SessionId);
+        let mut due: Vec<_> = sessions.map(|session| (session, Work::End(session))).collect();
+        let now = milliseconds(self.core.machine.time(self.now.wall));
+        let first = state.scan(&[key::SWEEP], &[key::SWEEP + 1], 1)?;
+        if first
+            .first()
+            .and_then(|(row, _)| key::number_at(row, 1))
+            .is_some_and(|at| i128::from(at) <= now.into())
+        {
+            due.push((SWEEPS, Work::Sweep));
+        }
+        Ok(due)
+    }
+}

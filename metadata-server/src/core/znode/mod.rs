@@ -1,0 +1,62 @@
+//! Znodes as a server handles them (`docs/ZOOKEEPER.md`).
+//!
+//! | module | job |
+//! |---|---|
+//! | `host` | committed state, for the ZooKeeper port of any server |
+//! | `forwarded` | the leader executes what those ports forward, and its own work on znodes |
+//! | `lanes` | that work in order per session, while it waits for a lease |
+//! | `clocks` | when the sessions of ZooKeeper's clients expire |
+//! | `calls` | the leader serves the client library |
+
+mod calls;
+mod clocks;
+mod forwarded;
+mod host;
+mod lanes;
+
+pub use forwarded::Overrun;
+
+use super::ClientId;
+use crate::state::key;
+use crate::state::layers::{StoreError, View};
+use crate::state::prep::load;
+use crate::state::znode::ZnodeSession;
+use clocks::Clocks;
+use lanes::Lanes;
+use protocol::SessionId;
+use std::collections::BTreeSet;
+
+/// Leader memory.
+#[derive(Debug, Default)]
+pub(super) struct Znodes {
+    clocks: Clocks,
+    lanes: Lanes,
+    /// Connections that have read the event log to its end.
+    watchers: BTreeSet<ClientId>,
+}
+
+impl Znodes {
+    /// A new leader's: every session has its whole timeout from `now`.
+    pub(super) fn load(state: &dyn View, now: u64) -> Result<Self, StoreError> {
+        let mut clocks = Clocks::new(now);
+        for (row, _) in state.scan(&[key::ZNODE_SESSION], &[key::ZNODE_SESSION + 1], usize::MAX)? {
+            if let (Some(id), Some(session)) = (key::number_at(&row, 1), load::<ZnodeSession>(state, &row)?) {
+                clocks.start(now, SessionId(id), session.timeout_ms);
+            }
+        }
+        Ok(Self { clocks, ..Self::default() })
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        self.lanes.next_deadline()
+    }
+
+    /// The lease that a session's work waits for is free. `false` if it has no such work.
+    pub(super) fn wake(&mut self, session: SessionId) -> bool {
+        self.lanes.wake(session)
+    }
+
+    pub(super) fn forget_client(&mut self, client: ClientId) {
+        self.watchers.remove(&client);
+    }
+}

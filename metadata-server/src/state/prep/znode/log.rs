@@ -1,0 +1,131 @@
+//! The events of a transaction, and the size of the log that keeps them.
+//!
+//! A transaction's key changes lose order, repetition and deleted paths, so its events are a row of their own.
+
+use super::Result;
+use crate::state::key;
+use crate::state::layers::View;
+use crate::state::prep::{self, Prep};
+use crate::state::record::{Inode, encode};
+use crate::state::znode::{ExportRow, Fault, Node, page_bytes};
+use protocol::FileKind;
+use protocol::znode::path::{self, DATA_NAME};
+use protocol::znode::{Event, EventKind};
+
+/// The leader trims the log when it takes more.
+pub(crate) const EVENT_BYTES_MAX: u64 = 4 << 20;
+/// What a row takes beside its value.
+const ROW_BYTES: u64 = 32;
+/// Most rows that one transaction trims.
+const TRIMMED_MAX: usize = 16_384;
+
+/// The events of the transaction so far.
+#[derive(Default)]
+pub(in crate::state::prep) struct Events {
+    list: Vec<Event>,
+    /// At least what they take when encoded.
+    pub(super) bytes: usize,
+    /// What they take in a page of the log, which has all or none of them.
+    pub(super) page_bytes: usize,
+}
+
+impl Events {
+    fn push(&mut self, event: Event) {
+        let entries = event.acl.iter().chain(&event.parent_acl).flatten();
+        let acl_bytes: usize = entries.map(|entry| entry.id.scheme.len() + entry.id.id.len() + 12).sum();
+        self.bytes += event.path.len() + acl_bytes + 16;
+        self.page_bytes += page_bytes(&event);
+        self.list.push(event);
+    }
+}
+
+impl Prep<'_> {
+    /// `node` was created, or is about to be deleted.
+    pub(super) fn note_child(
+        &mut self,
+        kind: EventKind,
+        path: String,
+        node: &Node,
+        parent: &Node,
+    ) -> Result<()> {
+        let (tree, mut event) = (self.tree()?, Event::new(kind, path));
+        event.acl = tree.rights(node)?.into_listeners();
+        event.parent_acl = tree.rights(parent)?.into_listeners();
+        self.events.push(event);
+        Ok(())
+    }
+
+    pub(super) fn note_data(&mut self, path: String, node: &Node) -> Result<()> {
+        let mut event = Event::new(EventKind::DataChanged, path);
+        event.acl = self.tree()?.rights(node)?.into_listeners();
+        self.events.push(event);
+        Ok(())
+    }
+
+    /// The last step of every transaction: writes its events to the log.
+    pub(in crate::state::prep) fn log_events(&mut self) -> prep::Result<()> {
+        let Some(mut export) = self.export()?.filter(|export| export.is_served) else { return Ok(()) };
+        // An operation that notes any event notes all of its own.
+        if self.events.list.is_empty() {
+            for file in self.written_files() {
+                match self.note_written(&file) {
+                    Err(Fault::Prep(error)) => return Err(error),
+                    // Damage around a file must not keep a session from ending.
+                    Ok(()) | Err(Fault::Znode(_)) => {}
+                }
+            }
+        }
+        if !self.events.list.is_empty() {
+            let row = encode(&self.events.list);
+            export.event_bytes += row.len() as u64 + ROW_BYTES;
+            self.draft.put(key::event(self.revision), row);
+            self.put_export(Some(export));
+        }
+        Ok(())
+    }
+
+    /// The files whose data this transaction changes, whichever way: a write, a truncation, or the end of a lease.
+    fn written_files(&self) -> Vec<Inode> {
+        let rows = self.draft.writes().iter().take_while(|(row, _)| row[0] <= key::INODE);
+        let inodes = rows.filter_map(|(_, value)| postcard::from_bytes::<Inode>(value.as_ref()?).ok());
+        let is_written = |inode: &Inode| inode.modified == self.revision && inode.created != self.revision;
+        inodes.filter(|inode| inode.attr.kind == FileKind::File && is_written(inode)).collect()
+    }
+
+    fn note_written(&mut self, file: &Inode) -> Result<()> {
+        let tree = self.tree()?;
+        let Some((parent, path)) = tree.locate(file)? else { return Ok(()) };
+        match path::split(&path) {
+            Some((directory, DATA_NAME)) => {
+                let mut node = tree.directory(parent)?;
+                self.directory_data_changed(&mut node, directory)
+            }
+            _ => {
+                let node = tree.node(file.attr.inode, parent)?;
+                self.note_data(path, &node)
+            }
+        }
+    }
+
+    /// Deletes the oldest events, towards a log of `bytes`. `false` if another transaction has to go on.
+    pub(crate) fn trim_events(&mut self, bytes: u64) -> prep::Result<bool> {
+        let Some(mut export) = self.export()? else { return Ok(true) };
+        let excess_rows = (export.event_bytes.saturating_sub(bytes) / ROW_BYTES) as usize + 1;
+        let limit = excess_rows.min(TRIMMED_MAX);
+        let mut rows =
+            self.draft.scan(&key::event(export.trimmed_through + 1), &[key::EVENT + 1], limit)?.into_iter();
+        let is_whole_log = rows.len() < limit;
+        while export.event_bytes > bytes
+            && let Some((row, value)) = rows.next()
+        {
+            export.event_bytes = export.event_bytes.saturating_sub(value.len() as u64 + ROW_BYTES);
+            export.trimmed_through = key::number_at(&row, 1).unwrap_or(export.trimmed_through);
+            self.draft.delete(row);
+        }
+        if bytes == 0 && export.event_bytes == 0 || is_whole_log && export.event_bytes > bytes {
+            export = ExportRow { event_bytes: 0, trimmed_through: self.revision, ..export };
+        }
+        self.put_export(Some(export));
+        Ok(export.event_bytes <= bytes)
+    }
+}

@@ -1,0 +1,180 @@
+//! Changes of znodes: by their own operations, by mounts, and by the leader.
+//!
+//! | module | job |
+//! |---|---|
+//! | `create`, `delete`, `set` | the operations |
+//! | `mounted` | the rules and events of file operations in the export |
+//! | `session` | sessions of ZooKeeper's clients, and ephemeral znodes |
+//! | `sweep` | containers and znodes with a time to live |
+//! | `log` | appending to the event log, and trimming it |
+//! | `export` | choosing the directory |
+//!
+//! Invariants: in the export every inode has one name, and `parent` is the directory of that; a directory's
+//! `children_version` counts creations and deletions of children, and not those of `.znode`.
+
+mod create;
+mod delete;
+mod export;
+mod log;
+mod mounted;
+mod session;
+mod set;
+mod sweep;
+
+pub(crate) use log::EVENT_BYTES_MAX;
+pub(super) use log::Events;
+pub(crate) use mounted::inline_limit;
+
+use super::{Prep, PrepError};
+use crate::state::key;
+use crate::state::record::encode;
+use crate::state::znode::{Access, ExportRow, Fault, Node, PAGE_BYTES_MAX, Tree, Znode};
+use protocol::meta::MetaError;
+use protocol::znode::{ANY_VERSION, Error, Failure, Id, Op, Outcome, Outcomes};
+use protocol::{Errno, InodeId, SessionId};
+
+type Result<T> = std::result::Result<T, Fault>;
+
+/// Most bytes of rows, events and outcomes in one transaction. The rest of its 4 MiB is for bookkeeping.
+const CHANGE_BYTES_MAX: usize = (4 << 20) - (256 << 10);
+/// An outcome without its path takes no more.
+const OUTCOME_BYTES_MAX: usize = 96;
+
+/// The client of a change.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) session: SessionId,
+    pub(crate) ids: &'a [Id],
+    /// Most bytes of outcomes that it can be sent.
+    pub(crate) reply_bytes_max: usize,
+}
+
+impl Prep<'_> {
+    /// Applies all of `ops`, or none. It must be the transaction's first change. `growth_max`: as in
+    /// [`Self::check_room`].
+    pub(crate) fn change_znodes(
+        &mut self,
+        caller: Caller<'_>,
+        ops: &[Op],
+        growth_max: Option<i64>,
+    ) -> super::Result<Outcomes> {
+        assert!(self.draft.writes().is_empty(), "a failure undoes the whole draft");
+        let (mut outcomes, mut outcome_bytes) = (Vec::with_capacity(ops.len()), 0);
+        for (index, op) in ops.iter().enumerate() {
+            let outcome = self.apply_op(caller, op).and_then(|outcome| {
+                outcome_bytes += OUTCOME_BYTES_MAX;
+                if let Outcome::Created(path, _) = &outcome {
+                    outcome_bytes += path.len();
+                }
+                let bytes = self.draft.bytes() + self.events.bytes + outcome_bytes;
+                if bytes > CHANGE_BYTES_MAX
+                    || outcome_bytes > caller.reply_bytes_max
+                    || self.events.page_bytes > PAGE_BYTES_MAX
+                {
+                    return Err(Error::TooLarge.into());
+                }
+                growth_max.filter(|_| index + 1 == ops.len()).map_or(Ok(()), |most| self.check_room(most))?;
+                Ok(outcome)
+            });
+            let error = match outcome {
+                Ok(outcome) => {
+                    outcomes.push(outcome);
+                    continue;
+                }
+                Err(Fault::Znode(error)) => error,
+                Err(Fault::Prep(PrepError::Refused(MetaError::Errno(Errno::ENOSPC)))) => Error::NoSpace,
+                Err(Fault::Prep(PrepError::Refused(MetaError::Errno(_)))) => Error::Damaged,
+                Err(Fault::Prep(error)) => return Err(error),
+            };
+            self.draft.clear();
+            (self.events, self.cookies) = (Events::default(), 0);
+            return Ok(Err(Failure { index: index as u32, error }));
+        }
+        Ok(Ok(outcomes))
+    }
+
+    fn apply_op(&mut self, caller: Caller<'_>, op: &Op) -> Result<Outcome> {
+        match op {
+            Op::Create { path, data, acl, lifetime, is_sequential } => {
+                let new = create::New { path, data, acl, lifetime: *lifetime, is_sequential: *is_sequential };
+                self.create_znode(caller, &new)
+            }
+            Op::Delete { path, version } => self.delete_znode(caller, path, *version),
+            Op::SetData { path, data, version } => self.set_data(caller, path, data.as_ref(), *version),
+            Op::SetAcl { path, acl, version } => self.set_acl(caller, path, acl, *version),
+            Op::Check { path, version } => self.check_znode(caller, path, *version),
+            Op::Restore { path, stat } => self.restore_stat(caller, path, stat),
+            _ => Err(Error::BadPath.into()),
+        }
+    }
+
+    /// The export as this transaction found it or has set it.
+    fn export(&self) -> super::Result<Option<ExportRow>> {
+        if self.export.get().is_none() {
+            self.export.set(Some(crate::state::znode::export(&self.draft)?));
+        }
+        Ok(self.export.get().flatten())
+    }
+
+    fn put_export(&mut self, export: Option<ExportRow>) {
+        self.export.set(Some(export));
+        match export {
+            Some(export) => self.draft.put(key::export(), encode(&export)),
+            None => self.draft.delete(key::export()),
+        }
+    }
+
+    fn tree_at(&self, top: InodeId) -> Tree<'_> {
+        Tree { state: &self.draft, top }
+    }
+
+    /// The tree that is served.
+    fn tree(&self) -> Result<Tree<'_>> {
+        let export = self.export()?.filter(|export| export.is_served).ok_or(Error::NotExported)?;
+        Ok(self.tree_at(export.directory))
+    }
+
+    fn put_znode(&mut self, node: &Node) {
+        match node.znode == Znode::default() {
+            true => self.draft.delete(key::znode(node.id())),
+            false => self.draft.put(key::znode(node.id()), encode(&node.znode)),
+        }
+    }
+
+    /// Deletes the rows of a znode whose inode is about to lose its name, or to become a `.znode`.
+    fn forget_znode(&mut self, node: &Node) {
+        if node.znode != Znode::default() {
+            self.draft.delete(key::znode(node.id()));
+        }
+        if let Some(owner) = node.inode.ephemeral_owner {
+            self.draft.delete(key::ephemeral(owner, node.id()));
+        }
+        if let Some(at) = node.znode.sweep_at {
+            self.draft.delete(key::sweep(at, node.id()));
+        }
+    }
+
+    /// Runs a change of a directory's entries that is no change of its children.
+    fn uncounted<T>(&mut self, id: InodeId, change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let before = self.inode(id)?;
+        let result = change(self)?;
+        let mut after = self.inode(id)?;
+        (after.children, after.children_version) = (before.children, before.children_version);
+        self.put_inode(&after);
+        Ok(result)
+    }
+}
+
+fn check_version(expected: i32, found: i32) -> Result<()> {
+    if expected == ANY_VERSION || expected == found { Ok(()) } else { Err(Error::BadVersion.into()) }
+}
+
+/// The permission bits that go with an ACL.
+fn mode_for(access: &Access, is_directory: bool) -> u32 {
+    match (access.is_world_readable(), is_directory) {
+        (true, true) => 0o755,
+        (true, false) => 0o644,
+        (false, true) => 0o700,
+        (false, false) => 0o600,
+    }
+}

@@ -1,0 +1,251 @@
+//! The exported directory as a tree of znodes. Symbolic links are never followed, so no path leaves it.
+
+use super::{Access, Fault, Znode, constant_name, milliseconds, system};
+use crate::state::examine::find;
+use crate::state::key;
+use crate::state::layers::{StoreError, View};
+use crate::state::prep::load;
+use crate::state::record::{Dentry, Inode};
+use bytes::Bytes;
+use protocol::znode::path::{self, DATA_NAME, PATH_BYTES_MAX, SYSTEM_NAME};
+use protocol::znode::{Acl, DATA_BYTES_MAX, Error, Id, Stat, acl};
+use protocol::{EntryName, FileKind, InodeId};
+
+/// No directory in the export lies deeper.
+const DEPTH_MAX: usize = PATH_BYTES_MAX / 2;
+
+/// One znode.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) inode: Inode,
+    pub(crate) znode: Znode,
+    /// The directory that names it. Meaningless for the top.
+    pub(crate) parent: InodeId,
+}
+
+impl Node {
+    pub(crate) fn id(&self) -> InodeId {
+        self.inode.attr.inode
+    }
+
+    /// Whether it can have data of any size, and children.
+    pub(crate) fn is_regular(&self) -> bool {
+        matches!(self.inode.attr.kind, FileKind::File | FileKind::Directory)
+    }
+}
+
+/// The ACL that applies to a znode.
+#[derive(Clone, Debug)]
+pub(crate) struct Rights {
+    /// Never inherited.
+    access: Access,
+    /// It has no ACL of its own, and its mode hides it from other users.
+    is_closed: bool,
+}
+
+impl Rights {
+    pub(crate) fn permits(&self, rights: u32, caller: &[Id]) -> bool {
+        match &self.access {
+            Access::Open if !self.is_closed => true,
+            Access::List(list) if !self.is_closed => acl::permits(list, rights, caller),
+            _ => acl::is_superuser(caller),
+        }
+    }
+
+    pub(crate) fn check(&self, rights: u32, caller: &[Id]) -> Result<(), Error> {
+        if self.permits(rights, caller) { Ok(()) } else { Err(Error::NoAuth) }
+    }
+
+    pub(crate) fn into_list(self) -> Vec<Acl> {
+        match self.access {
+            Access::List(list) => list,
+            Access::Open | Access::Inherited => Acl::open(),
+        }
+    }
+
+    /// The list that an event carries.
+    pub(crate) fn into_listeners(self) -> Option<Vec<Acl>> {
+        if self.is_closed {
+            Some(Vec::new())
+        } else {
+            (!self.access.is_world_readable()).then(|| self.into_list())
+        }
+    }
+}
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub(crate) struct Tree<'a> {
+    pub(crate) state: &'a dyn View,
+    pub(crate) top: InodeId,
+}
+
+impl Tree<'_> {
+    pub(crate) fn entry(&self, directory: InodeId, name: &EntryName) -> Result<Option<Dentry>, StoreError> {
+        load(self.state, &key::dentry(directory, name))
+    }
+
+    fn inode(&self, id: InodeId) -> Result<Inode, Fault> {
+        Ok(load(self.state, &key::inode(id))?.ok_or(Error::Damaged)?)
+    }
+
+    /// The znode of an inode that `parent` names.
+    pub(crate) fn node(&self, id: InodeId, parent: InodeId) -> Result<Node, Fault> {
+        let znode = load(self.state, &key::znode(id))?.unwrap_or_default();
+        Ok(Node { inode: self.inode(id)?, znode, parent })
+    }
+
+    /// The znode of a directory in the export.
+    pub(crate) fn directory(&self, id: InodeId) -> Result<Node, Fault> {
+        let node = self.node(id, id)?;
+        Ok(Node { parent: node.inode.parent, ..node })
+    }
+
+    fn child_entry(&self, directory: InodeId, name: &str) -> Result<Option<Dentry>, StoreError> {
+        match EntryName::new(name) {
+            Ok(entry) if path::is_znode_name(name) => self.entry(directory, &entry),
+            _ => Ok(None),
+        }
+    }
+
+    pub(crate) fn child(&self, parent: &Node, name: &str) -> Result<Option<Node>, Fault> {
+        self.child_entry(parent.id(), name)?.map(|entry| self.node(entry.inode, parent.id())).transpose()
+    }
+
+    /// The znode at `path`. An illegal path names none.
+    pub(crate) fn resolve(&self, path: &str) -> Result<Node, Fault> {
+        let names = path.strip_prefix('/').ok_or(Error::NoNode)?;
+        let (mut id, mut parent) = (self.top, self.top);
+        for name in names.split('/').filter(|_| !names.is_empty()) {
+            // Only directories have entries.
+            (id, parent) = (self.child_entry(id, name)?.ok_or(Error::NoNode)?.inode, id);
+        }
+        self.node(id, parent)
+    }
+
+    /// The file that holds a directory's data.
+    pub(crate) fn data_file(&self, directory: &Inode) -> Result<Option<Inode>, Fault> {
+        if !directory.is_directory() || directory.attr.size == 0 {
+            return Ok(None);
+        }
+        let entry = self.entry(directory.attr.inode, &constant_name(DATA_NAME))?;
+        entry.map(|entry| self.inode(entry.inode)).transpose()
+    }
+
+    pub(crate) fn stat(&self, node: &Node) -> Result<Stat, Fault> {
+        let (inode, attr) = (&node.inode, &node.inode.attr);
+        let (mut mtime, mut length, mut children) = (attr.mtime, attr.size, 0);
+        if inode.is_directory() {
+            let file = self.data_file(inode)?;
+            mtime = node.znode.data_time.unwrap_or(attr.btime);
+            children = attr.size - u64::from(file.is_some());
+            length = file.map_or(0, |file| file.attr.size);
+        }
+        let mut stat = Stat {
+            czxid: inode.created,
+            mzxid: inode.modified,
+            ctime: milliseconds(attr.btime),
+            mtime: milliseconds(mtime),
+            version: wrapped(inode.data_version),
+            cversion: wrapped(inode.children_version),
+            aversion: wrapped(inode.acl_version),
+            ephemeral_owner: inode.ephemeral_owner.map_or(0, |session| session.0),
+            data_length: i32::try_from(length).unwrap_or(i32::MAX),
+            num_children: i32::try_from(children).unwrap_or(i32::MAX),
+            pzxid: inode.children,
+        };
+        if node.id() == self.top {
+            system::count_in(&mut stat, self.entry(self.top, &constant_name(SYSTEM_NAME))?.is_some());
+        }
+        Ok(stat)
+    }
+
+    pub(crate) fn data(&self, node: &Node) -> Result<Option<Bytes>, Fault> {
+        let data_file = self.data_file(&node.inode)?;
+        let file = data_file.as_ref().or(Some(&node.inode).filter(|inode| !inode.is_directory()));
+        let Some(file) = file.filter(|file| file.attr.size > 0) else {
+            return Ok((!node.znode.is_null).then(Bytes::new));
+        };
+        let size =
+            usize::try_from(file.attr.size).ok().filter(|size| *size <= DATA_BYTES_MAX && !file.chunked);
+        let size = size.ok_or(Error::TooLarge)?;
+        let bytes = self.state.get(&key::inline(file.attr.inode))?.unwrap_or_default();
+        if bytes.len() == size {
+            return Ok(Some(bytes));
+        }
+        // A file that was extended by truncation ends in a hole.
+        let mut padded = bytes.to_vec();
+        padded.resize(size, 0);
+        Ok(Some(padded.into()))
+    }
+
+    pub(crate) fn rights(&self, node: &Node) -> Result<Rights, Fault> {
+        let (mut ancestor, mut is_closed) = (None, false);
+        for _ in 0..=DEPTH_MAX {
+            let node: &Node = ancestor.as_ref().unwrap_or(node);
+            if node.znode.access != Access::Inherited {
+                return Ok(Rights { access: node.znode.access.clone(), is_closed });
+            }
+            if node.id() == self.top {
+                break;
+            }
+            let needed =
+                if node.inode.is_directory() { libc::S_IROTH | libc::S_IXOTH } else { libc::S_IROTH };
+            is_closed |= node.inode.attr.mode & needed != needed;
+            ancestor = Some(self.directory(node.parent)?);
+        }
+        Err(Error::Damaged.into())
+    }
+
+    /// The directories from `directory` up to the top, without that; `None` outside the export.
+    fn ancestry(&self, mut directory: InodeId) -> Result<Option<Vec<InodeId>>, StoreError> {
+        let mut chain = Vec::new();
+        while directory != self.top {
+            let found = find::<Inode>(self.state, &key::inode(directory))?.value();
+            match found.filter(|_| directory != InodeId::ROOT && chain.len() < DEPTH_MAX) {
+                Some(inode) => chain.push(std::mem::replace(&mut directory, inode.parent)),
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(chain))
+    }
+
+    /// Whether a directory is the export or lies in it.
+    pub(crate) fn contains(&self, directory: InodeId) -> Result<bool, StoreError> {
+        Ok(self.ancestry(directory)?.is_some())
+    }
+
+    /// The directory and name of an inode's first link.
+    pub(crate) fn link(&self, id: InodeId) -> Result<Option<(InodeId, EntryName)>, StoreError> {
+        let prefix = key::prefix1(key::LINK, id.0);
+        let rows = self.state.scan(&prefix, &key::prefix_end(&prefix), 1)?;
+        Ok(rows.first().and_then(|(row, _)| key::parse_link(row)))
+    }
+
+    /// The path of a directory; `None` if it is outside the export or has been removed.
+    pub(crate) fn directory_path(&self, directory: InodeId) -> Result<Option<String>, StoreError> {
+        let Some(chain) = self.ancestry(directory)? else { return Ok(None) };
+        let mut found = String::from("/");
+        for id in chain.into_iter().rev() {
+            let Some((_, name)) = self.link(id)? else { return Ok(None) };
+            found = path::join(&found, &String::from_utf8_lossy(name.as_bytes()));
+        }
+        Ok(Some(found))
+    }
+
+    /// The directory that names an inode of the export, and the inode's path.
+    pub(crate) fn locate(&self, inode: &Inode) -> Result<Option<(InodeId, String)>, StoreError> {
+        // In the export every inode's `parent` is kept current, which spares all others the search for their link.
+        if inode.attr.nlink == 0 || !self.contains(inode.parent)? {
+            return Ok(None);
+        }
+        let Some((parent, name)) = self.link(inode.attr.inode)? else { return Ok(None) };
+        let name = String::from_utf8_lossy(name.as_bytes());
+        Ok(self.directory_path(parent)?.map(|directory| (parent, path::join(&directory, &name))))
+    }
+}
+
+/// A counter as ZooKeeper shows it. It is never negative, which would mean "any version".
+fn wrapped(counter: u64) -> i32 {
+    (counter & 0x7fff_ffff) as i32
+}
