@@ -251,6 +251,7 @@ impl ZabFs {
             let refused = match attempt {
                 Ok(Attempt::Done(grant)) => {
                     *backoff = Backoff::short();
+                    node.inline_limit.set(grant.inline_limit);
                     grant.view.into_iter().for_each(|view| _ = node.note_view(view));
                     lease.core.borrow_mut().granted(os::boottime(), grant.mode, grant.reach);
                     return None;

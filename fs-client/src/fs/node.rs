@@ -25,6 +25,8 @@ pub(crate) struct Node {
     newest: Cell<u64>,
     /// Pool and size of a file whose bytes went into the znode last: the next write may go there without a view.
     inline: Cell<Option<(PoolId, u64)>>,
+    /// Its inline limit, once a write lease has shown that it is not that of its pool.
+    pub(super) inline_limit: Cell<Option<u32>>,
     /// What this session may do to its chunks.
     pub(crate) lease: Lease,
     /// Members answered the last READ in a primary's place: that is right only if the metadata leader is asked, too.
@@ -58,6 +60,7 @@ impl Node {
             view: RefCell::default(),
             newest: Cell::new(0),
             inline: Cell::new(None),
+            inline_limit: Cell::new(None),
             lease: Lease::new(inode),
             members_answer: Cell::new(false),
             writers: Cell::new(0),

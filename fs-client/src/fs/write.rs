@@ -158,20 +158,26 @@ impl ZabFs {
 
     async fn next_way(&self, node: &Node, range: Range) -> Result<Way, Errno> {
         if let Some(view) = node.view() {
-            return Ok(self.way(&view, range).await);
+            return Ok(self.way(node, &view, range).await);
         }
         // Small writes one after the other: the leader refuses what does not fit into the znode any more.
         if let Some((pool, size)) = node.last_inline()
-            && range.end(size) <= u64::from(self.data.inline_limit(pool).await)
+            && range.end(size)
+                <= u64::from(node.inline_limit.get().unwrap_or(self.data.inline_limit(pool).await))
         {
             return Ok(Way::Inline);
         }
         let view = self.fetch_view(node, 0).await?;
-        Ok(self.way(&view, range).await)
+        Ok(self.way(node, &view, range).await)
     }
 
-    async fn way(&self, view: &FileView, range: Range) -> Way {
-        way(view, range, self.data.shape(view).await)
+    async fn way(&self, node: &Node, view: &FileView, range: Range) -> Way {
+        way(view, range, self.shape(node, view).await)
+    }
+
+    async fn shape(&self, node: &Node, view: &FileView) -> Shape {
+        let shape = self.data.shape(view).await;
+        Shape { inline_limit: node.inline_limit.get().unwrap_or(shape.inline_limit), ..shape }
     }
 
     async fn write_inline(self: &Rc<Self>, node: &Node, job: &Job) -> Result<Round, Errno> {
@@ -208,7 +214,7 @@ impl ZabFs {
     async fn overwrite(self: &Rc<Self>, node: &Node, job: &mut Job) -> Result<Round, Errno> {
         // What was decided before the gate was passed may not hold behind it.
         let Some(view) = node.view() else { return Ok(Round::Again) };
-        if self.way(&view, job.range).await != Way::Overwrite {
+        if self.way(node, &view, job.range).await != Way::Overwrite {
             return Ok(Round::Again);
         }
         let end = job.range.offset + job.range.length;
@@ -263,13 +269,13 @@ impl ZabFs {
     /// Under the exclusive gate.
     async fn write_owning_size(self: &Rc<Self>, node: &Node, job: &mut Job) -> Result<Round, Errno> {
         let mut need = match node.view() {
-            Some(view) => self.need_of(&view, job).await,
+            Some(view) => self.need_of(node, &view, job).await,
             None => Need::Extend,
         };
         loop {
             let (using, view) = self.use_size(node, need, job.generation).await?;
             // Another mount may have changed the size before this one had the lease.
-            let needed = self.need_of(&view, job).await;
+            let needed = self.need_of(node, &view, job).await;
             if needed > need {
                 need = needed;
                 continue;
@@ -286,8 +292,8 @@ impl ZabFs {
         }
     }
 
-    async fn need_of(&self, view: &FileView, job: &Job) -> Need {
-        let (start, shape) = (job.range.start(view), self.data.shape(view).await);
+    async fn need_of(&self, node: &Node, view: &FileView, job: &Job) -> Need {
+        let (start, shape) = (job.range.start(view), self.shape(node, view).await);
         let is_append = view.layout == Layout::Chunks
             && start == view.attr.size
             && is_one_operation(start, job.range.length, shape);
@@ -308,7 +314,7 @@ impl ZabFs {
         if job.from_cache && job.range.end(view.attr.size) > view.attr.size {
             return Ok(Round::Again);
         }
-        let way = self.way(view, job.range).await;
+        let way = self.way(node, view, job.range).await;
         if way == Way::Inline {
             // Of a mapping, or the file was cut to nothing while this waited.
             return self.write_inline(node, job).await;
