@@ -98,6 +98,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         DATA,
         "a write in several parts does without the exclusive lease",
     ),
+    mutant(
+        "overwrite-takes-no-lease",
+        "caching: write leases",
+        DATA,
+        "an overwrite does without a write lease",
+    ),
+    mutant(
+        "writes-show-no-fence",
+        "caching: write leases",
+        DATA,
+        "data servers are not shown a grant's fence",
+    ),
     mutant("pages-take-no-lease", "caching: pages", SIM, "a READ fills the page cache without a lease"),
     mutant("recall-keeps-pages", "caching: pages", SIM, "a recall leaves the kernel's pages"),
     mutant("pages-outlive-the-horizon", "caching: pages", SIM, "a mount that is cut off keeps its pages"),
@@ -110,6 +122,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         SIM,
         "an invalidation is not repeated for a reply that the kernel has not consumed",
     ),
+    mutant("suspension-goes-unnoticed", "caching: kernel", SIM, "timeouts that stood still are left to run"),
     mutant("absent-names-get-a-timeout", "caching: kernel", SIM, "the kernel may cache an absent name"),
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
 ];

@@ -75,6 +75,7 @@ impl Host {
             clock: clock.clone(),
             servers: self.servers.clone(),
             outbox: RefCell::default(),
+            grants: RefCell::default(),
         });
         let config = MetaConfig {
             addresses: self.servers.borrow().clone(),
@@ -149,6 +150,7 @@ impl Host {
 
     pub(super) fn extend_horizon(&self, until: Duration) {
         if let Some(Mounted { kernel, .. }) = &self.mounted {
+            self.status.note_renewal(&self.env);
             kernel.horizon.set(kernel.horizon.get().max(until));
         }
     }
@@ -182,6 +184,7 @@ impl Host {
     pub(super) fn kill(&mut self, until: u64) {
         self.status.lost.borrow_mut().extend(self.status.session.take());
         self.mounted = None;
+        self.status.writers.take();
         self.env.history.borrow_mut().lock_holders.retain(|_, (mount, _)| *mount != self.id);
         self.off_until = until;
     }

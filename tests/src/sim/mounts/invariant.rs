@@ -18,8 +18,14 @@ pub(super) enum Invariant {
     SyncedDataSurvives,
     /// No two living sessions hold one exclusive lock.
     LocksExclude,
+    /// A mount sends a chunk write only between the grant of a write lease and its return.
+    ChunkWritesHaveALease,
+    /// Such a write shows the data server the fence that came with the grant, or a newer one.
+    ChunkWritesShowTheFence,
     /// No kernel timeout ends after the session's horizon.
     TimeoutsEndByTheHorizon,
+    /// Soon after a suspension, the kernel has no attributes from before it.
+    SuspensionsAreNoticed,
     /// Absent names get no kernel timeout.
     AbsentNamesAreNotCached,
     /// INVAL_ENTRY, which detaches nested mounts, is sent only for names that are being removed.

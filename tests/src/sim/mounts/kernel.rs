@@ -299,6 +299,15 @@ impl Kernel {
         self.inodes.borrow().get(&node)?.upgrade()
     }
 
+    /// A node whose attributes are still valid, and have been since `version` was drawn.
+    pub(super) fn unchanged_since(&self, version: u64) -> Option<u64> {
+        let inodes: Vec<Rc<Inode>> = self.inodes.borrow().values().filter_map(Weak::upgrade).collect();
+        let is_kept = |inode: &&Rc<Inode>| {
+            inode.version.get() <= version && self.clock.monotonic() < inode.expires.get()
+        };
+        inodes.iter().find(is_kept).map(|inode| inode.node)
+    }
+
     /// Memory is short: drops some of the names that nobody uses.
     pub(super) fn shrink(&self) {
         self.inodes.borrow_mut().retain(|_, inode| inode.strong_count() > 0);

@@ -13,6 +13,7 @@ use protocol::transport::{Lost, TransportError};
 use tokio::sync::{Notify, oneshot};
 
 use super::daemon::Clock;
+use super::grants::Grants;
 
 /// A request on its way.
 pub(super) struct Request {
@@ -37,6 +38,7 @@ pub(super) struct Endpoint {
     /// What the names of the metadata servers resolve to.
     pub(super) servers: Rc<RefCell<Vec<SocketAddr>>>,
     pub(super) outbox: RefCell<Vec<Outbound>>,
+    pub(super) grants: RefCell<Grants>,
 }
 
 impl simulation::Network for Endpoint {

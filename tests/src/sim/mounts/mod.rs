@@ -12,6 +12,7 @@
 mod daemon;
 mod env;
 mod executor;
+mod grants;
 mod history;
 mod host;
 mod invariant;
@@ -221,7 +222,8 @@ impl World {
             }
             30..45 => {
                 self.host(id).suspend(until);
-                self.host(id).spawn(workloads::look_after_suspension);
+                let lasted_ms = until - self.time;
+                self.host(id).spawn(|process| workloads::look_after_suspension(process, lasted_ms));
                 if self.rng.chance(700) {
                     // Its network takes a while to come back.
                     self.cut_off_mount(id, until + 3_000);

@@ -1,8 +1,10 @@
 //! A process on a simulated machine, and how its system calls enter the history.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use protocol::lease::HORIZON_MS;
 use protocol::{Errno, SessionId, Timestamp};
 
 use super::env::{Env, STAMPS};
@@ -47,6 +49,11 @@ pub(super) struct Status {
     suspension: Cell<Gap>,
     /// Of the daemon, by a freeze or a suspension.
     stall: Cell<Gap>,
+    /// When the leader last renewed the mount's leases, and the last time in which they may have lapsed.
+    renewed_ms: Cell<u64>,
+    lapse: Cell<Gap>,
+    /// By shared file: its read-write descriptors, and when the last one was closed.
+    pub(super) writers: RefCell<BTreeMap<usize, (u32, u64)>>,
 }
 
 impl Status {
@@ -83,6 +90,35 @@ impl Status {
     pub(super) fn pages_since(&self, env: &Env) -> u64 {
         let now_ms = env.time.get();
         self.stall.get().recent(now_ms, SOON_MS).unwrap_or(now_ms.saturating_sub(SOON_MS) * STAMPS)
+    }
+
+    /// Whether the daemon has run for long enough to have invalidated what it should.
+    pub(super) fn has_caught_up(&self, env: &Env) -> bool {
+        self.stall.get().recent(env.time.get(), SOON_MS).is_none()
+    }
+
+    pub(super) fn note_renewal(&self, env: &Env) {
+        if let Some(since) = self.lapsed_since(env).filter(|_| self.is_overdue(env)) {
+            self.lapse.set(Gap { since, until_ms: env.time.get() });
+        }
+        self.renewed_ms.set(env.time.get());
+    }
+
+    fn is_overdue(&self, env: &Env) -> bool {
+        env.time.get() > self.renewed_ms.get() + HORIZON_MS / 2
+    }
+
+    /// Since when the mount may have missed recalls, if it is or was just cut off.
+    fn lapsed_since(&self, env: &Env) -> Option<u64> {
+        let overdue = self.is_overdue(env).then(|| self.renewed_ms.get().saturating_sub(HORIZON_MS) * STAMPS);
+        self.lapse.get().recent(env.time.get(), SOON_MS).or(overdue)
+    }
+
+    /// As [`pages_since`](Self::pages_since) for a shared file. Pages that may be dirty stay while the mount is cut off.
+    pub(super) fn shared_pages_since(&self, env: &Env, index: usize) -> u64 {
+        let (open, closed_ms) = self.writers.borrow().get(&index).copied().unwrap_or_default();
+        let may_be_dirty = open > 0 || (closed_ms > 0 && env.time.get() < closed_ms + SOON_MS);
+        self.lapsed_since(env).filter(|_| may_be_dirty).into_iter().fold(self.pages_since(env), u64::min)
     }
 }
 

@@ -84,7 +84,7 @@ impl World {
                     self.mix(self.time << 24 | request.header.len() as u64);
                     match self.mounts.routes.links.get(&link).cloned() {
                         Some(link) if link.peer == Peer::Metadata => {
-                            self.ask_metadata_server(link.id, &request)?
+                            self.ask_metadata_server(&link, &request)?
                         }
                         Some(link) => self.ask_data_server(&link, request)?,
                         None => {}
@@ -150,12 +150,16 @@ impl World {
         at
     }
 
-    fn ask_metadata_server(&mut self, connection: u64, request: &Request) -> Result<(), String> {
+    fn ask_metadata_server(&mut self, link: &Link, request: &Request) -> Result<(), String> {
+        let connection = link.id;
         let asked = match request.kind {
             channel_kind::CALLS => decode_header(&request.header).map(Asked::Call),
             _ => decode_header(&request.header).map(Asked::Plain),
         };
         let asked = asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
+        if let Asked::Call(call) = &asked {
+            link.endpoint.grants.borrow_mut().called(call);
+        }
         let stream = if request.overtakes { Stream::UrgentRequests } else { Stream::Requests };
         if let Some(at) = self.arrival(connection, stream) {
             self.schedule(
@@ -179,6 +183,12 @@ impl World {
         let mount = link.endpoint.mount;
         match inbound {
             Inbound::Answer { call, header, payload, renews_leases } => {
+                if link.peer == Peer::Metadata
+                    && self.mounts.env.has_contents
+                    && let Ok(response) = decode_header(&header)
+                {
+                    link.endpoint.grants.borrow_mut().answered(&response);
+                }
                 if let Some(sent) = link.answer(call, header, payload).filter(|_| renews_leases) {
                     self.host(mount).extend_horizon(sent + Duration::from_millis(HORIZON_MS));
                 }
@@ -230,6 +240,7 @@ impl World {
         }
         let asked = decode_header(&request.header)
             .map_err(|error| format!("a mount's request does not decode: {error}"))?;
+        link.endpoint.grants.borrow().check(link.endpoint.mount, &asked)?;
         // Most of all where it hurts: when the session may be about to end.
         let is_cut_off =
             self.leader().is_some_and(|leader| !self.network.reaches(link.endpoint.mount, leader));

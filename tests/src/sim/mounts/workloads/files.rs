@@ -38,10 +38,16 @@ pub(in crate::sim::mounts) async fn run(process: Process) {
     loop {
         let (tree, _active) = process.start_work().await;
         let Some(shared) = Shared::open(&process, tree, libc::O_RDWR).await else { continue };
+        let (writers, index) = (&process.status.writers, shared.index);
+        writers.borrow_mut().entry(index).or_default().0 += 1;
         while process.is_wanted() && !process.env.chance(80) && shared.step().await {
             process.think().await;
         }
         process.kernel.close(process.caller, shared.file).await;
+        writers
+            .borrow_mut()
+            .entry(index)
+            .and_modify(|(open, at)| (*open, *at) = (*open - 1, process.env.time.get()));
     }
 }
 
@@ -208,7 +214,7 @@ impl<'a> Shared<'a> {
     /// Through a mapping, or by `sendfile` after `fstat`.
     async fn read_page(&self, sends_file: bool) -> bool {
         let (Process { env, kernel, caller, status }, call) = (self.process, self.begin("a page fault"));
-        let mut since = status.pages_since(env);
+        let mut since = status.shared_pages_since(env, self.index);
         if sends_file {
             match kernel.fstat(*caller, &self.file).await {
                 Ok(stat) => saw_stat(&call, self.index, stat),

@@ -15,6 +15,7 @@ pub(super) mod names;
 use protocol::Errno;
 
 use super::history::Object;
+use super::invariant::Invariant;
 use super::models::{CHUNK_WORDS, Op, WORD};
 use super::process::{Process, SOON_MS};
 use super::syscalls::Path;
@@ -70,8 +71,16 @@ pub(super) async fn follow(process: Process, object: Object) {
 }
 
 /// Starts when the machine resumes, and takes what the kernel still has when the daemon should have noticed.
-pub(super) async fn look_after_suspension(process: Process) {
+pub(super) async fn look_after_suspension(process: Process, lasted_ms: u64) {
+    let version = process.kernel.version.get();
     process.sleep(SOON_MS + 10).await;
+    // The margin of every timeout covers a shorter one.
+    if lasted_ms > 100
+        && process.status.has_caught_up(&process.env)
+        && let Some(node) = process.kernel.unchanged_since(version)
+    {
+        process.fail(Invariant::SuspensionsAreNoticed, &format!("the kernel still has node {node}"));
+    }
     let Some(tree) = process.env.tree.get() else { return };
     for index in 0..names::GROUPS {
         names::follow(&process, tree, index, false).await;
