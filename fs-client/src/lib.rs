@@ -3,6 +3,7 @@
 //! | module | what |
 //! |---|---|
 //! | [`meta`] | the session with the metadata cluster: leader, exactly-once changes, locks |
+//! | [`meta::znodes`] | znodes: create, get, set, delete, multi and watch |
 //! | `core` | read and write leases as pure state machines |
 //! | [`data`] | reads and writes of chunks, routed by the cluster map |
 //! | [`fs`] | what each operation of the kernel means |

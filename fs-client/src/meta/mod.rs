@@ -35,6 +35,7 @@ mod queued;
 pub mod reader;
 pub mod status;
 mod waits;
+pub mod znodes;
 
 pub(crate) use caching::Upstream;
 pub use error::MetaFailure;
@@ -134,6 +135,8 @@ pub struct MetaClient {
     queue: Rc<Queue>,
     /// A server that is not attached says that it leads.
     new_leader: Notify,
+    /// Changes whenever a leader announces new znode events.
+    znode_notices: watch::Sender<()>,
     /// The link that is attached, with the number of its attachment.
     attachment: watch::Sender<Option<Attachment>>,
     generation: watch::Sender<u64>,
@@ -228,6 +231,7 @@ impl MetaClient {
             dropping: RefCell::default(),
             queue: Rc::default(),
             new_leader: Notify::new(),
+            znode_notices: watch::Sender::new(()),
             attachment: watch::Sender::new(None),
             generation: watch::Sender::new(0),
             progress: Notify::new(),
@@ -735,6 +739,7 @@ impl MetaClient {
             Notice::Recall(recall) if is_attached => self.recall(recall),
             Notice::Retry(ticket) if is_attached => self.queue.wake(ticket),
             Notice::Leading if !is_attached => self.new_leader.notify_waiters(),
+            Notice::ZnodeEvents => self.znode_notices.send_replace(()),
             _ => {}
         }
     }

@@ -79,7 +79,8 @@ impl Ordered {
         let entry = self.entries.get_mut(&position)?;
         if numbers(&entry.request).is_some_and(|(_, said)| said > low_water)
             && let Request::Meta(MetaRequest::Write { low_water: said, .. })
-            | Request::ChangeLease { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
+            | Request::ChangeLease { low_water: said, .. }
+            | Request::ChangeZnodes { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
         {
             *said = low_water;
         }
@@ -135,7 +136,8 @@ impl Ordered {
 fn numbers(call: &Call) -> Option<(u64, u64)> {
     match call.request {
         Request::Meta(MetaRequest::Write { sequence, low_water, .. })
-        | Request::ChangeLease { sequence, low_water, .. } => Some((sequence, low_water)),
+        | Request::ChangeLease { sequence, low_water, .. }
+        | Request::ChangeZnodes { sequence, low_water, .. } => Some((sequence, low_water)),
         _ => None,
     }
 }
