@@ -9,6 +9,7 @@
 //! | [`core`] | every decision: requests, sessions, expiry, placement; pure |
 //! | [`backup`] | backups of everything, and clusters made from them |
 //! | [`fsck`] | compares all rows of one revision and all objects; pure |
+//! | `gateway` | the ZooKeeper ports, and the link that forwards their writes to the leader |
 //! | [`node`] | the core between the quorum and the connections |
 //! | [`trims`] | asks data servers to cut objects |
 //! | [`server`] | wires all of it |
@@ -19,6 +20,7 @@ pub mod core;
 mod damage;
 pub mod disk_layer;
 pub mod fsck;
+mod gateway;
 pub mod node;
 mod paced_file;
 pub mod quorum;

@@ -5,6 +5,7 @@ use crate::core::{
     Action, Broadcast, ClientId, Core, Now, Output, Trim, TrimFailed, UNDER_WAY_MAX, refusals,
 };
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
+use crate::gateway::{Gateway, Route};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
@@ -14,14 +15,16 @@ use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
 use protocol::transport::Connection;
 use protocol::transport::rpc::Responder;
-use protocol::{Revision, Timestamp};
+use protocol::znode::forward::Batch;
+use protocol::{MetadataServerId, Revision, Timestamp};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc};
-use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Role, Zxid};
+use zab::{ChangeError, Membership, MembershipChange, PeerId, ProposeError, ReadError, Role, Zxid};
+use zookeeper::Host;
 
 impl Broadcast for Quorum {
     fn propose(&mut self, txn: Bytes) -> Result<Zxid, ProposeError> {
@@ -34,6 +37,10 @@ impl Broadcast for Quorum {
 
     fn lease_valid(&self) -> bool {
         Quorum::lease_valid(self)
+    }
+
+    fn expedite(&mut self, follower: PeerId) {
+        Quorum::expedite(self, follower);
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
@@ -73,6 +80,8 @@ pub struct Node {
     /// What finds no room there, of this leadership.
     waiting_trims: VecDeque<Trim>,
     backups: Backups,
+    /// Present if this server listens for ZooKeeper clients.
+    pub(crate) gateway: Option<Gateway>,
     started: Instant,
     /// What [`Node::next_tick`] said last.
     timer: Option<u64>,
@@ -100,6 +109,7 @@ impl Node {
             trims,
             waiting_trims: VecDeque::new(),
             backups: Backups::default(),
+            gateway: None,
             started: Instant::now(),
             timer: None,
             sooner: Rc::new(Notify::new()),
@@ -182,6 +192,38 @@ impl Node {
         self.send_trims();
         self.core.handle_trimmed(number, result, &mut self.quorum, now);
         self.carry_out();
+    }
+
+    /// Takes requests of the ZooKeeper clients of server `from`. Returns false if that server has sent too many.
+    pub(crate) fn forwarded(&mut self, from: MetadataServerId, batch: Batch) -> bool {
+        let now = self.now();
+        let result = self.core.handle_forwarded(from, batch, &mut self.quorum, now);
+        self.carry_out();
+        result
+            .inspect_err(|overrun| tracing::warn!("dropped requests from metadata server {from}: {overrun}"))
+            .is_ok()
+    }
+
+    /// Runs `step` with the committed state and the time, then passes on what it caused. `None` without a gateway.
+    pub(crate) fn with_gateway<T>(
+        &mut self,
+        step: impl FnOnce(&mut Gateway, &dyn Host, u64) -> T,
+    ) -> Option<T> {
+        let gateway = self.gateway.as_mut()?;
+        let now = self.started.elapsed().as_millis() as u64;
+        let result = step(gateway, &self.core.znode_host(&self.quorum), now);
+        while let Some((id, batch)) = self.gateway.as_mut().and_then(Gateway::poll_own_batch) {
+            let epoch = batch.epoch;
+            if !self.forwarded(id, batch)
+                && let Some(gateway) = &mut self.gateway
+            {
+                gateway.server.handle_leader(Some(epoch), &self.core.znode_host(&self.quorum), now);
+            }
+        }
+        self.gateway.as_mut()?.wake_tasks();
+        // A read may have found the state damaged.
+        self.carry_out();
+        Some(result)
     }
 
     fn carry_out(&mut self) {
@@ -291,6 +333,8 @@ impl StateMachine for NodeMachine {
         let node = &mut *self.0.borrow_mut();
         let now = node.now();
         node.core.handle_applied(zxid, txn, &mut node.quorum, now);
+        let commit = node.core.take_znode_commit();
+        node.with_gateway(|gateway, host, now| gateway.applied(commit.as_ref(), host, now));
         node.carry_out();
     }
 
@@ -305,6 +349,9 @@ impl StateMachine for NodeMachine {
         let now = node.now();
         node.core.handle_role_changed(role, now);
         node.carry_out();
+        let quorum = node.quorum.clone();
+        let route = Route::of(role, quorum.epoch());
+        node.with_gateway(|gateway, host, now| gateway.set_route(route, &self.0, quorum, host, now));
     }
 
     fn read_ready(&mut self, request: u64, _zxid: Zxid) {
@@ -350,6 +397,7 @@ impl StateMachine for NodeMachine {
         let file = StateFile::open(path)?;
         node.core.install(file.view()?)?;
         node.file = file;
+        node.with_gateway(|gateway, _, now| gateway.server.handle_snapshot(now));
         let applied = node.core.applied_zxid();
         if applied != zxid {
             return Err(format!("the snapshot ends at {applied}, not at {zxid}").into());

@@ -11,12 +11,14 @@
 //! | the setup check | nothing: it logs mistakes in addresses and failure domains |
 //! | the scrub | nothing: it reads the whole state now and then |
 //! | the core's clock | the core: expiry, placement, purging |
+//! | the ZooKeeper ports, one per connection, the link to the leader | the gateway; the core: forwarded requests |
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
 
 use crate::config::MetadataServerConfig;
 use crate::core::{Core, CoreConfig, Trim};
 use crate::damage::{self, Damage};
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
+use crate::gateway::{self, Ports};
 use crate::node::{Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
@@ -40,6 +42,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+
+pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions};
 
 /// Pushes that wait for a slow client at most; then it is disconnected.
 const PUSHES_MAX: usize = 4096;
@@ -128,11 +132,13 @@ pub struct ServerOptions {
     pub addresses: BTreeMap<MetadataServerId, HostPort>,
     /// Most read leases of all sessions together.
     pub leases_max: usize,
+    /// Where and how to serve ZooKeeper clients; `None` opens no port.
+    pub zookeeper: Option<ZooKeeperOptions>,
 }
 
 impl Default for ServerOptions {
     fn default() -> Self {
-        Self { addresses: BTreeMap::new(), leases_max: crate::core::LEASES_MAX_DEFAULT }
+        Self { addresses: BTreeMap::new(), leases_max: crate::core::LEASES_MAX_DEFAULT, zookeeper: None }
     }
 }
 
@@ -146,7 +152,8 @@ pub async fn run_with_options(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    let dir = config.dir.clone();
+    let (id, dir) = (config.id, config.dir.clone());
+    let ports = options.zookeeper.as_ref().map(Ports::bind).transpose().map_err(ServerError::Config)?;
     let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &options)?;
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
@@ -159,6 +166,7 @@ pub async fn run_with_options(
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
     ];
+    let gateway_tasks = ports.map(|ports| ports.start(id, &node));
     // Nobody may wait for the address.
     let _ = ready.send(endpoint.local_addr());
     tokio::pin!(shutdown);
@@ -180,6 +188,8 @@ pub async fn run_with_options(
     for task in tasks {
         task.abort();
     }
+    drop(gateway_tasks);
+    node.borrow_mut().gateway = None;
     endpoint.close("this metadata server ends");
     // Peers that are told at once need not wait for a timeout.
     let _ = tokio::time::timeout(SHUTDOWN_WAIT, endpoint.wait_idle()).await;
@@ -430,6 +440,9 @@ async fn serve(node: Rc<RefCell<Node>>, quorum: Quorum, connection: Connection, 
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::ZAB, Role::Metadata) => quorum.accept_channel(channel),
+            (channel_kind::FORWARD, Role::Metadata) => {
+                channels.push(spawn_local(gateway::receive_batches(node.clone(), channel)));
+            }
             (kind, role) => {
                 tracing::warn!(
                     "refused {} at {}: a certificate of role {role} opens no channels of kind {kind} here",

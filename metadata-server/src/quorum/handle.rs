@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use protocol::transport::{Channel, Endpoint, EndpointStats};
+use protocol::transport::{Channel, Connection, Endpoint, EndpointStats};
 use tokio::sync::Notify;
 use zab::{
     ChangeError, Membership, MembershipChange, Peer, PeerId, ProposeError, ReadError, Role, StartError, Tick,
@@ -237,6 +237,21 @@ impl Quorum {
     /// The leader, if one is known and established.
     pub fn leader(&self) -> Option<PeerId> {
         self.inner.peer.borrow().leader()
+    }
+
+    /// Leader: a client of `follower` waits for what has just been proposed.
+    pub(crate) fn expedite(&self, follower: PeerId) {
+        self.inner.peer.borrow_mut().expedite(follower);
+    }
+
+    /// The epoch of the current role.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.inner.peer.borrow().epoch()
+    }
+
+    /// The connection that this server has opened to `peer`, if it is up.
+    pub(crate) fn connection(&self, peer: PeerId) -> Option<Connection> {
+        self.inner.network.connection(peer)
     }
 
     /// Whether this server could get its state again if it lost it now: from its log, or from others, who are a quorum in

@@ -201,7 +201,7 @@ impl Network {
         lock(&self.inner.links).get(&peer).and_then(|link| *lock(&link.queue.resolved))
     }
 
-    /// The connection to a peer, for a snapshot.
+    /// The connection to a peer, for further channels.
     pub(super) fn connection(&self, to: PeerId) -> Option<Connection> {
         lock(&self.inner.links).get(&to).and_then(|link| link.queue.state().connection.clone())
     }
