@@ -1,7 +1,9 @@
 //! `zabfs dev`: a whole cluster and a mount in one process.
 
+use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
 use crate::init_command::InitCommand;
+use crate::zookeeper_command::export;
 use crate::{file_system, runtime};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
@@ -9,10 +11,11 @@ use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
 use fs_client::mount_options::MountConfig;
 use metadata_server::MetadataServerConfig;
+use metadata_server::server::{ServerOptions, ZooKeeperOptions};
 use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId};
 use std::fs::{File, TryLockError};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread::JoinHandle;
@@ -37,6 +40,9 @@ pub(crate) struct DevCommand {
     /// Options of the mount, as for 'zabfs mount'
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
+    /// Serve ZooKeeper clients on 127.0.0.1, at this TCP port and the next two; they see the mount's directory zk
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    zookeeper_port: Option<u16>,
 }
 
 impl DevCommand {
@@ -70,11 +76,15 @@ impl DevCommand {
                  works only while the other runs. Use another --dir for a separate cluster",
                 escape_path(&dir)
             );
+            if self.zookeeper_port.is_some() {
+                tracing::warn!("--zookeeper-port is ignored, because this one starts no servers");
+            }
             return serve(config, &dir, started).map(|()| ExitCode::SUCCESS);
         }
         file_system::warn_if_unsupported(&dir);
-        let servers = Servers::start(&dir, &cluster)?;
-        let result = serve(config, &dir, started);
+        let zookeeper = zookeeper_addresses(self.zookeeper_port, &cluster)?;
+        let servers = Servers::start(&dir, &cluster, &zookeeper)?;
+        let result = offer_zookeeper(&dir, &zookeeper).and_then(|()| serve(config, &dir, started));
         let stopped = servers.stop();
         result.and(stopped).map(|()| ExitCode::SUCCESS)
     }
@@ -90,6 +100,30 @@ fn lock_directory(dir: &Path) -> anyhow::Result<Option<File>> {
         // NFS does not lock directories. The servers' own locks still protect their data.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(Some(directory)),
     }
+}
+
+/// Each metadata server's address for ZooKeeper clients, if there is a `first` port. All of them are free.
+fn zookeeper_addresses(first: Option<u16>, cluster: &ClusterFile) -> anyhow::Result<Vec<SocketAddr>> {
+    let Some(first) = first else { return Ok(Vec::new()) };
+    let free_address = |index: usize| {
+        let port = u16::try_from(usize::from(first) + index).context("--zookeeper-port is too high")?;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        TcpListener::bind(address)
+            .with_context(|| format!("cannot listen for ZooKeeper clients on {address}"))?;
+        Ok(address)
+    };
+    (0..cluster.metadata.len()).map(free_address).collect()
+}
+
+/// Exports the default directory, unless there are no `addresses` or the cluster has an export.
+fn offer_zookeeper(dir: &Path, addresses: &[SocketAddr]) -> anyhow::Result<()> {
+    if addresses.is_empty() {
+        return Ok(());
+    }
+    export::ensure_any(&ClientArguments { dir: Some(dir.to_owned()), metadata: Vec::new(), identity: None })?;
+    let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
+    println!("ZooKeeper clients connect to {}", addresses.join(","));
+    Ok(())
 }
 
 fn serve(config: MountConfig, dir: &Path, started: Instant) -> anyhow::Result<()> {
@@ -122,10 +156,10 @@ struct Servers {
 
 impl Servers {
     /// Starts all of them, or none.
-    fn start(dir: &Path, cluster: &ClusterFile) -> anyhow::Result<Self> {
+    fn start(dir: &Path, cluster: &ClusterFile, zookeeper: &[SocketAddr]) -> anyhow::Result<Self> {
         let (stop, stopping) = watch::channel(false);
         let mut servers = Self { stop, threads: Vec::new() };
-        match servers.start_all(dir, cluster, &stopping) {
+        match servers.start_all(dir, cluster, zookeeper, &stopping) {
             Ok(()) => Ok(servers),
             Err(error) => {
                 if let Err(other) = servers.stop() {
@@ -140,9 +174,10 @@ impl Servers {
         &mut self,
         dir: &Path,
         cluster: &ClusterFile,
+        zookeeper: &[SocketAddr],
         stopping: &watch::Receiver<bool>,
     ) -> anyhow::Result<()> {
-        for server in &cluster.metadata {
+        for (index, server) in cluster.metadata.iter().enumerate() {
             let home = dir.join(format!("metadata-{}", server.id));
             let config = MetadataServerConfig {
                 id: MetadataServerId(server.id),
@@ -155,11 +190,13 @@ impl Servers {
                 space_reserve: MetadataServerConfig::SPACE_RESERVE_DEFAULT,
                 state_is_damaged: false,
             };
-            let stopped = until(stopping.clone());
+            let (stopped, zookeeper) = (until(stopping.clone()), zookeeper.get(index).copied());
             self.spawn(format!("metadata-{}", server.id), move || {
+                let mut options = ServerOptions::default();
+                options.zookeeper = zookeeper.map(ZooKeeperOptions::listening_on);
                 let (ready, _) = oneshot::channel();
                 runtime::block_on_local(async {
-                    Ok(metadata_server::server::run(config, ready, stopped).await?)
+                    Ok(metadata_server::server::run_with_options(config, options, ready, stopped).await?)
                 })
             })?;
         }

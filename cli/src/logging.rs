@@ -10,7 +10,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 /// The crates that log. A bare word in a filter is a level, or a prefix of a module path in one of these.
-const TARGETS: [&str; 12] = [
+const TARGETS: [&str; 13] = [
     "checked_file",
     "crush",
     "data_server",
@@ -23,6 +23,7 @@ const TARGETS: [&str; 12] = [
     "rustls",
     "zab",
     "zabfs",
+    "zookeeper_client",
 ];
 
 /// How to log.
@@ -47,7 +48,11 @@ enum Format {
 impl Options {
     /// Installs the process's log writer.
     pub(crate) fn install(&self) {
-        let (filter, warnings) = parse_filter(&self.log);
+        let (mut filter, warnings) = parse_filter(&self.log);
+        // The import's client library logs every connection, and the command reports its errors.
+        if !self.log.contains("zookeeper_client") {
+            filter = filter.add_directive("zookeeper_client=off".parse().expect("a valid directive"));
+        }
         // The parent of a background process has printed them already.
         if !crate::daemon::is_child() {
             for warning in warnings {

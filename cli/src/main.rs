@@ -32,6 +32,9 @@ mod scrub_command;
 mod status_command;
 mod status_probe;
 mod umount_command;
+mod znode_command;
+mod znode_session;
+mod zookeeper_command;
 
 use bench_command::BenchCommand;
 use clap::{Parser, Subcommand};
@@ -53,6 +56,8 @@ use status_command::StatusCommand;
 use std::process::ExitCode;
 use std::sync::LazyLock;
 use umount_command::UmountCommand;
+use znode_command::ZnodeCommand;
+use zookeeper_command::ZooKeeperCommand;
 
 /// Every request makes and frees dozens of small pieces of memory that live differently long: the C library's
 /// allocator spends a third of a metadata server's time on them. (Without huge pages: with them a server takes 200 MiB
@@ -119,6 +124,14 @@ enum Command {
     /// Comparing and reading all copies of the data
     #[command(subcommand)]
     Scrub(ScrubCommand),
+    /// Znodes: list, read, change and watch them
+    ///
+    /// Paths are those that ZooKeeper clients see: / is the exported directory. ACLs do not restrict these commands.
+    #[command(subcommand)]
+    Znode(ZnodeCommand),
+    /// ZooKeeper's protocol: export a directory, import an ensemble's znodes
+    #[command(subcommand)]
+    Zookeeper(ZooKeeperCommand),
 }
 
 impl Command {
@@ -164,6 +177,8 @@ fn main() -> ExitCode {
         Command::Pool(command) => command.run(),
         Command::Recovery(command) => command.run(),
         Command::Scrub(command) => command.run(),
+        Command::Znode(command) => command.run(),
+        Command::Zookeeper(command) => command.run(),
     };
     result.unwrap_or_else(|error| {
         eprintln!("zabfs: {}", escape_message(&format!("{error:#}")));

@@ -29,9 +29,14 @@ impl Progress {
     /// So much is left; `message` says it for people.
     pub(crate) fn show(&mut self, left: u64, message: &str) {
         self.total = self.total.max(left);
+        self.show_share(self.total - left, self.total, message);
+    }
+
+    /// `done` of `total` is done.
+    pub(crate) fn show_share(&mut self, done: u64, total: u64, message: &str) {
         if let Some(bar) = &self.bar {
-            bar.set_length(self.total.max(1));
-            bar.set_position(self.total - left);
+            bar.set_length(total.max(1));
+            bar.set_position(done);
             bar.set_message(message.to_owned());
             return;
         }
@@ -39,6 +44,14 @@ impl Progress {
         if due {
             println!("{message}");
             self.last = Some((Instant::now(), message.to_owned()));
+        }
+    }
+
+    /// Prints a line on standard error, above the bar.
+    pub(crate) fn eprint(&self, line: &str) {
+        match &self.bar {
+            Some(bar) => bar.suspend(|| eprintln!("{line}")),
+            None => eprintln!("{line}"),
         }
     }
 
