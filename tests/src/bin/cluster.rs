@@ -35,6 +35,9 @@ enum Command {
         /// Seconds after which a data server that stays away is given up
         #[arg(long)]
         down_out: Option<u64>,
+        /// Metadata server N serves ZooKeeper clients on TCP port BASE+N-1, and /zk is exported
+        #[arg(long, value_name = "BASE", value_parser = clap::value_parser!(u16).range(1..))]
+        zookeeper_port: Option<u16>,
     },
     /// Mount the cluster in DIR at MNT; returns when the mount answers
     Mount {
@@ -102,8 +105,8 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Up { dir, metadata, data, capacity, down_out } => {
-            let settings = Settings { capacity, down_out };
+        Command::Up { dir, metadata, data, capacity, down_out, zookeeper_port } => {
+            let settings = Settings { capacity, down_out, zookeeper_port };
             up(&full(&dir)?, Options { metadata, data, settings, ..Options::default() })
         }
         Command::Mount { dir, mountpoint, options, identity } => {
@@ -135,6 +138,7 @@ fn up(dir: &Path, options: Options) -> anyhow::Result<()> {
     } else {
         Cluster::create(dir, &options)?
     };
+    options.settings.zookeeper_port.map_or(Ok(()), |port| cluster.set_zookeeper_port(port))?;
     cluster.start_all()
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
@@ -55,6 +55,8 @@ pub struct Settings {
     pub capacity: Option<u64>,
     /// `--down-out` of each metadata server: seconds until a data server that stays away is given up.
     pub down_out: Option<u64>,
+    /// Metadata server N serves ZooKeeper clients on this TCP port + N - 1, and `/zk` is exported.
+    pub zookeeper_port: Option<u16>,
 }
 
 impl Default for Options {
@@ -186,9 +188,7 @@ impl Cluster {
         for path in [cluster.layout.logs(), cluster.layout.run()] {
             fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
         }
-        let path = cluster.layout.settings_file();
-        let text = serde_json::to_string(settings).context("write the settings as JSON")?;
-        fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        cluster.write_settings(settings)?;
         Ok(cluster)
     }
 
@@ -234,7 +234,36 @@ impl Cluster {
                 self.spawn(server)?;
             }
         }
-        self.wait_ready(READY_LIMIT)
+        self.wait_ready(READY_LIMIT)?;
+        if self.settings()?.zookeeper_port.is_some() {
+            let mut export = Command::new(&self.zabfs);
+            export.arg("zookeeper").args(self.arguments("export", "admin"));
+            programs::run(&mut export, READY_LIMIT)?.success()?;
+        }
+        Ok(())
+    }
+
+    /// Changes [`Settings::zookeeper_port`], and stops the metadata servers that run with another one.
+    pub fn set_zookeeper_port(&self, port: u16) -> anyhow::Result<()> {
+        let settings = self.settings()?;
+        if settings.zookeeper_port == Some(port) {
+            return Ok(());
+        }
+        for server in self.servers()?.into_iter().filter(|server| server.role == ServerRole::Metadata) {
+            self.server_process(server)?.map_or(Ok(()), |process| process.stop(STOP_GRACE))?;
+        }
+        self.write_settings(&Settings { zookeeper_port: Some(port), ..settings })
+    }
+
+    /// Where a server listens for ZooKeeper clients, if it does.
+    pub fn zookeeper_address(&self, server: Server) -> anyhow::Result<Option<std::net::SocketAddr>> {
+        let Some(base) = self.settings()?.zookeeper_port.filter(|_| server.role == ServerRole::Metadata)
+        else {
+            return Ok(None);
+        };
+        let port =
+            u16::try_from(u32::from(base) + server.id - 1).context("the ZooKeeper port is above 65535")?;
+        Ok(Some((self.address(server)?.ip(), port).into()))
     }
 
     /// Starts one server: one that was killed, or number N+1 of its kind, which is added to the list with a
@@ -537,6 +566,11 @@ impl Cluster {
         if let Some(value) = value {
             command.args([option, &value.to_string()]);
         }
+        if let Some(address) = self.zookeeper_address(server)? {
+            TcpListener::bind(address)
+                .with_context(|| format!("TCP port {address} of {server} is not free"))?;
+            command.args(["--zookeeper-listen", &address.to_string()]);
+        }
         let boot_id = self.boot_id();
         if boot_id.exists() {
             command.env("ZABFS_BOOT_ID", boot_id);
@@ -570,6 +604,12 @@ impl Cluster {
         let path = self.layout.settings_file();
         let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
         serde_json::from_str(&text).with_context(|| format!("understand {}", path.display()))
+    }
+
+    fn write_settings(&self, settings: &Settings) -> anyhow::Result<()> {
+        let path = self.layout.settings_file();
+        let text = serde_json::to_string(settings).context("write the settings as JSON")?;
+        fs::write(&path, text).with_context(|| format!("write {}", path.display()))
     }
 
     fn list(&self) -> anyhow::Result<Value> {
