@@ -35,6 +35,7 @@ mod umount_command;
 mod znode_command;
 mod znode_session;
 mod zookeeper_command;
+mod zookeeper_flags;
 
 use bench_command::BenchCommand;
 use clap::{Parser, Subcommand};

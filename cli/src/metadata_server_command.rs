@@ -1,6 +1,7 @@
 //! `zabfs metadata-server`.
 
 use crate::cluster_file::ClusterFile;
+use crate::zookeeper_flags::ZooKeeperFlags;
 use crate::{address, file_system, runtime};
 use anyhow::Context as _;
 use clap::{ArgAction, Args};
@@ -66,6 +67,8 @@ pub(crate) struct MetadataServerCommand {
     /// memory, and 0 switches caching off
     #[arg(long, value_name = "COUNT", default_value_t = LEASES_MAX_DEFAULT)]
     max_leases: usize,
+    #[command(flatten)]
+    zookeeper: ZooKeeperFlags,
 }
 
 fn on_or_off(text: &str) -> Result<bool, String> {
@@ -80,6 +83,7 @@ impl MetadataServerCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let cluster = ClusterFile::read(&self.cluster)?;
+        let zookeeper = self.zookeeper.options()?;
         let id = MetadataServerId(self.id);
         let mut addresses = cluster.voters();
         let own = self.own_address(addresses.get(&id))?;
@@ -112,7 +116,7 @@ impl MetadataServerCommand {
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         let mut options = server::ServerOptions::default();
-        (options.addresses, options.leases_max) = (addresses, self.max_leases);
+        (options.addresses, options.leases_max, options.zookeeper) = (addresses, self.max_leases, zookeeper);
         let server = server::run_with_options(config, options, ready, runtime::termination());
         match runtime::block_on_local(async { Ok(server.await) })? {
             Err(ServerError::StateDamaged(why)) => STATES_GIVEN_UP.start_again(&why),
