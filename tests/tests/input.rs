@@ -17,6 +17,8 @@ mod files;
 mod mutator;
 #[path = "input/targets.rs"]
 mod targets;
+#[path = "input/zookeeper_port.rs"]
+mod zookeeper_port;
 
 use mutator::Mutator;
 use std::time::{Duration, Instant};

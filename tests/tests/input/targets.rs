@@ -1,7 +1,7 @@
 //! What is decoded, and valid inputs of it.
 
-use super::files;
 use super::mutator::Mutator;
+use super::{files, zookeeper_port};
 use bytes::Bytes;
 use crush::CrushMap;
 use metadata_server::state::txn::Txn;
@@ -53,6 +53,8 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
         frames(mutator),
         crush_text(),
         crush_binary(),
+        message::<protocol::znode::forward::Batch>("forward::Batch", 1, mutator),
+        zookeeper_port::target(),
     ];
     targets.extend(files::targets());
     targets
