@@ -68,3 +68,17 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
     assert!(reports.iter().any(|report| report.counts.member_reads > 0), "only primaries answered reads");
     assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
 }
+
+#[test]
+fn zookeeper_clients_keep_their_guarantees_and_recover() {
+    let live = |seed| {
+        sim::run_with_zookeeper(seed, WORLD_MS, TraceMode::Off)
+            .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --zookeeper --seed {seed}"))
+    };
+    let reports: Vec<Report> = (0..8).map(live).collect();
+    let mut total = sim::ZooKeeperCounts::default();
+    reports.iter().for_each(|report| total.add(&report.counts.zookeeper));
+    assert!(total.replies > 5_000 && total.increments > 100 && total.events > 100, "{total:?}");
+    assert!(total.resumed > 50 && total.expired > 0 && total.missed_events > 0, "{total:?}");
+    assert_eq!(live(3), reports[3], "one seed is one run");
+}

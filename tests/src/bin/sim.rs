@@ -5,6 +5,7 @@
 //! sim --seed 42 --hours 5          the same for longer
 //! sim --seeds 0..1000              many
 //! sim --seeds 0..1000 --data       with real data servers and their clients
+//! sim --seeds 0..1000 --zookeeper  with ZooKeeper clients
 //! sim --seed 42 --trace            every line of what happens
 //! ```
 
@@ -34,6 +35,9 @@ struct Cli {
     /// With data servers that hold contents, and clients that read, write and sync them
     #[arg(long)]
     data: bool,
+    /// With an exported directory and ZooKeeper clients
+    #[arg(long, conflicts_with = "data")]
+    zookeeper: bool,
     /// Go on with the next world after a failure
     #[arg(long)]
     keep_going: bool,
@@ -70,7 +74,11 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let (mut total, mut decided, mut simulated_ms, mut worlds) =
         (Counts::default(), Decided::default(), 0, 0);
     let mut is_good = true;
-    let live = if cli.data { sim::run_with_contents } else { sim::run };
+    let (live, flag): (fn(_, _, _) -> _, _) = match (cli.data, cli.zookeeper) {
+        (true, _) => (sim::run_with_contents, " --data"),
+        (_, true) => (sim::run_with_zookeeper, " --zookeeper"),
+        _ => (sim::run, ""),
+    };
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
@@ -90,9 +98,8 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
             Err(failure) => {
                 println!("{failure}");
                 println!(
-                    "again: cargo run --release -p cluster-tests --bin sim -- --seed {seed} --hours {}{}",
-                    cli.hours,
-                    if cli.data { " --data" } else { "" }
+                    "again: cargo run --release -p cluster-tests --bin sim -- --seed {seed} --hours {}{flag}",
+                    cli.hours
                 );
                 is_good = false;
                 if !cli.keep_going {
@@ -160,6 +167,9 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
             "{} reads, writes and syncs of blocks; members answered {} reads",
             total.data_calls, total.member_reads
         );
+    }
+    if total.zookeeper.replies > 0 {
+        println!("{:?}", total.zookeeper);
     }
     println!("{} pairs of message and phase", total.coverage.pairs());
 }

@@ -69,6 +69,7 @@ impl World {
         });
         self.mix(applied.counter << 8 | u64::from(id.0));
         self.counts.boots += 1;
+        self.start_gateway(id);
         self.restored(id, applied)?;
         self.oracle.state(id, progress.revision, progress.digest)?;
         self.step(id, |_, _| ())
@@ -91,6 +92,7 @@ impl World {
         }
         server.is_paused = false;
         server.inbox.clear();
+        self.stop_gateway(id);
         for other in self.ids() {
             self.network.reset(id, other);
             self.network.reset(other, id);
@@ -196,6 +198,8 @@ impl World {
                 self.note_proposals(id, running)?;
             } else if let Some(action) = running.core.poll_action() {
                 self.carry_out_action(id, action)?;
+            } else if self.drive_gateway(id, running, moment)? {
+                self.note_proposals(id, running)?;
             } else {
                 break;
             }
@@ -359,6 +363,7 @@ impl World {
         let (core, mut quorum) = running.split(moment.tick);
         let before = core.machine().progress();
         core.handle_applied(zxid, txn, &mut quorum, moment.now);
+        self.gateway_applied(id, running, moment)?;
         let progress = running.core.machine().progress();
         if progress.revision > before.revision && progress.time <= before.time {
             return Err(format!("{zxid} is of {:?}, after {:?}", progress.time, before.time));
@@ -380,6 +385,7 @@ impl World {
         }
         running.role = role;
         running.core.handle_role_changed(role, moment.now);
+        self.gateway_role_changed(id, running, moment);
         if let Role::Leading { epoch } = role {
             let incarnation = self.server(id).incarnation;
             self.counts.leaders += 1;
@@ -394,6 +400,9 @@ impl World {
     fn carry_out_action(&mut self, id: PeerId, action: Action<Token>) -> Result<(), String> {
         match action {
             Action::Output(output) => return self.carry_out_core(id, output),
+            Action::Answer { token: (connection, _), response } if connection > ADMINISTRATORS => {
+                self.zookeeper.export_answer = Some(response);
+            }
             Action::Answer { token: (connection, call), response } => {
                 self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));
                 let renews_leases = matches!(response, Ok(Reply::Renewed(_)));
@@ -504,6 +513,7 @@ impl World {
             install(running, snapshot, &mut self.server(id).images);
             self.log(|| format!("{id} installed a snapshot at {}", snapshot.zxid));
             self.counts.installs += 1;
+            self.gateway_installed(id);
             self.restored(id, snapshot.zxid)?;
             let progress = running.core.machine().progress();
             self.oracle.state(id, progress.revision, progress.digest)?;

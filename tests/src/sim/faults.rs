@@ -49,6 +49,7 @@ pub(crate) struct Shape {
     pub(crate) is_changing: bool,
     /// Data servers hold contents, and lose this.
     pub(crate) losses: Option<Losses>,
+    pub(crate) zookeeper_clients: u32,
 }
 
 /// The world that a seed stands for.
@@ -107,6 +108,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         fault_every_ms: rng.pick(&[500, 2_000, 6_000]),
         is_changing: rng.chance(500),
         losses: None,
+        zookeeper_clients: 0,
     }
 }
 
@@ -123,11 +125,17 @@ pub(crate) fn shape_with_contents(seed: u64) -> Shape {
     }
 }
 
+/// As [`shape`], with ZooKeeper clients. The other clients do little.
+pub(crate) fn shape_with_zookeeper(seed: u64) -> Shape {
+    Shape { clients: 1, mounts: 2, mount_think_ms: 800, zookeeper_clients: 3, ..shape(seed) }
+}
+
 impl World {
     /// Rounds of chaos and healing until `simulated_ms` have passed.
     pub(crate) fn live(&mut self, simulated_ms: u64) -> Result<(), String> {
         let start = self.time + 2_000;
         self.run_until(start)?;
+        self.start_zookeeper()?;
         loop {
             self.prepare_mounts()?;
             self.is_chaos = true;
@@ -572,7 +580,11 @@ impl World {
                 Actor::Client(client) => Some(client.describe()),
                 _ => None,
             });
-            let lines: Vec<String> = servers.chain(clients).chain(self.mounts.describe()).collect();
+            let lines: Vec<String> = servers
+                .chain(clients)
+                .chain(self.mounts.describe())
+                .chain(self.zookeeper.describe())
+                .collect();
             return Err(format!("{what} within {HEALING_MS} ms after healing:\n  {}", lines.join("\n  ")));
         }
         self.run_until(self.time + 100)
@@ -581,7 +593,7 @@ impl World {
     fn completed(&self) -> Vec<u64> {
         let clients = self.actors.values();
         let clients = clients.filter_map(|a| if let Actor::Client(c) = a { Some(c.completed) } else { None });
-        clients.chain(self.mounts.completed()).collect()
+        clients.chain(self.mounts.completed()).chain(self.zookeeper.completed()).collect()
     }
 
     /// The servers that the leader's membership names, each with the directory that it has.
@@ -617,6 +629,7 @@ impl World {
             Actor::Blocks(client) => client.is_idle(),
             Actor::Reader(_) => true,
         });
+        let idle = idle && self.zookeeper.is_at_rest();
         let Some(leader) = self.leader().filter(|_| idle && self.mounts.are_idle() && self.is_in_role())
         else {
             return Ok(Some("somebody is busy".to_owned()));
@@ -676,6 +689,7 @@ impl World {
         }
         self.oracle.judge()?;
         self.judge_mounts()?;
+        self.zookeeper.judge()?;
         let running = self.servers[&leader].running.as_ref().ok_or("it does not run")?;
         self.base = running.core.applied_zxid();
         self.checker = Checker::new();

@@ -10,6 +10,7 @@
 //! | `mounts` | the real client under a model of the kernel, its workloads and its invariants |
 //! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
 //! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
+//! | `zookeeper` | the real ZooKeeper port of every server, and its clients, in the runs of [`run_with_zookeeper`] |
 //! | `admin` | changes of who the servers are |
 //! | `faults` | kinds of worlds, what goes wrong, healing and the demand for liveness |
 //! | `oracle`, `linear` | what clients were told, judged |
@@ -33,7 +34,9 @@ mod reader;
 mod server;
 mod trace;
 mod world;
+mod zookeeper;
 
+pub use self::zookeeper::ZooKeeperCounts;
 pub use coverage::Coverage;
 pub use mounts::MountCounts;
 pub use oracle::Decided;
@@ -73,6 +76,8 @@ pub struct Counts {
     pub ended: u64,
     /// What processes on mounts did.
     pub mounts: MountCounts,
+    /// What ZooKeeper clients did.
+    pub zookeeper: ZooKeeperCounts,
     /// Reads, writes and syncs that data servers answered.
     pub data_calls: u64,
     /// Reads among them that others than primaries answered.
@@ -120,6 +125,7 @@ impl Counts {
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         self.mounts.add(&other.mounts);
+        self.zookeeper.add(&other.zookeeper);
         self.coverage.add(&other.coverage);
     }
 }
@@ -176,6 +182,14 @@ pub fn run_with_contents(seed: u64, simulated_ms: u64, mode: TraceMode) -> Resul
     live(seed, &faults::shape_with_contents(seed), simulated_ms, mode)
 }
 
+/// As [`run`], with an exported directory and ZooKeeper clients.
+///
+/// # Errors
+/// A violated invariant, with the end of its trace.
+pub fn run_with_zookeeper(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape_with_zookeeper(seed), simulated_ms, mode)
+}
+
 fn live(
     seed: u64,
     shape: &faults::Shape,
@@ -189,6 +203,7 @@ fn live(
     world.counts.grants = world.oracle.grants;
     world.counts.ended = world.oracle.expired;
     world.counts.mounts = world.mounts.counts();
+    world.counts.zookeeper = world.zookeeper.counts();
     world.counts.data_calls = world.oracle.ledger.calls;
     world.counts.member_reads = world.oracle.ledger.member_reads;
     match result {

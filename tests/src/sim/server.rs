@@ -156,6 +156,10 @@ impl Broadcast for Watched<'_> {
         self.peer.lease_valid(self.tick)
     }
 
+    fn expedite(&mut self, follower: PeerId) {
+        self.peer.expedite(follower);
+    }
+
     fn peers(&self) -> Vec<PeerStatus> {
         Vec::new()
     }

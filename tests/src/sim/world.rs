@@ -27,6 +27,7 @@ use super::oracle::Oracle;
 use super::reader::Reader;
 use super::server::{Image, Server, Token};
 use super::trace::Trace;
+use super::zookeeper::{self, ZooKeeper};
 use crate::simulation::history::Txn;
 use crate::simulation::invariants::Checker;
 use crate::simulation::rng::Rng;
@@ -90,6 +91,7 @@ pub(crate) enum Happening {
         request: Box<Asked>,
     },
     Mount(mounts::Event),
+    ZooKeeper(zookeeper::Event),
     Response {
         connection: u64,
         call: u64,
@@ -182,6 +184,7 @@ pub(crate) struct World {
     pub(crate) links: BTreeMap<u32, u64>,
     wakes: BTreeMap<u32, u64>,
     pub(crate) mounts: Mounts,
+    pub(crate) zookeeper: ZooKeeper,
     pub(crate) network: Network,
     pub(crate) ways: Ways,
     pub(crate) checker: Checker,
@@ -234,6 +237,7 @@ impl World {
         let mut world = World {
             time: 0,
             mounts: Mounts::new(rng.next(), &shape, trace.is_on()),
+            zookeeper: ZooKeeper::default(),
             network: Network::new(shape.weather),
             rng,
             servers,
@@ -269,7 +273,7 @@ impl World {
 
     /// Everybody who connects to metadata servers.
     pub(crate) fn parties(&self) -> Vec<u32> {
-        self.actors.keys().copied().chain(self.mount_ids()).collect()
+        self.actors.keys().copied().chain(self.mount_ids()).chain(self.zookeeper.client_ids()).collect()
     }
 
     pub(crate) fn ids(&self) -> Vec<PeerId> {
@@ -320,6 +324,7 @@ impl World {
     fn needs(&self, happening: &Happening) -> Option<PeerId> {
         match happening {
             Happening::Packet(packet) => Some(packet.to),
+            Happening::ZooKeeper(event) => event.server(),
             Happening::Synced { server, .. }
             | Happening::Tick { server, .. }
             | Happening::CheckpointDue { server, .. }
@@ -372,6 +377,7 @@ impl World {
             }
             Happening::Lost { connection, at_server: true } => self.connection_ended(connection),
             Happening::Mount(event) => self.mount_event(event),
+            Happening::ZooKeeper(event) => self.zookeeper_event(event),
             Happening::Lost { connection, at_server: false } if self.is_mount_link(connection) => {
                 self.deliver_to_mount(connection, Inbound::Lost)
             }
