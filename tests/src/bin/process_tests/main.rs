@@ -36,6 +36,7 @@ mod security;
 mod space;
 mod suites;
 mod times;
+mod zookeeper;
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -132,6 +133,7 @@ fn all() -> Vec<Test> {
         appends::TESTS,
         locks::TESTS,
         scenarios::TESTS,
+        zookeeper::TESTS,
         security::TESTS,
         bounds::TESTS,
         bit_rot::TESTS,
