@@ -170,7 +170,7 @@ fn four_letter_words_report_the_state() {
     assert_eq!([f.word("ruok\n"), f.word("isro")], ["imok", "rw"]);
     for (word, part) in [
         ("srvr", "Received: 1\nSent: 1\nConnections: 2\nOutstanding: 0\nZxid: 0x1\nMode: follower\n"),
-        ("stat", "Clients:\n /10.0.0.7:5000[1](queued=0,"),
+        ("stat", "\n /10.0.0.7:5000[1](queued=0,recved=1,sent=1)\n"),
         ("mntr", "\nzk_server_state\tfollower\n"),
         ("conf", "\nmaxSessionTimeout=40000\nserverId=2\n"),
         ("cons", "recved=1,sent=1,sid=0x1)"),
