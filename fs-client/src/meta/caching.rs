@@ -85,6 +85,12 @@ impl MetaClient {
         self.upstream.get()?.upgrade()
     }
 
+    /// Expires the kernel's caches if the machine was suspended since the last call.
+    fn notice_suspension(&self) {
+        let stale = self.cache.borrow_mut().compare_clocks(os::boottime(), os::suspended());
+        self.drop_stale(stale);
+    }
+
     pub(super) fn drop_stale(&self, stale: Stale) {
         let Some(upstream) = self.upstream() else { return };
         self.drop_attributes(stale.attributes);
@@ -142,6 +148,7 @@ impl MetaClient {
     }
 
     pub(super) fn recall(self: &Rc<Self>, recall: Recall) {
+        self.notice_suspension();
         let recalled = self.cache.borrow_mut().begin_recall(os::boottime(), recall);
         let (client, attachment) = (self.clone(), self.attachments());
         start_in_order(async move {
@@ -181,6 +188,7 @@ impl MetaClient {
 
     /// Names the leases that outlive the last attachment. It has to precede everything else on the new one.
     pub(super) fn reassert(self: &Rc<Self>, link: &Rc<SessionLink>) {
+        self.notice_suspension();
         let (leases, stale) = self.cache.borrow_mut().attach(os::boottime());
         self.drop_stale(stale);
         start_in_order(self.clone().renew(link.clone(), Request::Reassert(leases).into()));
@@ -229,18 +237,15 @@ impl MetaClient {
 /// Trims the cache, drops pages at the horizon, and expires the kernel's caches after a suspension, during which its
 /// timeouts stood still.
 pub(super) async fn maintain(client: Rc<MetaClient>) {
-    let (mut checked, mut suspended) = (os::boottime(), os::suspended());
     while !client.closing.get() {
-        sleep(MAINTAIN_EVERY).await;
-        let (now, total) = (os::boottime(), os::suspended().max(suspended));
-        let stale = client.cache.borrow_mut().delay(checked, total - suspended, None);
-        (checked, suspended) = (now, total);
-        client.drop_stale(stale);
+        client.notice_suspension();
+        let now = os::boottime();
         let upstream = client.upstream();
         let may_be_dirty = |inode| upstream.as_ref().is_some_and(|kernel| kernel.may_have_dirty_pages(inode));
         let lapsed = client.cache.borrow_mut().lapse_pages(now, may_be_dirty);
         client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
         client.send_releases();
+        sleep(MAINTAIN_EVERY).await;
     }
 }

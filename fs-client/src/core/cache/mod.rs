@@ -51,6 +51,8 @@ pub(crate) struct Cache {
     shared: BTreeMap<InodeId, Duration>,
     series: Series,
     horizon: Duration,
+    /// When the clocks were last compared, and for how long the machine had been suspended by then.
+    clocks: Option<(Duration, Duration)>,
     /// What the leader is to be told next.
     releases: Vec<Recall>,
     announcements: Vec<InodeId>,
@@ -91,6 +93,7 @@ impl Default for Cache {
             shared: BTreeMap::new(),
             series: Series::default(),
             horizon: Duration::ZERO,
+            clocks: None,
             releases: Vec::new(),
             announcements: Vec::new(),
             bytes: 0,

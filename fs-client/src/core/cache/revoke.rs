@@ -195,7 +195,8 @@ impl Cache {
     /// The session is lost, and its changes in flight with it.
     pub(crate) fn lose(&mut self) -> Stale {
         let stale = self.clear();
-        *self = Self { bytes_max: self.bytes_max, tenures: self.tenures, ..Self::default() };
+        *self =
+            Self { bytes_max: self.bytes_max, tenures: self.tenures, clocks: self.clocks, ..Self::default() };
         stale
     }
 
@@ -227,6 +228,14 @@ impl Cache {
             lapses.then_some(*inode)
         };
         Stale { pages: self.entries.iter_mut().filter_map(lapse).collect(), ..Stale::default() }
+    }
+
+    /// The machine has been `suspended` for so long in all, and the kernel's timeouts stood still meanwhile. This has to
+    /// precede whatever concludes from the time that the kernel no longer has something.
+    pub(crate) fn compare_clocks(&mut self, now: Duration, suspended: Duration) -> Stale {
+        let (checked, before) = self.clocks.unwrap_or((now, suspended));
+        self.clocks = Some((now, suspended.max(before)));
+        self.delay(checked, suspended.saturating_sub(before), None)
     }
 
     /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.

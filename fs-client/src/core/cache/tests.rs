@@ -187,6 +187,18 @@ fn a_suspension_expires_what_the_kernel_has() {
 }
 
 #[test]
+fn an_attachment_just_after_a_suspension_keeps_the_leases_that_the_kernel_relies_on() {
+    let (mut cache, pause) = (filled(), TERM / 2);
+    assert_eq!(cache.compare_clocks(NOW, Duration::ZERO), Stale::default());
+    cache.lend_attr(NOW, &attr(FILE.0, 3));
+    assert!(cache.renew(NOW + pause, NOW + pause, TIMEOUT, 0, u32::MAX));
+    let resumed = NOW + TERM + pause / 2;
+    assert_eq!(cache.compare_clocks(resumed, pause).attributes, [FILE]);
+    assert_eq!(cache.compare_clocks(resumed, pause), Stale::default());
+    assert_eq!(cache.attach(resumed).0, [(FILE, Parts::NAME | Parts::BODY)]);
+}
+
+#[test]
 fn a_long_walk_stays_within_the_budget_and_releases_nothing_that_the_kernel_has() {
     let mut cache = filled();
     cache.set_bytes_max(1 << 20);
