@@ -98,10 +98,16 @@ impl Status {
     }
 
     pub(super) fn note_renewal(&self, env: &Env) {
-        if let Some(since) = self.lapsed_since(env).filter(|_| self.is_overdue(env)) {
-            self.lapse.set(Gap { since, until_ms: env.time.get() });
+        if self.is_overdue(env) {
+            self.note_lapse(env, env.time.get());
         }
         self.renewed_ms.set(env.time.get());
+    }
+
+    /// The mount's horizon may not advance before `until_ms`: a renewal or a recall is late.
+    pub(super) fn note_lapse(&self, env: &Env, until_ms: u64) {
+        let since = self.lapsed_since(env).unwrap_or_else(|| self.pages_since(env));
+        self.lapse.set(Gap { since, until_ms: until_ms.max(self.lapse.get().until_ms) });
     }
 
     fn is_overdue(&self, env: &Env) -> bool {

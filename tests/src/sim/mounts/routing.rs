@@ -174,6 +174,12 @@ impl World {
     pub(crate) fn send_to_mount(&mut self, link: u64, inbound: Inbound) {
         let stream = if matches!(inbound, Inbound::Push { .. }) { Stream::Pushes } else { Stream::Replies };
         if let Some(at) = self.arrival(link, stream) {
+            if at > self.time + HORIZON_MS / 4
+                && let Some(mount) = self.mounts.routes.links.get(&link).map(|link| link.endpoint.mount)
+            {
+                let env = self.mounts.env.clone();
+                self.host(mount).status.note_lapse(&env, at);
+            }
             self.schedule(at, Happening::Mount(Event::Inbound { link, inbound }));
         }
     }
