@@ -83,6 +83,7 @@ impl Zoo {
         (batch.epoch, batch.requests) = (self.quorum.epoch, vec![(tag, request)]);
         let Rig { core, quorum, .. } = &mut self.rig;
         core.handle_forwarded(MetadataServerId(2), batch, quorum, now).expect("there is room");
+        self.poll();
         self.settle();
         tag
     }
