@@ -135,7 +135,8 @@ impl ZabFs {
                     fresh = Some(self.confirm_view(node, 0).await?);
                     continue;
                 }
-                (None, Some(view)) if self.is_surely_held(node, &view) => {
+                // A size change of this mount holds the gate, and others may see its commit before its answer is here.
+                (None, Some(view)) if self.is_surely_held(node, &view) && node.gate.try_read().is_ok() => {
                     let careful = if source == Source::Any { Source::PrimaryFirst } else { source };
                     let read = self.fetch(&view, offset, size, careful).await;
                     // Still held at the end: the view held all the time, unless this mount itself made the file longer.
@@ -394,6 +395,20 @@ mod tests {
             setup.world.borrow_mut().appends = u32::MAX;
             let (size, holds) = read().await;
             assert_eq!((size, holds), (setup.world.borrow().size, 1), "who appends all the time has to wait");
+        });
+    }
+
+    #[test]
+    fn a_read_sees_an_own_append_that_is_committed_and_not_answered() {
+        run(async {
+            let setup = setup().await;
+            let fs = file_system(&setup);
+            let node = fs.nodes.get(InodeId(9));
+            node.note_view(chunk_view(9, 1000, 1000));
+            node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
+            let _appending = node.gate.write().await;
+            setup.world.borrow_mut().size = 1008;
+            assert_eq!(fs.read_node(&node, 0, 4096).await.expect("reads").concat().len(), 1008);
         });
     }
 
