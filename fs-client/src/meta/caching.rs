@@ -123,7 +123,7 @@ impl MetaClient {
         let lent = match response {
             Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
                 self.note_fence(update.stamp.fence);
-                cache.update(os::boottime(), update)
+                cache.follow(os::boottime(), targets, update)
             }
             Ok(Reply::Queued(_)) | Err(_) => Vec::new(),
             Ok(_) => cache.doubt(targets),

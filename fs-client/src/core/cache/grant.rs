@@ -233,14 +233,23 @@ impl Cache {
         inodes.filter(take).collect()
     }
 
-    /// The change has its final answer, and `update` or `doubt` was called if it took effect.
+    /// The change has its final answer, and `follow` or `doubt` was called if it took effect.
     pub(crate) fn end_change(&mut self, targets: &Targets) {
         targets.inodes.iter().for_each(|inode| count_down(&mut self.changing_inodes, inode));
         targets.names.iter().for_each(|name| count_down(&mut self.changing_names, name));
     }
 
     /// Follows a change of this session. Returns the inodes whose attributes the kernel has to drop.
-    pub(crate) fn update(&mut self, now: Duration, update: &Update) -> Vec<InodeId> {
+    pub(crate) fn follow(&mut self, now: Duration, targets: &Targets, update: &Update) -> Vec<InodeId> {
+        let mut lent = self.update(now, update);
+        // A rename onto another link of the same file changes nothing, yet the kernel moves its entry.
+        if update.entries.is_empty() && !targets.names.is_empty() {
+            lent.extend(self.doubt(targets));
+        }
+        lent
+    }
+
+    pub(super) fn update(&mut self, now: Duration, update: &Update) -> Vec<InodeId> {
         let Update { stamp, items, removed, entries, .. } = update;
         let changed = || items.iter().map(|item| item.attr.inode).chain(removed.iter().copied());
         let lent = self.take_lent(changed());

@@ -156,6 +156,19 @@ fn a_recall_follows_a_name_that_this_session_renames_meanwhile() {
 }
 
 #[test]
+fn a_recall_drops_the_name_that_the_kernel_took_from_a_rename_without_effect() {
+    let mut cache = filled();
+    cache.lend_name(NOW, DIRECTORY, &name("f"), FILE);
+    let (targets, mut update) = rename(&mut cache, 2);
+    (update.items, update.entries) = (Vec::new(), Vec::new());
+    cache.follow(NOW, &targets, &update);
+    cache.end_change(&targets);
+    cache.begin_recall(NOW, Recall::new(FILE, Parts::NAME, 3));
+    cache.name_dropped(FILE, &(DIRECTORY, name("f")));
+    assert_eq!(cache.name_in_kernel(FILE), Some((DIRECTORY, name("g"))));
+}
+
+#[test]
 fn an_attachment_reasserts_what_the_kernel_has_and_a_late_one_nothing() {
     let mut cache = filled();
     cache.lend_attr(NOW, &attr(FILE.0, 3));
