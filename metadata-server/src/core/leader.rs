@@ -110,7 +110,7 @@ impl LeaderMemory {
         }
         let clients = memory.clocks.iter().filter(|(_, clock)| clock.session.kind == SessionKind::Client);
         let horizon = |clock: &Clock| now + HORIZON_MS.min(clock.session.timeout_ms.into());
-        memory.leases = Leases::inheriting(clients.map(|(id, clock)| (*id, horizon(clock))));
+        memory.leases = Leases::inheriting(now, clients.map(|(id, clock)| (*id, horizon(clock))));
         memory
     }
 

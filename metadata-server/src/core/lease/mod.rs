@@ -8,6 +8,7 @@
 //! | `effects` | what a transaction invalidates, derived from its keys |
 //! | `recall` | holding a transaction back, and waking its caller |
 //! | `grant` | fetches, updates, renewals and releases |
+//! | `timed` | the leases of 0.1.0, for library users only |
 //!
 //! Invariant: no transaction is proposed that invalidates another session's read lease, unless that lease was released
 //! or its holder's horizon has passed.
@@ -18,6 +19,7 @@ mod grant;
 mod queue;
 mod recall;
 mod table;
+mod timed;
 
 pub(super) use effects::Effects;
 pub(super) use grant::Fetching;
@@ -29,6 +31,7 @@ use protocol::{InodeId, SessionId};
 use queue::Queues;
 use std::collections::VecDeque;
 use table::Table;
+use timed::Timed;
 use zab::Zxid;
 
 /// Read leases of all sessions together, unless the server is told otherwise. Each takes about 80 bytes.
@@ -45,12 +48,26 @@ pub struct Leases {
     contention: Contention,
     /// Proposals that change a write lease which a call waits for. At most one entry per proposal or call in flight.
     unblocking: VecDeque<(Zxid, InodeId)>,
+    timed: Timed,
 }
 
 impl Leases {
     /// A new leader's. Each of `sessions` may rely on leases of an earlier leader until its horizon.
-    pub(super) fn inheriting(sessions: impl IntoIterator<Item = (SessionId, u64)>) -> Self {
-        Self { table: Table::inheriting(sessions), ..Self::default() }
+    pub(super) fn inheriting(now: u64, sessions: impl IntoIterator<Item = (SessionId, u64)>) -> Self {
+        let table = Table::inheriting(sessions);
+        let timed = Timed::new(now, table.unknown(now, None).is_some());
+        Self { table, timed, ..Self::default() }
+    }
+
+    /// Grants a lease of [`LEASE_MS`](protocol::meta::LEASE_MS) on all of these inodes, or none. Only
+    /// [`are_in_the_way`](Self::are_in_the_way) heeds it.
+    pub fn grant(&mut self, now: u64, session: SessionId, inodes: &[InodeId]) -> bool {
+        self.timed.grant(now, session, inodes)
+    }
+
+    /// Whether a change of these inodes has to wait for such leases of other sessions. If not, it counts as made.
+    pub fn are_in_the_way(&mut self, now: u64, session: SessionId, changed: &[InodeId]) -> bool {
+        self.timed.are_in_the_way(now, session, changed)
     }
 
     /// When something ends by itself.
