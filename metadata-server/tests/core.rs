@@ -39,11 +39,15 @@ struct Quorum {
     proposed: Vec<(Zxid, Bytes)>,
     rounds: Vec<u64>,
     has_lease: bool,
+    is_overloaded: bool,
     counter: u64,
 }
 
 impl Broadcast for Quorum {
     fn propose(&mut self, txn: Bytes) -> Result<Zxid, ProposeError> {
+        if self.is_overloaded {
+            return Err(ProposeError::Overloaded);
+        }
         self.counter += 1;
         let zxid = Zxid::new(self.epoch, self.counter);
         self.proposed.push((zxid, txn));

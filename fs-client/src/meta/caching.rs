@@ -136,12 +136,23 @@ impl MetaClient {
 
     /// Tells the leader what was given up. If that is lost, so is the attachment, and the next one names what is left.
     pub(super) fn send_releases(&self) {
-        while let Some(release) = { self.cache.borrow_mut().poll_release() } {
-            let Some(Attachment { link, .. }) = self.attachment.borrow().clone() else { continue };
+        while let Some(mut release) = { self.cache.borrow_mut().poll_release() } {
+            let Some(Attachment { link, number }) = self.attachment.borrow().clone() else { continue };
+            let attachment = self.attachment.subscribe();
             start_in_order(async move {
-                let answer = link.call(&Request::Release(release).into()).await;
-                if !matches!(answer, Ok(Ok(_) | Err(MetaError::Overloaded))) {
-                    link.mark_broken();
+                let mut backoff = Backoff::short();
+                loop {
+                    match link.call(&Request::Release(release.clone()).into()).await {
+                        Ok(Ok(_)) => return,
+                        // Only the pins that it frees are left. Its handles may be closed by now.
+                        Ok(Err(MetaError::Overloaded)) => release.open.clear(),
+                        _ => return link.mark_broken(),
+                    }
+                    backoff.wait().await;
+                    // The next attachment frees them, and numbers its leases anew.
+                    if attachment.borrow().as_ref().is_none_or(|current| current.number != number) {
+                        return;
+                    }
                 }
             });
         }

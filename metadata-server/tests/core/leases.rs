@@ -222,6 +222,25 @@ fn a_frozen_reader_delays_a_removal_until_its_horizon_and_keeps_the_file() {
 }
 
 #[test]
+fn a_release_that_met_overload_frees_its_pin_when_it_is_repeated() {
+    let mut rig = Rig::new();
+    let (one, other) = (rig.mount(1), rig.mount(2));
+    let inode = rig.file(other, "f");
+    rig.fetch(one, entry("f"));
+    let ticket = queued(rig.change(other, unlink("f"), None), one);
+    rig.renew_for(HORIZON_MS, &[other]);
+    done(rig.change(other, unlink("f"), Some(ticket)));
+    let [Notice::Recall(recall)] = rig.told(one)[..] else { panic!("there is one recall") };
+    let mut release = Release::default();
+    release.leases = vec![recall];
+    rig.quorum.is_overloaded = true;
+    assert_eq!(rig.call(one, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
+    rig.quorum.is_overloaded = false;
+    rig.call(one, Request::Release(release), None).expect("a release");
+    assert!(!rig.exists(inode));
+}
+
+#[test]
 fn a_handle_that_comes_with_the_release_keeps_the_file() {
     let mut rig = Rig::new();
     let (one, other) = (rig.mount(1), rig.mount(2));

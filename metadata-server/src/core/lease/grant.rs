@@ -87,7 +87,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let parts = self.core.leader.leases.table.release(session, *lease);
             completed.extend((parts != Parts::NONE).then_some(lease.inode));
             let machine = &mut self.core.machine;
-            if parts.has(Parts::NAME) && machine.open.close(session, lease.inode, ASSUMED_HANDLE) {
+            if parts.has(Parts::NAME) {
+                machine.open.close(session, lease.inode, ASSUMED_HANDLE);
+            }
+            // Also if the lease is gone: the release is repeated when its transaction was refused.
+            if lease.parts.has(Parts::NAME) && !machine.open.is_open(session, lease.inode) {
                 let pin = machine.proposed().get(&key::pin(lease.inode, session));
                 unpinned.extend(self.core.stored(pin)?.map(|_| lease.inode));
             }
