@@ -4,14 +4,16 @@ use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
 use crate::init_command::InitCommand;
 use crate::zookeeper_command::export;
-use crate::{file_system, runtime};
+use crate::{config_command, file_system, mount_command, runtime};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
-use fs_client::mount_options::MountConfig;
+use fs_client::mount::RunOptions;
+use fs_client::mount_options::{CacheMode, MountConfig, OptionList, Remainder};
 use metadata_server::MetadataServerConfig;
 use metadata_server::server::{ServerOptions, ZooKeeperOptions};
+use protocol::settings::{CACHE, Setting};
 use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId};
 use std::fs::{File, TryLockError};
@@ -40,6 +42,10 @@ pub(crate) struct DevCommand {
     /// Options of the mount, as for 'zabfs mount'
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
+    /// Change the cluster's setting 'cache': strict (changes return when the servers have them) or full (as on a local
+    /// disk, changes are durable after fsync) [default: unchanged; strict in a new cluster]
+    #[arg(long, value_name = "MODE")]
+    cache: Option<CacheMode>,
     /// Serve ZooKeeper clients on 127.0.0.1, at this TCP port and the next two; they see the mount's directory zk
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     zookeeper_port: Option<u16>,
@@ -69,7 +75,10 @@ impl DevCommand {
         let cluster = ClusterFile::load(&dir.join("cluster.json"))?;
         let mut config =
             MountConfig::new(cluster.metadata_addresses(), dir.join("client/tls"), mountpoint.clone());
-        self.options.iter().try_for_each(|options| config.apply(options))?;
+        let options =
+            OptionList::new(self.options.iter().map(String::as_str), false).for_mount(&mut config)?;
+        mount_command::print_warnings(&options.warnings);
+        let mount = || set_cache(&dir, self.cache).and_then(|()| serve(config, &options, &dir, started));
         if lock.is_none() {
             tracing::warn!(
                 "another 'zabfs dev' is already running the cluster in {}: this one starts no servers, and its mount \
@@ -79,14 +88,14 @@ impl DevCommand {
             if self.zookeeper_port.is_some() {
                 tracing::warn!("--zookeeper-port is ignored, because this one starts no servers");
             }
-            return serve(config, &dir, started).map(|()| ExitCode::SUCCESS);
+            return mount();
         }
         file_system::warn_if_unsupported(&dir);
         let zookeeper = zookeeper_addresses(self.zookeeper_port, &cluster)?;
         let servers = Servers::start(&dir, &cluster, &zookeeper)?;
-        let result = offer_zookeeper(&dir, &zookeeper).and_then(|()| serve(config, &dir, started));
+        let result = offer_zookeeper(&dir, &zookeeper).and_then(|()| mount());
         let stopped = servers.stop();
-        result.and(stopped).map(|()| ExitCode::SUCCESS)
+        result.and_then(|exit| stopped.map(|()| exit))
     }
 }
 
@@ -120,31 +129,33 @@ fn offer_zookeeper(dir: &Path, addresses: &[SocketAddr]) -> anyhow::Result<()> {
     if addresses.is_empty() {
         return Ok(());
     }
-    export::ensure_any(&ClientArguments { dir: Some(dir.to_owned()), metadata: Vec::new(), identity: None })?;
+    export::ensure_any(&client_of(dir))?;
     let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
     println!("ZooKeeper clients connect to {}", addresses.join(","));
     Ok(())
 }
 
-fn serve(config: MountConfig, dir: &Path, started: Instant) -> anyhow::Result<()> {
+fn client_of(dir: &Path) -> ClientArguments {
+    ClientArguments { dir: Some(dir.to_owned()), metadata: Vec::new(), identity: None }
+}
+
+fn set_cache(dir: &Path, mode: Option<CacheMode>) -> anyhow::Result<()> {
+    let Some(mode) = mode else { return Ok(()) };
+    config_command::configure(&client_of(dir), Setting::named(CACHE)?, Some(mode.name()))
+}
+
+fn serve(config: MountConfig, options: &Remainder, dir: &Path, started: Instant) -> anyhow::Result<ExitCode> {
     let mountpoint = config.mountpoint.clone();
-    runtime::block_on_local(async {
-        let (ready, became_ready) = oneshot::channel();
-        let announcing = async {
-            if became_ready.await.is_ok() {
-                println!(
-                    "zabfs is mounted on {} after {:.1} s; the cluster is in {}. Ctrl-C ends it.",
-                    escape_path(&mountpoint),
-                    started.elapsed().as_secs_f64(),
-                    escape_path(dir)
-                );
-            }
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            ended = fs_client::mount::run(config, ready, runtime::termination()) => Ok(ended?),
-            () = announcing => Ok(()),
-        }
+    let mut run = RunOptions::default();
+    run.cache = options.cache;
+    mount_command::serve(config, run, options.flags, || {
+        println!(
+            "zabfs is mounted on {} after {:.1} s; the cluster is in {}. Ctrl-C ends it.",
+            escape_path(&mountpoint),
+            started.elapsed().as_secs_f64(),
+            escape_path(dir)
+        );
+        Ok(())
     })
 }
 

@@ -6,6 +6,7 @@ mod balance_command;
 mod bench_command;
 mod client_arguments;
 mod cluster_file;
+mod config_command;
 mod crush_command;
 mod daemon;
 mod data_command;
@@ -39,6 +40,7 @@ mod zookeeper_flags;
 
 use bench_command::BenchCommand;
 use clap::{Parser, Subcommand};
+use config_command::ConfigCommand;
 use crush_command::CrushCommand;
 use data_command::DataCommand;
 use data_server_command::DataServerCommand;
@@ -105,6 +107,9 @@ enum Command {
     Umount(UmountCommand),
     /// Show servers, roles, revision, placement groups and space
     Status(StatusCommand),
+    /// Cluster settings: list, get, set, reset
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Check the filesystem, and repair it, while it is used
     Fsck(FsckCommand),
     /// Metadata servers: list, add, promote, remove, replace; backup and restore
@@ -171,6 +176,7 @@ fn main() -> ExitCode {
         Command::Mount(command) => command.run(),
         Command::Umount(command) => command.run(),
         Command::Status(command) => command.run(),
+        Command::Config(command) => command.run(),
         Command::Fsck(command) => command.run(),
         Command::Metadata(command) => command.run(),
         Command::Bench(command) => command.run(),

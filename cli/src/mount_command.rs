@@ -26,8 +26,9 @@ pub(crate) struct MountCommand {
     #[command(flatten)]
     client: ClientArguments,
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
-    /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, memory=MIB (limits the cache; default 256), nokernel_cache,
-    /// noallow_other, and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
+    /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
+    /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, noallow_other,
+    /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Ignore unknown options, with a warning
@@ -78,17 +79,18 @@ impl MountCommand {
     }
 }
 
-fn print_warnings(warnings: &[String]) {
+pub(crate) fn print_warnings(warnings: &[String]) {
     warnings.iter().for_each(|warning| eprintln!("zabfs: warning: {}", escape(warning)));
 }
 
-fn serve(
+/// Mounts, calls `is_ready`, and serves until an unmount or a signal.
+pub(crate) fn serve(
     config: MountConfig,
     run: RunOptions,
     flags: FlagChanges,
     is_ready: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
-    // Before any other thread exists.
+    // Before the mount starts its threads, which inherit it.
     if let Err(error) = fs_client::fuse::mount::set_io_flusher() {
         tracing::debug!(%error, "not marked as a process that writes file systems back");
     }

@@ -1,4 +1,4 @@
-//! The session that `zabfs znode` and `zabfs zookeeper` work in, and bulk changes through it.
+//! The session that `zabfs znode`, `zabfs zookeeper` and `zabfs config` work in, and bulk changes through it.
 
 use crate::client_arguments::ClientOf;
 use crate::runtime;

@@ -10,10 +10,11 @@ use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::map_holder::MapHolder;
 use crate::meta::{MetaClient, MetaConfig};
-use crate::mount_options::{CacheOptions, MountConfig, START_PATIENCE};
+use crate::mount_options::{CacheMode, CacheOptions, MountConfig, START_PATIENCE};
 use crate::os;
 use protocol::identity::{Identity, Role};
 use protocol::meta::{ClientInfo, MetaReply, ReadOp};
+use protocol::settings::{CACHE, Setting};
 use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
 use protocol::{EntryName, FileKind, InodeId};
 use std::net::SocketAddr;
@@ -107,7 +108,7 @@ pub struct RunOptions {
 /// As there.
 pub async fn run_with_options(
     config: MountConfig,
-    RunOptions { resolver, cache }: RunOptions,
+    RunOptions { resolver, mut cache }: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
@@ -125,6 +126,12 @@ pub async fn run_with_options(
     let meta = MetaClient::start(endpoint.clone(), meta_config(&config), map.clone());
     meta.ready(START_PATIENCE).await.map_err(RunError::Cluster)?;
     let root = resolve(&meta, &config.subtree).await?;
+    let (mode, chosen_by) = match cache.mode {
+        Some(mode) => (mode, "mount options"),
+        None => (default_cache_mode(&meta).await.map_err(RunError::Cluster)?, "cluster setting"),
+    };
+    tracing::info!(chosen_by, "cache={mode}");
+    cache.mode = Some(mode);
     let data = DataClient::new(endpoint.clone(), meta.clone(), map);
     let waiting = Waiting::default();
     let mut options = config.options.clone();
@@ -177,6 +184,13 @@ fn meta_config(config: &MountConfig) -> MetaConfig {
         mountpoint: config.mountpoint.display().to_string(),
     };
     MetaConfig { addresses: config.metadata.clone(), session_timeout: config.session_timeout, info }
+}
+
+/// The mode that the cluster's setting gives to mounts that do not choose one.
+async fn default_cache_mode(meta: &MetaClient) -> Result<CacheMode, String> {
+    let values = meta.settings().await.map_err(|failure| format!("cannot read its settings: {failure}"))?;
+    let setting = Setting::named(CACHE).expect("it is in the table");
+    values.get(setting).parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
 }
 
 /// The inode of the directory that is to be the root.
@@ -257,6 +271,10 @@ async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) {
             "the data servers have not confirmed that what was written last is on their disks: a power failure of all of \
              them in the next seconds could take it away"
         );
+    }
+    let (changes, bytes) = (meta.behind_usage().map_or(0, |usage| usage.changes), fs.buffered_bytes());
+    if changes > 0 || bytes > 0 {
+        tracing::error!("no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost");
     }
     meta.close(CLOSE_PATIENCE).await;
 }

@@ -3,8 +3,10 @@
 use crate::fuse::MountOptions;
 use crate::mount_flags::FlagChanges;
 use protocol::units;
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// Session timeout that mounts ask for by default.
@@ -14,7 +16,8 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 10] = [
+const FIXED_AT_MOUNT: [&str; 11] = [
+    "cache",
     "memory",
     "kernel_cache",
     "nokernel_cache",
@@ -50,8 +53,8 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, memory=MIB, nokernel_cache, allow_other, noallow_other, fsname=NAME, and the generic options of \
-         mount(8) such as nosuid, nodev, noexec, sync and remount"
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, allow_other, noallow_other, \
+         fsname=NAME, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
     /// A value that makes no sense.
@@ -130,7 +133,7 @@ impl MountConfig {
             | ("relatime" | "noatime" | "nodiratime" | "strictatime" | "async", None)
             | ("subtype", Some("zabfs")) => {}
             (name, _) if name.starts_with("x-") || name.starts_with("X-") => {}
-            // Every change of a directory is on stable storage before it returns.
+            // A strict mount commits every change of a directory before it returns.
             ("dirsync", None) => {}
             _ => return Err(OptionError::Unknown(option.to_owned())),
         }
@@ -158,6 +161,46 @@ pub struct Remainder {
     pub cache: CacheOptions,
 }
 
+/// Whether a mount may defer work (`docs/CACHING.md`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CacheMode {
+    /// A change returns when the cluster has it.
+    Strict,
+    /// As on a local disk: a change returns when the mount has it, and is durable after `fsync`.
+    Full,
+}
+
+/// A text that names no [`CacheMode`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("'{}' is not a cache mode; the modes are strict and full", protocol::text::escape(.0))]
+pub struct UnknownCacheMode(String);
+
+impl CacheMode {
+    /// As in `-o cache=`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Strict => "strict",
+            Self::Full => "full",
+        }
+    }
+}
+
+impl fmt::Display for CacheMode {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(self.name())
+    }
+}
+
+impl FromStr for CacheMode {
+    type Err = UnknownCacheMode;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_named = |mode: &Self| mode.name().eq_ignore_ascii_case(text.trim());
+        [Self::Strict, Self::Full].into_iter().find(is_named).ok_or_else(|| UnknownCacheMode(text.to_owned()))
+    }
+}
+
 /// What a mount caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -166,11 +209,13 @@ pub struct CacheOptions {
     pub memory_bytes: u64,
     /// Whether the kernel caches names and attributes too.
     pub kernel: bool,
+    /// `None` stands for the cluster's setting `cache`.
+    pub mode: Option<CacheMode>,
 }
 
 impl Default for CacheOptions {
     fn default() -> Self {
-        Self { memory_bytes: 2 * crate::core::cache::BYTES_MAX_DEFAULT as u64, kernel: true }
+        Self { memory_bytes: 2 * crate::core::cache::BYTES_MAX_DEFAULT as u64, kernel: true, mode: None }
     }
 }
 
@@ -180,6 +225,12 @@ impl CacheOptions {
         match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
             ("kernel_cache", None) => self.kernel = true,
             ("nokernel_cache", None) => self.kernel = false,
+            ("cache", value) => {
+                let mode = value.and_then(|value| value.parse().ok());
+                let wanted = "strict or full";
+                self.mode =
+                    Some(mode.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?);
+            }
             ("memory", value) => {
                 let mib = value
                     .and_then(|value| units::mebibytes::<u64>(value).ok())
@@ -205,6 +256,13 @@ impl<'a> OptionList<'a> {
         self.options.contains(&"remount")
     }
 
+    /// The option that promises durability when a call returns, if any. Only a strict mount keeps that promise.
+    pub(crate) fn synchronous(&self) -> Option<&'a str> {
+        let last = self.options.iter().rfind(|option| matches!(**option, "sync" | "async"));
+        let sync = last.filter(|option| **option == "sync");
+        sync.or_else(|| self.options.iter().find(|option| **option == "dirsync")).copied()
+    }
+
     /// Applies the options of a new mount.
     ///
     /// # Errors
@@ -215,6 +273,13 @@ impl<'a> OptionList<'a> {
             if FlagChanges::is_in_mount_options(option) || !remainder.flags.apply(option) {
                 self.apply(option, config, &mut remainder)?;
             }
+        }
+        if let Some(option) = self.synchronous()
+            && remainder.cache.mode.replace(CacheMode::Strict) == Some(CacheMode::Full)
+        {
+            remainder
+                .warnings
+                .push(format!("'{option}' overrides 'cache=full': this mount uses cache=strict"));
         }
         Ok(remainder)
     }
@@ -335,7 +400,8 @@ mod tests {
     #[test]
     fn options_for_other_programs_change_nothing() {
         let mut mount = config();
-        let text = r#"default_permissions,dirsync,comment=systemd.automount,comment="a,ro",user=alice,owner,X-mount.mkdir"#;
+        let text =
+            r#"default_permissions,comment=systemd.automount,comment="a,ro",user=alice,owner,X-mount.mkdir"#;
         let remainder = OptionList::new([text], false).for_mount(&mut mount);
         assert_eq!((mount, remainder), (config(), Ok(Remainder::default())));
         assert_eq!(split(r#",a="b,c"#).collect::<Vec<_>>(), [r#"a="b"#, "c"]);
@@ -354,12 +420,29 @@ mod tests {
     fn cache_options_are_beside_the_configuration() {
         let cache =
             |text| OptionList::new([text], false).for_mount(&mut config()).map(|remainder| remainder.cache);
-        assert_eq!(cache("ro"), Ok(CacheOptions { memory_bytes: 256 << 20, kernel: true }));
+        assert_eq!(cache("ro"), Ok(CacheOptions { memory_bytes: 256 << 20, kernel: true, mode: None }));
         assert_eq!(
-            cache("memory=1G,nokernel_cache"),
-            Ok(CacheOptions { memory_bytes: 1 << 30, kernel: false })
+            cache("memory=1G,nokernel_cache,cache=strict,cache=Full"),
+            Ok(CacheOptions { memory_bytes: 1 << 30, kernel: false, mode: Some(CacheMode::Full) })
         );
         assert!(cache("memory=1").is_err_and(|error| error.to_string().contains("at least 64 MiB")));
+        for wrong in ["cache", "cache=", "cache=loose"] {
+            assert!(cache(wrong).is_err_and(|error| error.to_string().contains("strict or full")), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn synchronous_mounts_are_strict() {
+        for (text, mode, warnings) in [
+            ("sync", CacheMode::Strict, 0),
+            ("dirsync,async", CacheMode::Strict, 0),
+            ("sync,cache=full", CacheMode::Strict, 1),
+            ("cache=full,dirsync", CacheMode::Strict, 1),
+            ("sync,cache=full,async", CacheMode::Full, 0),
+        ] {
+            let remainder = OptionList::new([text], false).for_mount(&mut config()).expect("all known");
+            assert_eq!((remainder.cache.mode, remainder.warnings.len()), (Some(mode), warnings), "{text}");
+        }
     }
 
     #[test]

@@ -38,6 +38,11 @@ pub enum RemountError {
     /// It is read-only now, but earlier writes may not be durable.
     #[error("{0} is read-only now, but what was written to it could not be made durable: {1}")]
     Sync(PathBuf, io::Error),
+    /// It defers work, so it cannot become synchronous.
+    #[error(
+        "{0} is mounted with cache=full, which cannot honor '{1}'; unmount it and mount it with '-o {1}'"
+    )]
+    Deferring(PathBuf, String),
     /// A system call failed.
     #[error("cannot remount {0}: {1}")]
     Failed(PathBuf, io::Error),
@@ -48,6 +53,12 @@ pub enum RemountError {
 pub fn remount(mountpoint: &Path, options: &OptionList<'_>) -> Result<Vec<String>, RemountError> {
     let (mountpoint, current) = find(mountpoint)?;
     let remainder = options.for_remount(&current)?;
+    if let Some(option) = options.synchronous()
+        && !current.iter().any(|other| other == option)
+        && is_deferring(&mountpoint)?
+    {
+        return Err(RemountError::Deferring(mountpoint, option.to_owned()));
+    }
     let (before, after) = (FlagChanges::default().applied_to(&current), remainder.flags.applied_to(&current));
     replace_flags(&mountpoint, after)?;
     if after & libc::MS_RDONLY != 0 {
@@ -78,6 +89,13 @@ fn find(mountpoint: &Path) -> Result<(PathBuf, Vec<String>), RemountError> {
     }
     let options = options_at(&mountpoint).map_err(failed)?;
     Ok((mountpoint, options))
+}
+
+/// Whether the mount runs with `cache=full`, which the kernel does not know.
+fn is_deferring(mountpoint: &Path) -> Result<bool, RemountError> {
+    let status = std::fs::read(mountpoint.join(".zabfs/status"))
+        .map_err(|error| RemountError::Failed(mountpoint.to_owned(), error))?;
+    Ok(status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"  cache=full")))
 }
 
 fn replace_flags(mountpoint: &Path, flags: libc::c_ulong) -> Result<(), RemountError> {

@@ -3,6 +3,7 @@
 //! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A connection that
 //! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
 
+use crate::batch::{Batch, Batched};
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
@@ -81,6 +82,24 @@ pub enum Request {
     ZnodeEvents(Option<u64>),
     /// → [`Reply::Export`] or [`Reply::Queued`]
     Export(export::Step),
+    /// Deferred changes and write-behind leases, exactly once → [`Reply::Batched`] or [`Reply::Queued`]
+    Batch {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The batch.
+        batch: Batch,
+    },
+    /// A linearizable read of the cluster settings → [`Reply::Settings`]
+    Settings,
+    /// Changes a cluster setting; for administrators. It may be repeated → [`MetaReply::Done`]
+    Configure {
+        /// One of [`SETTINGS`](crate::settings::SETTINGS).
+        name: String,
+        /// `None` restores the default.
+        value: Option<String>,
+    },
 }
 
 /// A successful answer to a [`Call`].
@@ -109,6 +128,10 @@ pub enum Reply {
     ZnodeEvents(Result<znode::EventPage, znode::Error>),
     /// The exported directory, if there is one.
     Export(Option<export::Export>),
+    /// The batch is committed.
+    Batched(Batched),
+    /// The cluster settings.
+    Settings(crate::settings::Values),
 }
 
 /// What travels back.
@@ -129,6 +152,8 @@ pub enum Notice {
     Leading,
     /// The event log has grown since this connection read its last page. The notice may overtake that page.
     ZnodeEvents,
+    /// Commit what is deferred of this inode, or of all, and return the write-behind lease. It may overtake the grant.
+    ReturnWriteBehind(Option<InodeId>),
 }
 
 /// A place in the queue of an inode. It is void on any other attachment.

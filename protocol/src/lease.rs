@@ -230,6 +230,8 @@ pub struct Release {
     pub open: Vec<(InodeId, u64)>,
     /// The leases.
     pub leases: Vec<Recall>,
+    /// Inodes of an earlier release that met overload: their pins may be left.
+    pub unpin: Vec<InodeId>,
 }
 
 /// What a session may do to a file's chunks. Each mode includes those before it.

@@ -15,12 +15,15 @@
 //! | [`frame`], [`transport`] | frames, and the QUIC connections that carry them |
 //! | [`identity`] | the certificate authority and who the certificates name |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
+//! | [`settings`] | the cluster settings, and the values that they take |
 //! | [`split`] | which groups multiply into which |
 //! | [`text`], [`units`] | text that users supply: escaping, line ends, sizes and durations |
 //!
 //! Architecture invariant: nothing here decides anything about the namespace, replication or placement.
 
 pub mod attr;
+pub mod attr_rules;
+pub mod batch;
 pub mod call;
 pub mod crc32c;
 pub mod data;
@@ -39,6 +42,7 @@ pub mod meta;
 pub mod mutant;
 pub mod name;
 pub mod replication;
+pub mod settings;
 pub mod split;
 pub mod text;
 pub mod ticket;

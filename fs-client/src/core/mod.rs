@@ -4,9 +4,11 @@
 //! | module | job | driver |
 //! |---|---|---|
 //! | [`cache`] | read leases, and what is cached under them here and in the kernel | `meta::caching` |
+//! | [`behind`] | write-behind leases, and the changes that are deferred under them | `meta::behind`, `fs::buffering` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `fs::leasing` |
 
+pub(crate) mod behind;
 pub(crate) mod cache;
 pub(crate) mod prefetch;
 pub(crate) mod write_lease;

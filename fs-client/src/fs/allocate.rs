@@ -62,6 +62,7 @@ impl ZabFs {
         self.check_writable()?;
         let (id, generation) = (request.node, self.meta.generation());
         self.outlast_changes(id).await;
+        self.drain_inode(self.inode(id)).await;
         let file = self.handles.file(handle)?;
         file.check_change()?;
         let wish = Wish::of(mode)?;

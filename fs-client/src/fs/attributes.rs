@@ -142,6 +142,7 @@ impl ZabFs {
             return Err(Errno::EFBIG);
         }
         let node = self.nodes.get(self.inode(node));
+        self.drain(&node).await;
         let _gate = node.gate.write().await;
         drop(self.use_lease(&node, Need::Truncate, generation).await?);
         let is_abandoned = || self.waiting.goes_on(&[unique]);

@@ -46,6 +46,8 @@ pub(crate) struct FileHandle {
     /// Pages that a mapping changed were taken and could not be written, or it lost writes beside its locks: fsync and close
     /// say so.
     pub(crate) lost_bytes: Cell<bool>,
+    /// Why buffered writes failed: close says so, until an fsync has.
+    pub(crate) late_error: Cell<Option<Errno>>,
     pub(crate) flocked: Cell<bool>,
     /// The thread that opened it and the process that locked through it last. `flock(1)` locks a descriptor of its parent.
     pub(crate) users: Cell<[u32; 2]>,
@@ -73,6 +75,7 @@ impl FileHandle {
             dirty: Cell::new(false),
             lost: Cell::new(Lost::Nothing),
             lost_bytes: Cell::new(false),
+            late_error: Cell::new(None),
             flocked: Cell::new(false),
             users: Cell::default(),
             is_cached: Cell::new(false),

@@ -161,11 +161,11 @@ impl ZabFs {
         is_open
     }
 
-    /// Before attributes are read or set: as [`settle_writes`](Self::settle_writes).
-    pub(super) async fn settle_inode(&self, inode: InodeId) -> bool {
+    /// Before attributes are read or set: as [`settle_writes`](Self::settle_writes), for buffered writes too.
+    pub(super) async fn settle_inode(self: &Rc<Self>, inode: InodeId) -> bool {
         let Some(node) = self.nodes.find(inode) else { return false };
         node.lease.is_observed.set(true);
-        self.settle_writes(&node).await
+        self.drain(&node).await | self.settle_writes(&node).await
     }
 
     /// The data is being synced. A program that calls `stat` between syncs will again: the commit is on its way by then.

@@ -2,6 +2,7 @@
 
 use super::mappings::WHOLE_FILE;
 use super::{UNCACHED, ZabFs};
+use crate::core::behind::Unsent;
 use crate::core::cache::Name;
 use crate::fuse::Entry;
 use crate::fuse::notify::Known;
@@ -31,6 +32,10 @@ pub(super) struct Lending {
 impl Lending {
     pub(super) fn switch_off(&self) {
         self.is_off.set(true);
+    }
+
+    pub(super) fn is_off(&self) -> bool {
+        self.is_off.get()
     }
 
     /// The time from which a timeout for `inode` in the next reply counts.
@@ -72,7 +77,7 @@ impl ZabFs {
     /// are invalidated before it consumes the reply.
     pub(super) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         if let Some(node) = self.nodes.find(attr.inode) {
-            attr.size = node.lease.get().size(attr.size);
+            attr.size = node.buffer.size(node.lease.get().size(attr.size));
         }
         self.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
@@ -150,6 +155,26 @@ impl Upstream for ZabFs {
 
     fn may_have_dirty_pages(&self, inode: InodeId) -> bool {
         self.nodes.find(inode).is_some_and(|node| node.mappers.get() > 0)
+    }
+
+    fn pages_dropped(self: Rc<Self>, inode: InodeId) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move {
+            if let Some(node) = self.nodes.find(inode) {
+                node.cached_pages.wait_fresh().await;
+            }
+        })
+    }
+
+    fn start_drain(self: Rc<Self>, inode: InodeId) {
+        self.request_drain(&self.nodes.get(inode));
+    }
+
+    fn drain_writes(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move { self.drain_all().await })
+    }
+
+    fn lose_changes(self: Rc<Self>, unsent: Vec<Unsent>) {
+        self.lose_buffers(unsent);
     }
 
     fn drop_pages(self: Rc<Self>, inode: InodeId) {

@@ -7,6 +7,7 @@
 //! | [`xattrs`] | SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR |
 //! | [`open`] | OPEN, CREATE, TMPFILE, RELEASE, FLUSH, OPENDIR, RELEASEDIR |
 //! | [`read`], [`write`], [`write_back`], [`allocate`], [`sync`] | READ, WRITE, FALLOCATE, FSYNC |
+//! | `buffering` | writes that return before they are sent (`cache=full`) |
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
 //! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
@@ -17,7 +18,7 @@
 //! | [`special`](crate::special) | everything below `.zabfs` |
 //!
 //! Coherence (`docs/CACHING.md`). Names and attributes are cached under read leases, chunks are written under write
-//! leases, and files are FOPEN_DIRECT_IO. A [`node::Node`] keeps a file's *view* (size, layout, truncations, inline
+//! leases, and files are FOPEN_DIRECT_IO, except read-only ones with `cache=full`. A [`node::Node`] keeps a file's *view* (size, layout, truncations, inline
 //! bytes). Without a lease, a READ has the metadata leader confirm it while the data is on its way.
 //!
 //! While no metadata server answers, the attributes of the mount's root (alone) are those seen last.
@@ -26,6 +27,7 @@
 
 mod allocate;
 mod attributes;
+mod buffering;
 mod commits;
 mod directory;
 mod fence;
@@ -64,9 +66,10 @@ use crate::backoff::Backoff;
 use crate::data::DataClient;
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::{MetaClient, MetaFailure};
-use crate::mount_options::CacheOptions;
+use crate::mount_options::{CacheMode, CacheOptions};
 use crate::processes::HANDLE_IOCTL;
 use crate::special::Special;
+use buffering::Buffers;
 use bytes::Bytes;
 use fence::{Effect, Fence};
 use handles::Handles;
@@ -124,6 +127,7 @@ pub struct ZabFs {
     pub(crate) special: Special,
     vanished: Vanished,
     page_room: PageRoom,
+    buffers: Buffers,
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
     lending: Lending,
@@ -161,6 +165,7 @@ impl ZabFs {
             special: Special::default(),
             vanished: Vanished::default(),
             page_room: PageRoom::default(),
+            buffers: Buffers::default(),
             kernel: Kernel::default(),
             fence: Fence::default(),
             lending: Lending::default(),
@@ -196,6 +201,14 @@ impl ZabFs {
         if !options.kernel {
             self.lending.switch_off();
         }
+        if options.mode == Some(CacheMode::Full) {
+            self.meta.enable_write_behind();
+        }
+    }
+
+    /// Bytes of writes that have returned and are only in this process.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buffers.bytes()
     }
 
     /// It is mounted, and the kernel can be told something.
@@ -366,8 +379,7 @@ impl ZabFs {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
-            // Names are durable on a majority when they are answered.
-            Operation::FsyncDir { .. } => Ok(Reply::Done),
+            Operation::FsyncDir { .. } => self.fsyncdir(node).await,
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
             Operation::Fallocate { handle, offset, length, mode } => {

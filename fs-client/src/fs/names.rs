@@ -91,6 +91,7 @@ impl ZabFs {
         }
         let name = self.new_name(parent, name)?;
         let parent = self.inode(parent);
+        self.drain_before_naming(self.inode(source)).await?;
         let op = WriteOp::Link { inode: self.inode(source), parent, name: name.clone() };
         let attr = expect_attr(self.change(op).await?, "a link")?;
         Ok(Reply::Entry(self.made(attr, Some((parent, &name)))))
@@ -137,13 +138,13 @@ impl ZabFs {
         if special::is_local(new_parent) {
             return Err(Errno::EPERM);
         }
-        let op = WriteOp::Rename {
-            name: self.new_name(parent, name)?,
-            new_name: self.new_name(new_parent, new_name)?,
-            parent: self.inode(parent),
-            new_parent: self.inode(new_parent),
-            mode,
-        };
+        let (name, new_name) = (self.new_name(parent, name)?, self.new_name(new_parent, new_name)?);
+        let (parent, new_parent) = (self.inode(parent), self.inode(new_parent));
+        self.drain_before_moving(parent, &name).await?;
+        if mode == RenameMode::Exchange {
+            self.drain_before_moving(new_parent, &new_name).await?;
+        }
+        let op = WriteOp::Rename { parent, name, new_parent, new_name, mode };
         self.change_names(request, op, caller).await?;
         Ok(Reply::Done)
     }

@@ -1,5 +1,6 @@
 //! What a mount knows about one inode while it has something to do with it.
 
+use super::buffering::Buffer;
 use super::commits::Commits;
 use super::kept_locks::KeptLocks;
 use super::leasing::Lease;
@@ -45,6 +46,8 @@ pub(crate) struct Node {
     pub(super) privileges: Privileges,
     /// When programs sync it.
     pub(crate) sync_habit: SyncHabit,
+    /// Writes that have returned and are not sent.
+    pub(super) buffer: Buffer,
     /// Pages of mappings that are on their way.
     pub(super) write_backs: WriteBacks,
     pub(super) cached_pages: CachedPages,
@@ -71,6 +74,7 @@ impl Node {
             commits: Commits::default(),
             privileges: Privileges::default(),
             sync_habit: SyncHabit::default(),
+            buffer: Buffer::default(),
             write_backs: WriteBacks::default(),
             cached_pages: CachedPages::default(),
             posix_locks: KeptLocks::default(),

@@ -4,7 +4,7 @@ use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kept_locks::UnderWay;
 use super::names::new_node;
 use super::node::Node;
-use super::{Answer, ZabFs};
+use super::{Answer, ZabFs, expect_attr};
 use crate::fuse::abi::fopen;
 use crate::fuse::{Opened, Reply, RequestHeader};
 use crate::meta::MetaFailure;
@@ -50,10 +50,11 @@ impl ZabFs {
         self.outlast_changes(node).await;
         let number = self.handles.number();
         let view = match flags as i32 & libc::O_ACCMODE {
-            libc::O_RDONLY => self.meta.open_to_read(inode, number).await?,
-            _ => self.meta.open_file(inode, number).await?,
+            _ if self.meta.open_leased(inode, number) => None,
+            libc::O_RDONLY => Some(self.meta.open_to_read(inode, number).await?),
+            _ => Some(self.meta.open_file(inode, number).await?),
         };
-        let opened = self.register(request, number, flags, view);
+        let opened = self.register(request, number, flags, inode, view);
         if flags as i32 & libc::O_TRUNC != 0 {
             let change = meta::SetAttr {
                 size: Some(0),
@@ -87,15 +88,14 @@ impl ZabFs {
                 node: new_node(request, FileKind::File, mode),
                 handle: Some(number),
             };
-            match self.meta.write_opening(opening.generation, number, op).await {
-                Ok(view) => {
-                    return Ok(self.created(
-                        request,
-                        number,
-                        flags,
-                        view,
-                        Some((self.inode(request.node), &name)),
-                    ));
+            let created = match self.meta.defer(Some(opening.generation), &op).await? {
+                Some(reply) => Ok((expect_attr(reply, "a creation")?, None)),
+                None => self.meta.write_opening(opening.generation, number, op).await.map(|view| (view.attr, Some(view))),
+            };
+            match created {
+                Ok((attr, view)) => {
+                    let entry = self.made(attr, Some((self.inode(request.node), &name)));
+                    return Ok(Reply::Created(entry, self.register(request, number, flags, attr.inode, view)));
                 }
                 Err(MetaFailure::Errno(Errno::EEXIST)) if flags as i32 & libc::O_EXCL == 0 => {}
                 Err(failure) => return Err(failure.into()),
@@ -135,25 +135,14 @@ impl ZabFs {
         let node = new_node(request, FileKind::File, mode);
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
         let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
-        Ok(self.created(request, number, flags, view, None))
+        Ok(Reply::Created(self.made(view.attr, None), self.register(request, number, flags, view.attr.inode, Some(view))))
     }
 
-    fn created(
-        &self,
-        request: RequestHeader,
-        number: u64,
-        flags: u32,
-        view: FileView,
-        name: Option<(InodeId, &EntryName)>,
-    ) -> Reply {
-        let entry = self.made(view.attr, name);
-        Reply::Created(entry, self.register(request, number, flags, view))
-    }
-
-    fn register(&self, request: RequestHeader, number: u64, flags: u32, view: FileView) -> Opened {
-        let node = self.nodes.get(view.attr.inode);
+    /// A file with a write-behind lease comes without a view.
+    fn register(&self, request: RequestHeader, number: u64, flags: u32, inode: InodeId, view: Option<FileView>) -> Opened {
+        let node = self.nodes.get(inode);
         // The answer to an opening may have been overtaken by a change of this mount; reads check it anyway.
-        if !node.lease.owns_size() {
+        if let Some(view) = view.filter(|_| !node.lease.owns_size()) {
             node.note_view(view);
         }
         let usage = self.usages.of(node.inode);
@@ -166,8 +155,22 @@ impl ZabFs {
         file.users.set([request.pid; 2]);
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
+        let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
         self.handles.insert(number, Handle::File(file));
-        Opened { handle: number, flags: if is_cached { 0 } else { FILE_FLAGS } }
+        Opened { handle: number, flags }
+    }
+
+    /// With `cache=full`, a read-only descriptor of a file that no other mount is changing uses the page cache.
+    fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
+        let node = &file.node;
+        if !self.meta.writes_behind() || self.lending.is_off() || file.may_write() || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0 {
+            return None;
+        }
+        let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();
+        if keeps {
+            self.note_fill(node);
+        }
+        Some(if keeps { fopen::KEEP_CACHE } else { 0 })
     }
 
     pub(super) fn opendir(&self) -> Answer {
@@ -234,6 +237,9 @@ impl ZabFs {
     async fn close_in_cluster(self: &Rc<Self>, file: &FileHandle) {
         let node = &file.node;
         node.write_backs.settle(0..u64::MAX).await;
+        if file.may_write() {
+            self.drain(node).await;
+        }
         if node.opened.get() == 0 {
             self.stop_keeping(node).await;
         }
@@ -252,11 +258,12 @@ impl ZabFs {
             self.drop_posix_locks(&node, owner).await;
         }
         node.write_backs.settle(0..u64::MAX).await;
-        if file.is_ok_and(|file| file.lost_bytes.get() || file.dropped_pages.get()) {
-            Err(Errno::EIO)
-        } else {
-            Ok(Reply::Done)
+        let Ok(file) = file else { return Ok(Reply::Done) };
+        if file.may_write() {
+            self.drain(&node).await;
         }
+        let has_lost = file.lost_bytes.get() || file.dropped_pages.get();
+        file.late_error.get().or(has_lost.then_some(Errno::EIO)).map_or(Ok(Reply::Done), Err)
     }
 
     async fn drop_posix_locks(self: &Rc<Self>, node: &Rc<Node>, owner: u64) {

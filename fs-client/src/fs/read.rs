@@ -107,6 +107,12 @@ impl ZabFs {
         offset: u64,
         size: u32,
     ) -> Result<Vec<Bytes>, Errno> {
+        self.drain_inode(node.inode).await;
+        if let Some((file_size, bytes)) = self.meta.read_leased(node.inode, offset, size) {
+            let (have, mut parts) = (bytes.len() as u64, vec![bytes]);
+            pad(&mut parts, have, file_size.saturating_sub(offset).min(size.into()));
+            return Ok(parts);
+        }
         let mut backoff = Backoff::short();
         let end = offset.saturating_add(size.into());
         let mut fresh: Option<Confirmed> = None;

@@ -1,6 +1,6 @@
 //! FSYNC.
 //!
-//! Metadata is on disks of a majority when it is answered, and the bytes of inline files with it. Chunk bytes are
+//! Metadata is on disks of a majority when it is committed, and the bytes of inline files with it. Chunk bytes are
 //! on every in-sync replica, but not on stable storage: that is asked of the primaries of all groups that the file
 //! can have chunks in, because another mount may have written to any of them.
 //!
@@ -69,6 +69,14 @@ impl ZabFs {
         Ok(Reply::Done)
     }
 
+    /// Commits every deferred change, as the stream is ordered.
+    pub(super) async fn fsyncdir(&self, node: u64) -> Answer {
+        let committed = self.meta.commit_deferred().await;
+        let has_lost = self.untold_losses.borrow_mut().remove(&self.inode(node));
+        committed?;
+        if has_lost { Err(Errno::EIO) } else { Ok(Reply::Done) }
+    }
+
     /// As [`sync_node`](Self::sync_node), after which `file` has nothing to lose.
     pub(super) async fn sync_through(
         self: &Rc<Self>,
@@ -76,7 +84,11 @@ impl ZabFs {
         node: &Node,
         generation: u64,
     ) -> Result<(), Errno> {
+        self.drain_inode(node.inode).await;
+        self.meta.note_sync(node.inode);
+        let committed = self.meta.commit_deferred().await;
         self.report_losses(file)?;
+        committed?;
         let losses = self.data.losses();
         // Before it: what is written meanwhile is not covered.
         file.dirty.set(false);
@@ -101,7 +113,7 @@ impl ZabFs {
         let has_lost = file.dropped_pages.take()
             || file.lost_bytes.get()
             || matches!(file.lost.get(), Lost::Writes | Lost::File);
-        if is_untold || has_lost { Err(Errno::EIO) } else { Ok(()) }
+        file.late_error.take().or((is_untold || has_lost).then_some(Errno::EIO)).map_or(Ok(()), Err)
     }
 
     /// Every file with something to lose, if data servers said since the last time that they had lost writes.
@@ -175,6 +187,8 @@ impl ZabFs {
     /// Everything that this mount wrote.
     pub(crate) async fn syncfs(self: &Rc<Self>) -> Answer {
         self.settle_pages().await;
+        self.drain_all().await;
+        let committed = self.meta.commit_deferred().await;
         self.tell_losses();
         let unsynced = self.unsynced.take();
         let (synced, ()) = tokio::join!(self.data.sync_all(self.meta.generation()), self.settle_all());
@@ -184,6 +198,7 @@ impl ZabFs {
         self.tell_losses();
         let has_lost_some = self.has_losses.take();
         synced?;
+        committed?;
         if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
     }
 }

@@ -83,7 +83,7 @@ impl ZabFs {
         }
         let mut job = Job {
             range: Range { offset: write.offset, length: length.into(), append },
-            data: write.data.into(),
+            data: write.data.clone().into(),
             kill_privileges: write.kill_suid_gid,
             generation: self.meta.generation(),
             allocated: 0,
@@ -92,8 +92,9 @@ impl ZabFs {
         };
         self.outlast_changes(node).await;
         let node = self.nodes.get(self.inode(node));
-        let written = self.write_node(&node, &mut job).await;
-        if job.reached_chunks {
+        let is_buffered = self.buffer(&file, &write, job.generation).await?;
+        let written = if is_buffered { Ok(()) } else { self.write_node(&node, &mut job).await };
+        if job.reached_chunks || is_buffered {
             file.dirty.set(true);
         }
         if !file.is_cached.get() {

@@ -163,6 +163,7 @@ impl ZabFs {
             }
             fs.outlast(earlier).await;
             write_back.turn().await;
+            fs.drain(&write_back.node).await;
             let mut written = Ok(());
             for (offset, data) in changes.writes {
                 let mut job = Job {

@@ -50,6 +50,10 @@ impl BackupRows {
                     Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {
                         problem = format!("{address} does not lead");
                     }
+                    Ok(Ok(Err(MetaError::Busy))) => {
+                        problem = "a mount has not committed its deferred changes".to_owned();
+                        break;
+                    }
                     Ok(Ok(Err(error))) => return Err(error.to_string()),
                     Ok(Ok(Ok(_))) => {
                         return Err("the leader gave an answer of the wrong kind; compare versions".into());

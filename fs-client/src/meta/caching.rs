@@ -3,6 +3,7 @@
 use super::link::SessionLink;
 use super::{Attachment, MetaClient, start_in_order};
 use crate::backoff::Backoff;
+use crate::core::behind::Unsent;
 use crate::core::cache::{Name, Recalled, Stale, Targets, Usage};
 use crate::os;
 use protocol::InodeId;
@@ -18,10 +19,12 @@ use tokio::time::{sleep, timeout};
 
 /// How often the cache is trimmed, and the clocks are checked for a suspension.
 const MAINTAIN_EVERY: Duration = Duration::from_millis(100);
+/// How long a recall waits for cached pages to be dropped.
+const PAGES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Entries that one round of maintenance makes room for.
 const EVICTIONS_PER_ROUND: usize = 1024;
 
-/// What keeps copies of cached answers: the kernel.
+/// What keeps copies of cached answers, and buffered writes: the kernel and the file system.
 pub(crate) trait Upstream {
     /// Drops an inode's attributes without blocking. `false` if a reply with them may not be consumed yet.
     fn drop_attributes(&self, inode: InodeId) -> bool;
@@ -35,8 +38,20 @@ pub(crate) trait Upstream {
     /// Drops a file's pages, in the background.
     fn drop_pages(self: Rc<Self>, inode: InodeId);
 
+    /// Resolves when the pages that are being dropped are gone.
+    fn pages_dropped(self: Rc<Self>, inode: InodeId) -> Pin<Box<dyn Future<Output = ()>>>;
+
     /// Whether a mapping may have stored into the pages, so that dropping them writes them back.
     fn may_have_dirty_pages(&self, inode: InodeId) -> bool;
+
+    /// Drains a file's buffered writes, in the background.
+    fn start_drain(self: Rc<Self>, inode: InodeId);
+
+    /// Drains all buffered writes.
+    fn drain_writes(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>>;
+
+    /// Drops all buffered writes, and reports these changes as lost.
+    fn lose_changes(self: Rc<Self>, unsent: Vec<Unsent>);
 }
 
 impl MetaClient {
@@ -56,7 +71,7 @@ impl MetaClient {
 
     /// For how long the kernel may use these attributes.
     pub(crate) fn lend_attr(&self, now: Duration, attr: &Attr) -> Duration {
-        self.cache.borrow_mut().lend_attr(now, attr)
+        self.lend_leased_attr(now, attr).unwrap_or_else(|| self.cache.borrow_mut().lend_attr(now, attr))
     }
 
     /// For how long the kernel may resolve this name by itself.
@@ -81,7 +96,7 @@ impl MetaClient {
         self.dropping.borrow().contains(&directory)
     }
 
-    fn upstream(&self) -> Option<Rc<dyn Upstream>> {
+    pub(super) fn upstream(&self) -> Option<Rc<dyn Upstream>> {
         self.upstream.get()?.upgrade()
     }
 
@@ -100,7 +115,7 @@ impl MetaClient {
         }
     }
 
-    fn drop_attributes(&self, inodes: Vec<InodeId>) {
+    pub(super) fn drop_attributes(&self, inodes: Vec<InodeId>) {
         if let Some(upstream) = self.upstream() {
             inodes.into_iter().for_each(|inode| _ = upstream.drop_attributes(inode));
         }
@@ -115,6 +130,15 @@ impl MetaClient {
 
     /// A change has its final answer.
     pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
+        match response {
+            _ if !self.writes_behind() => {}
+            Ok(Reply::Batched(batched)) => return self.batch_committed(batched),
+            Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
+                self.behind.change(|core| core.follow(os::boottime(), self.attachments(), targets, update));
+            }
+            Ok(Reply::Queued(_)) | Err(_) => {}
+            Ok(_) => self.behind.change(|core| core.doubt(self.attachments(), targets)),
+        }
         let mut cache = self.cache.borrow_mut();
         if let (Ok(Reply::Leased(grant, _)), Some(inode)) = (response, targets.subject()) {
             self.note_fence(grant.fence);
@@ -144,8 +168,11 @@ impl MetaClient {
                 loop {
                     match link.call(&Request::Release(release.clone()).into()).await {
                         Ok(Ok(_)) => return,
-                        // Only the pins that it frees are left. Its handles may be closed by now.
-                        Ok(Err(MetaError::Overloaded)) => release.open.clear(),
+                        // Only the pins that it frees are left. Its handles may be closed by now, and its leases held again.
+                        Ok(Err(MetaError::Overloaded)) => {
+                            release.open.clear();
+                            release.unpin.extend(release.leases.drain(..).map(|lease| lease.inode));
+                        }
                         _ => return link.mark_broken(),
                     }
                     backoff.wait().await;
@@ -176,6 +203,11 @@ impl MetaClient {
     async fn clear_upstream(&self, upstream: Rc<dyn Upstream>, inode: InodeId, recalled: Recalled) {
         if recalled.pages {
             upstream.clone().drop_pages(inode);
+            if self.writes_behind() {
+                // The kernel discards the reply to a GETATTR that an invalidation overtakes, and a cached read would go on
+                // with the old size. One that lasts longer has begun, which is all that counts.
+                let _ = timeout(PAGES_TIMEOUT, upstream.clone().pages_dropped(inode)).await;
+            }
         }
         if let Some(until) = recalled.attributes {
             let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(16));

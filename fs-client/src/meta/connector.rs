@@ -110,6 +110,8 @@ fn correct_handles(client: &Rc<MetaClient>, named: &BTreeMap<u64, InodeId>) {
         let (client, handle, inode) = (client.clone(), *handle, *inode);
         client.state.borrow_mut().unnamed += 1;
         tokio::task::spawn_local(async move {
+            // The leader may not know the file yet.
+            let _ = client.commit_deferred().await;
             // Gone, perhaps: its user finds that out.
             let _ = client.ask(MetaRequest::OpenFile { inode, handle }).await;
             client.state.borrow_mut().unnamed -= 1;

@@ -2,6 +2,7 @@
 
 use super::{MetaClient, MetaFailure};
 use crate::backoff::Backoff;
+use crate::core::behind::Found;
 use crate::core::cache::Listed;
 use crate::core::prefetch::{Page, Wanted};
 use crate::os;
@@ -18,16 +19,36 @@ fn only(fetched: Fetched) -> Result<Item, MetaFailure> {
 }
 
 impl MetaClient {
+    /// The answer shows the session's deferred changes. Only in a page of entries may attributes lack some, without a lease.
     async fn fetch(&self, subject: InodeId, fetch: Fetch) -> Result<Fetched, MetaFailure> {
-        let (attachment, reply) = self.call(Request::Fetch(fetch.clone()), subject).await?;
-        let Reply::Fetched(mut fetched) = reply else { return Err(MetaFailure::Unexpected("a fetch")) };
-        self.note_fence(fetched.stamp.fence);
-        // The leases of an earlier attachment that were not reasserted are void.
-        if self.attachment.borrow().as_ref().is_some_and(|current| current.number == attachment) {
-            self.cache.borrow_mut().accept(os::boottime(), &fetch, &mut fetched);
-            self.send_releases();
+        // A lookup has waited for what it needs.
+        let mut batch = if let Fetch::Entry { .. } = fetch { 0 } else { self.behind.get().last_batch(subject) };
+        loop {
+            // A lost session is reported where changes are synced, and reading goes on.
+            let _ = self.commit_batch(batch).await;
+            let forgotten = self.behind.get().forgotten();
+            let (attachment, reply) = self.call(Request::Fetch(fetch.clone()), subject).await?;
+            let Reply::Fetched(mut fetched) = reply else { return Err(MetaFailure::Unexpected("a fetch")) };
+            self.note_fence(fetched.stamp.fence);
+            let is_current = self.attachment.borrow().as_ref().is_some_and(|current| current.number == attachment);
+            let found = fetched.items.first().map(|item| item.attr.inode).filter(|_| matches!(fetch, Fetch::Entry { .. }));
+            // The copy that knew better may have gone since the leader answered.
+            let is_outdated = self.behind.get().forgotten() != forgotten
+                && found.is_some_and(|inode| !is_current || self.cache.borrow().is_overtaken(inode, fetched.stamp.number));
+            // The leases of an earlier attachment that were not reasserted are void.
+            if is_current {
+                self.cache.borrow_mut().accept(os::boottime(), &fetch, &mut fetched);
+                self.send_releases();
+            }
+            let copy = |inode| self.copies().and_then(|copies| copies.attr(inode));
+            for item in &mut fetched.items {
+                item.attr = copy(item.attr.inode).map_or(item.attr, |(attr, _)| attr);
+            }
+            batch = found.filter(|inode| copy(*inode).is_none()).map_or(0, |inode| self.behind.get().last_batch(inode));
+            if batch == 0 && !is_outdated {
+                return Ok(fetched);
+            }
         }
-        Ok(fetched)
     }
 
     /// Attributes of an inode.
@@ -37,7 +58,8 @@ impl MetaClient {
 
     /// Attributes of an inode, and the parent that it has if it is a directory.
     pub(crate) async fn attr_and_parent(&self, inode: InodeId) -> Result<(Attr, InodeId), MetaFailure> {
-        if let Some(cached) = self.cache.borrow_mut().attr(os::boottime(), inode) {
+        let copy = self.copies().and_then(|copies| copies.attr(inode));
+        if let Some(cached) = copy.or_else(|| self.cache.borrow_mut().attr(os::boottime(), inode)) {
             return Ok(cached);
         }
         let item = only(self.fetch(inode, Fetch::Attributes(inode)).await?)?;
@@ -46,6 +68,37 @@ impl MetaClient {
 
     /// What a directory has under a name, or ENOENT.
     pub async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, MetaFailure> {
+        if !self.writes_behind() {
+            return self.lookup_committed(parent, name).await;
+        }
+        let (now, found) = (os::boottime(), self.copies().map(|copies| copies.lookup(parent, &name)));
+        let batch = match found {
+            Some(Found::Absent) => return Err(Errno::ENOENT.into()),
+            Some(Found::Present(attr, covers_name)) => {
+                if covers_name {
+                    self.cache.borrow_mut().cover_name(now, (parent, &name), attr.inode);
+                }
+                return Ok(attr);
+            }
+            Some(Found::After(batch)) => batch,
+            None => self.behind.get().newest_batch(),
+        };
+        let _ = self.commit_batch(batch).await;
+        let tenure = self.behind.get().tenure(parent);
+        let target = self.cache.borrow().target(os::boottime(), parent, &name);
+        let found = match target.and_then(|inode| self.copies()?.attr(inode)) {
+            Some((attr, _)) => Ok(attr),
+            None => self.lookup_committed(parent, name.clone()).await,
+        };
+        if let (Some(tenure), Ok(_) | Err(MetaFailure::Errno(Errno::ENOENT))) = (tenure, &found) {
+            let inode = found.as_ref().ok().map(|attr| attr.inode);
+            self.behind.change(|core| core.note_entry(tenure, (parent, &name), inode));
+        }
+        found
+    }
+
+    /// For a name that no uncommitted change affects.
+    async fn lookup_committed(&self, parent: InodeId, name: EntryName) -> Result<Attr, MetaFailure> {
         let cached = || self.cache.borrow_mut().lookup(os::boottime(), parent, &name);
         let mut found = cached();
         if found.is_some() {
@@ -160,6 +213,9 @@ impl MetaClient {
     ) -> Result<(), MetaFailure> {
         let mut backoff = Backoff::short();
         for attempt in 0.. {
+            if self.copies().is_some_and(|copies| copies.attr(inode).is_some()) {
+                self.cache.borrow_mut().cover_pages(inode);
+            }
             if self.cache.borrow_mut().use_pages(inode) || is_dropped() {
                 break;
             }
@@ -188,6 +244,12 @@ impl MetaClient {
         self.cache.borrow_mut().forget_pages(inode);
     }
 
+    /// At an open for reading: `None` if the file should bypass the page cache, otherwise whether its pages are current.
+    pub(crate) fn keep_pages(&self, inode: InodeId) -> Option<bool> {
+        let is_leased = self.copies().is_some_and(|copies| copies.attr(inode).is_some());
+        self.cache.borrow_mut().keep_pages(os::boottime(), inode).or(is_leased.then_some(false))
+    }
+
     /// The names of an inode's extended attributes.
     pub(crate) async fn list_xattrs(&self, inode: InodeId) -> Result<Vec<Vec<u8>>, MetaFailure> {
         if self.lacks_xattrs(inode) {
@@ -201,7 +263,8 @@ impl MetaClient {
 
     /// Whether a lease says that the inode has no extended attributes.
     pub(crate) fn lacks_xattrs(&self, inode: InodeId) -> bool {
-        self.cache.borrow().lacks_xattrs(os::boottime(), inode)
+        self.copies().is_some_and(|copies| copies.lacks_xattrs(inode))
+            || self.cache.borrow().lacks_xattrs(os::boottime(), inode)
     }
 
     /// Opens a handle; its number must never have been used in this session.

@@ -22,6 +22,7 @@
 //! and the oldest unclaimed grant is forgotten (its waiter asks for its state later).
 
 pub mod backup;
+mod behind;
 pub mod bench;
 mod caching;
 mod connector;
@@ -33,6 +34,7 @@ mod locks;
 mod ordered;
 mod queued;
 pub mod reader;
+mod settings;
 pub mod status;
 mod waits;
 pub mod znodes;
@@ -51,6 +53,7 @@ use crate::net::Network;
 use crate::os;
 use crate::sequence::SequenceWindow;
 use crate::watch;
+use behind::Deferring;
 use link::SessionLink;
 use ordered::{ORDERED_MAX, Ordered, Outcome, Verdict, failure_of};
 use protocol::call::{Call, Notice, QueueTicket, Reply, Request, Response};
@@ -128,6 +131,7 @@ pub struct MetaClient {
     fence: Cell<MapEpoch>,
     waits: RefCell<Waits>,
     cache: RefCell<Cache>,
+    behind: Deferring,
     prefetch: RefCell<Prefetch>,
     upstream: OnceCell<Weak<dyn Upstream>>,
     /// A directory for each recall that waits for the kernel to drop a name.
@@ -226,6 +230,7 @@ impl MetaClient {
             fence: Cell::new(MapEpoch(0)),
             waits: RefCell::default(),
             cache: RefCell::default(),
+            behind: Deferring::default(),
             prefetch: RefCell::default(),
             upstream: OnceCell::new(),
             dropping: RefCell::default(),
@@ -304,6 +309,8 @@ impl MetaClient {
 
     /// Reads; waits while no server leads.
     pub async fn read(&self, op: ReadOp) -> Result<MetaReply, MetaFailure> {
+        // A lost session is reported where changes are synced, and reading goes on.
+        let _ = self.commit_deferred().await;
         self.ask(MetaRequest::Read(op)).await
     }
 
@@ -334,6 +341,13 @@ impl MetaClient {
         op: WriteOp,
         give_up: impl Fn() -> bool,
     ) -> Result<Option<MetaReply>, MetaFailure> {
+        // The caller of a creation that opens expects a view.
+        if self.writes_behind()
+            && !matches!(op, WriteOp::Create { handle: Some(_), .. })
+            && let Some(reply) = self.defer(generation, &op).await?
+        {
+            return Ok(Some(reply));
+        }
         let (mut backoff, mut ticket) = (Backoff::short(), None);
         loop {
             match self.write_once(generation, &op, ticket.take()).await? {
@@ -464,6 +478,7 @@ impl MetaClient {
         self.queue.wake_all();
         let stale = self.cache.borrow_mut().lose();
         self.drop_stale(stale);
+        self.lose_deferred();
         self.state.borrow_mut().ordered.lose();
         self.progress.notify_waiters();
         self.tell(MetaEvent::SessionLost(self.generation()));
@@ -593,6 +608,7 @@ impl MetaClient {
         call: impl Fn(u64, u64) -> Call,
         done: impl FnOnce(Reply) -> Option<T>,
     ) -> Result<Attempt<T>, MetaFailure> {
+        let _changing = self.before_change(&targets).await?;
         let (response, attachment) = loop {
             let sequence = self.room(generation).await?;
             let (mut affected, attachment) = (targets.clone(), self.attachments());
@@ -738,6 +754,7 @@ impl MetaClient {
             Notice::Meta(push) => self.pushed(push),
             Notice::Recall(recall) if is_attached => self.recall(recall),
             Notice::Retry(ticket) if is_attached => self.queue.wake(ticket),
+            Notice::ReturnWriteBehind(inode) if is_attached => self.return_write_behind(inode),
             Notice::Leading if !is_attached => self.new_leader.notify_waiters(),
             Notice::ZnodeEvents => self.znode_notices.send_replace(()),
             _ => {}
@@ -748,6 +765,7 @@ impl MetaClient {
     fn note_session(&self, sent: Duration, reply: &MetaReply) {
         let MetaReply::Session { session, timeout_ms, fence, now } = *reply else { return };
         self.note_fence(fence);
+        self.behind.change(|core| core.note_time(os::boottime(), now));
         if let Some(at_hand) =
             self.state.borrow_mut().session.as_mut().filter(|at_hand| at_hand.id == session)
         {

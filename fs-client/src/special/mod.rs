@@ -278,6 +278,7 @@ impl ZabFs {
         cluster
             + &text::reads(self.data.read_counts())
             + &text::cache(self.meta.cache_usage())
+            + &text::mode(self.meta.behind_usage(), self.buffered_bytes())
             + &self.kernel.limitations().describe()
     }
 

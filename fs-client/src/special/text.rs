@@ -1,5 +1,6 @@
 //! What special files say. Pure.
 
+use crate::core::behind;
 use crate::core::cache::Usage;
 use crate::data::ReadCounts;
 use crate::fuse::waiting::InFlight;
@@ -90,6 +91,15 @@ pub(super) fn cache(usage: Usage) -> String {
         "  cache: {leases} of {leases_max} read leases, {} of {} MiB\n",
         bytes.div_ceil(1 << 20),
         bytes_max >> 20
+    )
+}
+
+/// What `.zabfs/status` says of deferred work.
+pub(super) fn mode(usage: Option<behind::Usage>, buffered: usize) -> String {
+    let Some(behind::Usage { leases, changes, committed }) = usage else { return "  cache=strict\n".to_owned() };
+    format!(
+        "  cache=full: {leases} write-behind leases; {changes} changes and {} KiB of writes are deferred; {committed} deferred changes are committed\n",
+        buffered.div_ceil(1024)
     )
 }
 

@@ -66,9 +66,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ChangeZnodes { sequence, low_water, ops } => {
                 self.write(client, (sequence, low_water), Change::Znodes(&ops, ticket))
             }
+            Request::Batch { sequence, low_water, batch } => {
+                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket))
+            }
             Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),
             Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
             Request::Export(step) => self.export(client, &step, ticket),
+            Request::Settings => self.read_settings(client),
+            Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }

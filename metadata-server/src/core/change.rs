@@ -3,7 +3,7 @@
 use super::call::Changed;
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
-use super::lease::Effects;
+use super::lease::{Effects, Subjects};
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
@@ -12,6 +12,7 @@ use crate::state::prep::load;
 use crate::state::prep::znode::Caller;
 use crate::state::read::{may_open, opened};
 use crate::state::record::{Inode, encode};
+use protocol::batch::Batch;
 use protocol::call::{QueueTicket, Reply};
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
@@ -20,6 +21,7 @@ use protocol::meta::{
 };
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
 use protocol::{Errno, FileView, InodeId, SessionId};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use zab::{Zxid, mutant};
 
@@ -35,13 +37,23 @@ pub(super) enum Change<'a> {
     Lease(&'a LeaseChange, Option<QueueTicket>),
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
+    /// Likewise.
+    Batch(&'a Batch, Option<QueueTicket>),
 }
 
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
             Self::Plain(op) | Self::Called(op, _) => Some(op),
-            Self::Lease(..) | Self::Znodes(..) => None,
+            Self::Lease(..) | Self::Znodes(..) | Self::Batch(..) => None,
+        }
+    }
+
+    fn subjects(self) -> Subjects<'a> {
+        match self {
+            Self::Plain(op) | Self::Called(op, _) => Subjects::of_change(op),
+            Self::Lease(change, _) if change.mode != WriteMode::None => Subjects::inode(change.inode),
+            _ => Subjects::default(),
         }
     }
 
@@ -50,12 +62,9 @@ impl<'a> Change<'a> {
         let (leased, created) = match (self, &reply) {
             (Self::Plain(_), _) => return Step::Say(Ok(reply)),
             (Self::Znodes(..), reply) => {
-                let outcomes =
-                    if let MetaReply::Bytes(bytes) = reply { postcard::from_bytes(bytes).ok() } else { None };
-                let other =
-                    || Step::Say(Err(MetaError::Refused("the sequence number was another request's".into())));
-                return outcomes.map_or_else(other, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
+                return with_outcome(reply, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
             }
+            (Self::Batch(..), reply) => return with_outcome(reply, Step::Batched),
             (Self::Lease(change, _), _) => (Some(change.inode), None),
             (
                 Self::Called(WriteOp::Create { .. }, _),
@@ -65,6 +74,13 @@ impl<'a> Change<'a> {
         };
         Step::Changed(Changed { session, reply, effects, leased, created })
     }
+}
+
+/// The step for a reply that is stored as bytes.
+fn with_outcome<V: DeserializeOwned>(reply: &MetaReply, step: impl FnOnce(V) -> Step) -> Step {
+    let outcome = if let MetaReply::Bytes(bytes) = reply { postcard::from_bytes(bytes).ok() } else { None };
+    let other = || Step::Say(Err(MetaError::Refused("the sequence number was another request's".into())));
+    outcome.map_or_else(other, step)
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
@@ -84,7 +100,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket) | Change::Lease(_, ticket) | Change::Znodes(_, ticket) = change
+        if let Change::Called(_, ticket) | Change::Lease(_, ticket) | Change::Znodes(_, ticket) | Change::Batch(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
@@ -116,9 +132,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         change: Change<'_>,
     ) -> Result<Allowed, MetaError> {
         let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
-        if !write && matches!(change, Change::Znodes(..)) {
+        if !write && matches!(change, Change::Znodes(..) | Change::Batch(..)) {
             return Err(Errno::EROFS.into());
         }
+        self.check_change(session, change.subjects())?;
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
         if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
             return Err(Errno::EROFS.into());
@@ -128,7 +145,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .and_then(|inode| inode.map(|inode| write_mode(&state, &inode, session)).transpose());
         drop(state);
         if self.core.stored(held)?.is_some_and(|held| held < change.mode) {
-            self.check_turn(change.inode, ticket)?;
+            self.check_turn(session, change.inode, ticket)?;
         }
         Ok(Allowed { upgrade: self.may_upgrade(change.inode, ticket), write })
     }
@@ -145,6 +162,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let growth_max = self.core.room.growth_max();
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
         let asking = Some(session).filter(|_| !matches!(change, Change::Znodes(..)));
+        let mut granted = Vec::new();
+        if let Change::Batch(batch, _) = change {
+            let chosen = self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
+            match self.core.stored(chosen) {
+                Ok(chosen) => granted = chosen,
+                Err(error) => return (self.core.last_proposed, Err(error)),
+            }
+        }
         let (zxid, result) = self.propose_for(asking, |prep| {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
@@ -155,6 +180,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     prep.check_open(session)?;
                     let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
                     MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
+                }
+                Change::Batch(batch, _) => {
+                    MetaReply::Bytes(encode(&prep.execute_batch(session, batch, granted)?).into())
                 }
             };
             most.map_or(Ok(()), |most| prep.check_room(most))?;

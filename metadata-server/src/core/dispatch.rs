@@ -2,6 +2,7 @@
 
 use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
+use super::lease::Subjects;
 use super::{ClientId, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
@@ -266,6 +267,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Err(MetaError::SessionExpired);
         }
         let session = session.unwrap_or_default();
+        self.check_read(session, Subjects::of_read(op))?;
         let space = match op {
             ReadOp::Statfs => self.space_of(DEFAULT_POOL),
             ReadOp::StatfsAt(inode) => self.space_at(*inode),

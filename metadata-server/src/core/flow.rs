@@ -5,6 +5,7 @@ use super::lease::Fetching;
 use super::{Action, ClientId, Core, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
+use crate::state::prep::batch::Outcome;
 use crate::state::prep::load;
 use crate::state::prep::mend::Mended;
 use protocol::call::{Reply, Response};
@@ -82,6 +83,8 @@ pub(super) enum Step {
     Answer(Reply),
     /// A change that came as a call is applied.
     Changed(Changed),
+    /// A batch is applied.
+    Batched(Outcome),
     Fetch(Box<Fetching>),
     Renew {
         low_water: u64,
@@ -89,6 +92,7 @@ pub(super) enum Step {
     ReadZnode(znode::Read),
     ZnodeEvents(Option<u64>),
     ShowExport,
+    ShowSettings,
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -297,17 +301,20 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::Say(response) => response.map(Next::Reply),
             Step::Answer(reply) => Ok(Next::Answer(reply)),
             Step::Changed(changed) => self.changed(client, changed),
+            Step::Batched(outcome) => self.batched(client, outcome),
             Step::Fetch(fetching) => self.fetch(client, fetching),
             Step::Renew { low_water } => self.renew_leases(client, low_water),
             Step::ReadZnode(read) => self.read_znode(client, &read),
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
+            Step::ShowSettings => self.show_settings(),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),
             Step::Mended(inode, names, mended) => self.mended(inode, &names, *mended),
             Step::Balance { nonce, order } => self.balance_now(nonce, order),
             Step::Synced => Ok(Next::Reply(MetaReply::Revision(self.revision()))),
+            Step::Backup if !self.end_write_behind()? => Err(MetaError::Busy),
             Step::Backup => Ok(Next::Driver(Chore::Backup(self.revision()))),
             Step::Subscribe(known) => self.subscribe(client, known),
             Step::OpenSession(opening) => self.open_session(client, *opening),

@@ -62,6 +62,7 @@ mod read_at;
 mod role;
 mod room;
 mod session;
+mod settings;
 mod setup;
 mod status;
 mod znode;

@@ -3,6 +3,7 @@
 //! not see, unless it passes on the answer to a `Sync`.
 
 use super::flow::{Asker, Flow, Next};
+use super::lease::Subjects;
 use super::{Core, Turn};
 use crate::state::layers::Disk;
 use crate::state::read::{ReadError, read};
@@ -80,6 +81,12 @@ impl<D: Disk, T> Core<D, T> {
 
     fn answer_at(&mut self, op: &ReadOp) -> MetaResponse {
         let revision = Revision(self.machine.progress().revision);
+        match self.hiding_lease(SessionId::default(), Subjects::of_read(op)) {
+            Ok(None) => {}
+            // A mount may have acknowledged changes that are not here. A read at the leader recalls them.
+            Ok(Some(_)) => return Err(MetaError::Busy),
+            Err(_) => return Err(MetaError::Behind { revision }),
+        }
         let found = read(&self.machine.committed(), SessionId::default(), op, Default::default());
         let answer = match found {
             Ok(reply) => ReadAnswer::of(reply).unwrap_or(ReadAnswer::Errno(Errno::EIO)),

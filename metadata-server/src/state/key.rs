@@ -30,6 +30,8 @@
 //! | 18 | znodes to sweep | milliseconds, inode | – |
 //! | 19 | event log | revision | events |
 //! | 1a | the answer to the last forwarded request | – | `Receipt` |
+//! | 28 | write-behind leases | inode | session |
+//! | 29 | reserved inode numbers | session | `Reserved` |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -96,6 +98,10 @@ tables! {
     EVENT = 0x19,
     /// → Receipt
     RECEIPT = 0x1a,
+    /// inode → SessionId
+    WRITE_BEHIND = 0x28,
+    /// session → Reserved
+    RESERVED = 0x29,
 }
 
 /// Kinds of [`MAP`] keys.
@@ -152,6 +158,16 @@ fn table2(table: u8, a: u64, b: u64) -> Key {
 /// Key of a file whose end only the data servers know.
 pub fn measure(inode: InodeId) -> Key {
     table1(MEASURE, inode.0)
+}
+
+/// Key of an inode's write-behind lease.
+pub(crate) fn write_behind(inode: InodeId) -> Key {
+    table1(WRITE_BEHIND, inode.0)
+}
+
+/// Key of a session's reserved inode numbers.
+pub(crate) fn reserved(session: SessionId) -> Key {
+    table1(RESERVED, session.0)
 }
 
 /// Key of an inode.

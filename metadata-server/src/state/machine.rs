@@ -37,6 +37,8 @@ pub struct Machine<D> {
     map: ClusterMap,
     /// Of the transaction that was applied last.
     commit_rows: CommitRows,
+    /// False while no session can have had a write-behind lease, which saves looking for one.
+    has_write_behind: bool,
     /// Leader memory; empty elsewhere.
     pub open: OpenTable,
 }
@@ -97,6 +99,7 @@ impl<D: Disk> Machine<D> {
         }
         let progress: Progress = load(&state, &key::system("progress"))?.unwrap_or_default();
         let map = load_map(&state)?;
+        let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
         let under_way = VecDeque::new();
         Ok(Self {
@@ -107,6 +110,7 @@ impl<D: Disk> Machine<D> {
             under_way,
             map,
             commit_rows: CommitRows::default(),
+            has_write_behind,
             open: OpenTable::default(),
         })
     }
@@ -142,6 +146,15 @@ impl<D: Disk> Machine<D> {
     /// The state with every proposal.
     pub fn proposed(&self) -> impl View + '_ {
         self.layers.proposed()
+    }
+
+    /// Whether committed or proposed state may have write-behind leases.
+    pub(crate) fn has_write_behind(&self) -> bool {
+        self.has_write_behind
+    }
+
+    fn note_write_behind(&mut self, writes: &Writes) {
+        self.has_write_behind |= writes.keys().rev().map(|row| row.first().copied().unwrap_or(0)).take_while(|table| *table >= key::RESERVED).any(|table| table == key::RESERVED);
     }
 
     /// Whether proposals are under way.
@@ -192,6 +205,7 @@ impl<D: Disk> Machine<D> {
 
     /// The transaction was proposed as `wire`: later ones build on it.
     pub fn speculate(&mut self, txn: Txn, wire: Bytes) {
+        self.note_write_behind(&txn.writes);
         self.layers.speculate(txn.revision, &txn.writes);
         self.proposed = (txn.revision, txn.time);
         self.under_way.push_back((wire, txn));
@@ -230,6 +244,7 @@ impl<D: Disk> Machine<D> {
             self.proposed = (txn.revision, txn.time);
         }
         self.commit_rows = CommitRows::of(&txn.writes);
+        self.note_write_behind(&txn.writes);
         self.layers.commit(txn.revision, txn.writes);
         if let Some(delta) = applied.map.clone() {
             self.map.apply(delta).expect("the map follows the same transactions");

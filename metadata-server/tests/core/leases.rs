@@ -236,6 +236,7 @@ fn a_release_that_met_overload_frees_its_pin_when_it_is_repeated() {
     rig.quorum.is_overloaded = true;
     assert_eq!(rig.call(one, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
     rig.quorum.is_overloaded = false;
+    (release.leases, release.unpin) = (Vec::new(), vec![inode]);
     rig.call(one, Request::Release(release), None).expect("a release");
     assert!(!rig.exists(inode));
 }

@@ -19,6 +19,8 @@ pub(super) struct Entry {
     pub(super) links: Vec<Link>,
     /// The kernel may have pages of it that somebody uses.
     pub(super) has_pages: bool,
+    /// The body's tenure when the file was last closed with current pages.
+    pub(super) kept_pages: Option<u64>,
     /// Until when the kernel may use its attributes, and one of its links; zero if it has none.
     pub(super) attr_until: Duration,
     pub(super) name_until: Duration,

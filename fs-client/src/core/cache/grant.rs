@@ -2,69 +2,13 @@
 
 use super::entry::{Body, Entry, Link, NameLease};
 use super::listing::Listing;
-use super::{Cache, Name};
+use super::{Cache, Name, Targets};
 use protocol::lease::{Fetch, Fetched, Item, Parts, Recall, Stamp, Update};
-use protocol::meta::WriteOp;
 use protocol::{EntryName, FileKind, InodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a change of this session may affect, as far as it can tell beforehand.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Targets {
-    inodes: Vec<InodeId>,
-    names: Vec<Name>,
-}
-
-impl Targets {
-    pub(crate) fn inode(inode: InodeId) -> Self {
-        Self { inodes: vec![inode], names: Vec::new() }
-    }
-
-    pub(crate) fn of(op: &WriteOp) -> Self {
-        let named = |names: &[(&InodeId, &EntryName)]| Self {
-            inodes: names.iter().map(|(parent, _)| **parent).collect(),
-            names: names.iter().map(|(parent, name)| (**parent, (*name).clone())).collect(),
-        };
-        match op {
-            WriteOp::Create { parent, name, .. }
-            | WriteOp::Unlink { parent, name }
-            | WriteOp::Rmdir { parent, name } => named(&[(parent, name)]),
-            WriteOp::Link { inode, parent, name } => {
-                Self { inodes: vec![*parent, *inode], ..named(&[(parent, name)]) }
-            }
-            WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
-                named(&[(parent, name), (new_parent, new_name)])
-            }
-            WriteOp::Setattr { inode, .. }
-            | WriteOp::Setxattr { inode, .. }
-            | WriteOp::Removexattr { inode, .. }
-            | WriteOp::WriteInline { inode, .. }
-            | WriteOp::Hold(inode)
-            | WriteOp::ReleaseHold { inode, .. }
-            | WriteOp::CommitWrite { inode, .. }
-            | WriteOp::CommitAppends { inode, .. }
-            | WriteOp::Defer(inode)
-            | WriteOp::Settle { inode, .. }
-            | WriteOp::Seal(inode) => Self::inode(*inode),
-            WriteOp::Tmpfile { .. }
-            | WriteOp::Lock { .. }
-            | WriteOp::Unlock { .. }
-            | WriteOp::CancelWait { .. }
-            | WriteOp::StopWaiting { .. }
-            | WriteOp::BreakLock { .. }
-            | WriteOp::KeepLocks(_)
-            | WriteOp::ReturnLocks { .. } => Self::default(),
-        }
-    }
-
-    /// The inode that the kernel's request is about.
-    pub(crate) fn subject(&self) -> Option<InodeId> {
-        self.inodes.first().copied()
-    }
-}
-
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) {
+pub(in crate::core) fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => drop(counts.remove(key)),
@@ -130,7 +74,8 @@ impl Cache {
             return false;
         }
         self.series.has_leased |= item.parts.has(Parts::BODY);
-        let is_overtaken = self.series.is_overtaken(inode, stamp.number);
+        let hidden = self.predicted.get(&inode).copied().unwrap_or_default();
+        let is_overtaken = self.series.is_overtaken(inode, stamp.number) || hidden.has(Parts::NAME);
         let is_full = self.bytes >= self.bytes_max && !item.parts.has(Parts::PAGES);
         if !self.entries.contains_key(&inode) {
             if is_overtaken || is_full {
@@ -157,7 +102,7 @@ impl Cache {
                 }
                 entry.name = NameLease::Held;
             }
-            if item.parts.has(Parts::BODY) && (is_newest || entry.body.is_none()) {
+            if (item.parts - hidden).has(Parts::BODY) && (is_newest || entry.body.is_none()) {
                 entry.body = Some(renewed(entry.body.take(), item, stamp, tenure));
             }
             // An older grant may describe the inode before a change of this session whose answer is on its way.
@@ -170,7 +115,7 @@ impl Cache {
     }
 
     /// Notes a name of `inode` that the kernel may come to know.
-    fn link(&mut self, inode: InodeId, link: Link) {
+    pub(super) fn link(&mut self, inode: InodeId, link: Link) {
         let Some(state) =
             self.entries.get(&inode).map(|entry| entry.name).filter(|name| *name != NameLease::None)
         else {
@@ -190,7 +135,7 @@ impl Cache {
         });
     }
 
-    fn unlink(&mut self, parent: InodeId, name: &EntryName) {
+    pub(super) fn unlink(&mut self, parent: InodeId, name: &EntryName) {
         let Some(names) = self.names.get_mut(&parent) else { return };
         let Some(inode) = names.remove(name) else { return };
         if names.is_empty() {
@@ -224,7 +169,7 @@ impl Cache {
         })
     }
 
-    fn take_lent(&mut self, inodes: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
+    pub(super) fn take_lent(&mut self, inodes: impl Iterator<Item = InodeId>) -> Vec<InodeId> {
         let take = |inode: &InodeId| {
             self.entries
                 .get_mut(inode)

@@ -9,21 +9,26 @@
 //! | `serve` | answers, and timeouts for the kernel |
 //! | `grant` | grants and the session's own changes |
 //! | `revoke` | recalls, eviction, attachments |
+//! | `cover` | what the kernel caches under write-behind leases |
+//! | `targets` | what a change may affect |
 
+mod cover;
 mod entry;
 mod grant;
 mod listing;
 mod revoke;
 mod serve;
+mod targets;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use grant::Targets;
+pub(super) use grant::count_down;
+pub(crate) use targets::{Order, Targets};
 pub(crate) use revoke::{Recalled, Stale};
 pub(crate) use serve::Listed;
 
 use entry::Entry;
-use protocol::lease::{HORIZON_MS, Recall, SESSION_LEASES_MAX};
+use protocol::lease::{HORIZON_MS, Parts, Recall, SESSION_LEASES_MAX};
 use protocol::{EntryName, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,6 +52,8 @@ pub(crate) struct Cache {
     /// What changes in flight may affect, each with their number.
     changing_inodes: BTreeMap<InodeId, u32>,
     changing_names: BTreeMap<Name, u32>,
+    /// The parts of leases that would not show deferred changes.
+    predicted: BTreeMap<InodeId, Parts>,
     /// Directories in which a name was recalled, and until when the kernel caches none there.
     shared: BTreeMap<InodeId, Duration>,
     series: Series,
@@ -90,6 +97,7 @@ impl Default for Cache {
             written: BTreeSet::new(),
             changing_inodes: BTreeMap::new(),
             changing_names: BTreeMap::new(),
+            predicted: BTreeMap::new(),
             shared: BTreeMap::new(),
             series: Series::default(),
             horizon: Duration::ZERO,

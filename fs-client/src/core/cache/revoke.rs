@@ -123,7 +123,7 @@ impl Cache {
     }
 
     /// Gives up all of a lease.
-    fn release(&mut self, inode: InodeId) {
+    pub(super) fn release(&mut self, inode: InodeId) {
         let Some(number) = self.entries.get(&inode).map(|entry| entry.number) else { return };
         self.series.revoke(inode, number + 1);
         self.releases.push(Recall::new(inode, Parts::ALL, number));

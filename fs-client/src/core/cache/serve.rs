@@ -29,7 +29,7 @@ impl Cache {
         }
     }
 
-    fn is_changing(&self, parent: InodeId, name: &EntryName) -> bool {
+    pub(super) fn is_changing(&self, parent: InodeId, name: &EntryName) -> bool {
         !self.changing_names.is_empty() && self.changing_names.contains_key(&(parent, name.clone()))
     }
 
@@ -144,11 +144,22 @@ impl Cache {
         })
     }
 
-    /// Nobody has the file open, and the next open drops its pages.
+    /// Nobody has the file open, so nobody would drop its pages. The next open does, unless it may [keep](Self::keep_pages) them.
     pub(crate) fn forget_pages(&mut self, inode: InodeId) {
-        if let Some(entry) = self.entries.get_mut(&inode) {
-            entry.has_pages = false;
+        if let Some(entry) = self.entries.get_mut(&inode)
+            && std::mem::take(&mut entry.has_pages)
+        {
+            entry.kept_pages = entry.body.as_ref().map(|body| body.tenure);
         }
+    }
+
+    /// At an open for reading: whether the pages that the kernel has are current. `None` if the file has no lease, so
+    /// that pages would cost recalls.
+    pub(crate) fn keep_pages(&mut self, now: Duration, inode: InodeId) -> Option<bool> {
+        let tenure = self.tenure(now, inode);
+        let entry = self.entries.get_mut(&inode).filter(|entry| entry.body.is_some())?;
+        entry.has_pages |= tenure.is_some() && entry.kept_pages.take() == tenure;
+        Some(entry.has_pages && tenure.is_some())
     }
 
     /// For how long the kernel may use these attributes.

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 /// For how many milliseconds a conflict counts.
 pub(super) const CONTENDED_MS: u64 = 1_000;
+/// Likewise for write-behind leases, whose recall costs a commit.
+const IN_TURN_MS: u64 = 2_000;
 /// Most inodes that are tracked; further conflicts are not.
 const INODES_MAX: usize = 65_536;
 
@@ -15,6 +17,9 @@ struct Mark {
     name: u64,
     body: u64,
     exclusive: u64,
+    write_behind: u64,
+    /// The session that read or changed it last.
+    user: Option<SessionId>,
     /// The session that changed it last.
     author: Option<SessionId>,
 }
@@ -29,7 +34,7 @@ impl Contention {
     fn mark(&mut self, now: u64, inode: InodeId) -> Option<&mut Mark> {
         if now >= self.swept + CONTENDED_MS {
             self.swept = now;
-            self.marks.retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive));
+            self.marks.retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive).max(mark.write_behind));
         }
         let has_room = self.marks.len() < INODES_MAX || self.marks.contains_key(&inode);
         has_room.then(|| self.marks.entry(inode).or_default())
@@ -38,6 +43,7 @@ impl Contention {
     /// A change had to recall these parts.
     pub(super) fn note_recall(&mut self, now: u64, inode: InodeId, parts: Parts) {
         let Some(mark) = self.mark(now, inode) else { return };
+        mark.write_behind = now + IN_TURN_MS;
         if parts.has(Parts::NAME) {
             mark.name = now + CONTENDED_MS;
         }
@@ -49,12 +55,31 @@ impl Contention {
     /// An exclusive lease had to be downgraded.
     pub(super) fn note_downgrade(&mut self, now: u64, inode: InodeId) {
         if let Some(mark) = self.mark(now, inode) {
-            mark.exclusive = now + CONTENDED_MS;
+            (mark.exclusive, mark.write_behind) = (now + CONTENDED_MS, now + IN_TURN_MS);
         }
+    }
+
+    /// A write-behind lease had to be recalled.
+    pub(super) fn note_turn(&mut self, now: u64, inode: InodeId) {
+        if let Some(mark) = self.mark(now, inode) {
+            mark.write_behind = now + IN_TURN_MS;
+        }
+    }
+
+    /// No write-behind lease is granted while sessions use an inode in turn.
+    pub(super) fn note_use(&mut self, now: u64, inode: InodeId, user: Option<SessionId>) {
+        if let Some(mark) = self.marks.get_mut(&inode).filter(|mark| now < mark.write_behind && mark.user != user) {
+            (mark.write_behind, mark.user) = (now + IN_TURN_MS, user);
+        }
+    }
+
+    pub(super) fn is_used_in_turn(&self, now: u64, inode: InodeId) -> bool {
+        self.marks.get(&inode).is_some_and(|mark| now < mark.write_behind)
     }
 
     /// An inode stays contended while sessions change it in turn.
     pub(super) fn note_change(&mut self, now: u64, inode: InodeId, author: Option<SessionId>) {
+        self.note_use(now, inode, author);
         if let Some(mark) = self.marks.get_mut(&inode).filter(|mark| now < mark.body && mark.author != author)
         {
             (mark.body, mark.author) = (now + CONTENDED_MS, author);

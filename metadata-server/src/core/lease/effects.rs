@@ -38,6 +38,7 @@ impl Effects {
                 key::INODE | key::DENTRY | key::ORDER | key::XATTR | key::INLINE => (Parts::CONTENTS, false),
                 key::LINK => (Parts::NAME.only_if(value.is_none()), false),
                 key::HOLD | key::WRITER | key::MEASURE => (Parts::CONTENTS.only_if(value.is_some()), true),
+                key::WRITE_BEHIND => (Parts::NONE, true),
                 _ => continue,
             };
             let effect = effects.inodes.entry(inode).or_default();

@@ -2,7 +2,7 @@
 
 use super::contention::CONTENDED_MS;
 use super::recall::ASSUMED_HANDLE;
-use super::{Effects, HOLD_BACK};
+use super::{Effects, HOLD_BACK, Subjects};
 use crate::core::flow::{Flow, Next, Step};
 use crate::core::{ClientId, Turn};
 use crate::state::key;
@@ -36,9 +36,9 @@ pub(crate) struct Fetching {
 
 /// The receiver of the grants in one reply.
 #[derive(Clone, Copy)]
-struct Grantee {
+pub(super) struct Grantee {
     session: SessionId,
-    stamp: Stamp,
+    pub(super) stamp: Stamp,
     /// What it can be granted at all.
     parts: Parts,
 }
@@ -86,14 +86,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
         for lease in &release.leases {
             let parts = self.core.leader.leases.table.release(session, *lease);
             completed.extend((parts != Parts::NONE).then_some(lease.inode));
-            let machine = &mut self.core.machine;
             if parts.has(Parts::NAME) {
-                machine.open.close(session, lease.inode, ASSUMED_HANDLE);
+                self.core.machine.open.close(session, lease.inode, ASSUMED_HANDLE);
             }
-            // Also if the lease is gone: the release is repeated when its transaction was refused.
-            if lease.parts.has(Parts::NAME) && !machine.open.is_open(session, lease.inode) {
-                let pin = machine.proposed().get(&key::pin(lease.inode, session));
-                unpinned.extend(self.core.stored(pin)?.map(|_| lease.inode));
+        }
+        let named = release.leases.iter().filter(|lease| lease.parts.has(Parts::NAME)).map(|lease| lease.inode);
+        for inode in named.chain(release.unpin.iter().copied()) {
+            if !self.core.machine.open.is_open(session, inode) {
+                let pin = self.core.machine.proposed().get(&key::pin(inode, session));
+                unpinned.extend(self.core.stored(pin)?.map(|_| inode));
             }
         }
         self.wake_readers(completed);
@@ -133,7 +134,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 inode
             }
             Fetch::View { inode, pages: true, .. } => {
-                self.check_turn(inode, fetching.ticket)?;
+                self.check_change(session, Subjects::inode(inode))?;
+                self.check_turn(session, inode, fetching.ticket)?;
                 let state = self.core.machine.proposed();
                 let found = load::<Inode>(&state, &key::inode(inode))
                     .and_then(|found| found.map_or(Ok(Vec::new()), |found| writers(&state, &found)));
@@ -160,6 +162,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         fetch: &Fetch,
         ticket: Option<QueueTicket>,
     ) -> Result<Fetched, MetaError> {
+        self.check_read(session, Subjects::of_fetch(fetch))?;
         match self.read_items(session, fetch, ticket) {
             Ok(fetched) => Ok(fetched),
             Err(ReadError::Deferred { holder, inode, .. }) => {
@@ -271,7 +274,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Ok(bytes)
     }
 
-    fn grantee(&mut self, session: SessionId) -> Result<Grantee, StoreError> {
+    pub(super) fn grantee(&mut self, session: SessionId) -> Result<Grantee, StoreError> {
         let number = self.core.leader.leases.table.next_number(session);
         let state = self.core.machine.committed();
         let mut stamp = Stamp::default();
@@ -316,9 +319,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         wanted: Parts,
         ticket: Option<QueueTicket>,
     ) -> Result<Item, StoreError> {
-        let (id, machine, leases) = (inode.attr.inode, &self.core.machine, &mut self.core.leader.leases);
+        let id = inode.attr.inode;
+        let is_anothers = self.core.write_behind_holder(id)?.is_some_and(|holder| holder != to.session);
+        let (machine, leases) = (&self.core.machine, &mut self.core.leader.leases);
+        leases.contention.note_use(self.now.ms, id, Some(to.session));
         let is_changing =
-            machine.is_speculative(&key::inode(id)) || leases.queues.ahead(id, ticket).is_some();
+            is_anothers || machine.is_speculative(&key::inode(id)) || leases.queues.ahead(id, ticket).is_some();
         let mut parts =
             (wanted & to.parts).only_if(!is_changing) - leases.contention.withheld(self.now.ms, id);
         if parts.has(Parts::BODY)
@@ -352,7 +358,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let table = &self.core.leader.leases.table;
             let is_held = |id| table.held(id, session) != Parts::NONE;
             let is_new = created == Some(id) && effects.entries.iter().any(|(parent, _)| is_held(*parent));
-            if !is_new && !is_held(id) {
+            if !is_new && !is_held(id) && self.core.write_behind_holder(id)? != Some(session) {
                 continue;
             }
             let Some(inode) = load::<Inode>(&self.core.machine.committed(), &key::inode(id))? else {

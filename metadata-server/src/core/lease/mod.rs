@@ -8,11 +8,14 @@
 //! | `effects` | what a transaction invalidates, derived from its keys |
 //! | `recall` | holding a transaction back, and waking its caller |
 //! | `grant` | fetches, updates, renewals and releases |
+//! | `batch`, `behind` | granting write-behind leases; keeping others away from them |
 //! | `timed` | the leases of 0.1.0, for library users only |
 //!
 //! Invariant: no transaction is proposed that invalidates another session's read lease, unless that lease was released
 //! or its holder's horizon has passed.
 
+mod batch;
+mod behind;
 mod contention;
 mod effects;
 mod grant;
@@ -21,6 +24,7 @@ mod recall;
 mod table;
 mod timed;
 
+pub(super) use behind::Subjects;
 pub(super) use effects::Effects;
 pub(super) use grant::Fetching;
 use queue::Obstacle;
@@ -48,6 +52,8 @@ pub struct Leases {
     contention: Contention,
     /// Proposals that change a write lease which a call waits for. At most one entry per proposal or call in flight.
     unblocking: VecDeque<(Zxid, InodeId)>,
+    /// No write-behind lease is granted before.
+    write_behind_from: u64,
     timed: Timed,
 }
 

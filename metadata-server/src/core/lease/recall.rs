@@ -30,6 +30,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         writes: &Writes,
     ) -> Result<Effects, MetaError> {
         let effects = Effects::of(writes);
+        self.check_writes(asking, writes, &effects)?;
         let found = self.conflicts(asking, writes, &effects);
         let (conflicts, mut blocked) = self.core.stored(found)?;
         for (inode, parts) in conflicts {
@@ -127,10 +128,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Refuses a new lease on `inode` while other calls have waited longer.
     pub(crate) fn check_turn(
         &mut self,
+        asking: SessionId,
         inode: InodeId,
         ticket: Option<QueueTicket>,
     ) -> Result<(), MetaError> {
         let Some(session) = self.core.leader.leases.queues.ahead(inode, ticket) else { return Ok(()) };
+        let holder = self.core.write_behind_holder(inode);
+        if self.core.stored(holder)? == Some(asking) {
+            // They wait for the buffered writes that it needs the lease for.
+            return Ok(());
+        }
         self.blocked = Some(Blocked { inode, session, obstacle: Obstacle::Turn });
         Err(MetaError::Busy)
     }
@@ -212,7 +219,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// A session that is away reasserts and retries when it returns.
-    fn notify(&mut self, session: SessionId, notice: Notice) {
+    pub(super) fn notify(&mut self, session: SessionId, notice: Notice) {
         if let Some(client) = self.core.attached.get(&session) {
             self.core.outputs.push_back(Action::Notice { client: *client, notice });
         }

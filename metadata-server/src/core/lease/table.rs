@@ -84,11 +84,15 @@ impl Table {
         if self.unknown.remove(&session) {
             holder.recalled = 0;
         }
-        for (inode, parts) in leases {
-            holder.inodes.insert(*inode);
-            let lease = self.leases.entry((*inode, session)).or_default();
-            lease.parts = lease.parts | (*parts & Parts::ALL);
-        }
+        leases.iter().for_each(|(inode, parts)| self.add(session, *inode, *parts));
+    }
+
+    /// Adds a lease that the session relies on already.
+    pub(super) fn add(&mut self, session: SessionId, inode: InodeId, parts: Parts) {
+        let Some(holder) = self.holders.get_mut(&session) else { return };
+        holder.inodes.insert(inode);
+        let lease = self.leases.entry((inode, session)).or_default();
+        lease.parts = lease.parts | (parts & Parts::ALL);
     }
 
     /// Extends the session's leases and returns the number of its newest recall. `None` before it has reasserted.

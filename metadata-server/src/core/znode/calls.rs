@@ -58,6 +58,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
             return Err(MetaError::Refused("only administrators export a directory".into()));
         }
+        // Changes that a mount has acknowledged below the directory might break the export's rules.
+        if matches!(step, export::Step::Begin(_)) && !self.end_write_behind()? {
+            return Err(MetaError::Busy);
+        }
         let (zxid, export) = self.propose(|prep| prep.change_export(step));
         let step = match (self.queue_or_leave(session, ticket), export) {
             (Some(queued), _) => Step::Answer(queued),

@@ -4,6 +4,7 @@
 //! replicated mark without which no bytes past the committed size may reach a data server: if the holder dies,
 //! the file is truncated at its committed size, so that what it wrote beyond never shows.
 
+use super::pool::INLINE_LIMIT_MAX;
 use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
@@ -34,7 +35,8 @@ impl Prep<'_> {
         let end = offset.checked_add(data.len() as u64).ok_or(Errno::EFBIG)?;
         let mut bytes = self.draft.get(&key::inline(id))?.unwrap_or_default().to_vec();
         // What was there before the limit was lowered may be overwritten where it is.
-        let limit = u64::from(self.inline_limit(&inode)?).max(bytes.len() as u64);
+        let limit = if self.is_deferred { INLINE_LIMIT_MAX } else { self.inline_limit(&inode)? };
+        let limit = u64::from(limit).max(bytes.len() as u64);
         if inode.chunked || end > limit {
             return Err(MetaError::Respill.into());
         }

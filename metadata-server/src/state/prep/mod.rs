@@ -4,6 +4,7 @@
 //! leaves its changes in the draft; the first error abandons the draft, so no operation happens by half.
 
 pub(crate) mod balance;
+pub(crate) mod batch;
 pub(crate) mod data;
 mod deferral;
 pub(crate) mod lease;
@@ -17,6 +18,7 @@ mod placement;
 pub(crate) mod pool;
 mod restore;
 mod session;
+pub(crate) mod settings;
 mod system;
 pub(crate) mod znode;
 
@@ -73,6 +75,10 @@ pub struct Prep<'a> {
     /// Once it has been read.
     export: Cell<Option<Option<ExportRow>>>,
     events: znode::Events,
+    /// A mount has acknowledged the change that is being executed.
+    is_deferred: bool,
+    /// The number that the next new inode gets, if not the counter's.
+    reserved_number: Option<InodeId>,
 }
 
 impl<'a> Prep<'a> {
@@ -88,6 +94,8 @@ impl<'a> Prep<'a> {
             last_cookie: 0,
             export: Cell::new(None),
             events: znode::Events::default(),
+            is_deferred: false,
+            reserved_number: None,
         }
     }
 

@@ -4,12 +4,11 @@ use super::{DEFAULT_POOL, Prep, PrepError, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Dentry, Inode, Purge, encode};
+use protocol::attr_rules::{self, LINKS_MAX};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT};
 use protocol::meta::{MetaReply, NewNode, RenameMode, SYMLINK_MAX};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId, SessionId, Truncation};
 
-/// Most names of one file, as on ext4.
-const LINKS_MAX: u32 = 65_000;
 /// Most directories above one into which another is moved; beyond, the leader would look for too long.
 const DEPTH_MAX: u32 = 50_000;
 
@@ -244,38 +243,17 @@ impl Prep<'_> {
 
     pub(super) fn new_inode(&mut self, directory: &Inode, node: &NewNode) -> Result<Inode> {
         check_target(node)?;
-        let is_device = matches!(node.kind, FileKind::CharDevice | FileKind::BlockDevice);
         let mut counters = self.counters()?;
-        let number = InodeId(counters.next_inode);
-        counters.next_inode += 1;
+        let number = self.reserved_number.take().unwrap_or_else(|| {
+            counters.next_inode += 1;
+            InodeId(counters.next_inode - 1)
+        });
         counters.inodes += 1;
         self.put_counters(&counters);
-        let (mut mode, mut gid) = (node.mode & 0o7777, node.gid);
-        // mkdir(2): below a setgid directory the group is inherited, and by directories the bit too.
-        if directory.attr.mode & libc::S_ISGID != 0 {
-            gid = directory.attr.gid;
-            if node.kind == FileKind::Directory {
-                mode |= libc::S_ISGID;
-            }
-        }
         if !node.target.is_empty() {
             self.draft.put(key::inline(number), node.target.clone().into());
         }
-        let attr = Attr {
-            inode: number,
-            kind: node.kind,
-            mode,
-            nlink: if node.kind == FileKind::Directory { 2 } else { 1 },
-            uid: node.uid,
-            gid,
-            rdev: if is_device { node.rdev } else { 0 },
-            size: node.target.len() as u64,
-            blocks: 0,
-            atime: self.time,
-            mtime: self.time,
-            ctime: self.time,
-            btime: self.time,
-        };
+        let attr = attr_rules::created(&directory.attr, node, number, self.time);
         let mut inode = self.inode_record(attr, directory.attr.inode);
         if matches!(node.kind, FileKind::File | FileKind::Directory) {
             inode.pool = directory.pool;

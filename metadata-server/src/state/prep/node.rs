@@ -4,8 +4,8 @@ use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::Inode;
-use protocol::meta::{MetaReply, POOL_XATTR, SetAttr, SetTime, XATTR_VALUE_MAX, XattrMode};
-use protocol::{Errno, FileKind, InodeId, SessionId, Timestamp};
+use protocol::meta::{MetaReply, POOL_XATTR, SetAttr, XATTR_VALUE_MAX, XattrMode};
+use protocol::{Errno, FileKind, InodeId, SessionId, attr_rules};
 
 /// Most bytes of all names of one inode's extended attributes: what listxattr(2) can return.
 const XATTR_NAMES_MAX: usize = 65_536;
@@ -19,7 +19,9 @@ const XATTR_NAME_MAX: usize = 255;
 impl Prep<'_> {
     pub(super) fn setattr(&mut self, session: SessionId, id: InodeId, change: &SetAttr) -> Result<MetaReply> {
         let mut inode = self.inode(id)?;
-        check_times(change)?;
+        if !attr_rules::has_legal_times(change) {
+            return Err(Errno::EINVAL.into());
+        }
         self.check_deferral(session, &inode)?;
         if let Some(size) = change.size {
             self.resize(session, &mut inode, size)?;
@@ -28,24 +30,9 @@ impl Prep<'_> {
         if change.kill_privileges {
             self.kill_privileges(&mut inode)?;
         }
-        let attr = &mut inode.attr;
-        if let Some(mode) = change.mode {
-            attr.mode = mode & 0o7777;
-        }
-        attr.uid = change.uid.unwrap_or(attr.uid);
-        attr.gid = change.gid.unwrap_or(attr.gid);
-        attr.atime = change.atime.map_or(attr.atime, |t| self.at(t));
-        attr.mtime = change.mtime.map_or(attr.mtime, |t| self.at(t));
-        attr.ctime = change.ctime.map_or(self.time, |t| self.at(t));
+        attr_rules::set(&mut inode.attr, change, self.time);
         self.put_inode(&inode);
         Ok(MetaReply::Attr(inode.attr))
-    }
-
-    fn at(&self, time: SetTime) -> Timestamp {
-        match time {
-            SetTime::Now => self.time,
-            SetTime::At(time) => time,
-        }
     }
 
     pub(super) fn setxattr(
@@ -113,10 +100,7 @@ impl Prep<'_> {
         if inode.attr.kind == FileKind::Directory {
             return Ok(());
         }
-        inode.attr.mode &= !libc::S_ISUID;
-        if inode.attr.mode & libc::S_IXGRP != 0 {
-            inode.attr.mode &= !libc::S_ISGID;
-        }
+        attr_rules::kill_privileges(&mut inode.attr);
         self.drop_capabilities(inode)
     }
 
@@ -127,18 +111,6 @@ impl Prep<'_> {
             self.draft.delete(capabilities);
         }
         Ok(())
-    }
-}
-
-/// utimensat(2): nanoseconds are below a second.
-fn check_times(change: &SetAttr) -> Result<()> {
-    let is_legal = |time: &Option<SetTime>| match time {
-        Some(SetTime::At(time)) => time.nanoseconds < 1_000_000_000,
-        Some(SetTime::Now) | None => true,
-    };
-    match [change.atime, change.mtime, change.ctime].iter().all(is_legal) {
-        true => Ok(()),
-        false => Err(Errno::EINVAL.into()),
     }
 }
 

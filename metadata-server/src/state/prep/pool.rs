@@ -21,7 +21,7 @@ pub(super) const PG_NUM_DEFAULT: u32 = 32;
 /// Bounds of the chunk size in bytes.
 const CHUNK_SIZES: std::ops::RangeInclusive<u32> = 64 << 10..=CHUNK_SIZE_MAX;
 /// Largest inline limit in bytes: such a file travels in one transaction and in every reply that shows it.
-const INLINE_LIMIT_MAX: u32 = 64 << 10;
+pub(super) const INLINE_LIMIT_MAX: u32 = 64 << 10;
 /// Most copies of all groups of all pools, one more for each group: the whole map has to fit into one message of 8 MiB, with a learner
 /// beside every copy.
 const COPIES_MAX: u64 = 150_000;

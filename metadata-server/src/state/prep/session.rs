@@ -63,6 +63,7 @@ impl Prep<'_> {
         for (reply, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.delete(reply);
         }
+        self.end_write_behind(id)?;
         self.orphan_ephemerals(id)?;
         if !self.release_owned(id)? {
             self.draft.put(key::ending(id), bytes::Bytes::new());

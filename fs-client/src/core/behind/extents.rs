@@ -1,0 +1,58 @@
+//! The buffered writes of one file.
+
+use std::collections::BTreeMap;
+
+/// Adjacent writes are joined up to this size.
+const RUN_BYTES_MAX: usize = 8 << 20;
+/// What a run counts for beside its bytes, which also limits the number of tiny ones.
+const RUN_OVERHEAD: usize = 512;
+
+/// Runs of bytes by offset. They do not overlap.
+#[derive(Debug, Default)]
+pub(crate) struct Extents {
+    runs: BTreeMap<u64, Vec<u8>>,
+    bytes: usize,
+}
+
+impl Extents {
+    /// The memory that they take.
+    pub(crate) fn cost(&self) -> usize {
+        self.bytes + self.runs.len() * RUN_OVERHEAD
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
+    }
+
+    /// Overwrites what is buffered in place, and fills the gaps.
+    pub(crate) fn write(&mut self, mut offset: u64, mut data: &[u8]) {
+        while !data.is_empty() {
+            let next = self.runs.range(offset + 1..).next().map_or(u64::MAX, |(start, _)| *start);
+            let gap = data.len().min(usize::try_from(next - offset).unwrap_or(usize::MAX));
+            let before = self.runs.range_mut(..=offset).next_back().map(|(start, run)| (offset - start, run));
+            let taken = match before {
+                Some((at, run)) if at < run.len() as u64 => {
+                    let overlap = data.len().min(run.len() - at as usize);
+                    run[at as usize..][..overlap].copy_from_slice(&data[..overlap]);
+                    overlap
+                }
+                Some((at, run)) if at == run.len() as u64 && run.len() + gap <= RUN_BYTES_MAX => {
+                    run.extend_from_slice(&data[..gap]);
+                    self.bytes += gap;
+                    gap
+                }
+                _ => {
+                    self.runs.insert(offset, data[..gap].to_vec());
+                    self.bytes += gap;
+                    gap
+                }
+            };
+            (offset, data) = (offset + taken as u64, &data[taken..]);
+        }
+    }
+
+    /// In ascending order.
+    pub(crate) fn into_runs(self) -> impl Iterator<Item = (u64, Vec<u8>)> {
+        self.runs.into_iter()
+    }
+}

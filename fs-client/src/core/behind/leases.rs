@@ -1,0 +1,309 @@
+//! How write-behind leases begin, follow synchronous changes, and end.
+
+use super::policy::COLD_ENTRIES;
+use super::{BYTES_MAX, Behind, LEASES_MAX, Lease, Moment, State, Step};
+use crate::core::cache::Targets;
+use protocol::batch::{self, Batched, Grant, NUMBERS};
+use protocol::lease::{Parts, Update};
+use protocol::{EntryName, FileKind, InodeId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A lease without a deferred change for this long is returned.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+/// How often idle leases are looked for, and how often while there are too many.
+const SWEEP_EVERY: Duration = Duration::from_millis(500);
+const CROWDED_SWEEP_EVERY: Duration = Duration::from_millis(50);
+/// Deepest path that is reported.
+const DEPTH_MAX: usize = 256;
+
+/// What the answer to a batch means for the cache.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Committed {
+    /// Inodes that have no uncommitted change any more.
+    pub(crate) settled: Vec<InodeId>,
+    /// The leader's attributes are not the predicted ones.
+    pub(crate) is_mispredicted: bool,
+}
+
+/// An inode whose acknowledged changes may never have reached the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Unsent {
+    pub(crate) inode: InodeId,
+    /// Its path: these names below this directory, or none below itself.
+    pub(crate) anchor: InodeId,
+    pub(crate) names: Vec<EntryName>,
+}
+
+impl Lease {
+    pub(super) fn new(now: Duration, at: Moment, grant: Grant) -> Self {
+        let mut lease = Self {
+            state: State::Held,
+            attr: grant.attr,
+            is_stale: false,
+            parent: grant.parent,
+            covers_names: grant.covers_names,
+            lacks_xattrs: grant.lacks_xattrs,
+            inline_limit: grant.inline_limit,
+            inline: grant.inline.map(Vec::from),
+            names: grant.name.into_iter().collect(),
+            entries: BTreeMap::new(),
+            entry_bytes: 0,
+            is_complete: grant.entries.is_some(),
+            changed_in: 0,
+            last_batch: 0,
+            granted_at: at,
+            updated_at: at,
+            used_at: now,
+            buffered_since: None,
+        };
+        grant.entries.iter().flatten().for_each(|(name, inode)| lease.set_entry(name, Some(*inode)));
+        lease
+    }
+}
+
+impl Behind {
+    pub(super) fn insert(&mut self, lease: Lease) {
+        self.bytes += lease.bytes();
+        let before = self.leases.insert(lease.attr.inode, Box::new(lease));
+        assert!(before.is_none(), "a lease is granted once");
+    }
+
+    /// Seals the open batch unless it takes another item. The copies are then as of its end.
+    pub(super) fn make_room(&mut self, bytes: usize) {
+        if !self.stream.open.fits(bytes) {
+            self.seal();
+        }
+    }
+
+    fn seal(&mut self) {
+        let mut pending = std::mem::take(&mut self.stream.open);
+        pending.digest = batch::digest(pending.touched.iter().filter_map(|id| self.leases.get(id)).map(|lease| &lease.attr));
+        self.stream.sealed.push_back(pending);
+    }
+
+    /// Asks for leases. Returns the batch that brings them.
+    pub(super) fn ask(&mut self, wanted: &[(InodeId, u32)]) -> u64 {
+        self.make_room(0);
+        self.stream.open.batch.wanted.extend(wanted);
+        self.top_up_numbers();
+        let batch = self.stream.open_number();
+        self.stream.hurry(batch);
+        batch
+    }
+
+    /// The leader keeps two ranges, so the older one must be used up.
+    pub(super) fn top_up_numbers(&mut self) {
+        let left: u64 = self.numbers.iter().map(|range| range.end - range.start).sum();
+        let is_short = left < NUMBERS * 3 / 4 && self.numbers.len() < 2;
+        self.stream.open.batch.reserve |= is_short && !self.stream.is_reserving();
+    }
+
+    /// Ends a lease as soon as nothing of it is buffered.
+    pub(super) fn give_up(&mut self, inode: InodeId, is_urgent: bool) {
+        let Some(lease) = self.leases.get_mut(&inode) else { return };
+        if lease.buffered_since.is_some() {
+            lease.state = State::Recalled;
+            return;
+        }
+        if lease.state != State::Returned {
+            self.make_room(0);
+            self.append_return(inode);
+        }
+        if is_urgent {
+            self.stream.hurry(self.leases[&inode].last_batch);
+        }
+    }
+
+    pub(super) fn append_return(&mut self, inode: InodeId) {
+        let batch = self.stream.open_number();
+        self.edit(inode, |lease| (lease.state, lease.last_batch) = (State::Returned, batch));
+        self.stream.open.batch.returns.push((inode, Parts::NONE));
+    }
+
+    /// Another session waits for one inode, or for all. Returns the files whose buffers have to be drained.
+    pub(crate) fn recall(&mut self, now: Duration, inode: Option<InodeId>) -> Vec<InodeId> {
+        if self.stream.is_in_flight && !self.stream.sealed[0].batch.wanted.is_empty() {
+            self.early_recalls.insert(inode);
+        }
+        let mut inodes = inode.map_or_else(|| self.leases.keys().copied().collect(), |inode| vec![inode]);
+        inodes.iter().for_each(|inode| self.give_up(*inode, true));
+        inode.into_iter().for_each(|inode| self.policy.pause(now, inode));
+        inodes.retain(|inode| self.is_buffered(*inode));
+        inodes
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.leases.len() > LEASES_MAX / 4 * 3 || self.bytes > BYTES_MAX / 4 * 3
+    }
+
+    /// Returns the idle leases; if there are too many, also the older half and the large ones.
+    fn sweep(&mut self, now: Duration) {
+        self.swept_at = now;
+        let held = || self.leases.values().filter(|lease| lease.state == State::Held && lease.buffered_since.is_none());
+        let (mut used_before, mut bytes_max) = (now.checked_sub(IDLE_MAX), usize::MAX);
+        let is_returning = self.stream.sealed.iter().any(|pending| pending.batch.returns.len() > pending.changes);
+        if self.is_crowded() && !is_returning {
+            let mut times: Vec<_> = held().map(|lease| lease.used_at).collect();
+            times.sort_unstable();
+            (used_before, bytes_max) = (used_before.max(times.get(times.len() / 2).copied()), BYTES_MAX / 8);
+        }
+        let is_unwanted = |lease: &Lease| Some(lease.used_at) <= used_before || lease.bytes() > bytes_max;
+        let unwanted: Vec<_> = held().filter(|lease| is_unwanted(lease)).map(|lease| lease.attr.inode).collect();
+        unwanted.into_iter().for_each(|inode| self.give_up(inode, false));
+        if !self.stream.open.batch.returns.is_empty() {
+            self.stream.hurry(self.stream.open_number());
+        }
+    }
+
+    /// What to do now. No batch is in flight.
+    pub(crate) fn poll(&mut self, now: Duration) -> Step {
+        assert!(!self.stream.is_in_flight, "batches could overtake each other");
+        let sweep_at = self.swept_at + if self.is_crowded() { CROWDED_SWEEP_EVERY } else { SWEEP_EVERY };
+        if now >= sweep_at {
+            self.sweep(now);
+        }
+        if self.stream.sealed.is_empty() && self.stream.due().is_some_and(|due| now >= due) {
+            self.seal();
+        }
+        if let Some(first) = self.stream.sealed.front_mut() {
+            self.stream.is_in_flight = true;
+            let changes = std::mem::take(&mut first.batch.changes);
+            let mut batch = first.batch.clone();
+            batch.changes = changes;
+            return Step::Send(batch);
+        }
+        if self.leases.is_empty() && self.stream.open.is_empty() {
+            return Step::Rest;
+        }
+        Step::Wait(self.stream.due().unwrap_or(Duration::MAX).min(self.swept_at + SWEEP_EVERY))
+    }
+
+    /// Whether [`poll`](Self::poll) would say something else than to wait until `until`.
+    pub(crate) fn is_due_before(&self, until: Duration) -> bool {
+        !self.stream.sealed.is_empty()
+            || self.stream.due().is_some_and(|due| due < until)
+            || (self.is_crowded() && self.swept_at + CROWDED_SWEEP_EVERY < until)
+    }
+
+    /// The batch in flight is committed.
+    pub(crate) fn committed(&mut self, now: Duration, attachment: u64, batched: &Batched) -> Committed {
+        assert!(std::mem::take(&mut self.stream.is_in_flight), "only a batch in flight is answered");
+        let pending = self.stream.sealed.pop_front().expect("it is in flight");
+        self.stream.committed += 1;
+        self.stream.changes_committed += pending.changes as u64;
+        self.clock.observe(now, batched.now);
+        self.numbers.extend(batched.numbers.clone());
+        let settled = pending.touched.iter().copied().filter(|inode| self.last_batch(*inode) == 0).collect();
+        for (inode, _) in &pending.batch.returns {
+            self.bytes -= self.leases.remove(inode).map_or(0, |lease| lease.bytes());
+            self.forgotten += 1;
+        }
+        let (at, recalled) = ((attachment, batched.stamp.number), std::mem::take(&mut self.early_recalls));
+        for grant in &batched.grants {
+            let inode = grant.attr.inode;
+            self.insert(Lease { is_stale: at < self.newest_update, ..Lease::new(now, at, grant.clone()) });
+            if at < self.newest_update || recalled.contains(&Some(inode)) || recalled.contains(&None) {
+                self.give_up(inode, true);
+            }
+        }
+        for inode in &batched.gone {
+            self.make_room(0);
+            self.append_return(*inode);
+        }
+        for (inode, siblings) in &pending.batch.wanted {
+            let lease = self.served(*inode).filter(|lease| lease.state == State::Held);
+            let (is_refused, lacks_names) = (lease.is_none(), lease.is_none_or(|lease| !lease.covers_names));
+            if is_refused {
+                self.policy.pause(now, *inode);
+            }
+            if *siblings > 0 && lacks_names {
+                self.policy.pause(now, COLD_ENTRIES);
+            }
+        }
+        let is_mispredicted = batched.digest != pending.digest;
+        if batched.must_stop || is_mispredicted {
+            self.recall(now, None);
+        }
+        Committed { settled, is_mispredicted }
+    }
+
+    /// A synchronous change of this session has taken effect.
+    pub(crate) fn follow(&mut self, now: Duration, attachment: u64, targets: &Targets, update: &Update) {
+        let at = (attachment, update.stamp.number);
+        self.newest_update = self.newest_update.max(at);
+        for item in &update.items {
+            self.clock.raise(item.attr.ctime);
+            self.edit(item.attr.inode, |lease| {
+                if lease.updated_at < at {
+                    (lease.attr, lease.parent, lease.updated_at) = (item.attr, item.parent, at);
+                }
+                // Changes of names leave the bytes alone.
+                if targets.names().is_empty() {
+                    lease.inline = None;
+                }
+                lease.lacks_xattrs &= !targets.sets_xattr();
+            });
+        }
+        for (parent, name, target) in &update.entries {
+            let (place, inode) = ((*parent, name.clone()), target.map(|(inode, ..)| inode));
+            self.edit(*parent, |lease| (lease.granted_at < at).then(|| lease.set_entry(name, inode)));
+            for item in &update.items {
+                self.edit(item.attr.inode, |lease| {
+                    lease.names.retain(|known| *known != place);
+                    lease.names.extend((inode == Some(item.attr.inode)).then(|| place.clone()));
+                });
+            }
+            if let Some((inode, FileKind::Directory, _)) = target {
+                self.policy.note_made(now, *inode);
+            }
+        }
+        update.removed.iter().for_each(|inode| self.spoil(*inode));
+    }
+
+    /// A synchronous change has taken effect, and the leader did not say how.
+    pub(crate) fn doubt(&mut self, attachment: u64, targets: &Targets) {
+        if targets.inodes().is_empty() {
+            return;
+        }
+        self.newest_update = self.newest_update.max((attachment, 0));
+        let affected: Vec<_> = self.leases.values().filter(|lease| self.is_changing(lease)).map(|lease| lease.attr.inode).collect();
+        affected.into_iter().for_each(|inode| self.spoil(inode));
+    }
+
+    fn spoil(&mut self, inode: InodeId) {
+        // One with uncommitted changes waits for a change that has not been sent.
+        if self.last_batch(inode) == 0 {
+            self.edit(inode, |lease| lease.is_stale = true);
+            self.give_up(inode, false);
+        }
+    }
+
+    /// The session is lost, and everything with it. Returns what may not have arrived.
+    pub(crate) fn lose(&mut self) -> Vec<Unsent> {
+        let is_unsent = |lease: &Lease| !self.is_committed(lease.changed_in) || lease.buffered_since.is_some();
+        let unsent = self.leases.values().filter(|lease| is_unsent(lease)).map(|lease| self.locate(lease.attr.inode)).collect();
+        *self = Self {
+            is_enabled: self.is_enabled,
+            stream: self.stream.successor(),
+            clock: std::mem::take(&mut self.clock),
+            policy: std::mem::take(&mut self.policy),
+            changing_inodes: std::mem::take(&mut self.changing_inodes),
+            changing_names: std::mem::take(&mut self.changing_names),
+            forgotten: self.forgotten + 1,
+            ..Self::default()
+        };
+        unsent
+    }
+
+    fn locate(&self, inode: InodeId) -> Unsent {
+        let (mut anchor, mut names) = (inode, Vec::new());
+        while let Some((parent, name)) = self.leases.get(&anchor).and_then(|lease| lease.names.first())
+            && names.len() < DEPTH_MAX
+        {
+            names.insert(0, name.clone());
+            anchor = *parent;
+        }
+        Unsent { inode, anchor, names }
+    }
+}

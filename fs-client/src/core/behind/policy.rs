@@ -1,0 +1,90 @@
+//! Which leases are worth asking for. Asking costs a commit, as a synchronous change does, and a recall costs another.
+
+use protocol::InodeId;
+use protocol::batch::GRANTS_MAX;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A directory is asked for at this many changes, a file at this many writes, each within [`STREAK_GAP`] of the last.
+pub(super) const DIRECTORY_STREAK: u32 = 3;
+pub(super) const FILE_STREAK: u32 = 2;
+const STREAK_GAP: Duration = Duration::from_secs(5);
+/// After a refusal or a recall nothing is asked for this long.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Each entry without a lease earns this many siblings, and each use of one earns [`HIT_CREDIT`]: in the directory's order
+/// the groups double, and random access wastes a few leases per change.
+const MISS_CREDIT: u32 = 8;
+const HIT_CREDIT: u32 = 2;
+/// After an fsync, removing or moving the file waits for the commit for this long: SQLite commits by unlinking its journal.
+const SYNCED_FOR: Duration = Duration::from_secs(5);
+/// Most inodes in each table.
+const TRACKED_MAX: usize = 4096;
+
+/// Stands for all entries that are changed without having a lease.
+pub(super) const COLD_ENTRIES: InodeId = InodeId(0);
+
+#[derive(Clone, Copy, Default)]
+struct Streak {
+    count: u32,
+    last: Duration,
+    paused_until: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Policy {
+    streaks: BTreeMap<InodeId, Streak>,
+    credit: u32,
+    synced: BTreeMap<InodeId, Duration>,
+    /// Until then every file counts as synced, because too many were.
+    all_synced_until: Duration,
+}
+
+impl Policy {
+    fn streak(&mut self, inode: InodeId) -> &mut Streak {
+        if self.streaks.len() >= TRACKED_MAX && !self.streaks.contains_key(&inode) {
+            self.streaks.clear();
+        }
+        self.streaks.entry(inode).or_default()
+    }
+
+    /// Counts a change without a lease. Whether it is the `needed`th or a later one.
+    pub(super) fn wants(&mut self, now: Duration, inode: InodeId, needed: u32) -> bool {
+        let streak = self.streak(inode);
+        streak.count = if now < streak.last + STREAK_GAP { streak.count.saturating_add(1) } else { 1 };
+        streak.last = now;
+        streak.count >= needed && now >= streak.paused_until
+    }
+
+    /// A directory was made synchronously: it is asked for at its first change.
+    pub(super) fn note_made(&mut self, now: Duration, directory: InodeId) {
+        *self.streak(directory) = Streak { count: DIRECTORY_STREAK, last: now, ..Streak::default() };
+    }
+
+    pub(super) fn pause(&mut self, now: Duration, inode: InodeId) {
+        *self.streak(inode) = Streak { paused_until: now + PAUSE, ..Streak::default() };
+    }
+
+    /// How many siblings to ask for with an entry.
+    pub(super) fn miss(&mut self) -> u32 {
+        std::mem::take(&mut self.credit) + MISS_CREDIT
+    }
+
+    pub(super) fn hit(&mut self) {
+        self.credit = (self.credit + HIT_CREDIT).min(GRANTS_MAX as u32);
+    }
+
+    pub(super) fn note_sync(&mut self, now: Duration, inode: InodeId) {
+        if self.synced.len() >= TRACKED_MAX {
+            self.synced.retain(|_, until| now < *until);
+        }
+        if self.synced.len() >= TRACKED_MAX {
+            self.synced.clear();
+            self.all_synced_until = now + SYNCED_FOR;
+        }
+        self.synced.insert(inode, now + SYNCED_FOR);
+    }
+
+    pub(super) fn was_synced(&self, now: Duration, inode: InodeId) -> bool {
+        now < self.all_synced_until || self.synced.get(&inode).is_some_and(|until| now < *until)
+    }
+}

@@ -1,0 +1,362 @@
+//! Whether a change can be deferred, and what it does to the copies.
+//!
+//! Only success is predicted. A change that would fail is sent synchronously, so every error comes from the leader.
+
+use super::policy::{COLD_ENTRIES, DIRECTORY_STREAK, FILE_STREAK};
+use super::{Behind, Extents, Lease, State};
+use crate::core::cache::Name;
+use protocol::attr::FILE_SIZE_MAX;
+use protocol::attr_rules::{self, LINKS_MAX};
+use protocol::batch::{Deferred, Grant};
+use protocol::lease::Parts;
+use protocol::meta::{NewNode, RenameMode, SetAttr, WriteOp};
+use protocol::{Attr, EntryName, FileKind, InodeId, Timestamp};
+use std::time::Duration;
+
+/// What a change counts for in a batch, beside the contents that it writes.
+const CHANGE_BYTES: usize = 640;
+/// Attributes of entries without a lease are asked for from this many changes in a row on.
+const SETATTR_STREAK: u32 = 4;
+
+/// Why a change is not deferred now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Send it to the leader.
+    Synchronous,
+    /// A synchronous change of one of its inodes is in flight.
+    Changing,
+    /// This batch may bring what is missing.
+    Asked(u64),
+    /// It is not known what a directory has under this name.
+    Unknown(Name),
+}
+
+/// What a deferred change has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Prediction {
+    /// Of the inode that was created, linked or changed.
+    pub(crate) attr: Option<Attr>,
+    /// The parts of read leases that are outdated until the commit.
+    pub(crate) inodes: Vec<(InodeId, Parts)>,
+    /// Names, and the inode that each has now if the kernel may cache that.
+    pub(crate) names: Vec<(Name, Option<InodeId>)>,
+    pub(crate) removed: Option<InodeId>,
+    /// The caller has to wait for this batch.
+    pub(crate) barrier: u64,
+}
+
+type Checked<T> = Result<T, Verdict>;
+
+fn require(condition: bool) -> Checked<()> {
+    if condition { Ok(()) } else { Err(Verdict::Synchronous) }
+}
+
+fn is_directory(lease: &Lease) -> bool {
+    lease.attr.kind == FileKind::Directory
+}
+
+/// A change that is being applied.
+struct Applying {
+    now: Duration,
+    time: Timestamp,
+    prediction: Prediction,
+}
+
+impl Behind {
+    /// Defers a change if it can. `may_ask`: leases that it lacks may be asked for. `is_open`: whether a file has a handle.
+    pub(crate) fn defer(
+        &mut self,
+        now: Duration,
+        op: &WriteOp,
+        may_ask: bool,
+        is_open: impl Fn(InodeId) -> bool,
+    ) -> Checked<Prediction> {
+        require(self.is_enabled && self.has_room(now))?;
+        self.ask_for_missing(now, op, may_ask)?;
+        let moved = self.check(op, is_open)?;
+        let bytes = if let WriteOp::Create { node, .. } = op { node.target.len() } else { 0 };
+        // A truncation writes what is left of the contents.
+        let cut = if let WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } = op { self.leases[inode].bytes() } else { 0 };
+        self.make_room(CHANGE_BYTES + bytes + cut);
+        let mut change = Applying { now, time: self.clock.next(now), prediction: Prediction::default() };
+        let created = self.apply(&mut change, op);
+        let mut op = op.clone();
+        if let WriteOp::Create { handle, .. } = &mut op {
+            *handle = None;
+        }
+        self.append(now, CHANGE_BYTES + bytes + cut, Deferred::new(op, change.time, created));
+        if moved.into_iter().flatten().any(|inode| self.policy.was_synced(now, inode)) {
+            change.prediction.barrier = self.stream.changed_in;
+        }
+        Ok(change.prediction)
+    }
+
+    fn append(&mut self, since: Duration, bytes: usize, change: Deferred) {
+        self.stream.changed_in = self.stream.open_number();
+        self.stream.open.count(since, bytes);
+        self.stream.open.batch.changes.push(change);
+    }
+
+    /// Asks for the leases that are missing, if they are worth it.
+    fn ask_for_missing(&mut self, now: Duration, op: &WriteOp, may_ask: bool) -> Checked<()> {
+        let (directories, names, inode, streak) = match op {
+            WriteOp::Create { parent, .. } => ([*parent; 2], [None; 2], None, 1),
+            WriteOp::Link { inode, parent, .. } => ([*parent; 2], [None; 2], Some(*inode), 1),
+            WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => {
+                ([*parent; 2], [Some((*parent, name)), None], None, 1)
+            }
+            WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
+                ([*parent, *new_parent], [Some((*parent, name)), Some((*new_parent, new_name))], None, 1)
+            }
+            WriteOp::Setattr { inode, change } if change.size.is_none() || self.has_lease(*inode) => {
+                ([COLD_ENTRIES; 2], [None; 2], Some(*inode), SETATTR_STREAK)
+            }
+            _ => return Err(Verdict::Synchronous),
+        };
+        let mut missing: Vec<_> = directories.into_iter().filter(|id| *id != COLD_ENTRIES && !self.has_lease(*id)).collect();
+        missing.dedup();
+        if !missing.is_empty() {
+            let wanted = missing.iter().filter(|id| may_ask && self.policy.wants(now, **id, DIRECTORY_STREAK));
+            require(wanted.count() == missing.len())?;
+            return Err(Verdict::Asked(self.ask(&missing.iter().map(|id| (*id, 0)).collect::<Vec<_>>())));
+        }
+        missing.extend(inode);
+        for (parent, name) in names.into_iter().flatten() {
+            missing.extend(self.entry(parent, name)?);
+        }
+        missing.retain(|id| !self.has_lease(*id));
+        if !missing.is_empty() {
+            require(may_ask && self.policy.wants(now, COLD_ENTRIES, streak))?;
+            let siblings = self.policy.miss();
+            return Err(Verdict::Asked(self.ask(&missing.iter().map(|id| (*id, siblings)).collect::<Vec<_>>())));
+        }
+        Ok(())
+    }
+
+    /// A lease under which changes may be deferred now.
+    fn usable(&self, inode: InodeId) -> Checked<&Lease> {
+        let lease = self.served(inode).filter(|lease| lease.state == State::Held && lease.attr.nlink > 0);
+        let lease = lease.ok_or(Verdict::Synchronous)?;
+        if self.is_changing(lease) { Err(Verdict::Changing) } else { Ok(lease) }
+    }
+
+    fn entry(&self, parent: InodeId, name: &EntryName) -> Checked<Option<InodeId>> {
+        let directory = self.usable(parent)?;
+        // The leader reserves it in the cluster's root.
+        require(is_directory(directory) && name.as_bytes() != b".zabfs")?;
+        directory.entry(name).ok_or_else(|| Verdict::Unknown((parent, name.clone())))
+    }
+
+    /// An entry whose name may be taken away.
+    fn movable(&self, parent: InodeId, name: &EntryName) -> Checked<&Lease> {
+        let lease = self.usable(self.entry(parent, name)?.ok_or(Verdict::Synchronous)?)?;
+        require(lease.covers_names).map(|()| lease)
+    }
+
+    /// Whether the change would succeed. Returns the files whose names it changes.
+    fn check(&self, op: &WriteOp, is_open: impl Fn(InodeId) -> bool) -> Checked<[Option<InodeId>; 2]> {
+        // Only the leader pins open files, and extended attributes could make the transaction too large.
+        let removable = |lease: &Lease| {
+            let is_free = !is_open(lease.attr.inode) && lease.buffered_since.is_none();
+            require(lease.lacks_xattrs && if is_directory(lease) { lease.attr.size == 0 } else { is_free })
+        };
+        let file = |lease: &Lease| (!is_directory(lease)).then_some(lease.attr.inode);
+        match op {
+            WriteOp::Create { parent, name, node, .. } => {
+                require(self.entry(*parent, name)?.is_none() && !self.numbers.is_empty())?;
+                require(node.target.is_empty() != (node.kind == FileKind::Symlink))?;
+                require(self.leases[parent].attr.nlink < u32::MAX).map(|()| [None; 2])
+            }
+            WriteOp::Link { inode, parent, name } => {
+                let lease = self.usable(*inode)?;
+                require(self.entry(*parent, name)?.is_none() && !is_directory(lease) && lease.attr.nlink < LINKS_MAX)?;
+                Ok([Some(*inode), None])
+            }
+            WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => {
+                let lease = self.movable(*parent, name)?;
+                require(is_directory(lease) == matches!(op, WriteOp::Rmdir { .. }))?;
+                removable(lease).map(|()| [file(lease), None])
+            }
+            WriteOp::Rename { parent, name, new_parent, new_name, mode } => {
+                let source = self.movable(*parent, name)?;
+                // Two mounts with disjoint leases could move directories into a cycle.
+                require(*mode != RenameMode::Exchange && (!is_directory(source) || parent == new_parent))?;
+                if self.entry(*new_parent, new_name)?.is_none() {
+                    return Ok([file(source), None]);
+                }
+                let target = self.movable(*new_parent, new_name)?;
+                require(*mode == RenameMode::Replace && target.attr.inode != source.attr.inode)?;
+                require(is_directory(source) == is_directory(target))?;
+                removable(target).map(|()| [file(source), file(target)])
+            }
+            WriteOp::Setattr { inode, change } => {
+                let lease = self.usable(*inode)?;
+                let may_resize = |size| lease.inline.is_some() && size <= FILE_SIZE_MAX;
+                require(lease.lacks_xattrs && change.size.is_none_or(may_resize) && attr_rules::has_legal_times(change))?;
+                Ok([None; 2])
+            }
+            _ => Err(Verdict::Synchronous),
+        }
+    }
+
+    /// Returns the inode that it creates.
+    fn apply(&mut self, change: &mut Applying, op: &WriteOp) -> Option<InodeId> {
+        match op {
+            WriteOp::Create { parent, name, node, .. } => return Some(self.create(change, (*parent, name), node)),
+            WriteOp::Link { inode, parent, name } => {
+                self.touch(change, *inode, false, |lease| lease.attr.nlink += 1);
+                self.add_name(change, (*parent, name), *inode);
+                change.prediction.attr = Some(self.leases[inode].attr);
+            }
+            WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => self.unlink(change, (*parent, name)),
+            WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
+                if self.leases[new_parent].entry(new_name) != Some(None) {
+                    self.unlink(change, (*new_parent, new_name));
+                }
+                let inode = self.remove_name(change, (*parent, name));
+                self.add_name(change, (*new_parent, new_name), inode);
+            }
+            WriteOp::Setattr { inode, change: set } => self.set(change, *inode, set),
+            _ => unreachable!("it was checked"),
+        }
+        None
+    }
+
+    /// Changes a copy, and its ctime.
+    fn touch(&mut self, change: &mut Applying, inode: InodeId, names_change: bool, edit: impl FnOnce(&mut Lease)) {
+        let batch = self.stream.open_number();
+        let was_unused = self.edit(inode, |lease| {
+            let was_unused = lease.changed_in == 0;
+            (lease.changed_in, lease.last_batch, lease.used_at, lease.attr.ctime) = (batch, batch, change.now, change.time);
+            edit(lease);
+            was_unused
+        });
+        if was_unused.expect("only leased inodes are changed") {
+            self.policy.hit();
+        }
+        self.stream.open.touched.insert(inode);
+        change.prediction.inodes.push((inode, Self::hidden_parts(names_change)));
+    }
+
+    fn create(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName), node: &NewNode) -> InodeId {
+        let numbers = self.numbers.front_mut().expect("it was checked");
+        let inode = InodeId(numbers.next().expect("no empty range is kept"));
+        self.numbers.retain(|range| !range.is_empty());
+        self.top_up_numbers();
+        let directory = &self.leases[&parent];
+        let attr = attr_rules::created(&directory.attr, node, inode, change.time);
+        let mut grant = Grant::new(attr, parent, directory.inline_limit);
+        (grant.covers_names, grant.lacks_xattrs) = (true, true);
+        grant.inline = (node.kind == FileKind::File).then(Default::default);
+        grant.entries = (node.kind == FileKind::Directory).then(Vec::new);
+        let changed_in = self.stream.open_number();
+        self.insert(Lease { changed_in, ..Lease::new(change.now, self.newest_update, grant) });
+        self.touch(change, inode, true, |_| {});
+        self.add_name(change, (parent, name), inode);
+        change.prediction.attr = Some(attr);
+        inode
+    }
+
+    fn add_name(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName), inode: InodeId) {
+        let (time, lease) = (change.time, self.leases.get_mut(&inode).expect("it was checked"));
+        lease.names.retain(|_| lease.attr.kind != FileKind::Directory);
+        lease.names.push((parent, name.clone()));
+        let (links, covers_names) = (u32::from(is_directory(lease)), lease.covers_names);
+        self.touch(change, parent, false, |directory| {
+            directory.set_entry(name, Some(inode));
+            directory.attr = Attr { size: directory.attr.size + 1, nlink: directory.attr.nlink + links, mtime: time, ..directory.attr };
+        });
+        change.prediction.names.push(((parent, name.clone()), covers_names.then_some(inode)));
+    }
+
+    fn remove_name(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName)) -> InodeId {
+        let (time, inode) = (change.time, self.leases[&parent].entry(name).flatten().expect("it was checked"));
+        let links = u32::from(is_directory(&self.leases[&inode]));
+        self.touch(change, inode, true, |lease| lease.names.retain(|known| (known.0, &known.1) != (parent, name)));
+        self.touch(change, parent, false, |directory| {
+            directory.set_entry(name, None);
+            let size = directory.attr.size.saturating_sub(1);
+            directory.attr = Attr { size, nlink: directory.attr.nlink - links, mtime: time, ..directory.attr };
+        });
+        change.prediction.names.push(((parent, name.clone()), None));
+        inode
+    }
+
+    fn unlink(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName)) {
+        let inode = self.remove_name(change, (parent, name));
+        let lease = self.leases.get_mut(&inode).expect("it was checked");
+        lease.attr.nlink = if is_directory(lease) { 0 } else { lease.attr.nlink - 1 };
+        if lease.attr.nlink == 0 {
+            // For the log, should the change be lost.
+            lease.names.push((parent, name.clone()));
+            self.append_return(inode);
+            change.prediction.removed = Some(inode);
+        }
+    }
+
+    fn set(&mut self, change: &mut Applying, inode: InodeId, set: &SetAttr) {
+        let time = change.time;
+        self.touch(change, inode, false, |lease| {
+            if let (Some(size), Some(bytes)) = (set.size, &mut lease.inline) {
+                bytes.truncate(usize::try_from(size).unwrap_or(usize::MAX));
+                lease.attr = Attr { size, blocks: (bytes.len() as u64).div_ceil(512), mtime: time, ..lease.attr };
+            }
+            if set.kill_privileges {
+                attr_rules::kill_privileges(&mut lease.attr);
+            }
+            attr_rules::set(&mut lease.attr, set, time);
+        });
+        change.prediction.attr = Some(self.leases[&inode].attr);
+    }
+
+    /// Whether a write to a file may be buffered now; if so, the size that the file has without its buffer.
+    pub(crate) fn may_buffer(&mut self, now: Duration, inode: InodeId, may_ask: bool) -> Checked<u64> {
+        require(self.is_enabled && self.has_room(now))?;
+        let Some(lease) = self.leases.get_mut(&inode) else {
+            require(may_ask && self.policy.wants(now, inode, FILE_STREAK))?;
+            return Err(Verdict::Asked(self.ask(&[(inode, 0)])));
+        };
+        // A write has to remove privileges before it returns.
+        let is_plain = lease.lacks_xattrs && lease.attr.mode & (libc::S_ISUID | libc::S_ISGID) == 0;
+        require(lease.state == State::Held && !lease.is_stale && is_plain)?;
+        lease.used_at = now;
+        Ok(lease.attr.size)
+    }
+
+    /// Whether a file's buffered writes can enter the stream now, because it stays inline.
+    pub(crate) fn takes_inline(&self, inode: InodeId, extents: &Extents) -> bool {
+        self.served(inode).is_some_and(|lease| {
+            lease.inline.is_some() && extents.end() <= lease.inline_limit.into() && !self.is_changing(lease)
+        })
+    }
+
+    /// Moves them there, as one write. They are acknowledged already, so no limit applies.
+    pub(crate) fn write_inline(&mut self, now: Duration, inode: InodeId, extents: Extents) -> Prediction {
+        let end = extents.end() as usize;
+        let lease = &self.leases[&inode];
+        let since = lease.buffered_since.unwrap_or(now);
+        let bytes = CHANGE_BYTES + end.max(lease.bytes());
+        self.make_room(bytes);
+        let mut change = Applying { now, time: self.clock.next(now), prediction: Prediction::default() };
+        let (time, mut start, mut data) = (change.time, end, Vec::new());
+        self.touch(&mut change, inode, false, |lease| {
+            let contents = lease.inline.as_mut().expect("it takes them");
+            contents.resize(contents.len().max(end), 0);
+            for (offset, run) in extents.into_runs() {
+                start = start.min(offset as usize);
+                contents[offset as usize..][..run.len()].copy_from_slice(&run);
+            }
+            data = contents[start..end].to_vec();
+            let (size, blocks) = (lease.attr.size.max(end as u64), (contents.len() as u64).div_ceil(512));
+            lease.attr = Attr { size, blocks, mtime: time, ..lease.attr };
+        });
+        let op = WriteOp::WriteInline { inode, offset: Some(start as u64), data, kill_privileges: false };
+        self.append(since, bytes, Deferred::new(op, time, None));
+        change.prediction
+    }
+
+    /// A program has synced a file.
+    pub(crate) fn note_sync(&mut self, now: Duration, inode: InodeId) {
+        self.policy.note_sync(now, inode);
+    }
+}

@@ -1,0 +1,96 @@
+//! What a change of this session may affect, as far as it can tell beforehand.
+
+use super::Name;
+use protocol::meta::WriteOp;
+use protocol::{EntryName, InodeId};
+
+/// The deferred work that has to be committed before a change is sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// It is a batch of that work.
+    None,
+    /// The changes of its inode.
+    Inode,
+    /// All changes, so that a crash leaves a prefix.
+    Stream,
+    /// Buffered writes too: another session may rely on them once a lock is free.
+    #[default]
+    Everything,
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Targets {
+    pub(super) inodes: Vec<InodeId>,
+    pub(super) names: Vec<Name>,
+    order: Order,
+    sets_xattr: bool,
+}
+
+impl Targets {
+    /// Of a change of a file's bytes or write lease.
+    pub(crate) fn inode(inode: InodeId) -> Self {
+        Self { inodes: vec![inode], order: Order::Inode, ..Self::default() }
+    }
+
+    pub(crate) fn batch() -> Self {
+        Self { order: Order::None, ..Self::default() }
+    }
+
+    pub(crate) fn of(op: &WriteOp) -> Self {
+        let ordered = Self { order: Order::Stream, ..Self::default() };
+        let named = |names: &[(&InodeId, &EntryName)]| Self {
+            inodes: names.iter().map(|(parent, _)| **parent).collect(),
+            names: names.iter().map(|(parent, name)| (**parent, (*name).clone())).collect(),
+            ..ordered.clone()
+        };
+        match op {
+            WriteOp::Create { parent, name, .. }
+            | WriteOp::Unlink { parent, name }
+            | WriteOp::Rmdir { parent, name } => named(&[(parent, name)]),
+            WriteOp::Link { inode, parent, name } => {
+                Self { inodes: vec![*parent, *inode], ..named(&[(parent, name)]) }
+            }
+            WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
+                named(&[(parent, name), (new_parent, new_name)])
+            }
+            WriteOp::Setattr { inode, .. } | WriteOp::Removexattr { inode, .. } => Self { inodes: vec![*inode], ..ordered },
+            WriteOp::Setxattr { inode, .. } => Self { inodes: vec![*inode], sets_xattr: true, ..ordered },
+            WriteOp::WriteInline { inode, .. }
+            | WriteOp::Hold(inode)
+            | WriteOp::ReleaseHold { inode, .. }
+            | WriteOp::CommitWrite { inode, .. }
+            | WriteOp::CommitAppends { inode, .. }
+            | WriteOp::Defer(inode)
+            | WriteOp::Settle { inode, .. }
+            | WriteOp::Seal(inode) => Self::inode(*inode),
+            WriteOp::Tmpfile { .. }
+            | WriteOp::Lock { .. }
+            | WriteOp::CancelWait { .. }
+            | WriteOp::StopWaiting { .. }
+            | WriteOp::KeepLocks(_) => ordered,
+            WriteOp::Unlock { .. } | WriteOp::BreakLock { .. } | WriteOp::ReturnLocks { .. } => Self::default(),
+        }
+    }
+
+    /// The inode that the kernel's request is about.
+    pub(crate) fn subject(&self) -> Option<InodeId> {
+        self.inodes.first().copied()
+    }
+
+    pub(crate) fn inodes(&self) -> &[InodeId] {
+        &self.inodes
+    }
+
+    pub(crate) fn names(&self) -> &[Name] {
+        &self.names
+    }
+
+    pub(crate) fn order(&self) -> Order {
+        self.order
+    }
+
+    pub(crate) fn sets_xattr(&self) -> bool {
+        self.sets_xattr
+    }
+}

@@ -1,0 +1,350 @@
+//! The driver of [write-behind](crate::core::behind): deferring changes, sending batches, and the barriers before everything else.
+
+use super::{Attempt, MetaClient, MetaFailure};
+use crate::backoff::Backoff;
+use crate::core::behind::{Behind, Extents, Prediction, Step, Unsent, Usage, Verdict};
+use crate::core::cache::{Order, Targets};
+use crate::{os, simulation};
+use bytes::Bytes;
+use protocol::batch::{Batch, Batched};
+use protocol::call::{Call, Reply, Request};
+use protocol::meta::{MetaReply, ReadOp, WriteOp};
+use protocol::{Attr, InodeId};
+use std::cell::{Cell, Ref, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+/// A change asks for leases this often at most: for its directories, then for its entries.
+const ASKS_MAX: u32 = 2;
+/// After this many obstacles a change is sent synchronously.
+const TRIES_MAX: u32 = 8;
+/// Most paths that are logged of one loss.
+const PATHS_MAX: usize = 1000;
+/// How long the log waits for the leader to name a path.
+const PATH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The core, and the tasks that wait for it.
+#[derive(Default)]
+pub(super) struct Deferring {
+    core: RefCell<Behind>,
+    /// Rung when a batch or a synchronous change has ended.
+    progress: Notify,
+    /// Rung when the sender has something to do before `sleeps_until`.
+    wake: Notify,
+    sleeps_until: Cell<Duration>,
+}
+
+impl Deferring {
+    pub(super) fn get(&self) -> Ref<'_, Behind> {
+        self.core.borrow()
+    }
+
+    /// Tells the core something, and wakes the sender if it has something to do sooner.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Behind) -> T) -> T {
+        let mut core = self.core.borrow_mut();
+        let result = change(&mut core);
+        if core.is_due_before(self.sleeps_until.get()) {
+            self.sleeps_until.set(Duration::ZERO);
+            self.wake.notify_one();
+        }
+        result
+    }
+}
+
+/// A synchronous change that keeps its inodes from being changed in the stream until this is dropped.
+pub(super) struct Changing<'a>(&'a Deferring, &'a Targets);
+
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        self.0.change(|core| core.end_change(self.1));
+        self.0.progress.notify_waiters();
+    }
+}
+
+impl MetaClient {
+    /// From now on changes are deferred where leases allow.
+    pub(crate) fn enable_write_behind(self: &Rc<Self>) {
+        if !self.writes_behind() {
+            self.behind.change(Behind::enable);
+            spawn_local(self.clone().send_batches());
+        }
+    }
+
+    pub(crate) fn writes_behind(&self) -> bool {
+        self.behind.get().is_enabled()
+    }
+
+    pub(crate) fn behind_usage(&self) -> Option<Usage> {
+        self.writes_behind().then(|| self.behind.get().usage())
+    }
+
+    /// The copies of leased inodes, unless the session may have expired.
+    pub(super) fn copies(&self) -> Option<Ref<'_, Behind>> {
+        let is_valid = || self.session().is_some_and(|session| os::boottime() < session.valid_until);
+        Some(self.behind.get()).filter(|core| core.is_enabled() && is_valid())
+    }
+
+    /// Waits for a batch. Fails if the session is lost first.
+    pub(super) async fn commit_batch(&self, batch: u64) -> Result<(), MetaFailure> {
+        let generation = self.generation();
+        while !self.behind.get().is_committed(batch) {
+            let progress = self.behind.progress.notified();
+            self.behind.change(|core| core.hurry(batch));
+            progress.await;
+            if self.generation() != generation {
+                return Err(MetaFailure::SessionLost);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until every change that has returned is committed.
+    pub(crate) async fn commit_deferred(&self) -> Result<(), MetaFailure> {
+        let batch = self.behind.get().newest_batch();
+        self.commit_batch(batch).await
+    }
+
+    /// The barrier before a synchronous change.
+    pub(super) async fn before_change<'a>(&'a self, targets: &'a Targets) -> Result<Option<Changing<'a>>, MetaFailure> {
+        if !self.writes_behind() || targets.order() == Order::None {
+            return Ok(None);
+        }
+        if let (Order::Everything, Some(upstream)) = (targets.order(), self.upstream()) {
+            upstream.drain_writes().await;
+        }
+        let batch = self.behind.change(|core| {
+            core.begin_change(targets);
+            match targets.subject() {
+                Some(inode) if targets.order() == Order::Inode => core.last_batch(inode),
+                _ => core.newest_batch(),
+            }
+        });
+        let changing = Changing(&self.behind, targets);
+        self.commit_batch(batch).await?;
+        if !targets.names().is_empty() {
+            self.announce_handles(|inode| self.behind.get().has_lease(inode));
+        }
+        Ok(Some(changing))
+    }
+
+    /// Tells the leader of handles that were opened under write-behind leases.
+    fn announce_handles(&self, is_meant: impl Fn(InodeId) -> bool) {
+        for (handle, inode) in self.state.borrow().handles.iter().filter(|(_, inode)| is_meant(**inode)) {
+            self.cache.borrow_mut().announce(*inode, *handle);
+        }
+        self.send_releases();
+    }
+
+    /// Repeats `decide` while its obstacles can be removed. Nothing is awaited after it has succeeded.
+    async fn clear_way<T>(
+        &self,
+        generation: Option<u64>,
+        decide: impl Fn(&mut Behind, Duration, bool) -> Result<T, Verdict>,
+    ) -> Result<Option<T>, MetaFailure> {
+        let mut asks = 0;
+        for _ in 0..TRIES_MAX {
+            if self.copies().is_none() || generation.is_some_and(|generation| generation != self.generation()) {
+                break;
+            }
+            let progress = self.behind.progress.notified();
+            match self.behind.change(|core| decide(core, os::boottime(), asks < ASKS_MAX)) {
+                Ok(decided) => return Ok(Some(decided)),
+                Err(Verdict::Synchronous) => break,
+                Err(Verdict::Changing) => progress.await,
+                Err(Verdict::Asked(batch)) => {
+                    asks += 1;
+                    self.commit_batch(batch).await?;
+                }
+                // It notes the answer. An error is the change's to meet.
+                Err(Verdict::Unknown((parent, name))) => drop(self.lookup(parent, name).await),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Acknowledges a change without the leader, if leases allow. A creation's handle is open afterwards.
+    pub(crate) async fn defer(&self, generation: Option<u64>, op: &WriteOp) -> Result<Option<MetaReply>, MetaFailure> {
+        let is_open = |inode| self.state.borrow().handles.values().any(|open| *open == inode);
+        let deferring = self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));
+        let Some(prediction) = deferring.await? else { return Ok(None) };
+        self.follow_prediction(&prediction);
+        if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {
+            self.cover_handle(attr.inode, *handle);
+        }
+        self.commit_batch(prediction.barrier).await?;
+        Ok(Some(match (op, prediction.attr) {
+            (WriteOp::Setattr { .. }, Some(attr)) => MetaReply::Attr(attr),
+            (_, attr) => attr.map_or(MetaReply::Done, MetaReply::Entry),
+        }))
+    }
+
+    fn follow_prediction(&self, prediction: &Prediction) {
+        let lent = self.cache.borrow_mut().predict(os::boottime(), prediction);
+        self.drop_attributes(lent);
+    }
+
+    fn cover_handle(&self, inode: InodeId, handle: u64) {
+        self.cache.borrow_mut().cover_handle(inode, handle);
+        self.state.borrow_mut().handles.insert(handle, inode);
+    }
+
+    /// Opens a leased file without the leader. `false` if it is not.
+    pub(crate) fn open_leased(&self, inode: InodeId, handle: u64) -> bool {
+        let may_open = self.copies().is_some_and(|copies| copies.may_open(inode));
+        if may_open {
+            self.cover_handle(inode, handle);
+        }
+        may_open
+    }
+
+    /// The size of a leased inline file, and those of its bytes in this range that are stored.
+    pub(crate) fn read_leased(&self, inode: InodeId, offset: u64, length: u32) -> Option<(u64, Bytes)> {
+        let copies = self.copies()?;
+        let (size, bytes) = copies.inline(inode)?;
+        let rest = bytes.get(usize::try_from(offset).unwrap_or(usize::MAX)..).unwrap_or_default();
+        Some((size, Bytes::copy_from_slice(&rest[..rest.len().min(length as usize)])))
+    }
+
+    /// For how long the kernel may use these attributes, if a write-behind lease decides that.
+    pub(super) fn lend_leased_attr(&self, now: Duration, attr: &Attr) -> Option<Duration> {
+        let copies = self.copies()?;
+        if copies.is_buffered(attr.inode) {
+            return Some(Duration::ZERO);
+        }
+        let is_current = copies.attr(attr.inode)?.0 == *attr;
+        Some(if is_current { self.cache.borrow_mut().cover_attr(now, attr.inode) } else { Duration::ZERO })
+    }
+
+    /// The size of a file without its buffer, if a write may be buffered. That has to happen before the next `await`.
+    pub(crate) async fn may_buffer(&self, generation: u64, inode: InodeId) -> Result<Option<u64>, MetaFailure> {
+        self.clear_way(Some(generation), |core, now, may_ask| core.may_buffer(now, inode, may_ask)).await
+    }
+
+    /// The lease is kept, and the window counts, from the oldest write that is only in the file's buffer.
+    pub(crate) fn set_buffered(&self, inode: InodeId, since: Option<Duration>) {
+        self.behind.change(|core| core.set_buffered(inode, since));
+    }
+
+    /// Moves buffered writes into the stream if the file stays inline. Otherwise they are left.
+    pub(crate) fn defer_inline(&self, inode: InodeId, extents: &mut Extents) -> bool {
+        let takes = self.behind.get().takes_inline(inode, extents);
+        if takes {
+            let extents = std::mem::take(extents);
+            self.follow_prediction(&self.behind.change(|core| core.write_inline(os::boottime(), inode, extents)));
+        }
+        takes
+    }
+
+    pub(crate) fn note_sync(&self, inode: InodeId) {
+        if self.writes_behind() {
+            self.behind.change(|core| core.note_sync(os::boottime(), inode));
+        }
+    }
+
+    pub(super) fn return_write_behind(&self, inode: Option<InodeId>) {
+        let buffered = self.behind.change(|core| core.recall(os::boottime(), inode));
+        if let Some(upstream) = self.upstream() {
+            buffered.into_iter().for_each(|inode| upstream.clone().start_drain(inode));
+        }
+    }
+
+    async fn send_batches(self: Rc<Self>) {
+        while !self.closing.get() {
+            let now = os::boottime();
+            let step = self.behind.core.borrow_mut().poll(now);
+            match step {
+                Step::Send(batch) => self.send_batch(batch).await,
+                Step::Wait(until) => {
+                    self.behind.sleeps_until.set(until);
+                    let _ = timeout(until.saturating_sub(now), self.behind.wake.notified()).await;
+                }
+                Step::Rest => {
+                    self.behind.sleeps_until.set(Duration::MAX);
+                    self.behind.wake.notified().await;
+                }
+            }
+            self.behind.sleeps_until.set(Duration::ZERO);
+        }
+    }
+
+    /// Returns when the batch is committed or the session is lost.
+    async fn send_batch(self: &Rc<Self>, mut batch: Batch) {
+        let (generation, mut backoff, mut ticket) = (self.generation(), Backoff::short(), None);
+        if !batch.returns.is_empty() {
+            let returned: std::collections::BTreeSet<_> = batch.returns.iter().map(|(inode, _)| *inode).collect();
+            self.announce_handles(|inode| returned.contains(&inode));
+            let (cache, now) = (self.cache.borrow(), os::boottime());
+            batch.returns.iter_mut().for_each(|(inode, kept)| *kept = cache.parts_in_use(now, *inode));
+        }
+        loop {
+            let call = |sequence, low_water| Call::new(Request::Batch { sequence, low_water, batch: batch.clone() }, ticket);
+            let done = |reply| matches!(reply, Reply::Batched(_)).then_some(());
+            match self.attempt(Some(generation), Targets::batch(), call, done).await {
+                Ok(Attempt::Done(())) => return,
+                Ok(Attempt::Busy) => backoff.wait().await,
+                Ok(Attempt::Queued(wait)) => {
+                    ticket = Some(wait.ticket);
+                    wait.woken().await;
+                }
+                Err(_) if self.generation() != generation => return,
+                Err(failure) => {
+                    // Later changes build on these, so none may arrive.
+                    self.lose_session(&format!("the leader did not take deferred changes ({failure})"));
+                    while self.generation() == generation && !self.closing.get() {
+                        sleep(backoff.step()).await;
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The batch in flight has its answer.
+    pub(super) fn batch_committed(&self, batched: &Batched) {
+        self.note_fence(batched.stamp.fence);
+        let committed = self.behind.change(|core| core.committed(os::boottime(), self.attachments(), batched));
+        committed.settled.iter().for_each(|inode| self.cache.borrow_mut().settle(*inode, batched.stamp.number));
+        if committed.is_mispredicted {
+            assert!(simulation::machine().is_none(), "committed attributes differ from the predicted ones");
+            tracing::error!("committed attributes differ from those that programs have seen; please report this");
+        }
+        self.behind.progress.notify_waiters();
+    }
+
+    /// The session is lost: what was deferred is dropped, and reported.
+    pub(super) fn lose_deferred(&self) {
+        let unsent = self.behind.change(Behind::lose);
+        self.behind.progress.notify_waiters();
+        if let Some(upstream) = self.upstream().filter(|_| !unsent.is_empty()) {
+            upstream.lose_changes(unsent);
+        }
+    }
+
+    /// An inode's path for the log.
+    pub(crate) async fn describe(&self, inode: InodeId) -> String {
+        match timeout(PATH_TIMEOUT, self.read(ReadOp::Path(inode))).await {
+            Ok(Ok(MetaReply::Bytes(path))) => protocol::text::escape(&path).to_string(),
+            _ => format!("(inode {inode})"),
+        }
+    }
+
+    pub(crate) async fn log_unsent(self: Rc<Self>, unsent: Vec<Unsent>) {
+        let count = unsent.len();
+        tracing::error!("deferred changes of {count} files and directories may be lost with the session; fsync and .zabfs/sync say EIO");
+        let mut anchors = std::collections::BTreeMap::new();
+        for Unsent { anchor, names, .. } in unsent.into_iter().take(PATHS_MAX) {
+            let mut path = match anchors.get(&anchor) {
+                Some(path) => String::clone(path),
+                None => self.describe(anchor).await,
+            };
+            anchors.insert(anchor, path.clone());
+            for name in names {
+                path = format!("{}/{}", path.trim_end_matches('/'), protocol::text::escape(name.as_bytes()));
+            }
+            tracing::error!("changes of {path} may be lost");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Granting write-behind leases, and answering the batches that they allow.
+//!
+//! A grant recalls nothing: it is made only if no other session uses the inode.
+
+use crate::core::flow::{Flow, Next};
+use crate::core::{ClientId, Turn};
+use crate::state::key;
+use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::batch::{Granted, Outcome, holder};
+use crate::state::prep::lease::writers;
+use crate::state::prep::load;
+use crate::state::record::{Dentry, Inode};
+use crate::state::znode::{Tree, export};
+use protocol::batch::{Batch, Batched, GRANTS_MAX, Grant};
+use protocol::call::Reply;
+use protocol::lease::Parts;
+use protocol::map::{INLINE_LIMIT_DEFAULT, Pool};
+use protocol::{EntryName, FileKind, InodeId, SessionId};
+
+/// A directory with at most this many entries is granted with all of them.
+const LISTING_MAX: u64 = 1024;
+/// Bytes of listings and inline contents in one reply; further grants come without.
+const CONTENTS_BYTES_MAX: usize = 512 << 10;
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// The directory and name of an inode's first link.
+fn first_name(state: &dyn View, id: InodeId) -> Result<Option<(InodeId, EntryName)>> {
+    let prefix = key::prefix1(key::LINK, id.0);
+    Ok(state.scan(&prefix, &key::prefix_end(&prefix), 1)?.first().and_then(|(row, _)| key::parse_link(row)))
+}
+
+/// At most `count` entries that follow an inode's own. Beside a file, directories are left out.
+fn siblings(state: &dyn View, id: InodeId, count: usize) -> Result<Vec<InodeId>> {
+    let Some((parent, name)) = first_name(state, id)? else { return Ok(Vec::new()) };
+    let Some(own) = load::<Dentry>(state, &key::dentry(parent, &name))? else { return Ok(Vec::new()) };
+    let end = key::prefix_end(&key::prefix1(key::ORDER, parent.0));
+    let mut found = Vec::new();
+    for (_, name) in state.scan(&key::order(parent, own.cookie.saturating_add(1)), &end, count)? {
+        let Ok(name) = EntryName::new(name.to_vec()) else { continue };
+        let dentry = load::<Dentry>(state, &key::dentry(parent, &name))?;
+        let is_alike = |dentry: &Dentry| dentry.kind != FileKind::Directory || own.kind == FileKind::Directory;
+        found.extend(dentry.filter(is_alike).map(|dentry| dentry.inode));
+    }
+    Ok(found)
+}
+
+fn is_exported(state: &dyn View, inode: &Inode) -> Result<bool> {
+    let Some(export) = export(state)? else { return Ok(false) };
+    let id = inode.attr.inode;
+    let directory = if inode.is_directory() { Some(id) } else { first_name(state, id)?.map(|(parent, _)| parent) };
+    directory.map_or(Ok(true), |directory| Tree { state, top: export.directory }.contains(directory))
+}
+
+/// Adds a file's inline bytes or a small directory's entries. Returns their size.
+fn add_contents(state: &dyn View, inode: &Inode, grant: &mut Grant) -> Result<usize> {
+    let id = inode.attr.inode;
+    if inode.attr.kind == FileKind::File && !inode.chunked {
+        let bytes = state.get(&key::inline(id))?.unwrap_or_default();
+        grant.inline = Some(bytes).filter(|bytes| bytes.len() <= grant.inline_limit as usize);
+        return Ok(grant.inline.as_ref().map_or(0, |bytes| bytes.len()));
+    }
+    if !inode.is_directory() || inode.attr.size > LISTING_MAX {
+        return Ok(0);
+    }
+    let prefix = key::prefix1(key::DENTRY, id.0);
+    let rows = state.scan(&prefix, &key::prefix_end(&prefix), 2 * LISTING_MAX as usize)?;
+    let entry = |(row, value): &(key::Key, bytes::Bytes)| {
+        Some((EntryName::new(&row[prefix.len()..]).ok()?, postcard::from_bytes::<Dentry>(value).ok()?.inode))
+    };
+    // A damaged directory is not said to be complete.
+    grant.entries = rows.iter().map(entry).collect::<Option<_>>().filter(|_| rows.len() as u64 == inode.attr.size);
+    Ok(rows.iter().map(|(row, _)| row.len()).sum())
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    /// Those of the wanted leases that can be granted.
+    pub(crate) fn choose_grants(&self, session: SessionId, batch: &Batch) -> Result<Vec<Granted>> {
+        let leases = &self.core.leader.leases;
+        // Without a leader lease clocks are not trusted, and a mount could not tell that its session still lives.
+        let may_grant = self.quorum.lease_valid()
+            && !self.core.room.is_short()
+            && self.now.ms >= leases.write_behind_from
+            && leases.table.unknown(self.now.ms, Some(session)).is_none();
+        let (state, mut granted) = (self.core.machine.proposed(), Vec::<Granted>::new());
+        for (id, count) in batch.wanted.iter().take(if may_grant { GRANTS_MAX } else { 0 }) {
+            let Some(covers_names) = self.is_unused(&state, session, *id)? else { continue };
+            granted.push(Granted { inode: *id, covers_names, is_named: true });
+            let count = (*count as usize).min(GRANTS_MAX.saturating_sub(granted.len()));
+            for inode in if count > 0 { siblings(&state, *id, count)? } else { Vec::new() } {
+                if self.is_unused(&state, session, inode)? == Some(true) {
+                    granted.push(Granted { inode, covers_names: true, is_named: false });
+                }
+            }
+        }
+        granted.sort_by_key(|granted| (granted.inode, !granted.is_named));
+        granted.dedup_by_key(|granted| granted.inode);
+        Ok(granted)
+    }
+
+    /// `None` if the inode cannot be leased; otherwise whether its names can.
+    fn is_unused(&self, state: &dyn View, session: SessionId, id: InodeId) -> Result<Option<bool>> {
+        let (leases, now) = (&self.core.leader.leases, self.now.ms);
+        let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
+        let is_unused = inode.attr.nlink > 0
+            && leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
+            && leases.table.recalled(id, session) == Parts::NONE
+            && leases.queues.ahead(id, None).is_none()
+            && !leases.contention.is_used_in_turn(now, id)
+            && holder(state, id)?.is_none()
+            && writers(state, &inode)?.iter().all(|writer| *writer == session)
+            && !is_exported(state, &inode)?;
+        Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
+    }
+
+    /// A batch is about to be proposed. The read leases that it keeps count from now: nobody else could change those inodes.
+    pub(crate) fn keep_read_leases(&mut self, session: SessionId, batch: &Batch) -> Result<()> {
+        let state = self.core.machine.proposed();
+        for (id, parts) in batch.returns.iter().filter(|(_, parts)| *parts != Parts::NONE) {
+            if holder(&state, *id)? == Some(session) {
+                self.core.leader.leases.table.add(session, *id, *parts);
+            }
+        }
+        Ok(())
+    }
+
+    /// The batch is applied.
+    pub(crate) fn batched(&mut self, client: ClientId, outcome: Outcome) -> Flow {
+        let session = self.session(client)?;
+        let batched = self.describe_outcome(session, outcome);
+        Ok(Next::Answer(Reply::Batched(self.core.stored(batched)?)))
+    }
+
+    fn describe_outcome(&mut self, session: SessionId, outcome: Outcome) -> Result<Batched> {
+        let mut batched = Batched::default();
+        batched.stamp = self.grantee(session)?.stamp;
+        batched.now = self.core.machine.time(self.now.wall);
+        batched.must_stop = self.core.room.is_short();
+        (batched.digest, batched.numbers) = (outcome.digest, outcome.numbers);
+        let (state, mut bytes) = (self.core.machine.committed(), 0);
+        for Granted { inode: id, covers_names, is_named } in outcome.granted {
+            let Some(inode) = load::<Inode>(&state, &key::inode(id))? else {
+                batched.gone.push(id);
+                continue;
+            };
+            let pool = load::<Pool>(&state, &key::map_pool(inode.pool))?;
+            let limit = pool.map_or(INLINE_LIMIT_DEFAULT, |pool| pool.inline_limit);
+            let mut grant = Grant::new(inode.attr, inode.parent, limit);
+            let xattrs = key::prefix1(key::XATTR, id.0);
+            grant.lacks_xattrs = state.scan(&xattrs, &key::prefix_end(&xattrs), 1)?.is_empty();
+            (grant.covers_names, grant.name) = (covers_names, first_name(&state, id)?);
+            if is_named && bytes < CONTENTS_BYTES_MAX {
+                bytes += add_contents(&state, &inode, &mut grant)?;
+            }
+            batched.grants.push(grant);
+        }
+        Ok(batched)
+    }
+}

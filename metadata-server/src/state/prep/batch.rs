@@ -1,0 +1,165 @@
+//! Batches of deferred changes, and the rows of write-behind leases.
+//!
+//! | row | meaning |
+//! |---|---|
+//! | [`key::WRITE_BEHIND`] | the session that may have changed the inode without saying so; it outlives the inode until it is returned |
+//! | [`key::RESERVED`] | a session's inode numbers and its count of leases; every holder has one |
+
+use super::{Prep, Result, load};
+use crate::state::key;
+use crate::state::layers::{StoreError, View};
+use crate::state::record::encode;
+use protocol::batch::{self, Batch, Deferred};
+use protocol::meta::{MetaError, WriteOp};
+use protocol::{InodeId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// The value of [`key::RESERVED`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Reserved {
+    /// Unused inode numbers, in at most two ranges.
+    numbers: Vec<Range<u64>>,
+    pub(crate) leases: u32,
+}
+
+/// A lease that the leader has decided to grant.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Granted {
+    pub(crate) inode: InodeId,
+    pub(crate) covers_names: bool,
+    /// It was asked for, and comes with its contents.
+    pub(crate) is_named: bool,
+}
+
+/// The stored reply to a batch.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    pub(crate) digest: u32,
+    pub(crate) numbers: Option<Range<u64>>,
+    pub(crate) granted: Vec<Granted>,
+}
+
+fn refuse<T>(why: impl Into<String>) -> Result<T> {
+    Err(MetaError::Refused(why.into()).into())
+}
+
+/// The session with the write-behind lease on an inode.
+pub(crate) fn holder(state: &dyn View, id: InodeId) -> std::result::Result<Option<SessionId>, StoreError> {
+    load(state, &key::write_behind(id))
+}
+
+/// The sessions that have write-behind leases.
+pub(crate) fn holders(state: &dyn View) -> std::result::Result<Vec<SessionId>, StoreError> {
+    let mut holders = Vec::new();
+    for (row, _) in state.scan(&[key::RESERVED], &[key::RESERVED + 1], usize::MAX)? {
+        if load::<Reserved>(state, &row)?.is_some_and(|reserved| reserved.leases > 0) {
+            holders.extend(key::number_at(&row, 1).map(SessionId));
+        }
+    }
+    Ok(holders)
+}
+
+impl Prep<'_> {
+    pub(crate) fn execute_batch(
+        &mut self,
+        session: SessionId,
+        batch: &Batch,
+        mut granted: Vec<Granted>,
+    ) -> Result<Outcome> {
+        self.check_open(session)?;
+        if batch.changes.len() > batch::CHANGES_MAX || batch.returns.len() > batch::RETURNS_MAX {
+            let (changes, returns) = (batch::CHANGES_MAX, batch::RETURNS_MAX);
+            return refuse(format!("a batch has at most {changes} changes and {returns} returns"));
+        }
+        let stored = self.load::<Reserved>(&key::reserved(session))?;
+        let is_first = stored.is_none();
+        let (mut reserved, time) = (stored.unwrap_or_default(), self.time);
+        self.is_deferred = true;
+        for change in &batch.changes {
+            self.time = change.time;
+            self.execute_deferred(session, change, &mut reserved)?;
+        }
+        (self.is_deferred, self.time) = (false, time);
+        let changed: Result<Vec<_>> = self.changed_inodes().into_iter().map(|id| self.find_inode(id)).collect();
+        let digest = batch::digest(changed?.iter().flatten().map(|inode| &inode.attr));
+        for (id, _) in &batch.returns {
+            if holder(&self.draft, *id)? == Some(session) {
+                self.draft.delete(key::write_behind(*id));
+                reserved.leases -= 1;
+            }
+        }
+        let Some(room) = batch::SESSION_LEASES_MAX.checked_sub(reserved.leases as usize) else {
+            return refuse(format!("a session has at most {} write-behind leases", batch::SESSION_LEASES_MAX));
+        };
+        granted.truncate(room);
+        granted.iter().for_each(|granted| self.lease_to(session, granted.inode, &mut reserved));
+        let numbers = batch.reserve.then(|| self.reserve_numbers(&mut reserved)).transpose()?;
+        self.draft.put(key::reserved(session), encode(&reserved));
+        if is_first {
+            self.raise_format();
+        }
+        Ok(Outcome { digest, numbers, granted })
+    }
+
+    fn execute_deferred(&mut self, session: SessionId, change: &Deferred, reserved: &mut Reserved) -> Result<()> {
+        let (subject, other) = match &change.op {
+            WriteOp::Create { parent, handle: None, .. }
+            | WriteOp::Unlink { parent, .. }
+            | WriteOp::Rmdir { parent, .. } => (*parent, None),
+            WriteOp::Link { parent, inode: other, .. } | WriteOp::Rename { parent, new_parent: other, .. } => {
+                (*parent, Some(*other))
+            }
+            WriteOp::Setattr { inode, .. } | WriteOp::WriteInline { inode, .. } => (*inode, None),
+            _ => return refuse("a change of this kind cannot be deferred"),
+        };
+        for id in [subject].into_iter().chain(other) {
+            if holder(&self.draft, id)? != Some(session) {
+                return refuse(format!("the session has no write-behind lease on inode {id}"));
+            }
+        }
+        if change.time.nanoseconds >= 1_000_000_000 {
+            return refuse("a deferred change has an illegal time");
+        }
+        if let WriteOp::Create { .. } = change.op {
+            let number = change.created.unwrap_or_default();
+            let Some(range) = reserved.numbers.iter_mut().find(|range| range.contains(&number.0)) else {
+                return refuse(format!("the inode number {number} is not reserved for the session"));
+            };
+            range.start = number.0 + 1;
+            self.reserved_number = Some(number);
+            self.lease_to(session, number, reserved);
+        }
+        self.execute_mounted(session, &change.op).map(drop)
+    }
+
+    fn lease_to(&mut self, session: SessionId, id: InodeId, reserved: &mut Reserved) {
+        self.draft.put(key::write_behind(id), encode(&session));
+        reserved.leases += 1;
+    }
+
+    fn reserve_numbers(&mut self, reserved: &mut Reserved) -> Result<Range<u64>> {
+        let mut counters = self.counters()?;
+        let numbers = counters.next_inode..counters.next_inode + batch::NUMBERS;
+        counters.next_inode = numbers.end;
+        self.put_counters(&counters);
+        reserved.numbers.drain(..reserved.numbers.len().saturating_sub(1));
+        reserved.numbers.push(numbers.clone());
+        Ok(numbers)
+    }
+
+    /// The session ends. Its leases always fit into one transaction.
+    pub(super) fn end_write_behind(&mut self, session: SessionId) -> Result<()> {
+        let Some(reserved) = self.load::<Reserved>(&key::reserved(session))? else { return Ok(()) };
+        if reserved.leases > 0 {
+            let own = encode(&session);
+            for (row, holder) in self.draft.scan(&[key::WRITE_BEHIND], &[key::WRITE_BEHIND + 1], usize::MAX)? {
+                if holder == own {
+                    self.draft.delete(row);
+                }
+            }
+        }
+        self.draft.delete(key::reserved(session));
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Cluster settings: named values that the metadata servers replicate and administrators change.
+//!
+//! A new setting is one more row of [`SETTINGS`]. Values travel and are stored as text, in canonical form.
+
+use crate::text::escape;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The cache mode of mounts that do not choose one.
+pub const CACHE: &str = "cache";
+
+/// Every setting, by name.
+pub const SETTINGS: &[Setting] = &[Setting {
+    name: CACHE,
+    default: "strict",
+    accepted: "strict or full",
+    description: "cache mode of new mounts without '-o cache'",
+    parse: |text| one_of(&["strict", "full"], text),
+}];
+
+/// The definition of a setting.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Setting {
+    /// Lower case, with `_` between words.
+    pub name: &'static str,
+    /// Its value until one is set.
+    pub default: &'static str,
+    /// The values that it takes, for people.
+    pub accepted: &'static str,
+    /// What it controls.
+    pub description: &'static str,
+    /// The canonical form of an acceptable value.
+    parse: fn(&str) -> Option<String>,
+}
+
+/// A name or value that is not accepted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SettingError {
+    /// No setting has this name.
+    #[error("there is no setting '{}'; the settings are: {}", escape(.0), names())]
+    Unknown(String),
+    /// The setting does not take this value.
+    #[error("the setting '{name}' takes {accepted}, not '{}'", escape(given))]
+    #[non_exhaustive]
+    Value {
+        /// The setting.
+        name: &'static str,
+        /// What it takes.
+        accepted: &'static str,
+        /// The value.
+        given: String,
+    },
+}
+
+impl Setting {
+    /// Finds a setting. Case and surrounding whitespace do not matter, and `-` stands for `_`.
+    ///
+    /// # Errors
+    /// There is none of this name.
+    pub fn named(name: &str) -> Result<&'static Self, SettingError> {
+        let wanted = name.trim().replace('-', "_");
+        let found = SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(&wanted));
+        found.ok_or_else(|| SettingError::Unknown(name.to_owned()))
+    }
+
+    /// The form in which a value is stored and shown.
+    ///
+    /// # Errors
+    /// The setting does not take it.
+    pub fn canonical(&self, value: &str) -> Result<String, SettingError> {
+        (self.parse)(value.trim_start_matches('\u{feff}').trim()).ok_or_else(|| SettingError::Value {
+            name: self.name,
+            accepted: self.accepted,
+            given: value.to_owned(),
+        })
+    }
+}
+
+/// The values that administrators have set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Values(BTreeMap<String, String>);
+
+impl Values {
+    /// The value in effect.
+    pub fn get(&self, setting: &Setting) -> &str {
+        self.0.get(setting.name).map_or(setting.default, String::as_str)
+    }
+
+    /// Whether a value was set, even if it equals the default.
+    pub fn is_set(&self, setting: &Setting) -> bool {
+        self.0.contains_key(setting.name)
+    }
+}
+
+impl FromIterator<(&'static Setting, String)> for Values {
+    fn from_iter<I: IntoIterator<Item = (&'static Setting, String)>>(values: I) -> Self {
+        Self(values.into_iter().map(|(setting, value)| (setting.name.to_owned(), value)).collect())
+    }
+}
+
+fn one_of(words: &[&str], text: &str) -> Option<String> {
+    words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|word| (*word).to_owned())
+}
+
+fn names() -> String {
+    SETTINGS.iter().map(|setting| setting.name).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_is_sorted_and_canonical() {
+        assert!(SETTINGS.is_sorted_by(|a, b| a.name < b.name));
+        for setting in SETTINGS {
+            assert_eq!(Setting::named(setting.name).map(|found| found.name), Ok(setting.name));
+            assert_eq!(setting.canonical(setting.default).as_deref(), Ok(setting.default));
+        }
+    }
+
+    #[test]
+    fn names_and_values_work_as_typed() {
+        let cache = Setting::named(" Cache").expect("a setting");
+        assert_eq!(cache.canonical("\u{feff}FULL\r\n").as_deref(), Ok("full"));
+        let error = cache.canonical("fast\n").expect_err("no mode").to_string();
+        assert_eq!(error, r"the setting 'cache' takes strict or full, not 'fast\n'");
+        let error = Setting::named("cash").expect_err("no setting").to_string();
+        assert!(error.contains("'cash'") && error.contains("are: cache"), "{error}");
+    }
+}
