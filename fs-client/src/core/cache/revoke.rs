@@ -176,7 +176,8 @@ impl Cache {
     /// The session has attached, naming all its handles. Returns the leases to reassert: only those that the kernel
     /// relies on, because the leader holds changes back until it has them.
     pub(crate) fn attach(&mut self, now: Duration) -> (Vec<(InodeId, Parts)>, Stale) {
-        let stale = if now >= self.horizon { self.clear() } else { Stale::default() };
+        // The kernel's timeouts may outlast the horizon by a little. What is reasserted then is never confirmed.
+        let stale = if now >= self.horizon + CONSUMED_WITHIN { self.clear() } else { Stale::default() };
         let unused = self
             .entries
             .iter()
