@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const WORLD_MS: u64 = 60_000;
 
 fn live(seed: u64) -> Report {
-    match sim::run(seed, WORLD_MS, TraceMode::Off) {
+    match sim::run(seed, WORLD_MS, None, TraceMode::Off) {
         Ok(report) => report,
         Err(failure) => {
             panic!("{failure}\nagain: sim --seed {seed} --hours {}", WORLD_MS as f64 / 3_600_000.0)
@@ -52,11 +52,13 @@ fn worlds_keep_every_promise_and_recover() {
         mounts.cache_hits > mounts.calls / 4 && mounts.invalidations > 0,
         "kernels cache too little: {mounts:?}"
     );
+    assert!(mounts.batches >= 20 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
+    assert!(mounts.cached_reads > 0 && mounts.audits > 0 && mounts.lost > 0, "{mounts:?}");
 }
 
 fn live_with_contents(seed: u64) -> Report {
     // The length of `sim`'s default.
-    sim::run_with_contents(seed, 108_000, TraceMode::Off)
+    sim::run_with_contents(seed, 108_000, None, TraceMode::Off)
         .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --data --seed {seed}"))
 }
 
@@ -72,7 +74,7 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
 #[test]
 fn zookeeper_clients_keep_their_guarantees_and_recover() {
     let live = |seed| {
-        sim::run_with_zookeeper(seed, WORLD_MS, TraceMode::Off)
+        sim::run_with_zookeeper(seed, WORLD_MS, None, TraceMode::Off)
             .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --zookeeper --seed {seed}"))
     };
     let reports: Vec<Report> = (0..8).map(live).collect();

@@ -6,6 +6,7 @@
 //! sim --seeds 0..1000              many
 //! sim --seeds 0..1000 --data       with real data servers and their clients
 //! sim --seeds 0..1000 --zookeeper  with ZooKeeper clients
+//! sim --seeds 0..1000 --cache full with this cache mode on all mounts
 //! sim --seed 42 --trace            every line of what happens
 //! ```
 
@@ -13,8 +14,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use clap::Parser;
-use cluster_tests::sim::{self, Counts, Decided, MountCounts, TraceMode};
+use clap::{Parser, ValueEnum};
+use cluster_tests::sim::{self, Caching, Counts, Decided, MountCounts, TraceMode};
 
 /// Simulates whole metadata clusters from a seed: one seed is one world.
 #[derive(Debug, Parser)]
@@ -38,6 +39,9 @@ struct Cli {
     /// With an exported directory and ZooKeeper clients
     #[arg(long, conflicts_with = "data")]
     zookeeper: bool,
+    /// The cache modes of the mounts [default: chosen by the seed]
+    #[arg(long)]
+    cache: Option<Caching>,
     /// Go on with the next world after a failure
     #[arg(long)]
     keep_going: bool,
@@ -74,16 +78,18 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let (mut total, mut decided, mut simulated_ms, mut worlds) =
         (Counts::default(), Decided::default(), 0, 0);
     let mut is_good = true;
-    let (live, flag): (fn(_, _, _) -> _, _) = match (cli.data, cli.zookeeper) {
+    let (live, flag): (fn(_, _, _, _) -> _, _) = match (cli.data, cli.zookeeper) {
         (true, _) => (sim::run_with_contents, " --data"),
         (_, true) => (sim::run_with_zookeeper, " --zookeeper"),
         _ => (sim::run, ""),
     };
+    let cache = cli.cache.and_then(|cache| cache.to_possible_value());
+    let flag = cache.map_or(flag.to_owned(), |cache| format!("{flag} --cache {}", cache.get_name()));
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
         }
-        match live(seed, (cli.hours * 3_600_000.0) as u64, mode) {
+        match live(seed, (cli.hours * 3_600_000.0) as u64, cli.cache, mode) {
             Ok(report) => {
                 if is_one {
                     println!("seed {seed}: digest {:016x}", report.digest);
@@ -157,10 +163,15 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         decided.undecided,
         decided.calls
     );
-    let MountCounts { calls, cache_hits, invalidations, orphan_reads, unknown } = total.mounts;
+    let MountCounts { calls, cache_hits, invalidations, orphan_reads, unknown, .. } = total.mounts;
     println!(
         "mounts: {calls} system calls, {cache_hits} hits in kernel caches, {invalidations} invalidations, {orphan_reads} reads of \
          unlinked files, {unknown} changes without a result"
+    );
+    let MountCounts { batches, recalls, cached_reads, audits, lost, .. } = total.mounts;
+    println!(
+        "cache=full: {batches} deferred batches, {recalls} recalls of write-behind leases, {cached_reads} reads through the page \
+         cache, {audits} private trees checked after a lost session, {lost} changes lost in them"
     );
     if total.data_calls > 0 {
         println!(

@@ -9,7 +9,7 @@ use metadata_server::quorum::stream::DiskOperation;
 use metadata_server::state::key;
 use metadata_server::state::layers::Writes;
 use metadata_server::state::txn::Txn as StateTxn;
-use protocol::call::Reply;
+use protocol::call::{Notice, Reply};
 use protocol::{SessionId, channel_kind};
 use zab::{Output, PeerId, Role, SnapshotDescriptor, Zxid};
 
@@ -410,6 +410,9 @@ impl World {
             }
             Action::Notice { client, notice } => {
                 self.log(|| format!("{id} notifies over {client}: {notice:?}"));
+                if matches!(notice, Notice::ReturnWriteBehind(_)) {
+                    self.mounts.count_recall();
+                }
                 self.send_to_mount(client, Inbound::push(channel_kind::NOTICES, &notice));
             }
             _ => return Err(format!("{id} asks for an action that the simulation does not know")),

@@ -13,6 +13,7 @@ use zab::{Config, PeerId, Role};
 use super::actor::Actor;
 use super::contents::Losses;
 use super::linear::RegisterOp;
+use super::mounts::Caching;
 use super::network::Weather;
 use super::program::REGISTERS;
 use super::server::Server;
@@ -33,6 +34,7 @@ pub(crate) struct Shape {
     /// Of the plain protocol.
     pub(crate) clients: u32,
     pub(crate) mounts: usize,
+    pub(crate) caching: Caching,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -50,6 +52,12 @@ pub(crate) struct Shape {
     /// Data servers hold contents, and lose this.
     pub(crate) losses: Option<Losses>,
     pub(crate) zookeeper_clients: u32,
+}
+
+impl Shape {
+    pub(crate) fn with_caching(self, caching: Option<Caching>) -> Self {
+        Self { caching: caching.unwrap_or(self.caching), ..self }
+    }
 }
 
 /// The world that a seed stands for.
@@ -109,6 +117,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         is_changing: rng.chance(500),
         losses: None,
         zookeeper_clients: 0,
+        caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
     }
 }
 
@@ -150,6 +159,7 @@ impl World {
                 self.demand_whole_groups()?;
             }
             self.demand_liveness()?;
+            self.demand_prompt_commits()?;
             self.demand_bounded_waits()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
@@ -182,6 +192,9 @@ impl World {
             Some(leader) if self.rng.chance(400) => leader,
             _ => self.rng.pick(&ids),
         };
+        if self.shape.caching != Caching::Strict && self.rng.chance(60) {
+            return self.report_low_disk_space(victim);
+        }
         match self.rng.below(100) {
             0..8 => self.end_and_restart(victim, false),
             8..18 => self.end_and_restart(victim, true),
@@ -454,7 +467,21 @@ impl World {
         self.schedule_in(after, Happening::Repaired { server: id });
     }
 
+    /// The disk is below the server's reserve for a while. As the leader, it then grants no write-behind lease.
+    fn report_low_disk_space(&mut self, id: PeerId) -> Result<(), String> {
+        self.log(|| format!("{id}'s disk is nearly full"));
+        let after = self.rng.between(1, 15_000);
+        self.schedule_in(after, Happening::Repaired { server: id });
+        if self.server(id).is_paused {
+            return Ok(());
+        }
+        self.step(id, |running, _| running.core.handle_disk(0))
+    }
+
     pub(crate) fn repaired(&mut self, id: PeerId) {
+        if let Some(running) = &mut self.server(id).running {
+            running.core.handle_disk(u64::MAX);
+        }
         self.server(id).disk.set_full(false);
         self.server(id).disk.set_broken(false);
     }
@@ -666,6 +693,8 @@ impl World {
             (rows(key::MEASURE)?.is_empty(), "the end of a file is not asked for"),
             (rows(key::PIN)?.is_empty(), "an inode is pinned"),
             (rows(key::HOLD)?.is_empty(), "a file is held"),
+            (rows(key::WRITE_BEHIND)?.is_empty(), "a write-behind lease is left"),
+            (rows(key::RESERVED)?.len() <= self.mounts.len(), "an ended session has reserved inode numbers"),
             (rows(key::OWNED)?.is_empty(), "a session owns something"),
             (!has_nameless, "an inode without a name is there that nobody has open"),
         ];

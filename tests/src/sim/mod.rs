@@ -38,7 +38,7 @@ mod zookeeper;
 
 pub use self::zookeeper::ZooKeeperCounts;
 pub use coverage::Coverage;
-pub use mounts::MountCounts;
+pub use mounts::{Caching, MountCounts};
 pub use oracle::Decided;
 pub use trace::TraceMode;
 
@@ -166,28 +166,44 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Lives through the world of `seed` until `simulated_ms` have passed, at least one round of faults and healing.
+/// Lives through the world of `seed` until `simulated_ms` have passed, at least one round of faults and healing. Without
+/// `caching`, the seed chooses the cache modes of the mounts.
 ///
 /// # Errors
 /// Something that must not be, with the end of its trace.
-pub fn run(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape(seed), simulated_ms, mode)
+pub fn run(
+    seed: u64,
+    simulated_ms: u64,
+    caching: Option<Caching>,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape(seed).with_caching(caching), simulated_ms, mode)
 }
 
 /// As [`run`], with data servers that hold contents, and clients that read, write and sync them.
 ///
 /// # Errors
 /// Something that must not be, with the end of its trace.
-pub fn run_with_contents(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape_with_contents(seed), simulated_ms, mode)
+pub fn run_with_contents(
+    seed: u64,
+    simulated_ms: u64,
+    caching: Option<Caching>,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape_with_contents(seed).with_caching(caching), simulated_ms, mode)
 }
 
 /// As [`run`], with an exported directory and ZooKeeper clients.
 ///
 /// # Errors
 /// A violated invariant, with the end of its trace.
-pub fn run_with_zookeeper(seed: u64, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape_with_zookeeper(seed), simulated_ms, mode)
+pub fn run_with_zookeeper(
+    seed: u64,
+    simulated_ms: u64,
+    caching: Option<Caching>,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape_with_zookeeper(seed).with_caching(caching), simulated_ms, mode)
 }
 
 fn live(

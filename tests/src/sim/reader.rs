@@ -32,11 +32,13 @@ pub(crate) struct Reader {
     seen: u64,
     asked: Option<(u64, Asked)>,
     ask_at: u64,
+    /// A mount may have a write-behind lease on the root directory.
+    meets_leases: bool,
 }
 
 impl Reader {
-    pub(crate) fn new() -> Reader {
-        Reader { link: Link::new(2_500), seen: 0, asked: None, ask_at: 0 }
+    pub(crate) fn new(meets_leases: bool) -> Reader {
+        Reader { link: Link::new(2_500), seen: 0, asked: None, ask_at: 0, meets_leases }
     }
 
     pub(crate) fn wakes_at(&self) -> u64 {
@@ -123,6 +125,7 @@ impl Reader {
                 self.asked = None;
                 self.link.not_leader(leader.map(|(id, _)| id.0), stage);
             }
+            (Asked::Read { .. }, Err(MetaError::Busy)) if self.meets_leases => {}
             (_, Err(MetaError::Overloaded)) => {}
             (asked, other) => return Err(format!("{asked:?} was answered by {other:?}")),
         }

@@ -247,7 +247,7 @@ impl Server {
             voters,
             pool_size: if shape.losses.is_some() { 3 } else { 2 },
             down_out_ms: 30_000,
-            space_reserve: 0,
+            space_reserve: 1,
             tickets: TicketSecret([id.0 as u8; 32]),
         };
         Server {

@@ -21,7 +21,7 @@ use super::admin::address;
 use super::contents::{self, Parcel, Ways};
 use super::data_server::DataServer;
 use super::faults::Shape;
-use super::mounts::{self, Inbound, Mounts};
+use super::mounts::{self, Caching, Inbound, Mounts};
 use super::network::{Network, Packet, Stream};
 use super::oracle::Oracle;
 use super::reader::Reader;
@@ -232,7 +232,7 @@ impl World {
             }
         }
         if seed.is_multiple_of(3) {
-            actors.insert(READER, Actor::Reader(Box::new(Reader::new())));
+            actors.insert(READER, Actor::Reader(Box::new(Reader::new(shape.caching != Caching::Strict))));
         }
         let mut world = World {
             time: 0,

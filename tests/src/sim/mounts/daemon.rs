@@ -12,6 +12,7 @@ use std::time::Duration;
 use fs_client::fs::{FsConfig, ZabFs};
 use fs_client::fuse::Filesystem;
 use fs_client::meta::{MetaConfig, Session};
+use fs_client::mount_options::CacheOptions;
 use fs_client::simulation::{self, Machine};
 use protocol::InodeId;
 use tokio::runtime::{Builder, Runtime};
@@ -107,6 +108,7 @@ impl Daemon {
         network: Rc<dyn simulation::Network>,
         kernel: Rc<dyn simulation::Kernel>,
         meta: MetaConfig,
+        cache: &CacheOptions,
     ) -> Self {
         notice_panics();
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -115,7 +117,9 @@ impl Daemon {
         let config = FsConfig { root: InodeId::ROOT, read_only: false, host, mountpoint };
         let fs = simulation::run_on(clock.clone(), || {
             let _contexts = (runtime.enter(), tasks.enter());
-            simulation::start(network, kernel, meta, config)
+            let fs = simulation::start(network, kernel, meta, config);
+            fs.set_cache_options(cache);
+            fs
         });
         Self { monotonic: clock.monotonic(), clock, woken: Arc::new(Woken(true.into())), fs, tasks, runtime }
     }

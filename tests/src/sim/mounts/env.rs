@@ -1,9 +1,12 @@
 //! What all machines of a world share: time, randomness, the trace, and the record of what their processes saw.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use super::history::{History, Object};
 use super::invariant::Invariant;
+use super::journal::Journal;
 use super::workloads::{Phase, Tree};
 use crate::simulation::rng::Rng;
 
@@ -23,6 +26,16 @@ pub struct MountCounts {
     pub orphan_reads: u64,
     /// Changes whose outcome their caller never learned.
     pub unknown: u64,
+    /// Batches of deferred operations that were sent.
+    pub batches: u64,
+    /// Recalls of write-behind leases.
+    pub recalls: u64,
+    /// Calls of `read` that went through the page cache.
+    pub cached_reads: u64,
+    /// Private trees that were checked after a lost session.
+    pub audits: u64,
+    /// Acknowledged changes that were missing in them.
+    pub lost: u64,
 }
 
 impl MountCounts {
@@ -33,6 +46,11 @@ impl MountCounts {
         self.invalidations += other.invalidations;
         self.orphan_reads += other.orphan_reads;
         self.unknown += other.unknown;
+        self.batches += other.batches;
+        self.recalls += other.recalls;
+        self.cached_reads += other.cached_reads;
+        self.audits += other.audits;
+        self.lost += other.lost;
     }
 }
 
@@ -53,6 +71,8 @@ pub(super) struct Env {
     /// The files of this round.
     pub(super) tree: Cell<Option<Tree>>,
     pub(super) history: RefCell<History>,
+    /// Of each mount's private tree. There are none if all mounts are strict.
+    pub(super) journals: RefCell<BTreeMap<u32, Rc<RefCell<Journal>>>>,
     /// The objects of the changes that have returned in this step.
     pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,
@@ -75,6 +95,7 @@ impl Env {
             trusts_only_syncs: Cell::new(false),
             tree: Cell::new(None),
             history: RefCell::default(),
+            journals: RefCell::default(),
             changed: RefCell::default(),
             counts: RefCell::default(),
             failure: RefCell::default(),

@@ -1,12 +1,16 @@
 //! What the processes of all mounts did and saw, and the search for an order that explains it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
 
-use protocol::{SessionId, Timestamp};
+use protocol::SessionId;
 
 use super::env::STAMPS;
 use super::invariant::Invariant;
+use super::losses::{Cuts, Exposure, Losses};
 use super::models::{Op, State, Tag};
+use super::mtimes::Mtimes;
 use crate::sim::linear::{self, Call, Model, Verdict};
 
 /// Steps of one search for an order.
@@ -20,6 +24,8 @@ pub(super) enum Object {
     File(usize),
     /// Only its mtime is followed.
     Directory(usize),
+    /// The private tree of this mount, which has a [journal](super::journal) instead.
+    Private(u32),
 }
 
 /// One change or observation. Times are [stamps](super::env::Env::stamp).
@@ -33,18 +39,31 @@ pub(super) struct Record {
     pub(super) is_optional: bool,
     /// It may take effect until this session has ended.
     pub(super) session: Option<SessionId>,
+    /// The call on its machine's CLOCK_MONOTONIC.
+    pub(super) clock: Range<Duration>,
+    pub(super) exposure: Exposure,
+}
+
+impl Record {
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        other.invoked <= self.returned && self.invoked <= other.returned
+    }
 }
 
 struct Specification;
 
 impl Model for Specification {
-    type State = State;
+    type State = (State, Cuts);
     type Op = Record;
 
-    fn step(state: &State, record: &Record) -> Option<State> {
+    fn step((state, cuts): &Self::State, record: &Record) -> Option<Self::State> {
+        let mut cuts = cuts.clone();
+        if !cuts.counts(record)? {
+            return Some((state.clone(), cuts));
+        }
         let mut next = state.allows(&record.op).then(|| state.clone())?;
         next.apply(&record.op);
-        Some(next)
+        Some((next, cuts))
     }
 
     fn is_optional(record: &Record) -> bool {
@@ -57,17 +76,10 @@ impl Model for Specification {
 }
 
 #[derive(Default)]
-struct Mtimes {
-    /// The newest that anybody has seen.
-    newest: Timestamp,
-    /// When a change returned, and the newest mtime that was seen before it or an earlier one began; both rising.
-    outdated: Vec<(u64, Timestamp)>,
-}
-
-#[derive(Default)]
 pub(super) struct History {
     records: BTreeMap<Object, Vec<Record>>,
     mtimes: BTreeMap<Object, Mtimes>,
+    pub(super) losses: Losses,
     /// By inode.
     pub(super) tags: BTreeMap<u64, Tag>,
     /// Mounts and sessions of the processes that believe that they hold the lock.
@@ -81,53 +93,34 @@ impl History {
         self.records.entry(object).or_default().push(record);
     }
 
-    pub(super) fn newest_mtime(&mut self, object: Object) -> Timestamp {
-        self.mtimes.entry(object).or_default().newest
-    }
-
-    /// A change has returned that began when `seen` was the newest mtime.
-    pub(super) fn outdate_mtime(&mut self, object: Object, seen: Timestamp, now: u64) {
-        let outdated = &mut self.mtimes.entry(object).or_default().outdated;
-        if outdated.last().is_none_or(|(_, before)| *before < seen) {
-            outdated.push((now, seen));
-        }
-    }
-
-    /// [`Invariant::ChangesShowInMtime`]
-    pub(super) fn check_mtime(
-        &mut self,
-        object: Object,
-        mtime: Timestamp,
-        invoked: u64,
-    ) -> Result<(), String> {
-        let mtimes = self.mtimes.entry(object).or_default();
-        mtimes.newest = mtimes.newest.max(mtime);
-        match mtimes.outdated.iter().rfind(|(returned, _)| *returned < invoked) {
-            Some((returned, seen)) if mtime <= *seen => Err(format!(
-                "a change of {object:?} returned at {}, and a stat from {} shows {mtime:?}, although {seen:?} had been seen before \
-                 the change",
-                shown(*returned),
-                shown(invoked)
-            )),
-            _ => Ok(()),
-        }
+    pub(super) fn mtimes(&mut self, object: Object) -> &mut Mtimes {
+        self.mtimes.entry(object).or_default()
     }
 
     /// Judges the round and begins the next. Returns the verdict and length of each history.
     pub(super) fn judge(&mut self) -> Result<Vec<(Verdict, usize)>, String> {
-        let records = std::mem::take(&mut self.records);
-        *self = Self { ended: std::mem::take(&mut self.ended), ..Self::default() };
-        let judge = |(object, mut records): (Object, Vec<Record>)| {
+        let Self { records, mtimes, losses, ended, .. } = std::mem::take(self);
+        self.ended = ended;
+        let (mut verdicts, mut doubts) = (Vec::new(), BTreeMap::new());
+        for (object, mut records) in records {
             self.wait_for_fences(&mut records);
+            doubts.insert(object, losses.allow(object, &mut records));
             allow_documented_anomalies(&mut records);
             match search(&records) {
                 Verdict::Violated(index) => {
-                    Err(diagnose(&records).violated(&describe(object, &records, index)))
+                    return Err(diagnose(&records).violated(&describe(object, &records, index)));
                 }
-                verdict => Ok((verdict, records.len())),
+                verdict => verdicts.push((verdict, records.len())),
             }
-        };
-        records.into_iter().map(judge).collect()
+        }
+        for (object, mtimes) in mtimes {
+            let changed =
+                if let Object::Directory(index) = object { Object::Names(index / 2) } else { object };
+            mtimes.check(doubts.get(&changed).map_or(&[], Vec::as_slice)).map_err(|details| {
+                Invariant::ChangesShowInMtime.violated(&format!("{object:?}: {details}"))
+            })?;
+        }
+        Ok(verdicts)
     }
 
     fn wait_for_fences(&self, records: &mut [Record]) {
@@ -142,14 +135,22 @@ impl History {
 
 /// The limits that `docs/SEMANTICS.md` states.
 fn allow_documented_anomalies(records: &mut Vec<Record>) {
-    let changes: Vec<Record> = records.iter().filter(|record| !record.op.is_observation()).cloned().collect();
+    let is_change = |record: &&Record| !record.op.is_observation() && !matches!(record.op, Op::Cut(_));
+    let changes: Vec<Record> = records.iter().filter(is_change).cloned().collect();
     // Pages need to show only the changes that have returned.
     for page in records.iter_mut().filter(|record| matches!(record.op, Op::Page { .. })) {
         let unfinished = changes.iter().filter(|change| change.returned >= page.invoked);
         page.invoked = unfinished.map(|change| change.invoked).fold(page.invoked, u64::min);
     }
+    // A read through the page cache does not wait for a change that its own kernel is still making.
+    for read in
+        records.iter_mut().filter(|record| matches!(record.op, Op::CachedRead { .. } | Op::Length { .. }))
+    {
+        let unfinished = changes.iter().filter(|change| change.mount == read.mount && change.overlaps(read));
+        read.invoked = unfinished.map(|change| change.invoked).fold(read.invoked, u64::min);
+    }
     for write in &changes {
-        let overlaps = |other: &&Record| other.invoked <= write.returned && write.invoked <= other.returned;
+        let overlaps = |other: &&Record| write.overlaps(other);
         // An overwrite that races with a truncation is repeated, and one that fails may leave the part in one chunk.
         let truncations =
             changes.iter().filter(|other| matches!(other.op, Op::Truncate(_))).filter(overlaps).count();
@@ -172,7 +173,7 @@ fn search(records: &[Record]) -> Verdict {
     };
     linear::check::<Specification>(
         &records.iter().map(call).collect::<Vec<_>>(),
-        &State::default(),
+        &Default::default(),
         STEPS_MAX,
     )
 }
@@ -212,9 +213,9 @@ fn diagnose(records: &[Record]) -> Invariant {
 
 fn describe(object: Object, records: &[Record], index: usize) -> String {
     let line = |record: &Record| {
-        let Record { mount, op, invoked, returned, is_optional, .. } = record;
+        let Record { mount, op, invoked, returned, is_optional, exposure, .. } = record;
         format!(
-            "{}..{} mount {mount} {op:?}{}",
+            "{}..{} mount {mount} {op:?}{}{exposure}",
             shown(*invoked),
             shown(*returned),
             if *is_optional { " perhaps" } else { "" }
@@ -229,13 +230,14 @@ fn describe(object: Object, records: &[Record], index: usize) -> String {
 }
 
 /// A stamp in milliseconds.
-fn shown(stamp: u64) -> String {
+pub(super) fn shown(stamp: u64) -> String {
     format!("{}.{:04}", stamp / STAMPS, stamp % STAMPS)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sim::mounts::losses::Cause;
     use crate::sim::mounts::models::CHUNK_WORDS;
 
     fn record(op: Op, invoked_ms: u64, returned_ms: u64) -> Record {
@@ -246,6 +248,8 @@ mod tests {
             returned: returned_ms * STAMPS,
             is_optional: false,
             session: None,
+            clock: Duration::from_millis(invoked_ms)..Duration::from_millis(returned_ms),
+            exposure: Exposure::Safe,
         }
     }
 
@@ -278,6 +282,35 @@ mod tests {
         assert_eq!(violated(&[lost.clone(), read(0, &[], 10), read(0, &[9], 30)]), None);
         let late = violated(&[lost, read(0, &[], 25), read(0, &[9], 30)]);
         assert_eq!(late.as_deref(), Some("FencedSessionsChangeNothing"));
+    }
+
+    /// Mount 1 appends 1, 2 and 3 and loses its session at 5 s. Mount 0 makes `reads`.
+    fn explains_after_a_loss(synced_ms: Option<u64>, reads: &[(u64, &[u64])]) -> bool {
+        let (mut history, object) = (History::default(), Object::File(0));
+        for (value, at) in [(1, 100), (2, 2_000), (3, 2_500)] {
+            history.record(object, Record { mount: 1, ..record(Op::Append { words: 1, value }, at, at + 1) });
+        }
+        for (at, found) in reads {
+            history
+                .record(object, record(Op::Read { offset: 0, words: 8, found: found.to_vec() }, *at, at + 1));
+        }
+        synced_ms
+            .into_iter()
+            .for_each(|at| history.losses.note_sync(1, object, at * STAMPS..(at + 1) * STAMPS));
+        history.losses.note(1, Cause::Session, 5_000 * STAMPS);
+        history.judge().is_ok()
+    }
+
+    #[test]
+    fn a_lost_session_drops_only_a_recent_suffix_that_was_neither_synced_nor_seen() {
+        for found in [&[1][..], &[1, 2], &[1, 2, 3]] {
+            assert!(explains_after_a_loss(None, &[(9_000, found)]), "{found:?}");
+        }
+        assert!(!explains_after_a_loss(None, &[(9_000, &[])]), "older than the window");
+        assert!(!explains_after_a_loss(None, &[(9_000, &[1, 3])]), "not a prefix");
+        assert!(!explains_after_a_loss(Some(2_200), &[(9_000, &[1])]), "synced");
+        assert!(!explains_after_a_loss(None, &[(2_200, &[1, 2]), (9_000, &[1])]), "seen");
+        assert!(!explains_after_a_loss(None, &[(9_000, &[1]), (9_500, &[1, 2])]), "landed late");
     }
 
     #[test]

@@ -6,15 +6,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fs_client::meta::{MetaConfig, Session};
+use fs_client::mount_options::{CacheMode, CacheOptions};
 use protocol::meta::ClientInfo;
 
 use super::daemon::{Clock, Daemon};
 use super::env::Env;
 use super::kernel::{Caller, Kernel, Notifier};
 use super::link::Endpoint;
+use super::losses::Cause;
 use super::process::{Process, Status};
 use super::workloads::durability::{self, Owned};
-use super::workloads::{files, locks, names};
+use super::workloads::{files, locks, names, private};
 
 /// The daemon's timers fire at most so late: with requests in flight, and without.
 const TICK_MS: [u64; 2] = [10, 50];
@@ -51,14 +53,14 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(id: u32, env: &Rc<Env>, servers: &Rc<RefCell<Vec<SocketAddr>>>) -> Self {
+    pub(super) fn new(id: u32, is_full: bool, env: &Rc<Env>, servers: &Rc<RefCell<Vec<SocketAddr>>>) -> Self {
         Self {
             id,
             env: env.clone(),
             servers: servers.clone(),
             clock: Rc::new(Clock::new(env.clone(), 990 + env.below(21))),
             session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
-            status: Rc::default(),
+            status: Rc::new(Status::new(is_full)),
             owned: Rc::default(),
             mounted: None,
             frozen_until: 0,
@@ -69,7 +71,7 @@ impl Host {
 
     fn mount(&mut self) {
         let (mount, clock) = (self.id, self.clock.clone());
-        let kernel = Kernel::new(self.env.clone(), mount, clock.clone());
+        let kernel = Kernel::new(self.env.clone(), mount, self.status.is_full, clock.clone());
         let endpoint = Rc::new(Endpoint {
             mount,
             clock: clock.clone(),
@@ -82,7 +84,10 @@ impl Host {
             session_timeout: Duration::from_millis(self.session_timeout_ms),
             info: ClientInfo { host: format!("client{mount}"), pid: 1, mountpoint: "/mnt".to_owned() },
         };
-        let daemon = Daemon::start(clock, endpoint.clone(), Rc::new(Notifier(kernel.clone())), config);
+        let mut cache = CacheOptions::default();
+        cache.mode = Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict });
+        let daemon =
+            Daemon::start(clock, endpoint.clone(), Rc::new(Notifier(kernel.clone())), config, &cache);
         self.mounted = Some(Mounted { kernel, daemon, endpoint });
         for _ in 0..2 {
             self.spawn(names::run);
@@ -91,6 +96,12 @@ impl Host {
         self.spawn(names::keep_open);
         self.spawn(files::map);
         self.spawn(locks::run);
+        if self.status.is_full {
+            self.spawn(files::read);
+        }
+        if let Some(journal) = self.env.journals.borrow().get(&mount) {
+            self.spawn(|process| private::run(process, journal.clone()));
+        }
         if self.env.has_contents {
             self.spawn(|process| durability::run(process, self.owned.clone()));
         }
@@ -124,10 +135,13 @@ impl Host {
             kernel.queue.take().into_iter().for_each(|message| daemon.receive(message));
             daemon.run();
             let session = daemon.session().map(|session| session.id);
-            self.status
-                .lost
-                .borrow_mut()
-                .extend(self.status.session.replace(session).filter(|old| Some(*old) != session));
+            if let Some(lost) = self.status.session.replace(session).filter(|old| Some(*old) != session) {
+                self.status.lost.borrow_mut().push(lost);
+                self.status.note_loss(&self.env, self.id, Cause::Session);
+            }
+            if self.status.has_unread_refusal.take() {
+                self.status.note_loss(&self.env, self.id, Cause::NoSpace);
+            }
             kernel.executor.run(time);
             has_work = daemon.is_woken() || !kernel.queue.borrow().is_empty();
         }
@@ -183,6 +197,9 @@ impl Host {
     /// The daemon and the processes end, and a new mount starts at `until`.
     pub(super) fn kill(&mut self, until: u64) {
         self.status.lost.borrow_mut().extend(self.status.session.take());
+        self.status.kills.set(self.status.kills.get() + 1);
+        self.status.note_loss(&self.env, self.id, Cause::Session);
+        self.status.has_dropped_work.set(false);
         self.mounted = None;
         self.status.writers.take();
         self.env.history.borrow_mut().lock_holders.retain(|_, (mount, _)| *mount != self.id);

@@ -16,6 +16,19 @@ pub(super) enum Invariant {
     OpenFilesSurvive,
     /// Synced data survives any power loss, and truncated data never returns.
     SyncedDataSurvives,
+    /// After a lost session, a mount's private tree is the result of a prefix of its changes. So a renamed file has the bytes
+    /// that were written before the rename.
+    CrashesLeaveAPrefix,
+    /// That prefix includes everything that was synced, and on a strict mount everything that returned.
+    SyncedChangesSurvive,
+    /// Another mount sees the changes that have returned, and nothing that is lost later.
+    SeenChangesSurvive,
+    /// Lost changes were acknowledged within one second. A healthy cluster commits a change within that time.
+    LossesAreBounded,
+    /// A mount that loses changes and keeps running reports `EIO`.
+    LossesAreReported,
+    /// `stat` shows the same before and after a commit, on every mount.
+    CommitsKeepAttributes,
     /// No two living sessions hold one exclusive lock.
     LocksExclude,
     /// A mount sends a chunk write only between the grant of a write lease and its return.
@@ -30,7 +43,7 @@ pub(super) enum Invariant {
     AbsentNamesAreNotCached,
     /// INVAL_ENTRY, which detaches nested mounts, is sent only for names that are being removed.
     OnlyRemovedNamesAreInvalidated,
-    /// Writable descriptors bypass the page cache.
+    /// Writable descriptors, and all descriptors of a strict mount, bypass the page cache.
     WritersAreDirect,
     /// In a healthy cluster no call starves, and a dead reader delays a writer by 4 s at most.
     WaitsAreBounded,

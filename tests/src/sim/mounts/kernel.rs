@@ -48,14 +48,15 @@ pub(super) struct Stat {
     pub(super) inode: u64,
     pub(super) size: u64,
     pub(super) mtime: Timestamp,
+    pub(super) ctime: Timestamp,
     pub(super) mode: u32,
     pub(super) nlink: u32,
     pub(super) gid: u32,
 }
 
 impl From<Attr> for Stat {
-    fn from(Attr { inode, size, mtime, mode, nlink, gid, .. }: Attr) -> Self {
-        Self { inode: inode.0, size, mtime, mode, nlink, gid }
+    fn from(Attr { inode, size, mtime, ctime, mode, nlink, gid, .. }: Attr) -> Self {
+        Self { inode: inode.0, size, mtime, ctime, mode, nlink, gid }
     }
 }
 
@@ -136,6 +137,8 @@ pub(super) struct Dentry {
 pub(super) struct Kernel {
     pub(super) env: Rc<Env>,
     pub(super) mount: u32,
+    /// The mount has `cache=full`.
+    pub(super) is_full: bool,
     pub(super) clock: Rc<Clock>,
     pub(super) executor: Executor,
     pub(super) queue: Queue,
@@ -150,12 +153,13 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    pub(super) fn new(env: Rc<Env>, mount: u32, clock: Rc<Clock>) -> Rc<Self> {
+    pub(super) fn new(env: Rc<Env>, mount: u32, is_full: bool, clock: Rc<Clock>) -> Rc<Self> {
         let queue = Queue::default();
         let root = Inode::new(ROOT_NODE, &queue);
         Rc::new(Self {
             env,
             mount,
+            is_full,
             clock,
             executor: Executor::default(),
             queue,
@@ -407,6 +411,8 @@ fn opcode_of(operation: &Operation) -> u32 {
         Operation::MkDir { .. } => opcode::MKDIR,
         Operation::Link { .. } => opcode::LINK,
         Operation::Unlink { .. } => opcode::UNLINK,
+        Operation::RmDir { .. } => opcode::RMDIR,
+        Operation::FsyncDir { .. } => opcode::FSYNCDIR,
         Operation::Rename { .. } => opcode::RENAME,
         Operation::Fsync { .. } => opcode::FSYNC,
         Operation::Flush { .. } => opcode::FLUSH,

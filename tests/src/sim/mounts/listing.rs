@@ -43,6 +43,7 @@ fn found(entry: &[u8]) -> Found {
         inode: u64_at(entry, 40),
         size: u64_at(entry, 48),
         mtime: Timestamp { seconds: u64_at(entry, 72) as i64, nanoseconds: u32_at(entry, 92) },
+        ctime: Timestamp { seconds: u64_at(entry, 80) as i64, nanoseconds: u32_at(entry, 96) },
         mode: u32_at(entry, 100) & 0o7777,
         nlink: u32_at(entry, 104),
         gid: u32_at(entry, 112),

@@ -7,8 +7,10 @@
 //! | `kernel`, `syscalls`, `listing` | the kernel's caches and notifications; system calls; decoding of listings |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `invariant` | what must hold |
-//! | `history`, `models`, `waits` | the checks that look at more than one call |
+//! | `history`, `models`, `mtimes`, `waits` | the checks that look at more than one call |
+//! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
+mod commits;
 mod daemon;
 mod env;
 mod executor;
@@ -16,10 +18,13 @@ mod grants;
 mod history;
 mod host;
 mod invariant;
+mod journal;
 mod kernel;
 mod link;
 mod listing;
+mod losses;
 mod models;
+mod mtimes;
 mod process;
 mod routing;
 mod syscalls;
@@ -51,9 +56,22 @@ const MOUNTS: Range<u32> = 700..710;
 /// How often the phase may change, and connections to dead data servers break.
 const PATROL_MS: u64 = 500;
 
+/// The cache modes of the mounts in a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Caching {
+    /// All mounts have `cache=strict`
+    Strict,
+    /// All mounts have `cache=full`
+    Full,
+    /// The modes alternate
+    Mixed,
+}
+
 pub(crate) enum Event {
     Wake(u32),
     Patrol,
+    /// A fault of this mount, which has just sent deferred changes.
+    Strike(u32),
     Handshake(Handshake),
     Inbound {
         link: u64,
@@ -84,7 +102,15 @@ impl Mounts {
     pub(crate) fn new(seed: u64, shape: &Shape, is_traced: bool) -> Self {
         let env = Rc::new(Env::new(seed, shape.mount_think_ms, shape.losses.is_some(), is_traced));
         let servers = Rc::default();
-        let hosts = MOUNTS.take(shape.mounts).map(|id| (id, Host::new(id, &env, &servers))).collect();
+        let is_full = |id: u32| match shape.caching {
+            Caching::Mixed => u64::from(id) % 2 == seed % 2,
+            caching => caching == Caching::Full,
+        };
+        let hosts: BTreeMap<u32, Host> =
+            MOUNTS.take(shape.mounts).map(|id| (id, Host::new(id, is_full(id), &env, &servers))).collect();
+        if shape.caching != Caching::Strict {
+            env.journals.borrow_mut().extend(hosts.keys().map(|id| (*id, Rc::default())));
+        }
         Self { env, hosts, routes: Routes::default(), servers, phase: Phase::Quiet, forced_phase: None }
     }
 
@@ -116,6 +142,10 @@ impl Mounts {
     /// The files that processes had to themselves, and whether they were removed.
     pub(crate) fn private_files(&self) -> Vec<(InodeId, bool)> {
         self.hosts.values().flat_map(|host| host.owned.inodes.borrow().clone()).collect()
+    }
+
+    pub(crate) fn count_recall(&self) {
+        self.env.counts.borrow_mut().recalls += 1;
     }
 
     pub(crate) fn session_ended(&self, session: SessionId, time: u64) {
@@ -152,6 +182,10 @@ impl World {
             }
             Event::Patrol => {
                 self.patrol();
+                Ok(())
+            }
+            Event::Strike(id) => {
+                self.strike(id);
                 Ok(())
             }
             Event::Handshake(handshake) => self.complete_handshake(handshake),
@@ -244,6 +278,22 @@ impl World {
             }
         };
         self.log(|| format!("mount {id} {what} until {until}"));
+    }
+
+    /// Random faults rarely meet deferred work, so some batches bring their own: a kill, or a lost session.
+    fn strike(&mut self, id: u32) {
+        if !self.is_chaos || !self.host(id).runs() {
+            return;
+        }
+        self.counts.faults += 1;
+        if self.rng.chance(500) {
+            self.log(|| format!("mount {id} is killed while it defers"));
+            self.kill_mount(id, self.time + 100);
+        } else {
+            self.log(|| format!("mount {id} is cut off while it defers"));
+            let until = self.time + self.host(id).session_timeout_ms + 1_000;
+            self.cut_off_mount(id, until);
+        }
     }
 
     fn links_of(&self, mount: u32) -> Vec<u64> {

@@ -57,15 +57,40 @@ pub(super) enum Op {
         offset: u64,
         found: Vec<u64>,
     },
+    /// What a `read` through the page cache found in one page. Zeros follow the end of the file.
+    CachedRead {
+        offset: u64,
+        found: Vec<u64>,
+    },
+    /// How many words such a read returned.
+    Length {
+        offset: u64,
+        words: u64,
+        found: u64,
+    },
+    /// The point from which a [loss](super::losses) drops its mount's changes.
+    Cut(usize),
 }
 
 impl Op {
     pub(super) fn is_observation(&self) -> bool {
-        use Op::{Exists, LinkCount, Page, Read, Resolved, Stat, Xattr};
+        use Op::{CachedRead, Exists, Length, LinkCount, Page, Read, Resolved, Stat, Xattr};
         matches!(
             self,
-            Resolved(..) | Exists(_) | LinkCount(..) | Stat { .. } | Xattr(_) | Read { .. } | Page { .. }
+            Resolved(..)
+                | Exists(_)
+                | LinkCount(..)
+                | Stat { .. }
+                | Xattr(_)
+                | Read { .. }
+                | Page { .. }
+                | CachedRead { .. }
+                | Length { .. }
         )
+    }
+
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self, Op::Write { .. } | Op::Append { .. })
     }
 
     /// The offsets and lengths of a write in each chunk, and its value.
@@ -108,7 +133,8 @@ impl State {
             Op::Read { offset, words, found } => {
                 found.len() as u64 == self.size.saturating_sub(*offset).min(*words) && holds(*offset, found)
             }
-            Op::Page { offset, found } => holds(*offset, found),
+            Op::Page { offset, found } | Op::CachedRead { offset, found } => holds(*offset, found),
+            Op::Length { offset, words, found } => *found == self.size.saturating_sub(*offset).min(*words),
             _ => true,
         }
     }

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use protocol::lease::HORIZON_MS;
 use protocol::{Errno, SessionId, Timestamp};
@@ -11,6 +12,7 @@ use super::env::{Env, STAMPS};
 use super::history::{Object, Record};
 use super::invariant::Invariant;
 use super::kernel::{Caller, Kernel};
+use super::losses::{Cause, Exposure};
 use super::models::Op;
 use super::workloads::{Phase, Tree};
 
@@ -36,6 +38,17 @@ impl Gap {
 /// What the checks know about a mount. It outlives the mount's restarts.
 #[derive(Default)]
 pub(super) struct Status {
+    /// It has `cache=full`.
+    pub(super) is_full: bool,
+    pub(super) kills: Cell<usize>,
+    /// A data server has answered that it is full, and the daemon has not run since.
+    pub(super) has_unread_refusal: Cell<bool>,
+    /// How often the daemon of a full mount has read such answers.
+    pub(super) refusals: Cell<usize>,
+    /// The daemon that is running now may have dropped deferred work.
+    pub(super) has_dropped_work: Cell<bool>,
+    /// By path: the [setbacks](Self::setbacks) before the last `fsync` that has returned.
+    reported: RefCell<BTreeMap<String, usize>>,
     pub(super) session: Cell<Option<SessionId>>,
     /// The sessions that it has lost, or left behind when it was killed.
     pub(super) lost: RefCell<Vec<SessionId>>,
@@ -57,6 +70,42 @@ pub(super) struct Status {
 }
 
 impl Status {
+    pub(super) fn new(is_full: bool) -> Self {
+        Self { is_full, ..Self::default() }
+    }
+
+    /// The mount may have dropped deferred work just now.
+    pub(super) fn note_loss(&self, env: &Env, mount: u32, cause: Cause) {
+        if self.is_full {
+            env.log(|| format!("mount {mount} may have dropped deferred work: {cause:?}"));
+            self.has_dropped_work.set(true);
+            self.refusals.set(self.refusals.get() + usize::from(cause == Cause::NoSpace));
+            env.history.borrow_mut().losses.note(mount, cause, env.stamp());
+        }
+    }
+
+    /// Until its end, a lost session's requests may still take effect.
+    pub(super) fn has_lingering_session(&self, env: &Env) -> bool {
+        self.lost.borrow().iter().any(|session| !env.history.borrow().ended.contains_key(session))
+    }
+
+    /// How often a full mount may have dropped deferred work.
+    pub(super) fn setbacks(&self) -> usize {
+        if self.is_full { self.losses() + self.refusals.get() } else { 0 }
+    }
+
+    /// An `fsync` of `path` has returned that began after so many `setbacks`. Returns whether `result` is the report of one
+    /// since the previous `fsync`, which a descriptor that was opened later gets too.
+    pub(super) fn note_fsync(&self, path: &str, setbacks: usize, result: Result<(), Errno>) -> bool {
+        let before = self.reported.borrow_mut().insert(path.to_owned(), setbacks);
+        result == Err(Errno::EIO) && self.setbacks() > before.unwrap_or(0)
+    }
+
+    /// Whether `result` may be the refusal to rename or link a file that has lost changes.
+    pub(super) fn refuses_name(&self, result: Result<(), Errno>) -> bool {
+        result == Err(Errno::EIO) && self.has_dropped_work.get()
+    }
+
     pub(super) fn losses(&self) -> usize {
         self.lost.borrow().len()
     }
@@ -195,7 +244,11 @@ impl Process {
     /// Checks that an error has a reason: a session that was lost since there were `losses`, or a full data server.
     pub(super) fn check_error(&self, what: &str, errno: Errno, losses: usize) {
         let has_reason = match errno {
+            // When data servers have lost writes, every descriptor with buffered writes that were not synced is told.
+            Errno::EIO if self.status.is_full && self.env.trusts_only_syncs.get() => true,
             Errno::EIO | Errno::ESTALE => self.status.losses() > losses,
+            // The creation of a directory was lost.
+            Errno::ENOENT => self.status.is_full && self.status.losses() > losses,
             Errno::ENOSPC => self.env.has_contents,
             _ => false,
         };
@@ -213,6 +266,7 @@ impl Process {
             names_since: status.names_since(env),
             attributes_since: status.attributes_since(env),
             invoked: env.stamp(),
+            began: self.kernel.clock.monotonic(),
             losses: status.losses(),
             attempt: RefCell::new(None),
             mtimes: RefCell::default(),
@@ -226,12 +280,14 @@ pub(super) struct Syscall<'a> {
     object: Object,
     name: &'static str,
     pub(super) invoked: u64,
+    /// The same on CLOCK_MONOTONIC.
+    began: Duration,
     pub(super) names_since: u64,
     pub(super) attributes_since: u64,
     pub(super) losses: usize,
     attempt: RefCell<Option<Op>>,
-    /// The mtimes that its change has to outdate.
-    mtimes: RefCell<Vec<(Object, Timestamp)>>,
+    /// The objects whose mtime its change has to raise.
+    mtimes: RefCell<Vec<Object>>,
 }
 
 impl Syscall<'_> {
@@ -247,7 +303,17 @@ impl Syscall<'_> {
                 if is_optional { " perhaps" } else { "" }
             )
         });
-        let record = Record { mount: kernel.mount, op, invoked, returned: env.stamp(), is_optional, session };
+        let (clock, exposure) = (self.began..kernel.clock.monotonic(), Exposure::Safe);
+        let record = Record {
+            mount: kernel.mount,
+            op,
+            invoked,
+            returned: env.stamp(),
+            is_optional,
+            session,
+            clock,
+            exposure,
+        };
         env.history.borrow_mut().record(self.object, record);
     }
 
@@ -260,7 +326,7 @@ impl Syscall<'_> {
     }
 
     pub(super) fn will_change_mtime(&self, object: Object) {
-        self.mtimes.borrow_mut().push((object, self.process.env.history.borrow_mut().newest_mtime(object)));
+        self.mtimes.borrow_mut().push(object);
     }
 
     /// The change was not made.
@@ -274,13 +340,19 @@ impl Syscall<'_> {
     }
 
     pub(super) fn saw_mtime(&self, object: Object, mtime: Timestamp, since: u64) {
-        let checked = self.process.env.history.borrow_mut().check_mtime(object, mtime, since);
-        checked.unwrap_or_else(|details| self.process.fail(Invariant::ChangesShowInMtime, &details));
+        let Process { env, kernel, .. } = self.process;
+        env.history.borrow_mut().mtimes(object).saw(kernel.mount, since..env.stamp(), mtime);
+    }
+
+    /// It was an `fsync` that has succeeded.
+    pub(super) fn synced(&self) {
+        let Process { env, kernel, .. } = self.process;
+        env.history.borrow_mut().losses.note_sync(kernel.mount, self.object, self.invoked..env.stamp());
     }
 
     /// Ends the call; returns whether it succeeded.
     pub(super) fn finish(self, result: Result<(), Errno>) -> bool {
-        let Process { env, status, .. } = self.process;
+        let Process { env, kernel, status, .. } = self.process;
         env.counts.borrow_mut().calls += 1;
         let took = env.time.get().saturating_sub(self.invoked / STAMPS);
         if took > status.longest.borrow().0 {
@@ -297,8 +369,8 @@ impl Syscall<'_> {
         if let Some(op) = self.attempt.take() {
             self.record(op, self.invoked, false);
             env.changed.borrow_mut().push(self.object);
-            for (object, seen) in self.mtimes.take() {
-                env.history.borrow_mut().outdate_mtime(object, seen, env.stamp());
+            for object in self.mtimes.take() {
+                env.history.borrow_mut().mtimes(object).changed(kernel.mount, self.invoked..env.stamp());
             }
         }
         true

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use protocol::data::{DataRequest, DataResponse};
+use protocol::call;
+use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::frame::decode_header;
 use protocol::lease::HORIZON_MS;
 use protocol::{PgId, channel_kind};
@@ -159,6 +160,14 @@ impl World {
         let asked = asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
         if let Asked::Call(call) = &asked {
             link.endpoint.grants.borrow_mut().called(call);
+            let is_batch =
+                matches!(&call.request, call::Request::Batch { batch, .. } if !batch.changes.is_empty());
+            self.mounts.env.counts.borrow_mut().batches += u64::from(is_batch);
+            if is_batch && self.is_chaos && self.rng.chance(40) {
+                let longest = self.rng.pick(&[0, 10, 200]);
+                let after = self.rng.between(0, longest);
+                self.schedule_in(after, Happening::Mount(Event::Strike(link.endpoint.mount)));
+            }
         }
         let stream = if request.overtakes { Stream::UrgentRequests } else { Stream::Requests };
         if let Some(at) = self.arrival(connection, stream) {
@@ -194,6 +203,11 @@ impl World {
                     && let Ok(response) = decode_header(&header)
                 {
                     link.endpoint.grants.borrow_mut().answered(&response);
+                }
+                if link.peer != Peer::Metadata
+                    && matches!(decode_header::<DataResponse>(&header), Ok(Err(DataError::Full)))
+                {
+                    self.host(mount).status.has_unread_refusal.set(true);
                 }
                 if let Some(sent) = link.answer(call, header, payload).filter(|_| renews_leases) {
                     self.host(mount).extend_horizon(sent + Duration::from_millis(HORIZON_MS));

@@ -14,11 +14,19 @@ use super::invariant::Invariant;
 use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Stat};
 use super::listing::{self, Listed};
 
-/// A name in a directory of the root.
+/// A name in a directory, whose path from the root has its components separated by slashes.
 #[derive(Clone, Debug)]
 pub(super) struct Path {
     pub(super) directory: String,
     pub(super) name: String,
+}
+
+impl Path {
+    /// Splits off the last component.
+    pub(super) fn new(path: &str) -> Self {
+        let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Self { directory: directory.to_owned(), name: name.to_owned() }
+    }
 }
 
 /// A dentry's inode, and which of their timeouts have not ended.
@@ -33,6 +41,8 @@ pub(super) struct File {
     dentry: Rc<Dentry>,
     handle: u64,
     flags: i32,
+    /// FOPEN_DIRECT_IO: `read` bypasses the page cache.
+    pub(super) is_direct: bool,
     has_flock: Cell<bool>,
 }
 
@@ -150,10 +160,13 @@ impl Kernel {
     }
 
     /// Each step checks permissions, for which it needs attributes.
-    async fn directory(&self, caller: Caller, name: &str, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+    async fn directory(&self, caller: Caller, path: &str, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+        let mut directory = Rc::new(Dentry { inode: self.root.clone(), expires: Cell::default() });
         self.attributes(caller, &self.root, None).await?;
-        let directory = self.lookup(caller, &self.root, name, distrust).await?;
-        self.attributes(caller, &directory.inode, None).await?;
+        for name in path.split_terminator('/') {
+            directory = self.lookup(caller, &directory.inode, name, distrust).await?;
+            self.attributes(caller, &directory.inode, None).await?;
+        }
         Ok(directory)
     }
 
@@ -259,10 +272,12 @@ impl Kernel {
 
     // ---- names ----------------------------------------------------------------------------------------------------
 
-    pub(super) async fn mkdir(&self, caller: Caller, name: &str) -> Result<(), Errno> {
-        let _lock = self.root.lock.write().await;
-        let operation = Operation::MkDir { name: name.into(), mode: 0o755, umask: 0 };
-        self.add_name(caller, &self.root, name, operation).await
+    pub(super) async fn mkdir(&self, caller: Caller, path: &str) -> Result<(), Errno> {
+        let Path { directory, name } = Path::new(path);
+        let parent = &self.directory(caller, &directory, false).await?.inode;
+        let _lock = parent.lock.write().await;
+        let operation = Operation::MkDir { name: name.clone().into(), mode: 0o755, umask: 0 };
+        self.add_name(caller, parent, &name, operation).await
     }
 
     /// `create_new_entry`, under the directory's lock.
@@ -320,15 +335,27 @@ impl Kernel {
     }
 
     pub(super) async fn unlink(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
-        retrying(async |distrust| self.try_unlink(caller, path, distrust).await).await
+        let operation = Operation::Unlink { name: path.name.clone().into() };
+        retrying(async |distrust| self.try_remove(caller, path, &operation, distrust).await).await
     }
 
-    async fn try_unlink(&self, caller: Caller, path: &Path, distrust: bool) -> Result<(), Errno> {
+    pub(super) async fn rmdir(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
+        let operation = Operation::RmDir { name: path.name.clone().into() };
+        retrying(async |distrust| self.try_remove(caller, path, &operation, distrust).await).await
+    }
+
+    async fn try_remove(
+        &self,
+        caller: Caller,
+        path: &Path,
+        operation: &Operation,
+        distrust: bool,
+    ) -> Result<(), Errno> {
         let parent = &self.directory(caller, &path.directory, distrust).await?.inode;
         let _lock = parent.lock.write().await;
         let dentry = self.lookup_locked(caller, parent, &path.name, distrust).await?;
         let _victim = dentry.inode.lock.write().await;
-        self.request(caller, parent.node, Operation::Unlink { name: path.name.clone().into() }).await?;
+        self.request(caller, parent.node, operation.clone()).await?;
         parent.children.borrow_mut().remove(&path.name);
         parent.expire();
         self.unlinked(&dentry);
@@ -409,6 +436,29 @@ impl Kernel {
         result
     }
 
+    /// Opens a directory, calls `fsync` on it and closes it.
+    pub(super) async fn fsync_directory(&self, caller: Caller, path: &str) -> Result<(), Errno> {
+        let directory = &self.directory(caller, path, false).await?.inode;
+        let Reply::Opened(Opened { handle, .. }) =
+            self.request(caller, directory.node, Operation::OpenDir { flags: 0 }).await?
+        else {
+            return Err(EPROTO);
+        };
+        let _lock = directory.lock.write().await;
+        let synced =
+            self.request(caller, directory.node, Operation::FsyncDir { handle, data_only: false }).await;
+        self.send(caller, directory.node, Operation::ReleaseDir { handle, flags: 0 });
+        synced.map(drop)
+    }
+
+    /// Reads `.zabfs/sync`.
+    pub(super) async fn sync(&self, caller: Caller) -> Result<(), Errno> {
+        let file = self.open(caller, &Path::new(".zabfs/sync"), libc::O_RDONLY).await?;
+        let read = self.pread(caller, &file, 0, PAGE).await;
+        self.close(caller, file).await;
+        read.map(drop)
+    }
+
     /// `fuse_direntplus_link`
     fn link_listed(&self, parent: &Inode, name: &str, found: &Found, version: u64) {
         let known = parent.children.borrow().get(name).cloned();
@@ -443,16 +493,23 @@ impl Kernel {
     }
 
     fn opened(&self, dentry: Rc<Dentry>, opened: Opened, flags: i32) -> File {
-        if flags & libc::O_ACCMODE != libc::O_RDONLY && opened.flags & fopen::DIRECT_IO == 0 {
+        let is_direct = opened.flags & fopen::DIRECT_IO != 0;
+        if !is_direct && (flags & libc::O_ACCMODE != libc::O_RDONLY || !self.is_full) {
             self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
         }
-        File { dentry, handle: opened.handle, flags, has_flock: Cell::new(false) }
+        File { dentry, handle: opened.handle, flags, is_direct, has_flock: Cell::new(false) }
     }
 
-    /// Nobody waits for the RELEASE, but the inode stays until it is answered.
+    /// As a program that ignores the result.
     pub(super) async fn close(&self, caller: Caller, file: File) {
+        let _ = self.checked_close(caller, file).await;
+    }
+
+    /// Returns the result of the FLUSH. Nobody waits for the RELEASE, but the inode stays until it is answered.
+    pub(super) async fn checked_close(&self, caller: Caller, file: File) -> Result<(), Errno> {
         let (node, handle) = (file.dentry.inode.node, file.handle);
-        let _ = self.request(caller, node, Operation::Flush { handle, lock_owner: caller.pid.into() }).await;
+        let flushed =
+            self.request(caller, node, Operation::Flush { handle, lock_owner: caller.pid.into() }).await;
         let (flags, flock_unlock) = (file.flags as u32, file.has_flock.get());
         let released = self.send(
             caller,
@@ -463,6 +520,7 @@ impl Kernel {
             let _ = released.await;
             drop(file);
         });
+        flushed.map(drop)
     }
 
     async fn request_bytes(
@@ -486,7 +544,22 @@ impl Kernel {
         offset: u64,
         size: u64,
     ) -> Result<Vec<u8>, Errno> {
-        self.request_bytes(caller, file, offset, size, true).await
+        if file.is_direct {
+            return self.request_bytes(caller, file, offset, size, true).await;
+        }
+        // `fuse_cache_read_iter` with AUTO_INVAL_DATA. It uses the inode's size, also if it has ignored the reply.
+        let inode = &file.dentry.inode;
+        self.attributes(caller, inode, Some(file.handle)).await?;
+        self.env.counts.borrow_mut().cached_reads += 1;
+        let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
+        loop {
+            let at = offset + bytes.len() as u64;
+            if at >= end() {
+                return Ok(bytes);
+            }
+            let page = self.page(caller, file, at / PAGE).await?;
+            bytes.extend(page[(at % PAGE) as usize..].iter().take(end().saturating_sub(at) as usize));
+        }
     }
 
     /// A page through the page cache, as a mapping or `sendfile` reads it.

@@ -37,7 +37,7 @@ enum Reader {
 impl World {
     pub(crate) fn demand_bounded_waits(&mut self) -> Result<(), String> {
         let leaders = self.counts.leaders;
-        let slack = ROUND_TRIPS * (2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms);
+        let slack = self.slack_ms();
         let waits = [self.contend()?, self.write_beside_a_reader()?];
         match waits.into_iter().find(|(took, bound, _)| *took > bound + slack) {
             // An election is a fault too.
@@ -45,6 +45,10 @@ impl World {
                 .violated(&format!("{what} took {took} ms; the bound is {bound} + {slack} ms"))),
             _ => Ok(()),
         }
+    }
+
+    pub(super) fn slack_ms(&self) -> u64 {
+        ROUND_TRIPS * (2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms)
     }
 
     /// Returns the longest call's duration, its bound, and what it was.
@@ -91,7 +95,7 @@ impl World {
     }
 
     /// Runs a program to its end; returns how long it took.
-    fn run_program(
+    pub(super) fn run_program(
         &mut self,
         mount: u32,
         program: impl AsyncFnOnce(&Process) -> Result<(), Errno> + 'static,

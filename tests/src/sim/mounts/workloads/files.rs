@@ -24,11 +24,11 @@ struct Shared<'a> {
     losses: usize,
 }
 
-fn filled(words: u64, value: u64) -> Bytes {
+pub(super) fn filled(words: u64, value: u64) -> Bytes {
     value.to_le_bytes().repeat(words as usize).into()
 }
 
-fn words_of(bytes: &[u8]) -> Vec<u64> {
+pub(super) fn words_of(bytes: &[u8]) -> Vec<u64> {
     // Part of a word matches nothing that was written.
     bytes.chunks(WORD as usize).map(|word| word.try_into().map_or(u64::MAX, u64::from_le_bytes)).collect()
 }
@@ -67,6 +67,23 @@ pub(in crate::sim::mounts) async fn map(process: Process) {
     }
 }
 
+/// Reads the files through read-only descriptors, for which a full mount uses the page cache.
+pub(in crate::sim::mounts) async fn read(process: Process) {
+    let env = &process.env;
+    loop {
+        let (tree, active) = process.start_work().await;
+        let Some(shared) = Shared::open(&process, tree, libc::O_RDONLY).await else { continue };
+        let first = FIRST_WORDS[shared.index];
+        while process.is_wanted() && !env.chance(150) && shared.read(first + env.pick(&[0, 0, 4])).await {
+            process.sleep(env.below(env.pick(&[5, 100, 600]))).await;
+        }
+        process.kernel.close(process.caller, shared.file).await;
+        drop(active);
+        // Sometimes soon enough to find the pages again.
+        process.sleep(env.below(env.pick(&[300, 300, 15_000]))).await;
+    }
+}
+
 /// See [`super::follow`].
 pub(super) async fn follow(process: &Process, tree: Tree, index: usize, asks: bool) {
     let (call, path) = (process.begin(Object::File(index), "stat"), tree.file(index));
@@ -86,6 +103,17 @@ fn saw_stat(call: &Syscall<'_>, index: usize, Stat { size, mode, mtime, .. }: St
     let size = if size.is_multiple_of(WORD) { size / WORD } else { u64::MAX };
     call.saw(Op::Stat { size, mode }, call.attributes_since);
     call.saw_mtime(Object::File(index), mtime, call.attributes_since);
+}
+
+/// Each page of a read through the page cache is an observation of its own, and so is its length.
+fn saw_cached(call: &Syscall<'_>, offset: u64, words: u64, found: &[u64], since: u64) {
+    call.saw(Op::Length { offset, words, found: found.len() as u64 }, since);
+    let (first, second) = found.split_at(found.len().min((PAGE / WORD - offset % (PAGE / WORD)) as usize));
+    for (offset, found) in [(offset, first), (offset + first.len() as u64, second)] {
+        if !found.is_empty() {
+            call.saw(Op::CachedRead { offset, found: found.to_vec() }, since);
+        }
+    }
 }
 
 impl<'a> Shared<'a> {
@@ -183,7 +211,10 @@ impl<'a> Shared<'a> {
     }
 
     async fn fsync(&self) -> bool {
-        self.begin("fsync").finish(self.process.kernel.fsync(self.process.caller, &self.file).await)
+        let (Process { kernel, caller, status, .. }, call) = (self.process, self.begin("fsync"));
+        let setbacks = status.setbacks();
+        let result = kernel.fsync(*caller, &self.file).await.map(|()| call.synced());
+        !status.note_fsync(&self.tree.file(self.index).name, setbacks, result) && call.finish(result)
     }
 
     /// Brings the attributes of all files into the kernel.
@@ -196,8 +227,10 @@ impl<'a> Shared<'a> {
         let (call, words) = (self.begin("read"), self.process.env.pick(&[4, 8, 32]));
         let read =
             self.process.kernel.pread(self.process.caller, &self.file, offset * WORD, words * WORD).await;
-        let result =
-            read.map(|bytes| call.saw(Op::Read { offset, words, found: words_of(&bytes) }, call.invoked));
+        let result = read.map(|bytes| match self.file.is_direct {
+            true => call.saw(Op::Read { offset, words, found: words_of(&bytes) }, call.invoked),
+            false => saw_cached(&call, offset, words, &words_of(&bytes), call.attributes_since),
+        });
         call.finish(result)
     }
 

@@ -5,12 +5,14 @@
 //! | `names` | create, link, rename, unlink, stat and list a few names; keep files open that others unlink |
 //! | `files` | write, append to, truncate, chmod, read, stat and map a few files |
 //! | `locks` | take turns with `flock` |
+//! | `private` | change a tree of their own in bursts, and check it after a lost session; look into other mounts' trees |
 //! | `durability` | write, sync, truncate and remove a file of their own, while data servers lose power |
 
 pub(super) mod durability;
 pub(super) mod files;
 pub(super) mod locks;
 pub(super) mod names;
+pub(super) mod private;
 
 use protocol::Errno;
 
@@ -66,6 +68,7 @@ pub(super) async fn follow(process: Process, object: Object) {
     match object {
         Object::Names(index) => names::follow(&process, tree, index, asks).await,
         Object::File(index) => files::follow(&process, tree, index, asks).await,
+        Object::Private(owner) => private::visit(&process, owner).await,
         Object::Directory(_) => {}
     }
 }
@@ -100,12 +103,15 @@ pub(super) async fn prepare(process: Process, with_chunks: bool) {
         };
         let losses = process.status.losses();
         match make(&process, tree).await {
+            // Part of the tree may be lost.
+            Ok(_) if process.status.is_full && process.status.losses() > losses => {}
             Ok(changes) => {
                 for (object, op) in changes {
                     let call = process.begin(object, "the preparation");
                     call.attempts(op);
                     call.finish(Ok(()));
                 }
+                process.begin(Object::File(0), "the preparation").synced();
                 return process.env.tree.set(Some(tree));
             }
             Err(errno) => process.check_error("the preparation", errno, losses),
@@ -128,6 +134,9 @@ async fn make(process: &Process, tree: Tree) -> Result<Vec<(Object, Op)>, Errno>
         let truncated = kernel.ftruncate(*caller, &file, words * WORD).await;
         kernel.close(*caller, file).await;
         truncated?;
+    }
+    if process.status.is_full {
+        kernel.fsync_directory(*caller, &tree.file(0).directory).await?;
     }
     Ok(changes)
 }

@@ -163,6 +163,9 @@ async fn rename(process: &Process, group: Group, from: usize, to: usize) {
     let call = process.begin(group.names(), "rename");
     call.attempts(Op::Rename(from, to));
     let result = process.kernel.rename(process.caller, &group.path(from), &group.path(to)).await;
+    if process.status.refuses_name(result.map(drop)) {
+        return;
+    }
     if let Ok(Some(stat)) = result {
         call.refused();
         [from, to]
@@ -186,6 +189,7 @@ async fn link(process: &Process, group: Group, from: usize, to: usize) {
     };
     let result = process.kernel.link(process.caller, &group.path(from), &group.path(to), resolved).await;
     match (result, source.get()) {
+        _ if process.status.refuses_name(result) => {}
         (Err(Errno::ENOENT | Errno::ESTALE), Some(tag)) => {
             call.refused();
             call.saw(Op::LinkCount(tag, 0), call.invoked);
