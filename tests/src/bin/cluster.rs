@@ -8,6 +8,7 @@ use clap::{Parser, Subcommand};
 use cluster_tests::harness::{
     Cluster, Layout, MountCall, Options, Server, ServerRole, Settings, Signal, Target,
 };
+use fs_client::mount_options::CacheMode;
 
 /// Starts, breaks and ends a zabfs cluster of real processes on this machine.
 #[derive(Debug, Parser)]
@@ -38,6 +39,9 @@ enum Command {
         /// Metadata server N serves ZooKeeper clients on TCP port BASE+N-1, and /zk is exported
         #[arg(long, value_name = "BASE", value_parser = clap::value_parser!(u16).range(1..))]
         zookeeper_port: Option<u16>,
+        /// Set the cluster's setting 'cache', the mode of mounts without '-o cache': strict or full
+        #[arg(long, value_name = "MODE")]
+        cache: Option<CacheMode>,
     },
     /// Mount the cluster in DIR at MNT; returns when the mount answers
     Mount {
@@ -105,9 +109,9 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Up { dir, metadata, data, capacity, down_out, zookeeper_port } => {
-            let settings = Settings { capacity, down_out, zookeeper_port };
-            up(&full(&dir)?, Options { metadata, data, settings, ..Options::default() })
+        Command::Up { dir, metadata, data, capacity, down_out, zookeeper_port, cache } => {
+            let settings = Settings { capacity, down_out, zookeeper_port, ..Settings::default() };
+            up(&full(&dir)?, Options { metadata, data, settings, ..Options::default() }, cache)
         }
         Command::Mount { dir, mountpoint, options, identity } => {
             let call = MountCall { options, identity, ..MountCall::at(&full(&mountpoint)?) };
@@ -132,14 +136,15 @@ fn full(path: &Path) -> anyhow::Result<PathBuf> {
     absolute(path).with_context(|| format!("make {} absolute", path.display()))
 }
 
-fn up(dir: &Path, options: Options) -> anyhow::Result<()> {
+fn up(dir: &Path, options: Options, cache: Option<CacheMode>) -> anyhow::Result<()> {
     let cluster = if Layout::new(dir).cluster_file().exists() {
         Cluster::open(dir)?
     } else {
         Cluster::create(dir, &options)?
     };
     options.settings.zookeeper_port.map_or(Ok(()), |port| cluster.set_zookeeper_port(port))?;
-    cluster.start_all()
+    cluster.start_all()?;
+    cache.map_or(Ok(()), |mode| cluster.configure("cache", mode.name()))
 }
 
 fn pids(dir: &Path) -> anyhow::Result<()> {

@@ -57,6 +57,9 @@ pub struct Settings {
     pub down_out: Option<u64>,
     /// Metadata server N serves ZooKeeper clients on this TCP port + N - 1, and `/zk` is exported.
     pub zookeeper_port: Option<u16>,
+    /// Mounts get these values of `-o cache` in turn, unless their own options name one.
+    #[serde(default)]
+    pub mount_caches: Vec<String>,
 }
 
 impl Default for Options {
@@ -243,6 +246,13 @@ impl Cluster {
         Ok(())
     }
 
+    /// `zabfs config set`.
+    pub fn configure(&self, name: &str, value: &str) -> anyhow::Result<()> {
+        let mut command = Command::new(&self.zabfs);
+        command.arg("config").args(self.arguments("set", "admin")).args([name, value]);
+        programs::run(&mut command, READY_LIMIT)?.success().map(drop)
+    }
+
     /// Changes [`Settings::zookeeper_port`], and stops the metadata servers that run with another one.
     pub fn set_zookeeper_port(&self, port: u16) -> anyhow::Result<()> {
         let settings = self.settings()?;
@@ -340,13 +350,16 @@ impl Cluster {
     /// Mounts, and returns when the mount answers.
     pub fn mount(&self, call: &MountCall<'_>) -> anyhow::Result<ProcessRef> {
         let mountpoint = &call.mountpoint;
-        let name = self.free_mount_name()?;
+        let (number, name) = self.free_mount_name()?;
         let log = self.layout.log(&name);
         let mut command = match call.namespace {
             Some(namespace) => namespace.command(&self.zabfs),
             None => Command::new(&self.zabfs),
         };
         command.args(self.arguments("mount", &call.identity)).arg(mountpoint).arg("--foreground");
+        if let Some(mode) = self.settings()?.mount_caches.iter().cycle().nth(number - 1) {
+            command.args(["-o", &format!("cache={mode}")]);
+        }
         if let Some(options) = &call.options {
             command.args(["-o", options]);
         }
@@ -667,11 +680,11 @@ impl Cluster {
         self.write_list(&list)
     }
 
-    fn free_mount_name(&self) -> anyhow::Result<String> {
+    fn free_mount_name(&self) -> anyhow::Result<(usize, String)> {
         // A name whose process has ended is free again; its log is kept and continued.
         let taken: Vec<String> = self.mounts()?.into_iter().map(|mount| mount.0).collect();
-        let mut names = (1..=1000).map(|number| format!("mount-{number}"));
-        names.find(|name| !taken.contains(name)).context("this cluster has 1000 mounts already")
+        let mut names = (1..=1000).map(|number| (number, format!("mount-{number}")));
+        names.find(|(_, name)| !taken.contains(name)).context("this cluster has 1000 mounts already")
     }
 }
 
