@@ -92,8 +92,8 @@ def trusted_attributes_are_listed_to_administrators_only(a, _):
     expect(Actor(list_as_nobody, a / "file").step(), ["user.plain"], "an ordinary user's listing")
 
 
-def appender(path):
-    fd = os.open(path, os.O_WRONLY | os.O_APPEND)
+def appender(path, flags):
+    fd = os.open(path, os.O_WRONLY | os.O_APPEND | flags)
     yield "open"
     yield outcome(os.write, fd, b"x")
 
@@ -111,9 +111,9 @@ class Frozen:
             os.kill(pid, signal.SIGCONT)
 
 
-def queued_appenders_share_one_timeout(a, _, seconds, data_servers):
+def queued_appenders_share_one_timeout(a, _, seconds, data_servers, flags):
     (a / "log").write_bytes(bytes(100_000))
-    appenders = [Actor(appender, a / "log") for _ in range(6)]
+    appenders = [Actor(appender, a / "log", int(flags)) for _ in range(6)]
     expect({actor.step() for actor in appenders}, {"open"}, "opening")
     with Frozen(data_servers):
         began = time.monotonic()

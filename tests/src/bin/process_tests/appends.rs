@@ -3,7 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -119,7 +119,7 @@ fn outlive_their_mount(scene: &Scene) -> anyhow::Result<()> {
         let name = format!("log-{round}");
         let writer = scene.mount(&cluster, &format!("writer-{round}"))?;
         let end = [End::Alone, End::WithServers, End::AmongSplits(40 + round)][round as usize % 3];
-        let returned = write_until_killed(&cluster, &writer, &name, &stream, end)?;
+        let returned = write_until_killed(scene, &cluster, &writer, &name, &stream, end)?;
         let found = std::fs::read(there.join(&name))?;
         ensure!(
             found.len() >= returned && found.len() <= returned + LONGEST as usize,
@@ -145,6 +145,7 @@ enum End {
 
 /// How many bytes appends had returned for.
 fn write_until_killed(
+    scene: &Scene,
     cluster: &Cluster,
     writer: &Path,
     name: &str,
@@ -154,7 +155,10 @@ fn write_until_killed(
     let returned = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| -> anyhow::Result<()> {
-            let mut file = append(&writer.join(name))?;
+            // Under `cache=full` only direct writes outlive their mount without an fsync.
+            let flags = if scene.defers() { libc::O_DIRECT } else { 0 };
+            let mut file =
+                OpenOptions::new().create(true).append(true).custom_flags(flags).open(writer.join(name))?;
             let mut rng = ChaCha8Rng::seed_from_u64(1);
             loop {
                 let (from, length) = (returned.load(Ordering::SeqCst), 1 + below(&mut rng, LONGEST) as usize);

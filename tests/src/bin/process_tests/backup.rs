@@ -72,6 +72,7 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     let appended = bytes(50, 900_000);
     let mut log = fs::File::create(mnt.join("log"))?;
     appended.chunks(60_000).try_for_each(|record| log.write_all(record))?;
+    cluster.configure("cache", "full")?;
     let backup = scene.scratch("backups")?.join("metadata.zabfs");
     let name = backup.to_str().context("a name")?;
     let said = zabfs(&cluster, &["metadata", "backup", name], LIMIT)?.success()?;
@@ -80,6 +81,7 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     zabfs(&cluster, &["metadata", "backup", name, "--verify"], LIMIT)?.success()?;
 
     // What comes after the backup: gone after the restore, or cut off.
+    cluster.configure("cache", "strict")?;
     fs::write(mnt.join("later"), bytes(99, 700_000))?;
     scene.bash(60, &format!("head -c 3000000 /dev/zero >> '{}'", file(&mnt, 6).display()))?;
     scene.bash(60, &format!("sync -f '{}'", mnt.display()))?;
@@ -113,7 +115,9 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     let after = cluster.status()?;
     ensure!(after.revision >= before.revision + RAISES, "revision {} repeats", after.revision);
     ensure!(after.map_epoch >= before.map_epoch + RAISES, "map epoch {} repeats", after.map_epoch);
-    let fresh = scene.mount(&cluster, "fresh")?;
+    let cache = zabfs(&cluster, &["config", "get", "cache"], LIMIT)?.success()?;
+    ensure!(cache == "full\n", "the restored setting is {cache:?}");
+    let fresh = scene.mount_with(&cluster, "fresh", "cache=strict")?;
     verify_tree(&fresh).map_err(|error| cluster.with_logs(error))?;
     let found = fs::read(fresh.join("log"))?;
     ensure!(appended.starts_with(&found), "{} bytes of the open file differ", found.len());

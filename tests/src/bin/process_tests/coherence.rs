@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -55,6 +55,12 @@ fn two_machines(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Opens a file for reads that see each write whole. Under `cache=full` only direct reads do: in the page cache, each
+/// page is old or new by itself.
+fn open_for_atomic_reads(scene: &Scene, path: &Path) -> std::io::Result<File> {
+    OpenOptions::new().read(true).custom_flags(if scene.defers() { libc::O_DIRECT } else { 0 }).open(path)
+}
+
 /// Both mounts write and read at the same time; each call is one request of the kernel's.
 fn whole_writes(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
@@ -66,8 +72,8 @@ fn whole_writes(scene: &Scene) -> anyhow::Result<()> {
         let mut running = Vec::new();
         for (number, mount) in mounts.iter().enumerate() {
             running.push(scope.spawn(move || write_over_border(&mount.join("border"), number as u8, until)));
-            running.push(scope.spawn(move || read_over_border(&mount.join("border"), until)));
-            running.push(scope.spawn(move || read_end(&mount.join("end"), until)));
+            running.push(scope.spawn(move || read_over_border(scene, &mount.join("border"), until)));
+            running.push(scope.spawn(move || read_end(scene, &mount.join("end"), until)));
         }
         running.push(scope.spawn(|| write_over_end(&mounts[0].join("end"), until)));
         for thread in running {
@@ -88,8 +94,8 @@ fn write_over_border(path: &Path, number: u8, until: Instant) -> anyhow::Result<
     Ok(())
 }
 
-fn read_over_border(path: &Path, until: Instant) -> anyhow::Result<()> {
-    let (file, mut buffer, mut calls) = (File::open(path)?, vec![0; BORDER.1], 0);
+fn read_over_border(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()> {
+    let (file, mut buffer, mut calls) = (open_for_atomic_reads(scene, path)?, vec![0; BORDER.1], 0);
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
         let read = file.read_at(&mut buffer, BORDER.0)?;
@@ -119,8 +125,8 @@ fn write_over_end(path: &Path, until: Instant) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_end(path: &Path, until: Instant) -> anyhow::Result<()> {
-    let (file, mut buffer, mut calls) = (File::open(path)?, vec![0; 1 << 20], 0);
+fn read_end(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()> {
+    let (file, mut buffer, mut calls) = (open_for_atomic_reads(scene, path)?, vec![0; 1 << 20], 0);
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
         let read = file.read_at(&mut buffer, 0)?;
@@ -143,8 +149,8 @@ fn ordered_writes(scene: &Scene) -> anyhow::Result<()> {
             scope.spawn(|| count_appends(&mounts[0].join("end"), until)),
         ];
         for mount in &mounts {
-            running.push(scope.spawn(move || read_two_chunks(&mount.join("border"), until)));
-            running.push(scope.spawn(move || read_appends(&mount.join("end"), until)));
+            running.push(scope.spawn(move || read_two_chunks(scene, &mount.join("border"), until)));
+            running.push(scope.spawn(move || read_appends(scene, &mount.join("end"), until)));
         }
         for thread in running {
             thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))??;
@@ -166,8 +172,8 @@ fn count_in_two_chunks(path: &Path, until: Instant) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_two_chunks(path: &Path, until: Instant) -> anyhow::Result<()> {
-    let (file, mut buffer, mut calls) = (File::open(path)?, vec![0; BORDER.1], 0);
+fn read_two_chunks(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()> {
+    let (file, mut buffer, mut calls) = (open_for_atomic_reads(scene, path)?, vec![0; BORDER.1], 0);
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
         file.read_exact_at(&mut buffer, BORDER.0)?;
@@ -188,8 +194,8 @@ fn count_appends(path: &Path, until: Instant) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read_appends(path: &Path, until: Instant) -> anyhow::Result<()> {
-    let (file, mut buffer, mut calls) = (File::open(path)?, vec![0; 1 << 20], 0);
+fn read_appends(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()> {
+    let (file, mut buffer, mut calls) = (open_for_atomic_reads(scene, path)?, vec![0; 1 << 20], 0);
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
         let read = file.read_at(&mut buffer, 0)?;

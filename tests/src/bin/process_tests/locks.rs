@@ -394,7 +394,12 @@ fn killed_writer(scene: &Scene) -> anyhow::Result<()> {
     let mut writer = spawn(&mut bash_command(&a, &overwrite('a')))?;
     wait_until("the first writer to wait for the data servers", SHORT, || {
         let waiting = fs::read_to_string(a.join(".zabfs/waiting")).map_err(|error| error.to_string())?;
-        if waiting.contains("WRITE") { Ok(()) } else { Err(waiting) }
+        // Under `cache=full` the write returns, and the close waits.
+        if waiting.contains("WRITE") || (scene.defers() && waiting.contains("FLUSH")) {
+            Ok(())
+        } else {
+            Err(waiting)
+        }
     })?;
     ensure!(writer.is_running()?, "the first writer does not wait for the data servers");
     programs::kill_group(writer.pid());

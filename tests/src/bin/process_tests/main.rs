@@ -12,7 +12,9 @@ mod balance;
 mod bit_rot;
 mod bounds;
 mod coherence;
+mod config;
 mod crash;
+mod deferral;
 mod disks;
 mod failover;
 mod first_day;
@@ -23,7 +25,9 @@ mod local;
 mod locks;
 mod maintenance;
 mod membership;
+mod modes;
 mod mount_command;
+mod onlooker;
 mod pools;
 mod power;
 mod programs;
@@ -51,18 +55,29 @@ use clap::Parser;
 use cluster_tests::harness::{Cluster, clean_up_cut_disk, detach, isolate_network, log_tails, mounts_below};
 use cluster_tests::programs::kill_group;
 
+use modes::Mode;
 use scene::{PATIENCE, Scene};
 
-/// One test.
+/// One test, in one cache mode.
+#[derive(Clone, Copy)]
 struct Test {
     /// `module::what_it_shows`
     name: &'static str,
     /// Deadline in seconds: in CI's sizes, in full sizes.
     limit: (u64, u64),
     run: fn(&Scene) -> anyhow::Result<()>,
+    mode: Mode,
 }
 
 impl Test {
+    /// Its name in reports.
+    fn label(&self) -> String {
+        match self.mode {
+            Mode::Strict => self.name.to_owned(),
+            mode => format!("{} [{mode}]", self.name),
+        }
+    }
+
     /// Its deadline in seconds on an ordinary machine, which is also the estimate of its length.
     fn seconds(&self, cli: &Cli) -> u64 {
         if cli.full { self.limit.1 } else { self.limit.0 }
@@ -94,6 +109,9 @@ struct Cli {
     /// The sizes and durations of a soak instead of those of CI
     #[arg(long)]
     full: bool,
+    /// Run only in this cache mode the tests that hold in it [default: all in strict, and a few in the other modes too]
+    #[arg(long)]
+    cache: Option<Mode>,
     /// How many tests run at once; those that need the machine to themselves always run alone
     #[arg(long, short, env = "ZABFS_TEST_JOBS", default_value = "2")]
     jobs: NonZeroUsize,
@@ -133,6 +151,8 @@ fn all() -> Vec<Test> {
         appends::TESTS,
         locks::TESTS,
         scenarios::TESTS,
+        config::TESTS,
+        deferral::TESTS,
         zookeeper::TESTS,
         security::TESTS,
         bounds::TESTS,
@@ -153,7 +173,7 @@ fn all() -> Vec<Test> {
     ]
     .into_iter()
     .flatten()
-    .map(|(name, limit, run)| Test { name, limit: *limit, run: *run })
+    .map(|(name, limit, run)| Test { name, limit: *limit, run: *run, mode: Mode::Strict })
     .collect()
 }
 
@@ -166,9 +186,9 @@ fn run_here(tests: &[Test], name: &str, cli: &Cli) -> ExitCode {
         eprintln!("there is no test {name}, or it has no --dir");
         return ExitCode::FAILURE;
     };
-    let scene = Scene::new(dir, cli.full, cli.seed);
+    let scene = Scene::new(dir, cli.full, cli.seed).in_mode(cli.cache.unwrap_or(Mode::Strict));
     // No other test can then take one of its ports, even while the server that owns the port is down.
-    match isolate_network().and_then(|()| (test.run)(&scene)) {
+    match isolate_network().and_then(|()| scene.run(test.run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let text = format!("{error:#}");
@@ -181,11 +201,16 @@ fn run_here(tests: &[Test], name: &str, cli: &Cli) -> ExitCode {
 }
 
 fn run_all(tests: &[Test], cli: &Cli) -> ExitCode {
+    let in_modes = |test: &Test| {
+        let test = *test;
+        Mode::of(test.name, cli.cache).into_iter().map(move |mode| Test { mode, ..test })
+    };
+    let tests: Vec<Test> = tests.iter().flat_map(in_modes).collect();
     let chosen = tests.iter().enumerate().filter(|(_, test)| {
         cli.filters.is_empty() || cli.filters.iter().any(|filter| test.name.contains(filter.as_str()))
     });
     if cli.list {
-        chosen.for_each(|(_, test)| println!("{}", test.name));
+        chosen.for_each(|(_, test)| println!("{}", test.label()));
         return ExitCode::SUCCESS;
     }
     let root = cli.dir.clone().unwrap_or_else(|| PathBuf::from(ROOT));
@@ -213,10 +238,10 @@ fn run_and_report(test: &Test, cli: &Cli, dir: &Path) -> Result<(), String> {
     // scripts/test reads the times from these lines.
     let time = format!("({:.1} s{alone})", start.elapsed().as_secs_f64());
     match &result {
-        Ok(()) => println!("{output}test {} ... ok {time}", test.name),
-        Err(error) => println!("{output}test {} ... FAILED {time}\n{error:#}\n", test.name),
+        Ok(()) => println!("{output}test {} ... ok {time}", test.label()),
+        Err(error) => println!("{output}test {} ... FAILED {time}\n{error:#}\n", test.label()),
     }
-    result.map_err(|error| format!("{}: {}", test.name, error.root_cause()))
+    result.map_err(|error| format!("{}: {}", test.label(), error.root_cause()))
 }
 
 /// Short and distinct: the test's number and module.
@@ -252,6 +277,7 @@ fn run_child(test: &Test, cli: &Cli, dir: &Path) -> anyhow::Result<()> {
     let own = std::env::current_exe().context("find this program")?;
     let mut command = Command::new(own);
     command.args(["--only", test.name, "--seed", &cli.seed.to_string(), "--dir"]).arg(dir);
+    command.args(["--cache", &test.mode.to_string()]);
     if cli.full {
         command.arg("--full");
     }

@@ -79,7 +79,9 @@ fn calls(scene: &Scene) -> anyhow::Result<()> {
 fn waits(scene: &Scene) -> anyhow::Result<()> {
     let stage = Stage::new(scene, Some(&format!("timeout={TIMEOUT_SECONDS}")))?;
     let data_servers = stage.servers(Server::data)?;
-    stage.play("kernel", "queued_appenders_share_one_timeout", &[TIMEOUT_SECONDS, &data_servers])?;
+    // Under `cache=full` only direct writes meet their errors themselves.
+    let flags = if scene.defers() { libc::O_DIRECT } else { 0 }.to_string();
+    stage.play("kernel", "queued_appenders_share_one_timeout", &[TIMEOUT_SECONDS, &data_servers, &flags])?;
     // On the mount without a timeout.
     let stage = Stage { mounts: [stage.mounts[1].clone(), stage.mounts[0].clone()], ..stage };
     stage.play(
@@ -124,33 +126,44 @@ fn horizons(scene: &Scene) -> anyhow::Result<()> {
 }
 
 /// A cluster with two mounts.
-struct Stage {
-    cluster: TestCluster,
-    mounts: [PathBuf; 2],
+pub(crate) struct Stage {
+    pub(crate) cluster: TestCluster,
+    pub(crate) mounts: [PathBuf; 2],
 }
 
 impl Stage {
     /// `options` are those of the first mount.
-    fn new(scene: &Scene, options: Option<&str>) -> anyhow::Result<Stage> {
+    pub(crate) fn new(scene: &Scene, options: Option<&str>) -> anyhow::Result<Stage> {
         let cluster = scene.cluster()?;
         let mounts = [mount(scene, &cluster, "a", options)?, mount(scene, &cluster, "b", None)?];
         Ok(Stage { cluster, mounts })
     }
 
     /// Runs the function `case` of `tests/scenarios/FILE.py` in a new directory.
-    fn play(&self, file: &str, case: &str, arguments: &[&str]) -> anyhow::Result<()> {
-        let [a, b] = self.mounts.each_ref().map(|mount| mount.join(case));
+    pub(crate) fn play(&self, file: &str, case: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        self.play_in(case, file, case, arguments).map(drop)
+    }
+
+    /// Likewise, in a new directory of this name. Returns what it printed.
+    pub(crate) fn play_in(
+        &self,
+        directory: &str,
+        file: &str,
+        case: &str,
+        arguments: &[&str],
+    ) -> anyhow::Result<String> {
+        let [a, b] = self.mounts.each_ref().map(|mount| mount.join(directory));
         fs::create_dir(&a)?;
         let script = programs::workspace().join("tests/scenarios").join(file).with_extension("py");
         let mut command = Command::new("python3");
         command.arg("-B").arg(script).arg(case).args([a, b]).args(arguments);
         let output =
             programs::run(&mut command, Duration::from_secs(100) * PATIENCE).context(case.to_owned())?;
-        output.success().map(drop)
+        output.success()
     }
 
     /// Its pid.
-    fn first_mount(&self) -> anyhow::Result<String> {
+    pub(crate) fn first_mount(&self) -> anyhow::Result<String> {
         self.pid(&Target::Mount(self.mounts[0].clone()))
     }
 
@@ -160,7 +173,7 @@ impl Stage {
     }
 
     /// The pids of the three servers of one kind, separated by commas.
-    fn servers(&self, kind: fn(u32) -> Server) -> anyhow::Result<String> {
+    pub(crate) fn servers(&self, kind: fn(u32) -> Server) -> anyhow::Result<String> {
         let pids: anyhow::Result<Vec<_>> = (1..=3).map(|id| self.pid(&Target::Server(kind(id)))).collect();
         Ok(pids?.join(","))
     }

@@ -3,11 +3,15 @@
 use std::fs;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use cluster_tests::harness::{Cluster, MountCall, Options};
+use cluster_tests::harness::{Cluster, MountCall, Options, is_mounted};
 use cluster_tests::programs;
+
+use crate::modes::Mode;
+use crate::onlooker::Onlooker;
 
 /// Limits that only end what hangs are so many times longer than an ordinary machine needs: one for CI may have a fifth of
 /// its speed.
@@ -18,11 +22,29 @@ pub(crate) struct Scene {
     dir: PathBuf,
     full: bool,
     seed: u64,
+    mode: Mode,
+    onlooker: Arc<Onlooker>,
 }
 
 impl Scene {
     pub(crate) fn new(dir: &Path, full: bool, seed: u64) -> Scene {
-        Scene { dir: dir.to_owned(), full, seed }
+        Scene { dir: dir.to_owned(), full, seed, mode: Mode::Strict, onlooker: Arc::default() }
+    }
+
+    /// The same with mounts of another mode.
+    pub(crate) fn in_mode(self, mode: Mode) -> Scene {
+        Scene { mode, ..self }
+    }
+
+    /// Runs a test. In mixed mode, the mount that reads along must meet no error either.
+    pub(crate) fn run(&self, test: fn(&Scene) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        test(self).and_then(|()| self.onlooker.result())
+    }
+
+    /// Whether some mount has `cache=full`. That may change only what a test expects of durability before fsync, of the
+    /// atomicity of reads, and of the timing of errors.
+    pub(crate) fn defers(&self) -> bool {
+        self.mode != Mode::Strict
     }
 
     /// The test's own directory, on a local disk.
@@ -54,7 +76,10 @@ impl Scene {
 
     /// A running cluster.
     pub(crate) fn cluster_with(&self, options: &Options) -> anyhow::Result<TestCluster> {
-        let cluster = TestCluster(Cluster::create(&self.dir.join("cluster"), options)?);
+        let mut options = options.clone();
+        options.settings.mount_caches = self.mode.mount_caches(self.seed);
+        let cluster =
+            TestCluster(Cluster::create(&self.dir.join("cluster"), &options)?, self.onlooker.clone());
         cluster.start_all()?;
         Ok(cluster)
     }
@@ -62,7 +87,12 @@ impl Scene {
     /// A running cluster of three and three with one mount: what most tests need.
     pub(crate) fn mounted(&self) -> anyhow::Result<(TestCluster, PathBuf)> {
         let cluster = self.cluster()?;
-        let mountpoint = self.mount(&cluster, "mnt")?;
+        if self.mode != Mode::Mixed {
+            let mountpoint = self.mount(&cluster, "mnt")?;
+            return Ok((cluster, mountpoint));
+        }
+        let mountpoint = self.mount_with(&cluster, "mnt", "cache=full")?;
+        self.onlooker.clone().start(self.mount_with(&cluster, "onlooker", "cache=strict,ro,nodev")?);
         Ok((cluster, mountpoint))
     }
 
@@ -73,6 +103,17 @@ impl Scene {
         Ok(mountpoint)
     }
 
+    /// Likewise, with these `-o` options.
+    pub(crate) fn mount_with(&self, cluster: &Cluster, name: &str, options: &str) -> anyhow::Result<PathBuf> {
+        let mountpoint = self.dir.join(name);
+        // A dead mount does not even say that it is a directory.
+        if !is_mounted(&mountpoint) {
+            self.scratch(name)?;
+        }
+        cluster.mount(&MountCall { options: Some(options.to_owned()), ..MountCall::at(&mountpoint) })?;
+        Ok(mountpoint)
+    }
+
     /// Runs a bash script in the test's directory. `seconds` are those of an ordinary machine.
     pub(crate) fn bash(&self, seconds: u64, script: &str) -> anyhow::Result<String> {
         programs::bash(&self.dir, Duration::from_secs(seconds) * PATIENCE, script)
@@ -80,7 +121,7 @@ impl Scene {
 }
 
 /// A cluster whose processes end with the test, whatever its outcome.
-pub(crate) struct TestCluster(Cluster);
+pub(crate) struct TestCluster(Cluster, Arc<Onlooker>);
 
 impl Deref for TestCluster {
     type Target = Cluster;
@@ -92,6 +133,7 @@ impl Deref for TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
+        self.1.stop();
         // The runner looks after what this misses.
         if let Err(error) = self.0.abandon() {
             eprintln!("the cluster could not be ended: {error:#}");

@@ -33,7 +33,7 @@ fn df(scene: &Scene, mnt: &Path) -> anyhow::Result<(u64, u64)> {
     Ok((number()?, number()?))
 }
 
-fn wait_for_text(cluster: &Cluster, what: &str, wanted: bool) -> anyhow::Result<()> {
+pub(crate) fn wait_for_text(cluster: &Cluster, what: &str, wanted: bool) -> anyhow::Result<()> {
     wait_until(&format!("the status to say {what:?}: {wanted}"), LIMIT, || {
         let said = zabfs(cluster, &["status"], LIMIT).and_then(|ran| ran.success());
         match said {

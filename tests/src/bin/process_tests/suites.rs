@@ -70,7 +70,7 @@ fn run_pjdfstest(scene: &Scene, path: &Path) -> anyhow::Result<Verdicts> {
             _ => {}
         }
     }
-    let last = text.lines().rev().find(|line| !line.is_empty()).unwrap_or_default();
+    let last = text.lines().rev().find(|line| line.starts_with("Summary:")).unwrap_or_default();
     ensure!(last.starts_with("Summary:"), "pjdfstest did not reach its summary:\n{text}");
     ensure!(
         last.contains(&format!("{} failed", verdicts.failed.len())),

@@ -118,7 +118,9 @@ fn leader_dies(cluster: &Cluster, shared: &mut Shared) -> anyhow::Result<()> {
 
 /// Mounts that overwrote something and cannot be asked any more: one is dead, one does not answer.
 fn owners_die(scene: &Scene, cluster: &Cluster, there: &Path) -> anyhow::Result<()> {
-    let (dead, frozen) = (scene.mount(cluster, "dead")?, scene.mount(cluster, "frozen")?);
+    // Under `cache=full`, writes that were not fsynced may end with their mount.
+    let strict = |name| scene.mount_with(cluster, name, "cache=strict");
+    let (dead, frozen) = (strict("dead")?, strict("frozen")?);
     let mut files = [Shared::new(&dead, there, "of-dead")?, Shared::new(&frozen, there, "of-frozen")?];
     for file in &mut files {
         file.overwrite()?;

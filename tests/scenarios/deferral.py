@@ -1,0 +1,220 @@
+"""Deferred work and the page cache. The first mount has cache=full, the second cache=strict."""
+
+import contextlib
+import itertools
+import os
+import subprocess
+import threading
+import time
+from pathlib import Path
+from subprocess import PIPE
+
+from caching import frozen
+from scenario import TIMEOUT, expect, main, outcome, wait_until
+
+# No change is acknowledged while an uncommitted one is this old, in seconds: one, and some for coarse timers.
+WINDOW = 1.25
+
+
+def sync(directory):
+    (directory.parent / ".zabfs/sync").read_bytes()
+
+
+def attributes(directory):
+    def of(path):
+        found = path.lstat()
+        names = ("ino", "mode", "nlink", "uid", "gid", "rdev", "size", "blocks", "atime_ns", "mtime_ns", "ctime_ns")
+        return {name: getattr(found, f"st_{name}") for name in names}
+
+    # By name: a listing would commit the directory.
+    paths = {name: directory / name for name in (".", "d", "d/f", "d/g", "large", "link", "soft", "pipe")}
+    return {name: of(path) for name, path in paths.items() if os.path.lexists(path)}
+
+
+def attributes_do_not_change_at_the_commit(a, b):
+    changes = [
+        lambda d: os.chown(d, 12, 34),
+        lambda d: d.chmod(0o2775),
+        lambda d: (d / "d").mkdir(),
+        lambda d: (d / "d/f").write_bytes(b"small"),
+        lambda d: (d / "large").write_bytes(b"large" * 20_000),
+        lambda d: os.link(d / "d/f", d / "link"),
+        lambda d: (d / "soft").symlink_to("d/f"),
+        lambda d: os.mkfifo(d / "pipe"),
+        lambda d: (d / "d/f").rename(d / "d/g"),
+        lambda d: os.utime(d / "link", ns=(5, 7)),
+        lambda d: os.truncate(d / "large", 30_000),
+        lambda d: (d / "large").rename(d / "link"),
+        lambda d: (d / "d/g").unlink(),
+        lambda d: (d / "d").rmdir(),
+    ]
+    # Each in a directory of its own, because the other mount's reading ends the deferral.
+    for count in range(1, len(changes) + 1):
+        here, there = a / str(count), b / str(count)
+        here.mkdir()
+        for change in changes[:count]:
+            change(here)
+        predicted = attributes(here)
+        sync(a)
+        committed = attributes(there)
+        expect(list(committed), list(predicted), f"the names after change {count}")
+        for name, fields in predicted.items():
+            for field, value in fields.items():
+                expect(committed[name][field], value, f"the committed {field} of {name} after change {count}")
+
+
+def bytes_answered(pid, call):
+    """How much the mount process writes, mostly to the kernel, during the call."""
+
+    def written():
+        return int(Path(f"/proc/{pid}/io").read_text().split("wchar: ")[1].split()[0])
+
+    before = written()
+    call()
+    return written() - before
+
+
+def warm_reads_come_from_the_page_cache_and_are_never_stale(a, b, mount):
+    for size in (16_000, 2_000_000):
+        here, there = a / str(size), b / str(size)
+        there.write_bytes(b"0" * size)
+        times = there.stat()
+        expect(bytes_answered(mount, here.read_bytes) >= size, True, "the first read reaches the mount")
+
+        def is_warm(here=here, size=size):
+            return bytes_answered(mount, here.read_bytes) < size / 4
+
+        for digit, keeps_open in ((b"1", False), (b"2", True)):
+            wait_until("a new descriptor reads from the page cache", is_warm)
+            held = os.open(here, os.O_RDONLY) if keeps_open else None
+            with open(there, "r+b") as file:
+                file.write(digit * size)
+            os.utime(there, ns=(times.st_atime_ns, times.st_mtime_ns))
+            found = here.read_bytes() if held is None else os.pread(held, size, 0)
+            expect((set(found), len(found)), (set(digit), size), "the read after the other mount's write")
+            if held is not None:
+                os.close(held)
+
+
+def prepared(*command):
+    """A process that runs the command when it gets a line. Starting one later would flush the caller's open files."""
+    return subprocess.Popen(["sh", "-c", 'read -r _; exec "$@"', "sh", *command], stdin=PIPE, stdout=PIPE, text=True)
+
+
+def run_while_deferred(mount, process):
+    """Lets the process run while the mount, stopped right after its last change, can commit nothing."""
+    with frozen(mount), contextlib.suppress(subprocess.TimeoutExpired):
+        print(file=process.stdin, flush=True)
+        # A command that ignores the mount's leases answers now, and wrongly.
+        process.wait(1)
+    output = process.communicate(timeout=TIMEOUT)[0]
+    expect(process.returncode, 0, "the command's exit code")
+    return output
+
+
+def a_follower_shows_a_deferred_create(a, _, mount, zabfs, cluster, follower):
+    stat = prepared(zabfs, "metadata", "stat", f"/{a.name}/d/f", "--sync", "--server", follower, "--dir", cluster)
+    (a / "d").mkdir()
+    sync(a)
+    (a / "d/f").write_bytes(b"12345")
+    output = run_while_deferred(mount, stat)
+    expect(" size 5 " in output, True, f"the size is in {output!r}")
+
+
+def a_backup_holds_what_was_acknowledged(a, _, mount, zabfs, cluster, backup):
+    command = prepared(zabfs, "metadata", "backup", backup, "--dir", cluster)
+    (a / "d").mkdir()
+    sync(a)
+    (a / "d/a deferred name").write_bytes(b"contents of a closed file")
+    with open(a / "d/open", "wb", buffering=0) as file:
+        file.write(b"contents of an open file")
+        run_while_deferred(mount, command)
+    rows = Path(backup).read_bytes()
+    for text in (b"a deferred name", b"contents of a closed file", b"contents of an open file"):
+        expect(text in rows, True, f"the backup has {text!r}")
+
+
+def creates_return_for_a_second_without_servers(a, b, servers):
+    attempts = itertools.count()
+
+    def some_creates_return():
+        name = str(next(attempts))
+        (a / name).mkdir()
+        (a / name / "first").touch()
+        sync(a)
+        calls: list[tuple[float, float]] = []
+        is_over = threading.Event()
+
+        def create():
+            while not is_over.wait(0.02):
+                began = time.monotonic()
+                (a / name / str(len(calls))).write_bytes(b"x")
+                calls.append((began, time.monotonic()))
+
+        creator = threading.Thread(target=create)
+        with frozen(*servers.split(",")):
+            creator.start()
+            time.sleep(WINDOW + 0.75)
+            deferred = list(calls)
+        is_over.set()
+        creator.join()
+        expect(len(os.listdir(b / name)), len(calls) + 1, "files on the other mount")
+        if deferred:
+            span = deferred[-1][0] - deferred[0][1]
+            expect(span <= WINDOW, True, f"creates were acknowledged for {span:.2f} s, which is within the window")
+        return len(deferred) > 1
+
+    wait_until("creates return while the servers are stopped", some_creates_return)
+
+
+def a_refused_write_is_reported(a, b):
+    data = b"x" * 100_000
+    wait_until("the data server refuses writes", lambda: outcome((b / "probe").write_bytes, data) == "ENOSPC")
+    (a / "d").mkdir()
+
+    def written(name):
+        fd = os.open(a / "d" / name, os.O_WRONLY | os.O_CREAT)
+        # For a while after a late error, writes are synchronous and fail themselves.
+        wait_until(f"a write to {name} is buffered", lambda: outcome(os.write, fd, data) == "ok")
+        return fd
+
+    by_close, by_fsync, by_sync = map(written, ("by-close", "by-fsync", "by-sync"))
+    expect(outcome(os.close, by_close), "ENOSPC", "close")
+    expect(outcome(os.fsync, by_fsync), "ENOSPC", "fsync")
+    expect(outcome(os.close, by_fsync), "ok", "close after fsync reported the error")
+    expect([outcome(sync, a), outcome(sync, a)], ["EIO", "ok"], "two reads of .zabfs/sync")
+    expect(outcome(os.close, by_sync), "ENOSPC", "close after .zabfs/sync")
+    for name in ("by-close", "by-fsync", "by-sync"):
+        expect((a / "d" / name).read_bytes(), (b / "d" / name).read_bytes(), f"{name} on both mounts")
+
+
+def dropped_work_is_reported(a, b, mount):
+    """Prints the path of the file that was lost."""
+    # Repeated if the mount commits before it is stopped.
+    for attempt in map(str, range(10)):
+        (a / attempt).mkdir()
+        (a / attempt / "synced").write_bytes(b"synced")
+        sync(a)
+        directory = os.open(a / attempt, os.O_RDONLY)
+        fd = os.open(a / attempt / "dropped", os.O_WRONLY | os.O_CREAT)
+        os.write(fd, b"dropped")
+        with frozen(mount):
+            # Waits until the session has expired.
+            names = os.listdir(b / attempt)
+        if "dropped" not in names:
+            break
+    else:
+        raise AssertionError("nothing was deferred")
+    expect(outcome(os.fsync, fd), "EIO", "fsync of the file")
+    expect(outcome(os.fsync, directory), "EIO", "fsync of its directory")
+    expect([outcome(sync, a), outcome(sync, a)], ["EIO", "ok"], "two reads of .zabfs/sync")
+    for side in (a, b):
+        expect(os.listdir(side / attempt), ["synced"], "the directory afterwards")
+        expect(outcome(os.stat, side / attempt / "dropped"), "ENOENT", "the lost file")
+    (a / attempt / "later").write_bytes(b"later")
+    expect((b / attempt / "later").read_bytes(), b"later", "a file of the new session")
+    print(f"{a.name}/{attempt}/dropped")
+
+
+if __name__ == "__main__":
+    main(globals())

@@ -1,0 +1,93 @@
+//! Cluster settings, and how a mount gets its cache mode.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::ensure;
+use cluster_tests::harness::{Options, is_mounted, spawn_logged, wait_until};
+use cluster_tests::programs;
+use serde_json::{Value, json};
+
+use crate::Row;
+use crate::maintenance::zabfs;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] = &[
+    ("config::mounts_take_the_cache_mode_that_an_administrator_set", (90, 90), settings),
+    ("config::dev_takes_a_cache_mode", (60, 60), dev),
+];
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn ensure_mode(mnt: &Path, mode: &str) -> anyhow::Result<()> {
+    let status = fs::read_to_string(mnt.join(".zabfs/status"))?;
+    ensure!(status.contains(&format!("\n  cache={mode}")), "{} is not {mode}:\n{status}", mnt.display());
+    Ok(())
+}
+
+fn settings(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
+    let run = |line: &str| zabfs(&cluster, &line.split(' ').collect::<Vec<_>>(), LIMIT)?.success();
+    let refused = |line: &str, message: &str| {
+        let result = run(line).map_err(|error| format!("{error:#}"));
+        ensure!(result.as_ref().is_err_and(|error| error.contains(message)), "{line}: {result:?}");
+        Ok(())
+    };
+    let shown = |line: &str| anyhow::Ok(serde_json::from_str::<Value>(&run(line)?)?);
+    let client = format!("--identity {}", cluster.layout().identity("client").display());
+
+    let before = scene.mount(&cluster, "before")?;
+    refused("config get cash", "the settings are: cache")?;
+    refused("config set cache fast", "takes strict or full, not 'fast'")?;
+    refused("config set cache", "needs a value")?;
+    refused("config set cache=full strict", "one too many")?;
+    refused(&format!("config set cache full {client}"), "only administrators")?;
+    ensure!(run("config get cache")? == "strict\n", "the default");
+
+    run("config set Cache=FULL\r")?;
+    ensure!(run(&format!("config get cache {client}"))? == "full\n", "what a client reads");
+    let all = shown("config list --json")?;
+    let fields = ["name", "value", "default", "is_set"].map(|field| all[0][field].clone());
+    ensure!(fields == [json!("cache"), json!("full"), json!("strict"), json!(true)], "{all}");
+    let list = run("config list")?;
+    let is_listed = |line: &str| line.split_whitespace().take(3).eq(["cache", "full", "strict"]);
+    ensure!(list.lines().any(is_listed), "{list}");
+
+    let after = scene.mount(&cluster, "after")?;
+    ensure_mode(&before, "strict")?;
+    ensure_mode(&after, "full")?;
+    for option in ["cache=strict", "sync", "dirsync"] {
+        ensure_mode(&scene.mount_with(&cluster, option, option)?, "strict")?;
+    }
+    for option in ["sync", "dirsync"] {
+        refused(&format!("mount -o remount,{option} {}", after.display()), "is mounted with cache=full")?;
+        run(&format!("mount -o remount,{option} {}", before.display()))?;
+    }
+
+    ensure!(shown("config reset cache --json")?["is_set"] == false, "the reply to a reset");
+    let reset = shown("config get cache --json")?;
+    ensure!(reset["value"] == "strict" && reset["is_set"] == false, "{reset}");
+    ensure_mode(&scene.mount_with(&cluster, "chosen", "cache=full")?, "full")
+}
+
+/// The flag changes the cluster's setting, and `-o cache` only the mount.
+fn dev(scene: &Scene) -> anyhow::Result<()> {
+    let (mnt, log) = (scene.scratch("mnt")?, scene.dir().join("dev.log"));
+    let rounds: [(&[&str], _); 3] =
+        [(&["--cache", "full"], "full"), (&["-o", "cache=strict"], "strict"), (&[], "full")];
+    for (arguments, mode) in rounds {
+        let mut command = Command::new(programs::zabfs_binary()?);
+        command.arg("dev").arg("--mount").arg(&mnt).arg("--dir").arg(scene.dir().join("dev")).args(arguments);
+        let process = spawn_logged(&mut command, &log)?;
+        let mounted = wait_until("zabfs dev to mount", LIMIT, || match is_mounted(&mnt) {
+            true => Ok(()),
+            false => Err(fs::read_to_string(&log).unwrap_or_default()),
+        });
+        let checked = mounted.map_err(anyhow::Error::from).and_then(|()| ensure_mode(&mnt, mode));
+        process.stop(LIMIT)?;
+        checked?;
+    }
+    Ok(())
+}

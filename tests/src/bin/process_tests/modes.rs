@@ -1,0 +1,85 @@
+//! In which cache modes the tests run.
+
+use std::fmt;
+
+use clap::ValueEnum;
+
+/// The cache modes of a test's mounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Mode {
+    /// Every mount is strict
+    Strict,
+    /// Every mount is full
+    Full,
+    /// Full and strict in turn; with an even seed, strict first. A test's only mount is full, and a strict one reads
+    /// along
+    Mixed,
+}
+
+/// Tests whose name starts with one of these hold in every mode. The others choose their modes or need strict mounts.
+const EVERY_MODE: &[&str] =
+    &["appends::", "coherence::", "local::", "locks::", "programs::", "scenarios::", "suites::", "times::"];
+
+/// What a run without `--cache` repeats in another mode.
+const SELECTION: &[(Mode, &str)] = &[
+    (Mode::Full, "coherence::who_reads_in_sequence"),
+    (Mode::Full, "local::idioms"),
+    (Mode::Full, "locks::flock_and_fcntl"),
+    (Mode::Full, "programs::gcc"),
+    (Mode::Full, "scenarios::a_mapping_writes_back"),
+    (Mode::Full, "suites::pjdfstest"),
+    (Mode::Mixed, "coherence::mapped_pages"),
+    (Mode::Mixed, "coherence::the_next_call"),
+    (Mode::Mixed, "scenarios::a_holder_whose_lock"),
+    (Mode::Mixed, "scenarios::the_kernel_caches"),
+];
+
+impl Mode {
+    /// The modes in which a test runs if `--cache` is `chosen`.
+    pub(crate) fn of(name: &str, chosen: Option<Mode>) -> Vec<Mode> {
+        match chosen {
+            None => {
+                let more = SELECTION.iter().filter(|(_, prefix)| name.starts_with(prefix));
+                std::iter::once(Mode::Strict).chain(more.map(|(mode, _)| *mode)).collect()
+            }
+            Some(mode) if mode == Mode::Strict || holds_in_every_mode(name) => vec![mode],
+            Some(_) => Vec::new(),
+        }
+    }
+
+    /// The values of `-o cache` that mounts get in turn.
+    pub(crate) fn mount_caches(self, seed: u64) -> Vec<String> {
+        let names: &[&str] = match self {
+            // The cluster's default.
+            Mode::Strict => &[],
+            Mode::Full => &["full"],
+            Mode::Mixed if seed.is_multiple_of(2) => &["strict", "full"],
+            Mode::Mixed => &["full", "strict"],
+        };
+        names.iter().map(|name| (*name).to_owned()).collect()
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
+    }
+}
+
+fn holds_in_every_mode(name: &str) -> bool {
+    EVERY_MODE.iter().any(|prefix| name.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_prefix_names_a_test_that_holds_in_every_mode() {
+        let tests = crate::all();
+        for prefix in EVERY_MODE.iter().chain(SELECTION.iter().map(|(_, prefix)| prefix)) {
+            let test = tests.iter().find(|test| test.name.starts_with(prefix));
+            assert!(test.is_some_and(|test| holds_in_every_mode(test.name)), "{prefix}");
+        }
+    }
+}
