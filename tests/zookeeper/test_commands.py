@@ -95,6 +95,7 @@ def test_a_watch_follows_and_replays_the_log(zk, top, directory):
 
 
 def test_a_watch_reports_what_left_the_log(zk, top):
+    assert "is ahead of" in failure("znode", "watch", "--from", str(1 << 40))
     start = zk.create(top, include_data=True)[1].czxid
     path = zk.create(top + ("/" + "n" * 250) * 15, makepath=True)
     for _ in range(8):

@@ -26,6 +26,7 @@ def test_an_existing_directory_is_checked_and_adopted(mount):
     assert "zabfs zookeeper export" in failure("znode", "ls")
     assert "root cannot be exported" in failure("zookeeper", "export", "/")
     assert "not a directory" in failure("zookeeper", "export", "/zk/huge")
+    assert "without the mount point" in failure("zookeeper", "export", str(top))
 
     os.link(top / "app/small", mount / "second-name")
     obstacles = [top / name for name in ("zookeeper", "app/new\nline", "app/many/.znode")]

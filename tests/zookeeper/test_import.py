@@ -95,3 +95,5 @@ def test_different_znodes_are_replaced_only_on_request(source, top):
     zabfs("znode", "set", conf, "new", "--version", "1")
     assert f"{conf}: the versions differ" in failure(*command)
     assert "dataVersion = 2" in zabfs("znode", "stat", conf)
+    assert "replaced 1" in zabfs(*command, "--overwrite")
+    assert "dataVersion = 1" in zabfs("znode", "stat", conf)

@@ -71,16 +71,21 @@ pub(super) async fn path_of(znodes: &Znodes, inode: InodeId) -> Result<Vec<u8>, 
     }
 }
 
-/// The inode of `directory`. With `may_create`, as `mkdir -p`.
+/// The inode of `directory`. With `may_create`, its last name is created if it is missing.
 async fn resolve(znodes: &Znodes, directory: &Path, may_create: bool) -> anyhow::Result<InodeId> {
     let mut parent = InodeId::ROOT;
-    for part in directory.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir))
-    {
+    let is_name = |part: &Component| !matches!(part, Component::RootDir | Component::CurDir);
+    let mut parts = directory.components().filter(is_name).peekable();
+    while let Some(part) = parts.next() {
         let shown = escape(part.as_os_str().as_bytes());
         let name = EntryName::new(part.as_os_str().as_bytes()).with_context(|| format!("'{shown}'"))?;
         let lookup = || znodes.session().read(ReadOp::Lookup { parent, name: name.clone() });
         let mut found = lookup().await;
         if may_create && found == Err(Errno::ENOENT.into()) {
+            anyhow::ensure!(
+                parts.peek().is_none(),
+                "'{shown}' does not exist; give the path from the root of the file system, without the mount point"
+            );
             let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let node =
                 NewNode { kind: FileKind::Directory, mode: 0o755, uid, gid, rdev: 0, target: Vec::new() };

@@ -13,7 +13,7 @@ use clap::Args;
 use fs_client::meta::znodes::{CreateOptions, ZnodeFailure, Znodes};
 use futures_util::future::try_join_all;
 use protocol::text::escape;
-use protocol::znode::{DATA_BYTES_MAX, Op, Stat, acl, path};
+use protocol::znode::{DATA_BYTES_MAX, LISTED_MAX, Op, Stat, acl, path};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -85,8 +85,10 @@ enum Action {
 
 impl Action {
     fn choose(original: &Original, existing: Option<&Existing>, is_top: bool, may_overwrite: bool) -> Self {
+        let is_ahead = |copy: &Stat| copy.version > original.stat.version || copy.aversion > original.stat.aversion;
         match existing {
             None => Self::Create,
+            Some(existing) if may_overwrite && is_ahead(&existing.stat) => Self::Replace,
             Some(existing) if existing.data == original.data && existing.has_acl_of(original) => Self::Keep,
             Some(existing) if may_overwrite || (is_top && existing.is_unused()) => Self::Replace,
             Some(_) => Self::Conflict,
@@ -268,6 +270,9 @@ fn obstacle(path: &str, original: &Original) -> Option<String> {
         }
         _ if path.len() > path::PATH_BYTES_MAX => {
             format!("the path is longer than {} bytes", path::PATH_BYTES_MAX)
+        }
+        _ if original.children.len() > LISTED_MAX => {
+            format!("it has more than {LISTED_MAX} children, which no client could list")
         }
         _ if original.data.len() > DATA_BYTES_MAX => {
             format!("the data is larger than {DATA_BYTES_MAX} bytes")

@@ -23,5 +23,5 @@ pub(super) fn measured_by(path: &str) -> Option<&str> {
 /// Adds `/zookeeper` to the stat of `/`. As in ZooKeeper, it is a child that takes no sequence number.
 pub(super) fn count_in(top: &mut Stat, is_real: bool) {
     top.num_children = top.num_children.saturating_add(i32::from(!is_real));
-    top.cversion -= 1;
+    top.cversion = top.cversion.wrapping_sub(1);
 }

@@ -41,6 +41,8 @@ pub(crate) struct Rights {
     access: Access,
     /// It has no ACL of its own, and its mode hides it from other users.
     is_closed: bool,
+    /// A directory above it is closed, so that not even its name shows.
+    is_hidden: bool,
 }
 
 impl Rights {
@@ -65,7 +67,7 @@ impl Rights {
 
     /// The list that an event carries.
     pub(crate) fn into_listeners(self) -> Option<Vec<Acl>> {
-        if self.is_closed {
+        if self.is_hidden {
             Some(Vec::new())
         } else {
             (!self.access.is_world_readable()).then(|| self.into_list())
@@ -147,7 +149,7 @@ impl Tree<'_> {
             ctime: milliseconds(attr.btime),
             mtime: milliseconds(mtime),
             version: wrapped(inode.data_version),
-            cversion: wrapped(inode.children_version),
+            cversion: inode.children_version as i32,
             aversion: wrapped(inode.acl_version),
             ephemeral_owner: inode.ephemeral_owner.map_or(0, |session| session.0),
             data_length: i32::try_from(length).unwrap_or(i32::MAX),
@@ -180,18 +182,23 @@ impl Tree<'_> {
     }
 
     pub(crate) fn rights(&self, node: &Node) -> Result<Rights, Fault> {
-        let (mut ancestor, mut is_closed) = (None, false);
+        let (mut ancestor, mut is_closed, mut is_hidden) = (None, false, false);
         for _ in 0..=DEPTH_MAX {
             let node: &Node = ancestor.as_ref().unwrap_or(node);
             if node.znode.access != Access::Inherited {
-                return Ok(Rights { access: node.znode.access.clone(), is_closed });
+                return Ok(Rights { access: node.znode.access.clone(), is_closed, is_hidden });
             }
             if node.id() == self.top {
                 break;
             }
             let needed =
                 if node.inode.is_directory() { libc::S_IROTH | libc::S_IXOTH } else { libc::S_IROTH };
-            is_closed |= node.inode.attr.mode & needed != needed;
+            let is_private = node.inode.attr.mode & needed != needed;
+            is_closed |= is_private;
+            is_hidden |= is_private && ancestor.is_some();
+            if ancestor.is_none() {
+                is_closed |= self.data_file(&node.inode)?.is_some_and(|file| file.attr.mode & libc::S_IROTH == 0);
+            }
             ancestor = Some(self.directory(node.parent)?);
         }
         Err(Error::Damaged.into())

@@ -177,3 +177,24 @@ fn an_existing_directory_is_served_once_its_files_are_adopted() {
     );
     zoo.check();
 }
+
+#[test]
+fn a_file_that_is_private_while_it_is_copied_fires_watches() {
+    let mut zoo = Zoo::new();
+    let node = NewNode { kind: FileKind::File, mode: 0o600, uid: 5, gid: 6, rdev: 0, target: Vec::new() };
+    let parent = zoo.top;
+    zoo.mounted(WriteOp::Create { parent, name: name("f"), node, handle: None }).unwrap();
+    assert_eq!(zoo.commits.last().unwrap().events[0].acl, None);
+    assert_eq!(zoo.data("/f"), Err(Error::NoAuth));
+}
+
+#[test]
+fn a_private_data_file_closes_its_directory() {
+    let mut zoo = Zoo::new();
+    let top = zoo.top;
+    let directory = zoo.make(top, "d", FileKind::Directory).unwrap();
+    let inode = zoo.make(directory, ".znode", FileKind::File).unwrap();
+    zoo.fill(inode, b"secret");
+    zoo.mounted(WriteOp::Setattr { inode, change: SetAttr { mode: Some(0o600), ..SetAttr::default() } }).unwrap();
+    assert_eq!(zoo.data("/d"), Err(Error::NoAuth));
+}

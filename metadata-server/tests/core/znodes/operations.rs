@@ -163,6 +163,9 @@ fn a_restored_znode_continues_its_versions_and_sequence_numbers() {
     assert_eq!(created(zoo.run(new("/q/", Lifetime::Persistent, true))), "/q/0000000042");
     let copy = zoo.stat("/q").unwrap();
     assert_eq!((copy.ctime, copy.mtime, copy.version), (1_001, 2_002, 7));
+    let stat = Stat { cversion: 3_000_000_000_u32.cast_signed(), num_children: 0, ..stat };
+    zoo.must([Op::Restore { path: "/q".into(), stat }]);
+    assert_eq!(created(zoo.run(new("/q/", Lifetime::Persistent, true))), "/q/1500000000");
 }
 
 #[test]

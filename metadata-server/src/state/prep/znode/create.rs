@@ -200,5 +200,5 @@ impl Prep<'_> {
 
 /// The number of children that were ever created: `cversion` counts each of the deleted ones twice.
 pub(super) fn next_sequence(parent: &Stat) -> i64 {
-    (i64::from(parent.cversion) + i64::from(parent.num_children)).max(0) / 2
+    i64::from(parent.cversion.wrapping_add(parent.num_children).cast_unsigned() / 2)
 }

@@ -57,6 +57,9 @@ impl Prep<'_> {
         let now = u64::try_from(milliseconds(self.time)).unwrap_or(0);
         let rows = self.draft.scan(&[key::SWEEP], &key::sweep(now + 1, InodeId(0)), SWEPT_MAX)?;
         for (row, _) in &rows {
+            if self.draft.bytes() + self.events.bytes > super::CHANGE_BYTES_MAX / 2 {
+                return Ok(false);
+            }
             self.draft.delete(row.clone());
             match self.sweep_znode(InodeId(key::number_at(row, 9).unwrap_or_default()), now) {
                 Err(Fault::Prep(error)) => return Err(error),
