@@ -18,6 +18,9 @@ use std::time::Duration;
 /// Bytes of a reply's header.
 pub const HEADER_SIZE: usize = 16;
 
+/// `st_blksize`, by which programs size their buffers. `docs/BENCHMARKS.md` has the measurement.
+const PREFERRED_IO_BYTES: u32 = 16 << 10;
+
 const DIRENT_SIZE: usize = 24;
 const ENTRY_SIZE: usize = 128;
 /// Errors beyond this are refused by the kernel, which would leave the request unanswered.
@@ -231,15 +234,16 @@ impl Writer {
         self.u32(attr.uid);
         self.u32(attr.gid);
         self.u32(attr.rdev);
-        // Block size 0: the kernel's page size. Flags: none.
-        self.zero(8);
+        self.u32(PREFERRED_IO_BYTES);
+        // Flags: none.
+        self.zero(4);
     }
 
     fn statx(&mut self, attr: &Attr, valid: Duration) {
         self.duration(valid);
         self.zero(4 + 16);
         self.u32(libc::STATX_BASIC_STATS | libc::STATX_BTIME);
-        self.u32(0);
+        self.u32(PREFERRED_IO_BYTES);
         self.u64(0);
         self.u32(attr.nlink);
         self.u32(attr.uid);

@@ -43,7 +43,7 @@ fn longs(longs: &[u64]) -> Vec<u8> {
 fn attr_bytes() -> Vec<u8> {
     let minus_one = u64::MAX;
     let numbers = longs(&[0xabcd, 5000, 16, minus_one, 2, 3]);
-    [numbers, words(&[10, 20, 30, 0o100_644, 2, 1000, 100, 0x0012_3456, 0, 0])].concat()
+    [numbers, words(&[10, 20, 30, 0o100_644, 2, 1000, 100, 0x0012_3456, 16_384, 0])].concat()
 }
 
 fn entry_bytes(node: u64) -> Vec<u8> {
@@ -91,7 +91,7 @@ fn statx_has_birth_time_and_a_split_device_number() {
         longs(&[12]),
         words(&[13, 0]),
         longs(&[0, 0]),
-        words(&[0xfff, 0]),
+        words(&[0xfff, 16_384]),
         longs(&[0]),
         words(&[2, 1000, 100, 0o100_644]),
         longs(&[0xabcd, 5000, 16, 0]),
