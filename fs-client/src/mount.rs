@@ -274,7 +274,9 @@ async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) {
     }
     let (changes, bytes) = (meta.behind_usage().map_or(0, |usage| usage.changes), fs.buffered_bytes());
     if changes > 0 || bytes > 0 {
-        tracing::error!("no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost");
+        tracing::error!(
+            "no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost"
+        );
     }
     meta.close(CLOSE_PATIENCE).await;
 }

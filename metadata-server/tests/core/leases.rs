@@ -80,7 +80,7 @@ impl Rig {
         }
     }
 
-    fn file(&mut self, owner: Owner, text: &str) -> InodeId {
+    pub(super) fn file(&mut self, owner: Owner, text: &str) -> InodeId {
         match self.change(owner, create(text, None), None) {
             Ok(Reply::Changed(MetaReply::Entry(attr), _)) => attr.inode,
             other => panic!("a creation was answered by {other:?}"),
@@ -99,21 +99,21 @@ impl Rig {
         inode
     }
 
-    fn exists(&self, inode: InodeId) -> bool {
+    pub(super) fn exists(&self, inode: InodeId) -> bool {
         self.core.machine().committed().get(&key::inode(inode)).expect("a state").is_some()
     }
 }
 
-fn entry(text: &str) -> Fetch {
+pub(super) fn entry(text: &str) -> Fetch {
     Fetch::Entry { parent: InodeId::ROOT, name: name(text) }
 }
 
-fn chmod(inode: InodeId) -> WriteOp {
+pub(super) fn chmod(inode: InodeId) -> WriteOp {
     WriteOp::Setattr { inode, change: SetAttr { mode: Some(0o700), ..SetAttr::default() } }
 }
 
 #[track_caller]
-fn queued(response: Response, behind: Owner) -> QueueTicket {
+pub(super) fn queued(response: Response, behind: Owner) -> QueueTicket {
     match response {
         Ok(Reply::Queued(queued)) if queued.session == behind.session => queued.ticket,
         other => panic!("it does not wait for {}: {other:?}", behind.session),

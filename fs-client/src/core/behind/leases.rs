@@ -193,6 +193,7 @@ impl Behind {
         self.stream.committed += 1;
         self.stream.changes_committed += pending.changes as u64;
         self.clock.observe(now, batched.now);
+        self.clock.raise(batched.now);
         self.numbers.extend(batched.numbers.clone());
         let settled = pending.touched.iter().copied().filter(|inode| self.last_batch(*inode) == 0).collect();
         for (inode, _) in &pending.batch.returns {

@@ -325,7 +325,8 @@ impl Behind {
 
     /// Whether a file's buffered writes can enter the stream now, because it stays inline.
     pub(crate) fn takes_inline(&self, inode: InodeId, extents: &Extents) -> bool {
-        self.served(inode).is_some_and(|lease| {
+        // A file without a name ends with its last handle, whose close does not wait for the stream.
+        self.served(inode).filter(|lease| lease.attr.nlink > 0).is_some_and(|lease| {
             lease.inline.is_some() && extents.end() <= lease.inline_limit.into() && !self.is_changing(lease)
         })
     }

@@ -11,9 +11,12 @@ use crate::state::layers::{StoreError, View};
 use crate::state::record::encode;
 use protocol::batch::{self, Batch, Deferred};
 use protocol::meta::{MetaError, WriteOp};
-use protocol::{InodeId, SessionId};
+use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+
+/// A deferred change that is dated further ahead than this many seconds does not move the cluster's time.
+const AHEAD_MAX_S: i64 = 60;
 
 /// The value of [`key::RESERVED`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -38,6 +41,12 @@ pub(crate) struct Outcome {
     pub(crate) digest: u32,
     pub(crate) numbers: Option<Range<u64>>,
     pub(crate) granted: Vec<Granted>,
+}
+
+/// The time of a batch's transaction. Later changes must get later times than the deferred ones, and those can be ahead: a
+/// mount's clock goes on while the cluster's time stands still, after a failover to a server whose clock is behind.
+fn time_after(now: Timestamp, deferred: impl Iterator<Item = Timestamp>) -> Timestamp {
+    deferred.filter(|time| time.seconds <= now.seconds.saturating_add(AHEAD_MAX_S)).fold(now, Timestamp::max)
 }
 
 fn refuse<T>(why: impl Into<String>) -> Result<T> {
@@ -80,7 +89,7 @@ impl Prep<'_> {
             self.time = change.time;
             self.execute_deferred(session, change, &mut reserved)?;
         }
-        (self.is_deferred, self.time) = (false, time);
+        (self.is_deferred, self.time) = (false, time_after(time, batch.changes.iter().map(|change| change.time)));
         let changed: Result<Vec<_>> = self.changed_inodes().into_iter().map(|id| self.find_inode(id)).collect();
         let digest = batch::digest(changed?.iter().flatten().map(|inode| &inode.attr));
         for (id, _) in &batch.returns {
