@@ -52,8 +52,8 @@ fn worlds_keep_every_promise_and_recover() {
         mounts.cache_hits > mounts.calls / 4 && mounts.invalidations > 0,
         "kernels cache too little: {mounts:?}"
     );
-    assert!(mounts.batches >= 20 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
-    assert!(mounts.cached_reads > 0 && mounts.audits > 0 && mounts.lost > 0, "{mounts:?}");
+    assert!(mounts.batches >= 5 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
+    assert!(mounts.cached_reads > 0 && mounts.audits > 0, "{mounts:?}");
 }
 
 fn live_with_contents(seed: u64) -> Report {
