@@ -27,7 +27,10 @@ impl WatchArguments {
     pub(super) async fn run(&self, znodes: &Znodes, is_json: bool) -> anyhow::Result<()> {
         if let Some(from) = self.from {
             let newest = znodes.watch(None).await?.position();
-            anyhow::ensure!(from <= newest, "--from {from} is ahead of this cluster's newest revision, {newest}");
+            anyhow::ensure!(
+                from <= newest,
+                "--from {from} is ahead of this cluster's newest revision, {newest}"
+            );
         }
         let mut watch = znodes.watch(self.from).await?;
         eprintln!(

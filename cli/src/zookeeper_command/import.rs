@@ -85,7 +85,8 @@ enum Action {
 
 impl Action {
     fn choose(original: &Original, existing: Option<&Existing>, is_top: bool, may_overwrite: bool) -> Self {
-        let is_ahead = |copy: &Stat| copy.version > original.stat.version || copy.aversion > original.stat.aversion;
+        let is_ahead =
+            |copy: &Stat| copy.version > original.stat.version || copy.aversion > original.stat.aversion;
         match existing {
             None => Self::Create,
             Some(existing) if may_overwrite && is_ahead(&existing.stat) => Self::Replace,

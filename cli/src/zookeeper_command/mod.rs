@@ -70,7 +70,10 @@ fn status(client: &ClientArguments, is_json: bool) -> anyhow::Result<()> {
         }
         Some((path, true)) => println!("{} is exported.", escape(&path)),
         Some((path, false)) => {
-            println!("The export of {0} is incomplete; 'zabfs zookeeper export {0}' completes it.", escape(&path));
+            println!(
+                "The export of {0} is incomplete; 'zabfs zookeeper export {0}' completes it.",
+                escape(&path)
+            );
         }
         None => println!("No directory is exported; 'zabfs zookeeper export' exports one."),
     }

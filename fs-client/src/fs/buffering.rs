@@ -79,7 +79,12 @@ impl Buffers {
 
 impl ZabFs {
     /// Buffers a write if it may. Otherwise the file's earlier ones are drained.
-    pub(super) async fn buffer(self: &Rc<Self>, file: &FileHandle, write: &Write, generation: u64) -> Result<bool, Errno> {
+    pub(super) async fn buffer(
+        self: &Rc<Self>,
+        file: &FileHandle,
+        write: &Write,
+        generation: u64,
+    ) -> Result<bool, Errno> {
         let (node, flags, length) = (&file.node, write.flags as i32, write.data.len());
         let may = self.meta.writes_behind()
             && flags & (libc::O_DIRECT | libc::O_DSYNC) == 0
@@ -90,7 +95,10 @@ impl ZabFs {
         while may && !has_room() && node.buffer.is_in_round.get() {
             node.buffer.round_ended.notified().await;
         }
-        if may && has_room() && let Some(size) = self.meta.may_buffer(generation, node.inode).await? {
+        if may
+            && has_room()
+            && let Some(size) = self.meta.may_buffer(generation, node.inode).await?
+        {
             let size = node.buffer.size(node.lease.get().size(size));
             let offset = if flags & libc::O_APPEND != 0 { size } else { write.offset };
             if offset.saturating_add(length as u64) <= END_MAX {
@@ -128,7 +136,8 @@ impl ZabFs {
         while !self.buffers.files.borrow().is_empty() {
             sleep(CHECK_EVERY).await;
             let now = os::boottime();
-            let is_old = |node: &&Rc<Node>| node.buffer.since.get().is_some_and(|since| now >= since + LINGER);
+            let is_old =
+                |node: &&Rc<Node>| node.buffer.since.get().is_some_and(|since| now >= since + LINGER);
             self.buffers.nodes().iter().filter(is_old).for_each(|node| _ = self.request_drain(node));
         }
         self.buffers.is_timed.set(false);
@@ -159,7 +168,8 @@ impl ZabFs {
     }
 
     pub(super) async fn drain_all(self: &Rc<Self>) {
-        let writes: Vec<_> = self.buffers.nodes().into_iter().map(|node| (self.request_drain(&node), node)).collect();
+        let writes: Vec<_> =
+            self.buffers.nodes().into_iter().map(|node| (self.request_drain(&node), node)).collect();
         for (writes, node) in writes {
             while node.buffer.drained.get() < writes {
                 node.buffer.round_ended.notified().await;
@@ -176,7 +186,11 @@ impl ZabFs {
     }
 
     /// Likewise for the file that has this name now.
-    pub(super) async fn drain_before_moving(self: &Rc<Self>, parent: InodeId, name: &EntryName) -> Result<(), Errno> {
+    pub(super) async fn drain_before_moving(
+        self: &Rc<Self>,
+        parent: InodeId,
+        name: &EntryName,
+    ) -> Result<(), Errno> {
         let is_needless = self.buffers.files.borrow().is_empty() && self.untold_losses.borrow().is_empty();
         if is_needless || !self.meta.writes_behind() {
             return Ok(());
@@ -193,7 +207,11 @@ impl ZabFs {
 
     /// A caller that may have held a lock must not go on in the next session.
     fn check_binding(&self, binding: Option<u64>) -> Result<(), Errno> {
-        if binding.is_some_and(|generation| generation != self.meta.generation()) { Err(Errno::EIO) } else { Ok(()) }
+        if binding.is_some_and(|generation| generation != self.meta.generation()) {
+            Err(Errno::EIO)
+        } else {
+            Ok(())
+        }
     }
 
     fn begin_round(self: &Rc<Self>, node: &Rc<Node>) {
@@ -212,7 +230,9 @@ impl ZabFs {
         spawn_local(async move {
             let written = fs.write_extents(&node, extents, generation).await;
             // A lost session has been reported.
-            if let Err(errno) = written && fs.meta.generation() == generation {
+            if let Err(errno) = written
+                && fs.meta.generation() == generation
+            {
                 fs.fail_writes(node.inode, errno);
             }
             node.buffer.is_in_round.set(false);
@@ -235,8 +255,16 @@ impl ZabFs {
     }
 
     /// Overwrites go in parallel. Extensions go in order, so that the file never has a hole that its writer did not make.
-    async fn write_extents(self: &Rc<Self>, node: &Rc<Node>, extents: Extents, generation: u64) -> Result<(), Errno> {
-        let size = node.view().filter(|view| view.layout == protocol::Layout::Chunks).map_or(0, |view| view.attr.size);
+    async fn write_extents(
+        self: &Rc<Self>,
+        node: &Rc<Node>,
+        extents: Extents,
+        generation: u64,
+    ) -> Result<(), Errno> {
+        let size = node
+            .view()
+            .filter(|view| view.layout == protocol::Layout::Chunks)
+            .map_or(0, |view| view.attr.size);
         let (mut running, mut written) = (JoinSet::new(), Ok(()));
         let mut runs = extents.into_runs().peekable();
         while (runs.peek().is_some() && written.is_ok()) || !running.is_empty() {
@@ -268,10 +296,16 @@ impl ZabFs {
         self.buffers.paused_until.set(os::boottime() + PAUSE);
         self.note_losses([inode]);
         let files = self.handles.files();
-        files.iter().filter(|file| file.node.inode == inode && file.may_write()).for_each(|file| file.late_error.set(Some(errno)));
+        files
+            .iter()
+            .filter(|file| file.node.inode == inode && file.may_write())
+            .for_each(|file| file.late_error.set(Some(errno)));
         let meta = self.meta.clone();
         spawn_local(async move {
-            tracing::error!("buffered writes to {} failed: {errno}; close and fsync say so", meta.describe(inode).await);
+            tracing::error!(
+                "buffered writes to {} failed: {errno}; close and fsync say so",
+                meta.describe(inode).await
+            );
         });
     }
 
@@ -289,7 +323,9 @@ impl ZabFs {
             }
         }
         let inodes: BTreeSet<_> = unsent.iter().map(|unsent| unsent.inode).collect();
-        for file in self.handles.files().iter().filter(|file| file.may_write() && inodes.contains(&file.node.inode)) {
+        for file in
+            self.handles.files().iter().filter(|file| file.may_write() && inodes.contains(&file.node.inode))
+        {
             file.late_error.set(Some(Errno::EIO));
         }
         self.note_losses(inodes);

@@ -90,12 +90,19 @@ impl ZabFs {
             };
             let created = match self.meta.defer(Some(opening.generation), &op).await? {
                 Some(reply) => Ok((expect_attr(reply, "a creation")?, None)),
-                None => self.meta.write_opening(opening.generation, number, op).await.map(|view| (view.attr, Some(view))),
+                None => self
+                    .meta
+                    .write_opening(opening.generation, number, op)
+                    .await
+                    .map(|view| (view.attr, Some(view))),
             };
             match created {
                 Ok((attr, view)) => {
                     let entry = self.made(attr, Some((self.inode(request.node), &name)));
-                    return Ok(Reply::Created(entry, self.register(request, number, flags, attr.inode, view)));
+                    return Ok(Reply::Created(
+                        entry,
+                        self.register(request, number, flags, attr.inode, view),
+                    ));
                 }
                 Err(MetaFailure::Errno(Errno::EEXIST)) if flags as i32 & libc::O_EXCL == 0 => {}
                 Err(failure) => return Err(failure.into()),
@@ -135,11 +142,21 @@ impl ZabFs {
         let node = new_node(request, FileKind::File, mode);
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
         let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
-        Ok(Reply::Created(self.made(view.attr, None), self.register(request, number, flags, view.attr.inode, Some(view))))
+        Ok(Reply::Created(
+            self.made(view.attr, None),
+            self.register(request, number, flags, view.attr.inode, Some(view)),
+        ))
     }
 
     /// A file with a write-behind lease comes without a view.
-    fn register(&self, request: RequestHeader, number: u64, flags: u32, inode: InodeId, view: Option<FileView>) -> Opened {
+    fn register(
+        &self,
+        request: RequestHeader,
+        number: u64,
+        flags: u32,
+        inode: InodeId,
+        view: Option<FileView>,
+    ) -> Opened {
         let node = self.nodes.get(inode);
         // The answer to an opening may have been overtaken by a change of this mount; reads check it anyway.
         if let Some(view) = view.filter(|_| !node.lease.owns_size()) {
@@ -163,7 +180,11 @@ impl ZabFs {
     /// With `cache=full`, a read-only descriptor of a file that no other mount is changing uses the page cache.
     fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
         let node = &file.node;
-        if !self.meta.writes_behind() || self.lending.is_off() || file.may_write() || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0 {
+        if !self.meta.writes_behind()
+            || self.lending.is_off()
+            || file.may_write()
+            || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0
+        {
             return None;
         }
         let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();

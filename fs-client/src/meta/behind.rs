@@ -108,7 +108,10 @@ impl MetaClient {
     }
 
     /// The barrier before a synchronous change.
-    pub(super) async fn before_change<'a>(&'a self, targets: &'a Targets) -> Result<Option<Changing<'a>>, MetaFailure> {
+    pub(super) async fn before_change<'a>(
+        &'a self,
+        targets: &'a Targets,
+    ) -> Result<Option<Changing<'a>>, MetaFailure> {
         if !self.writes_behind() || targets.order() == Order::None {
             return Ok(None);
         }
@@ -146,7 +149,8 @@ impl MetaClient {
     ) -> Result<Option<T>, MetaFailure> {
         let mut asks = 0;
         for _ in 0..TRIES_MAX {
-            if self.copies().is_none() || generation.is_some_and(|generation| generation != self.generation()) {
+            if self.copies().is_none() || generation.is_some_and(|generation| generation != self.generation())
+            {
                 break;
             }
             let progress = self.behind.progress.notified();
@@ -166,9 +170,14 @@ impl MetaClient {
     }
 
     /// Acknowledges a change without the leader, if leases allow. A creation's handle is open afterwards.
-    pub(crate) async fn defer(&self, generation: Option<u64>, op: &WriteOp) -> Result<Option<MetaReply>, MetaFailure> {
+    pub(crate) async fn defer(
+        &self,
+        generation: Option<u64>,
+        op: &WriteOp,
+    ) -> Result<Option<MetaReply>, MetaFailure> {
         let is_open = |inode| self.state.borrow().handles.values().any(|open| *open == inode);
-        let deferring = self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));
+        let deferring =
+            self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));
         let Some(prediction) = deferring.await? else { return Ok(None) };
         self.follow_prediction(&prediction);
         if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {
@@ -219,7 +228,11 @@ impl MetaClient {
     }
 
     /// The size of a file without its buffer, if a write may be buffered. That has to happen before the next `await`.
-    pub(crate) async fn may_buffer(&self, generation: u64, inode: InodeId) -> Result<Option<u64>, MetaFailure> {
+    pub(crate) async fn may_buffer(
+        &self,
+        generation: u64,
+        inode: InodeId,
+    ) -> Result<Option<u64>, MetaFailure> {
         self.clear_way(Some(generation), |core, now, may_ask| core.may_buffer(now, inode, may_ask)).await
     }
 
@@ -233,7 +246,9 @@ impl MetaClient {
         let takes = self.behind.get().takes_inline(inode, extents);
         if takes {
             let extents = std::mem::take(extents);
-            self.follow_prediction(&self.behind.change(|core| core.write_inline(os::boottime(), inode, extents)));
+            self.follow_prediction(
+                &self.behind.change(|core| core.write_inline(os::boottime(), inode, extents)),
+            );
         }
         takes
     }
@@ -274,13 +289,16 @@ impl MetaClient {
     async fn send_batch(self: &Rc<Self>, mut batch: Batch) {
         let (generation, mut backoff, mut ticket) = (self.generation(), Backoff::short(), None);
         if !batch.returns.is_empty() {
-            let returned: std::collections::BTreeSet<_> = batch.returns.iter().map(|(inode, _)| *inode).collect();
+            let returned: std::collections::BTreeSet<_> =
+                batch.returns.iter().map(|(inode, _)| *inode).collect();
             self.announce_handles(|inode| returned.contains(&inode));
             let (cache, now) = (self.cache.borrow(), os::boottime());
             batch.returns.iter_mut().for_each(|(inode, kept)| *kept = cache.parts_in_use(now, *inode));
         }
         loop {
-            let call = |sequence, low_water| Call::new(Request::Batch { sequence, low_water, batch: batch.clone() }, ticket);
+            let call = |sequence, low_water| {
+                Call::new(Request::Batch { sequence, low_water, batch: batch.clone() }, ticket)
+            };
             let done = |reply| matches!(reply, Reply::Batched(_)).then_some(());
             match self.attempt(Some(generation), Targets::batch(), call, done).await {
                 Ok(Attempt::Done(())) => return,
@@ -305,11 +323,17 @@ impl MetaClient {
     /// The batch in flight has its answer.
     pub(super) fn batch_committed(&self, batched: &Batched) {
         self.note_fence(batched.stamp.fence);
-        let committed = self.behind.change(|core| core.committed(os::boottime(), self.attachments(), batched));
-        committed.settled.iter().for_each(|inode| self.cache.borrow_mut().settle(*inode, batched.stamp.number));
+        let committed =
+            self.behind.change(|core| core.committed(os::boottime(), self.attachments(), batched));
+        committed
+            .settled
+            .iter()
+            .for_each(|inode| self.cache.borrow_mut().settle(*inode, batched.stamp.number));
         if committed.is_mispredicted {
             assert!(simulation::machine().is_none(), "committed attributes differ from the predicted ones");
-            tracing::error!("committed attributes differ from those that programs have seen; please report this");
+            tracing::error!(
+                "committed attributes differ from those that programs have seen; please report this"
+            );
         }
         self.behind.progress.notify_waiters();
     }
@@ -333,7 +357,9 @@ impl MetaClient {
 
     pub(crate) async fn log_unsent(self: Rc<Self>, unsent: Vec<Unsent>) {
         let count = unsent.len();
-        tracing::error!("deferred changes of {count} files and directories may be lost with the session; fsync and .zabfs/sync say EIO");
+        tracing::error!(
+            "deferred changes of {count} files and directories may be lost with the session; fsync and .zabfs/sync say EIO"
+        );
         let mut anchors = std::collections::BTreeMap::new();
         for Unsent { anchor, names, .. } in unsent.into_iter().take(PATHS_MAX) {
             let mut path = match anchors.get(&anchor) {

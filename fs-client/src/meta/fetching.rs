@@ -22,7 +22,8 @@ impl MetaClient {
     /// The answer shows the session's deferred changes. Only in a page of entries may attributes lack some, without a lease.
     async fn fetch(&self, subject: InodeId, fetch: Fetch) -> Result<Fetched, MetaFailure> {
         // A lookup has waited for what it needs.
-        let mut batch = if let Fetch::Entry { .. } = fetch { 0 } else { self.behind.get().last_batch(subject) };
+        let mut batch =
+            if let Fetch::Entry { .. } = fetch { 0 } else { self.behind.get().last_batch(subject) };
         loop {
             // A lost session is reported where changes are synced, and reading goes on.
             let _ = self.commit_batch(batch).await;
@@ -30,11 +31,18 @@ impl MetaClient {
             let (attachment, reply) = self.call(Request::Fetch(fetch.clone()), subject).await?;
             let Reply::Fetched(mut fetched) = reply else { return Err(MetaFailure::Unexpected("a fetch")) };
             self.note_fence(fetched.stamp.fence);
-            let is_current = self.attachment.borrow().as_ref().is_some_and(|current| current.number == attachment);
-            let found = fetched.items.first().map(|item| item.attr.inode).filter(|_| matches!(fetch, Fetch::Entry { .. }));
+            let is_current =
+                self.attachment.borrow().as_ref().is_some_and(|current| current.number == attachment);
+            let found = fetched
+                .items
+                .first()
+                .map(|item| item.attr.inode)
+                .filter(|_| matches!(fetch, Fetch::Entry { .. }));
             // The copy that knew better may have gone since the leader answered.
             let is_outdated = self.behind.get().forgotten() != forgotten
-                && found.is_some_and(|inode| !is_current || self.cache.borrow().is_overtaken(inode, fetched.stamp.number));
+                && found.is_some_and(|inode| {
+                    !is_current || self.cache.borrow().is_overtaken(inode, fetched.stamp.number)
+                });
             // The leases of an earlier attachment that were not reasserted are void.
             if is_current {
                 self.cache.borrow_mut().accept(os::boottime(), &fetch, &mut fetched);
@@ -44,7 +52,9 @@ impl MetaClient {
             for item in &mut fetched.items {
                 item.attr = copy(item.attr.inode).map_or(item.attr, |(attr, _)| attr);
             }
-            batch = found.filter(|inode| copy(*inode).is_none()).map_or(0, |inode| self.behind.get().last_batch(inode));
+            batch = found
+                .filter(|inode| copy(*inode).is_none())
+                .map_or(0, |inode| self.behind.get().last_batch(inode));
             if batch == 0 && !is_outdated {
                 return Ok(fetched);
             }

@@ -111,7 +111,8 @@ impl Reader {
             Ok(_) => Err(Problem::Final("a metadata server answered something else than was asked".into())),
             Err(error @ MetaError::Busy) => {
                 // Only the leader can recall the lease that is in the way. Its answer has no revision, so it is not used.
-                let _ = ask_leader(&self.endpoint, &self.all, &MetaRequest::Read(op.clone()), CALL_PATIENCE).await;
+                let _ = ask_leader(&self.endpoint, &self.all, &MetaRequest::Read(op.clone()), CALL_PATIENCE)
+                    .await;
                 Err(Problem::Passing(format!("{}: {error}", link.address)))
             }
             Err(MetaError::Refused(why)) => Err(Problem::Final(why)),

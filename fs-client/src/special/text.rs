@@ -96,7 +96,9 @@ pub(super) fn cache(usage: Usage) -> String {
 
 /// What `.zabfs/status` says of deferred work.
 pub(super) fn mode(usage: Option<behind::Usage>, buffered: usize) -> String {
-    let Some(behind::Usage { leases, changes, committed }) = usage else { return "  cache=strict\n".to_owned() };
+    let Some(behind::Usage { leases, changes, committed }) = usage else {
+        return "  cache=strict\n".to_owned();
+    };
     format!(
         "  cache=full: {leases} write-behind leases; {changes} changes and {} KiB of writes are deferred; {committed} deferred changes are committed\n",
         buffered.div_ceil(1024)

@@ -100,7 +100,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket) | Change::Lease(_, ticket) | Change::Znodes(_, ticket) | Change::Batch(_, ticket) = change
+        if let Change::Called(_, ticket)
+        | Change::Lease(_, ticket)
+        | Change::Znodes(_, ticket)
+        | Change::Batch(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
@@ -164,7 +167,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let asking = Some(session).filter(|_| !matches!(change, Change::Znodes(..)));
         let mut granted = Vec::new();
         if let Change::Batch(batch, _) = change {
-            let chosen = self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
+            let chosen =
+                self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
             match self.core.stored(chosen) {
                 Ok(chosen) => granted = chosen,
                 Err(error) => return (self.core.last_proposed, Err(error)),

@@ -154,7 +154,12 @@ impl<D: Disk> Machine<D> {
     }
 
     fn note_write_behind(&mut self, writes: &Writes) {
-        self.has_write_behind |= writes.keys().rev().map(|row| row.first().copied().unwrap_or(0)).take_while(|table| *table >= key::RESERVED).any(|table| table == key::RESERVED);
+        self.has_write_behind |= writes
+            .keys()
+            .rev()
+            .map(|row| row.first().copied().unwrap_or(0))
+            .take_while(|table| *table >= key::RESERVED)
+            .any(|table| table == key::RESERVED);
     }
 
     /// Whether proposals are under way.

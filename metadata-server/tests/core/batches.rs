@@ -26,7 +26,8 @@ impl Rig {
 
     /// Leases the root directory. Returns the first reserved inode number.
     fn lease_root(&mut self, owner: Owner) -> InodeId {
-        let batched = self.batch(owner, |batch| (batch.wanted, batch.reserve) = (vec![(InodeId::ROOT, 0)], true));
+        let batched =
+            self.batch(owner, |batch| (batch.wanted, batch.reserve) = (vec![(InodeId::ROOT, 0)], true));
         assert_eq!(batched.grants.len(), 1);
         InodeId(batched.numbers.expect("they were asked for").start)
     }
@@ -85,7 +86,8 @@ fn a_batch_with_a_change_outside_its_leases_or_numbers_has_no_effect() {
     let one = rig.mount(1);
     let unleased = rig.file(one, "old");
     let number = rig.lease_root(one);
-    for wrong in [Deferred::new(chmod(unleased), TIME, None), creation("g", number), creation("g", unleased)] {
+    for wrong in [Deferred::new(chmod(unleased), TIME, None), creation("g", number), creation("g", unleased)]
+    {
         let mut batch = Batch::default();
         batch.changes = vec![creation("f", number), wrong];
         assert!(matches!(rig.try_batch(one, batch), Err(MetaError::Refused(_))));

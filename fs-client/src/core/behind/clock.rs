@@ -22,7 +22,10 @@ impl Clock {
         let elapsed = now.saturating_sub(self.at);
         // A thousandth is for clocks that drift.
         let since = elapsed - elapsed / 1000 + Duration::from_nanos(self.time.nanoseconds.into());
-        Timestamp { seconds: self.time.seconds.saturating_add_unsigned(since.as_secs()), nanoseconds: since.subsec_nanos() }
+        Timestamp {
+            seconds: self.time.seconds.saturating_add_unsigned(since.as_secs()),
+            nanoseconds: since.subsec_nanos(),
+        }
     }
 
     pub(super) fn observe(&mut self, now: Duration, time: Timestamp) {

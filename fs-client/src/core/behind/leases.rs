@@ -78,7 +78,9 @@ impl Behind {
 
     fn seal(&mut self) {
         let mut pending = std::mem::take(&mut self.stream.open);
-        pending.digest = batch::digest(pending.touched.iter().filter_map(|id| self.leases.get(id)).map(|lease| &lease.attr));
+        pending.digest = batch::digest(
+            pending.touched.iter().filter_map(|id| self.leases.get(id)).map(|lease| &lease.attr),
+        );
         self.stream.sealed.push_back(pending);
     }
 
@@ -140,16 +142,20 @@ impl Behind {
     /// Returns the idle leases; if there are too many, also the older half and the large ones.
     fn sweep(&mut self, now: Duration) {
         self.swept_at = now;
-        let held = || self.leases.values().filter(|lease| lease.state == State::Held && lease.buffered_since.is_none());
+        let held = || {
+            self.leases.values().filter(|lease| lease.state == State::Held && lease.buffered_since.is_none())
+        };
         let (mut used_before, mut bytes_max) = (now.checked_sub(IDLE_MAX), usize::MAX);
-        let is_returning = self.stream.sealed.iter().any(|pending| pending.batch.returns.len() > pending.changes);
+        let is_returning =
+            self.stream.sealed.iter().any(|pending| pending.batch.returns.len() > pending.changes);
         if self.is_crowded() && !is_returning {
             let mut times: Vec<_> = held().map(|lease| lease.used_at).collect();
             times.sort_unstable();
             (used_before, bytes_max) = (used_before.max(times.get(times.len() / 2).copied()), BYTES_MAX / 8);
         }
         let is_unwanted = |lease: &Lease| Some(lease.used_at) <= used_before || lease.bytes() > bytes_max;
-        let unwanted: Vec<_> = held().filter(|lease| is_unwanted(lease)).map(|lease| lease.attr.inode).collect();
+        let unwanted: Vec<_> =
+            held().filter(|lease| is_unwanted(lease)).map(|lease| lease.attr.inode).collect();
         unwanted.into_iter().for_each(|inode| self.give_up(inode, false));
         if !self.stream.open.batch.returns.is_empty() {
             self.stream.hurry(self.stream.open_number());
@@ -268,7 +274,12 @@ impl Behind {
             return;
         }
         self.newest_update = self.newest_update.max((attachment, 0));
-        let affected: Vec<_> = self.leases.values().filter(|lease| self.is_changing(lease)).map(|lease| lease.attr.inode).collect();
+        let affected: Vec<_> = self
+            .leases
+            .values()
+            .filter(|lease| self.is_changing(lease))
+            .map(|lease| lease.attr.inode)
+            .collect();
         affected.into_iter().for_each(|inode| self.spoil(inode));
     }
 
@@ -282,8 +293,14 @@ impl Behind {
 
     /// The session is lost, and everything with it. Returns what may not have arrived.
     pub(crate) fn lose(&mut self) -> Vec<Unsent> {
-        let is_unsent = |lease: &Lease| !self.is_committed(lease.changed_in) || lease.buffered_since.is_some();
-        let unsent = self.leases.values().filter(|lease| is_unsent(lease)).map(|lease| self.locate(lease.attr.inode)).collect();
+        let is_unsent =
+            |lease: &Lease| !self.is_committed(lease.changed_in) || lease.buffered_since.is_some();
+        let unsent = self
+            .leases
+            .values()
+            .filter(|lease| is_unsent(lease))
+            .map(|lease| self.locate(lease.attr.inode))
+            .collect();
         *self = Self {
             is_enabled: self.is_enabled,
             stream: self.stream.successor(),

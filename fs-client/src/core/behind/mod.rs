@@ -169,7 +169,11 @@ impl Behind {
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        Usage { leases: self.leases.len(), changes: self.stream.changes(), committed: self.stream.changes_committed }
+        Usage {
+            leases: self.leases.len(),
+            changes: self.stream.changes(),
+            committed: self.stream.changes_committed,
+        }
     }
 
     /// The leader's clock showed `time` no later than `now`.
@@ -217,9 +221,9 @@ impl Behind {
         let Some(directory) = self.served(parent) else { return Found::After(self.last_batch(parent)) };
         match directory.entry(name) {
             Some(None) => Found::Absent,
-            Some(Some(inode)) => self
-                .served(inode)
-                .map_or(Found::After(self.last_batch(inode)), |lease| Found::Present(lease.attr, lease.covers_names)),
+            Some(Some(inode)) => self.served(inode).map_or(Found::After(self.last_batch(inode)), |lease| {
+                Found::Present(lease.attr, lease.covers_names)
+            }),
             // Every name that a deferred change affects is known.
             None => Found::After(0),
         }
@@ -231,15 +235,25 @@ impl Behind {
     }
 
     /// The answer to a lookup that began during this [`tenure`](Self::tenure). What has changed since is known already.
-    pub(crate) fn note_entry(&mut self, tenure: Moment, (parent, name): (InodeId, &EntryName), inode: Option<InodeId>) {
-        if self.served(parent).is_some_and(|lease| lease.granted_at == tenure && lease.entry(name).is_none()) {
+    pub(crate) fn note_entry(
+        &mut self,
+        tenure: Moment,
+        (parent, name): (InodeId, &EntryName),
+        inode: Option<InodeId>,
+    ) {
+        if self.served(parent).is_some_and(|lease| lease.granted_at == tenure && lease.entry(name).is_none())
+        {
             self.edit(parent, |lease| lease.set_entry(name, inode));
         }
     }
 
     /// The batch after which the leader knows everything about an inode that is not buffered; 0 if it does now.
     pub(crate) fn last_batch(&self, inode: InodeId) -> u64 {
-        self.leases.get(&inode).map(|lease| lease.changed_in).filter(|batch| !self.is_committed(*batch)).unwrap_or(0)
+        self.leases
+            .get(&inode)
+            .map(|lease| lease.changed_in)
+            .filter(|batch| !self.is_committed(*batch))
+            .unwrap_or(0)
     }
 
     /// Equal numbers mean that no lease has ended in between.
@@ -279,13 +293,16 @@ impl Behind {
     }
 
     fn is_changing(&self, lease: &Lease) -> bool {
-        let may_be_named = || !lease.knows_names() || lease.names.iter().any(|name| self.changing_names.contains_key(name));
-        self.changing_inodes.contains_key(&lease.attr.inode) || (!self.changing_names.is_empty() && may_be_named())
+        let may_be_named =
+            || !lease.knows_names() || lease.names.iter().any(|name| self.changing_names.contains_key(name));
+        self.changing_inodes.contains_key(&lease.attr.inode)
+            || (!self.changing_names.is_empty() && may_be_named())
     }
 
     /// Whether a crash would lose no more than the [`WINDOW`] if work were acknowledged now, and the limits allow more.
     fn has_room(&self, now: Duration) -> bool {
-        let oldest = self.stream.oldest().into_iter().chain(self.buffered.first().map(|(since, _)| *since)).min();
+        let oldest =
+            self.stream.oldest().into_iter().chain(self.buffered.first().map(|(since, _)| *since)).min();
         oldest.is_none_or(|since| now < since + WINDOW)
             && self.stream.has_room()
             && self.leases.len() < LEASES_MAX
@@ -299,7 +316,10 @@ impl Behind {
     /// The oldest write of a file that is still only in its buffer was acknowledged at `since`.
     pub(crate) fn set_buffered(&mut self, inode: InodeId, since: Option<Duration>) {
         let Some(lease) = self.leases.get_mut(&inode) else { return };
-        assert!(since.is_none() || lease.state != State::Returned, "others could see the file without these writes");
+        assert!(
+            since.is_none() || lease.state != State::Returned,
+            "others could see the file without these writes"
+        );
         if let Some(before) = std::mem::replace(&mut lease.buffered_since, since) {
             self.buffered.remove(&(before, inode));
         }

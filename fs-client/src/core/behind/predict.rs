@@ -76,7 +76,11 @@ impl Behind {
         let moved = self.check(op, is_open)?;
         let bytes = if let WriteOp::Create { node, .. } = op { node.target.len() } else { 0 };
         // A truncation writes what is left of the contents.
-        let cut = if let WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } = op { self.leases[inode].bytes() } else { 0 };
+        let cut = if let WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } = op {
+            self.leases[inode].bytes()
+        } else {
+            0
+        };
         self.make_room(CHANGE_BYTES + bytes + cut);
         let mut change = Applying { now, time: self.clock.next(now), prediction: Prediction::default() };
         let created = self.apply(&mut change, op);
@@ -113,10 +117,12 @@ impl Behind {
             }
             _ => return Err(Verdict::Synchronous),
         };
-        let mut missing: Vec<_> = directories.into_iter().filter(|id| *id != COLD_ENTRIES && !self.has_lease(*id)).collect();
+        let mut missing: Vec<_> =
+            directories.into_iter().filter(|id| *id != COLD_ENTRIES && !self.has_lease(*id)).collect();
         missing.dedup();
         if !missing.is_empty() {
-            let wanted = missing.iter().filter(|id| may_ask && self.policy.wants(now, **id, DIRECTORY_STREAK));
+            let wanted =
+                missing.iter().filter(|id| may_ask && self.policy.wants(now, **id, DIRECTORY_STREAK));
             require(wanted.count() == missing.len())?;
             return Err(Verdict::Asked(self.ask(&missing.iter().map(|id| (*id, 0)).collect::<Vec<_>>())));
         }
@@ -128,7 +134,9 @@ impl Behind {
         if !missing.is_empty() {
             require(may_ask && self.policy.wants(now, COLD_ENTRIES, streak))?;
             let siblings = self.policy.miss();
-            return Err(Verdict::Asked(self.ask(&missing.iter().map(|id| (*id, siblings)).collect::<Vec<_>>())));
+            return Err(Verdict::Asked(
+                self.ask(&missing.iter().map(|id| (*id, siblings)).collect::<Vec<_>>()),
+            ));
         }
         Ok(())
     }
@@ -169,7 +177,11 @@ impl Behind {
             }
             WriteOp::Link { inode, parent, name } => {
                 let lease = self.usable(*inode)?;
-                require(self.entry(*parent, name)?.is_none() && !is_directory(lease) && lease.attr.nlink < LINKS_MAX)?;
+                require(
+                    self.entry(*parent, name)?.is_none()
+                        && !is_directory(lease)
+                        && lease.attr.nlink < LINKS_MAX,
+                )?;
                 Ok([Some(*inode), None])
             }
             WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => {
@@ -192,7 +204,11 @@ impl Behind {
             WriteOp::Setattr { inode, change } => {
                 let lease = self.usable(*inode)?;
                 let may_resize = |size| lease.inline.is_some() && size <= FILE_SIZE_MAX;
-                require(lease.lacks_xattrs && change.size.is_none_or(may_resize) && attr_rules::has_legal_times(change))?;
+                require(
+                    lease.lacks_xattrs
+                        && change.size.is_none_or(may_resize)
+                        && attr_rules::has_legal_times(change),
+                )?;
                 Ok([None; 2])
             }
             _ => Err(Verdict::Synchronous),
@@ -202,13 +218,17 @@ impl Behind {
     /// Returns the inode that it creates.
     fn apply(&mut self, change: &mut Applying, op: &WriteOp) -> Option<InodeId> {
         match op {
-            WriteOp::Create { parent, name, node, .. } => return Some(self.create(change, (*parent, name), node)),
+            WriteOp::Create { parent, name, node, .. } => {
+                return Some(self.create(change, (*parent, name), node));
+            }
             WriteOp::Link { inode, parent, name } => {
                 self.touch(change, *inode, false, |lease| lease.attr.nlink += 1);
                 self.add_name(change, (*parent, name), *inode);
                 change.prediction.attr = Some(self.leases[inode].attr);
             }
-            WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => self.unlink(change, (*parent, name)),
+            WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => {
+                self.unlink(change, (*parent, name))
+            }
             WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
                 if self.leases[new_parent].entry(new_name) != Some(None) {
                     self.unlink(change, (*new_parent, new_name));
@@ -223,11 +243,18 @@ impl Behind {
     }
 
     /// Changes a copy, and its ctime.
-    fn touch(&mut self, change: &mut Applying, inode: InodeId, names_change: bool, edit: impl FnOnce(&mut Lease)) {
+    fn touch(
+        &mut self,
+        change: &mut Applying,
+        inode: InodeId,
+        names_change: bool,
+        edit: impl FnOnce(&mut Lease),
+    ) {
         let batch = self.stream.open_number();
         let was_unused = self.edit(inode, |lease| {
             let was_unused = lease.changed_in == 0;
-            (lease.changed_in, lease.last_batch, lease.used_at, lease.attr.ctime) = (batch, batch, change.now, change.time);
+            (lease.changed_in, lease.last_batch, lease.used_at, lease.attr.ctime) =
+                (batch, batch, change.now, change.time);
             edit(lease);
             was_unused
         });
@@ -238,7 +265,12 @@ impl Behind {
         change.prediction.inodes.push((inode, Self::hidden_parts(names_change)));
     }
 
-    fn create(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName), node: &NewNode) -> InodeId {
+    fn create(
+        &mut self,
+        change: &mut Applying,
+        (parent, name): (InodeId, &EntryName),
+        node: &NewNode,
+    ) -> InodeId {
         let numbers = self.numbers.front_mut().expect("it was checked");
         let inode = InodeId(numbers.next().expect("no empty range is kept"));
         self.numbers.retain(|range| !range.is_empty());
@@ -264,19 +296,28 @@ impl Behind {
         let (links, covers_names) = (u32::from(is_directory(lease)), lease.covers_names);
         self.touch(change, parent, false, |directory| {
             directory.set_entry(name, Some(inode));
-            directory.attr = Attr { size: directory.attr.size + 1, nlink: directory.attr.nlink + links, mtime: time, ..directory.attr };
+            directory.attr = Attr {
+                size: directory.attr.size + 1,
+                nlink: directory.attr.nlink + links,
+                mtime: time,
+                ..directory.attr
+            };
         });
         change.prediction.names.push(((parent, name.clone()), covers_names.then_some(inode)));
     }
 
     fn remove_name(&mut self, change: &mut Applying, (parent, name): (InodeId, &EntryName)) -> InodeId {
-        let (time, inode) = (change.time, self.leases[&parent].entry(name).flatten().expect("it was checked"));
+        let (time, inode) =
+            (change.time, self.leases[&parent].entry(name).flatten().expect("it was checked"));
         let links = u32::from(is_directory(&self.leases[&inode]));
-        self.touch(change, inode, true, |lease| lease.names.retain(|known| (known.0, &known.1) != (parent, name)));
+        self.touch(change, inode, true, |lease| {
+            lease.names.retain(|known| (known.0, &known.1) != (parent, name))
+        });
         self.touch(change, parent, false, |directory| {
             directory.set_entry(name, None);
             let size = directory.attr.size.saturating_sub(1);
-            directory.attr = Attr { size, nlink: directory.attr.nlink - links, mtime: time, ..directory.attr };
+            directory.attr =
+                Attr { size, nlink: directory.attr.nlink - links, mtime: time, ..directory.attr };
         });
         change.prediction.names.push(((parent, name.clone()), None));
         inode
@@ -299,7 +340,8 @@ impl Behind {
         self.touch(change, inode, false, |lease| {
             if let (Some(size), Some(bytes)) = (set.size, &mut lease.inline) {
                 bytes.truncate(usize::try_from(size).unwrap_or(usize::MAX));
-                lease.attr = Attr { size, blocks: (bytes.len() as u64).div_ceil(512), mtime: time, ..lease.attr };
+                lease.attr =
+                    Attr { size, blocks: (bytes.len() as u64).div_ceil(512), mtime: time, ..lease.attr };
             }
             if set.kill_privileges {
                 attr_rules::kill_privileges(&mut lease.attr);

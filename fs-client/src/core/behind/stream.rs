@@ -35,7 +35,10 @@ pub(super) struct Pending {
 
 impl Pending {
     pub(super) fn is_empty(&self) -> bool {
-        self.changes == 0 && self.batch.returns.is_empty() && self.batch.wanted.is_empty() && !self.batch.reserve
+        self.changes == 0
+            && self.batch.returns.is_empty()
+            && self.batch.wanted.is_empty()
+            && !self.batch.reserve
     }
 
     /// Whether it takes any one further item, which may be a change of `bytes` that ends two leases.

@@ -20,7 +20,13 @@ fn make(parent: InodeId, text: &str, kind: FileKind) -> WriteOp {
 }
 
 fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> WriteOp {
-    WriteOp::Rename { parent: from.0, name: name(from.1), new_parent: to.0, new_name: name(to.1), mode: RenameMode::Replace }
+    WriteOp::Rename {
+        parent: from.0,
+        name: name(from.1),
+        new_parent: to.0,
+        new_name: name(to.1),
+        mode: RenameMode::Replace,
+    }
 }
 
 fn unlink(text: &str) -> WriteOp {
@@ -59,7 +65,8 @@ fn asking() -> (Behind, Batched) {
     let verdicts = [(); 3].map(|()| behind.try_at(NOW, &op).expect_err("it has no lease"));
     assert_eq!(verdicts, [Verdict::Synchronous, Verdict::Synchronous, Verdict::Asked(1)]);
     assert_eq!(behind.sent(NOW).wanted, [(DIRECTORY, 0)]);
-    let mut grant = Grant::new(Attr { kind: FileKind::Directory, nlink: 2, ..attr(DIRECTORY.0, 0) }, InodeId::ROOT, 100);
+    let mut grant =
+        Grant::new(Attr { kind: FileKind::Directory, nlink: 2, ..attr(DIRECTORY.0, 0) }, InodeId::ROOT, 100);
     (grant.entries, grant.name) = (Some(Vec::new()), Some((InodeId::ROOT, name("d"))));
     let mut batched = Batched::default();
     (batched.grants, batched.numbers) = (vec![grant], Some(1000..1000 + batch::NUMBERS));
@@ -81,7 +88,9 @@ fn changes_show_at_once_and_leave_in_order_after_a_moment() {
     assert!(matches!(behind.lookup(DIRECTORY, &name("g")), Found::Present(attr, true) if attr.inode == file));
     assert!(matches!(behind.poll(NOW), Step::Wait(until) if until <= SOON));
     let changes = behind.sent(SOON).changes;
-    assert!(matches!(&changes[..], [first, second] if first.created == Some(file) && first.time < second.time));
+    assert!(
+        matches!(&changes[..], [first, second] if first.created == Some(file) && first.time < second.time)
+    );
     assert_eq!(behind.answer(SOON, Batched::default()), [DIRECTORY, file]);
     assert_eq!(behind.newest_batch(), 0);
 }
@@ -98,10 +107,17 @@ fn a_full_batch_leaves_at_once_and_an_old_one_stops_deferring() {
 #[test]
 fn what_could_fail_or_form_a_cycle_is_synchronous() {
     let mut behind = leased();
-    let (one, other) = (behind.made(DIRECTORY, "a", FileKind::Directory), behind.made(DIRECTORY, "b", FileKind::Directory));
+    let (one, other) =
+        (behind.made(DIRECTORY, "a", FileKind::Directory), behind.made(DIRECTORY, "b", FileKind::Directory));
     behind.made(one, "f", FileKind::File);
     let full = WriteOp::Rmdir { parent: DIRECTORY, name: name("a") };
-    for op in [make(DIRECTORY, "a", FileKind::File), unlink("a"), unlink("none"), full, rename((DIRECTORY, "a"), (other, "a"))] {
+    for op in [
+        make(DIRECTORY, "a", FileKind::File),
+        unlink("a"),
+        unlink("none"),
+        full,
+        rename((DIRECTORY, "a"), (other, "a")),
+    ] {
         assert_eq!(behind.try_at(NOW, &op), Err(Verdict::Synchronous), "{op:?}");
     }
     behind.made(DIRECTORY, "open", FileKind::File);
@@ -115,7 +131,10 @@ fn removing_a_file_that_was_just_synced_waits_for_its_commit() {
     behind.made(DIRECTORY, "other", FileKind::File);
     behind.note_sync(NOW, journal);
     assert_eq!(behind.try_at(NOW, &unlink("other")).expect("it is deferred").barrier, 0);
-    assert_eq!(behind.try_at(NOW, &unlink("journal")).expect("it is deferred").barrier, behind.newest_batch());
+    assert_eq!(
+        behind.try_at(NOW, &unlink("journal")).expect("it is deferred").barrier,
+        behind.newest_batch()
+    );
 }
 
 #[test]
@@ -157,7 +176,8 @@ fn an_idle_lease_is_returned() {
 #[test]
 fn the_copy_follows_a_synchronous_change_and_is_given_up_if_it_cannot() {
     let mut behind = leased();
-    let (targets, next) = (Targets::of(&make(DIRECTORY, "s", FileKind::File)), make(DIRECTORY, "s", FileKind::Fifo));
+    let (targets, next) =
+        (Targets::of(&make(DIRECTORY, "s", FileKind::File)), make(DIRECTORY, "s", FileKind::Fifo));
     behind.begin_change(&targets);
     assert_eq!(behind.try_at(NOW, &next), Err(Verdict::Changing));
     let mut update = Update::default();
@@ -166,7 +186,10 @@ fn the_copy_follows_a_synchronous_change_and_is_given_up_if_it_cannot() {
     update.entries = vec![(DIRECTORY, name("s"), Some((InodeId(7), FileKind::File, 9)))];
     behind.follow(NOW, 1, &targets, &update);
     behind.end_change(&targets);
-    assert_eq!((behind.attr(DIRECTORY), behind.try_at(NOW, &next)), (Some((grown, InodeId::ROOT)), Err(Verdict::Synchronous)));
+    assert_eq!(
+        (behind.attr(DIRECTORY), behind.try_at(NOW, &next)),
+        (Some((grown, InodeId::ROOT)), Err(Verdict::Synchronous))
+    );
     behind.begin_change(&targets);
     behind.doubt(1, &targets);
     assert_eq!(behind.attr(DIRECTORY), None);
@@ -177,7 +200,11 @@ fn a_lost_session_drops_the_stream_and_names_what_it_held() {
     let mut behind = leased();
     let file = behind.made(DIRECTORY, "f", FileKind::File);
     let unsent = behind.lose();
-    assert!(unsent.contains(&Unsent { inode: file, anchor: InodeId::ROOT, names: vec![name("d"), name("f")] }));
+    assert!(unsent.contains(&Unsent {
+        inode: file,
+        anchor: InodeId::ROOT,
+        names: vec![name("d"), name("f")]
+    }));
     assert_eq!((unsent.len(), behind.poll(SOON), behind.newest_batch()), (2, Step::Rest, 0));
 }
 

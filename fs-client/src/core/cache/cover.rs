@@ -21,7 +21,12 @@ impl Cache {
     }
 
     /// The kernel may cache this name.
-    pub(crate) fn cover_name(&mut self, now: Duration, (parent, name): (InodeId, &EntryName), inode: InodeId) {
+    pub(crate) fn cover_name(
+        &mut self,
+        now: Duration,
+        (parent, name): (InodeId, &EntryName),
+        inode: InodeId,
+    ) {
         let entry = self.cover(inode);
         entry.is_used = true;
         if entry.recalls == 0 && entry.name != NameLease::Held && now >= entry.name_until {
@@ -73,7 +78,8 @@ impl Cache {
             self.edit(*inode, |entry| entry.body = None);
         }
         let lent = self.take_lent(prediction.inodes.iter().map(|(inode, _)| *inode));
-        for ((parent, name), inode) in prediction.names.iter().map(|(name, inode): &(Name, _)| (name, inode)) {
+        for ((parent, name), inode) in prediction.names.iter().map(|(name, inode): &(Name, _)| (name, inode))
+        {
             self.unlink(*parent, name);
             inode.iter().for_each(|inode| self.cover_name(now, (*parent, name), *inode));
         }

@@ -23,9 +23,9 @@ mod targets;
 mod tests;
 
 pub(super) use grant::count_down;
-pub(crate) use targets::{Order, Targets};
 pub(crate) use revoke::{Recalled, Stale};
 pub(crate) use serve::Listed;
+pub(crate) use targets::{Order, Targets};
 
 use entry::Entry;
 use protocol::lease::{HORIZON_MS, Parts, Recall, SESSION_LEASES_MAX};

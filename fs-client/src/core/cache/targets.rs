@@ -54,7 +54,9 @@ impl Targets {
             WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
                 named(&[(parent, name), (new_parent, new_name)])
             }
-            WriteOp::Setattr { inode, .. } | WriteOp::Removexattr { inode, .. } => Self { inodes: vec![*inode], ..ordered },
+            WriteOp::Setattr { inode, .. } | WriteOp::Removexattr { inode, .. } => {
+                Self { inodes: vec![*inode], ..ordered }
+            }
             WriteOp::Setxattr { inode, .. } => Self { inodes: vec![*inode], sets_xattr: true, ..ordered },
             WriteOp::WriteInline { inode, .. }
             | WriteOp::Hold(inode)
@@ -69,7 +71,9 @@ impl Targets {
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
             | WriteOp::KeepLocks(_) => ordered,
-            WriteOp::Unlock { .. } | WriteOp::BreakLock { .. } | WriteOp::ReturnLocks { .. } => Self::default(),
+            WriteOp::Unlock { .. } | WriteOp::BreakLock { .. } | WriteOp::ReturnLocks { .. } => {
+                Self::default()
+            }
         }
     }
 

@@ -176,7 +176,11 @@ fn an_attachment_reasserts_what_the_kernel_has_and_a_late_one_nothing() {
     assert_eq!(cache.attach(NOW).0, [(FILE, Parts::ALL)]);
     assert_eq!(cache.open(NOW, FILE, 1), None, "the leader may not know of the lease");
     assert!(!cache.renew(NOW + TERM, NOW, TIMEOUT, 0, u32::MAX), "a change may have passed it");
-    assert_eq!(cache.attach(NOW + TERM).0, [(FILE, Parts::ALL)], "the kernel may have started its timeout late");
+    assert_eq!(
+        cache.attach(NOW + TERM).0,
+        [(FILE, Parts::ALL)],
+        "the kernel may have started its timeout late"
+    );
     assert!(!cache.renew(NOW + TERM, NOW + TERM, TIMEOUT, 0, u32::MAX));
     let (leases, stale) = cache.attach(NOW + TERM + serve::CONSUMED_WITHIN);
     assert_eq!((leases, stale.pages, cache.usage().bytes), (vec![], vec![FILE], 0));

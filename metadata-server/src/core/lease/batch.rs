@@ -39,7 +39,8 @@ fn siblings(state: &dyn View, id: InodeId, count: usize) -> Result<Vec<InodeId>>
     for (_, name) in state.scan(&key::order(parent, own.cookie.saturating_add(1)), &end, count)? {
         let Ok(name) = EntryName::new(name.to_vec()) else { continue };
         let dentry = load::<Dentry>(state, &key::dentry(parent, &name))?;
-        let is_alike = |dentry: &Dentry| dentry.kind != FileKind::Directory || own.kind == FileKind::Directory;
+        let is_alike =
+            |dentry: &Dentry| dentry.kind != FileKind::Directory || own.kind == FileKind::Directory;
         found.extend(dentry.filter(is_alike).map(|dentry| dentry.inode));
     }
     Ok(found)
@@ -48,7 +49,8 @@ fn siblings(state: &dyn View, id: InodeId, count: usize) -> Result<Vec<InodeId>>
 fn is_exported(state: &dyn View, inode: &Inode) -> Result<bool> {
     let Some(export) = export(state)? else { return Ok(false) };
     let id = inode.attr.inode;
-    let directory = if inode.is_directory() { Some(id) } else { first_name(state, id)?.map(|(parent, _)| parent) };
+    let directory =
+        if inode.is_directory() { Some(id) } else { first_name(state, id)?.map(|(parent, _)| parent) };
     directory.map_or(Ok(true), |directory| Tree { state, top: export.directory }.contains(directory))
 }
 
@@ -69,7 +71,8 @@ fn add_contents(state: &dyn View, inode: &Inode, grant: &mut Grant) -> Result<us
         Some((EntryName::new(&row[prefix.len()..]).ok()?, postcard::from_bytes::<Dentry>(value).ok()?.inode))
     };
     // A damaged directory is not said to be complete.
-    grant.entries = rows.iter().map(entry).collect::<Option<_>>().filter(|_| rows.len() as u64 == inode.attr.size);
+    grant.entries =
+        rows.iter().map(entry).collect::<Option<_>>().filter(|_| rows.len() as u64 == inode.attr.size);
     Ok(rows.iter().map(|(row, _)| row.len()).sum())
 }
 

@@ -41,7 +41,9 @@ impl<'a> Subjects<'a> {
             WriteOp::Create { parent, name, .. }
             | WriteOp::Unlink { parent, name }
             | WriteOp::Rmdir { parent, name } => Self::name(*parent, name),
-            WriteOp::Link { inode, parent, name } => Self { inode: Some(*inode), ..Self::name(*parent, name) },
+            WriteOp::Link { inode, parent, name } => {
+                Self { inode: Some(*inode), ..Self::name(*parent, name) }
+            }
             WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
                 Self { inode: None, names: [Some((*parent, name)), Some((*new_parent, new_name))] }
             }
@@ -107,7 +109,11 @@ impl<D: Disk, T> Core<D, T> {
         asking: SessionId,
         subjects: Subjects<'_>,
     ) -> Result<Option<(InodeId, SessionId)>, StoreError> {
-        if self.machine.has_write_behind() { subjects.leased(&self.machine.committed(), asking) } else { Ok(None) }
+        if self.machine.has_write_behind() {
+            subjects.leased(&self.machine.committed(), asking)
+        } else {
+            Ok(None)
+        }
     }
 }
 
@@ -123,12 +129,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Likewise for a change.
-    pub(crate) fn check_change(&mut self, asking: SessionId, subjects: Subjects<'_>) -> Result<(), MetaError> {
+    pub(crate) fn check_change(
+        &mut self,
+        asking: SessionId,
+        subjects: Subjects<'_>,
+    ) -> Result<(), MetaError> {
         if !self.core.machine.has_write_behind() {
             return Ok(());
         }
         let leased = subjects.leased(&self.core.machine.proposed(), asking);
-        self.core.stored(leased)?.map_or(Ok(()), |(inode, holder)| Err(self.recall_write_behind(inode, holder)))
+        self.core
+            .stored(leased)?
+            .map_or(Ok(()), |(inode, holder)| Err(self.recall_write_behind(inode, holder)))
     }
 
     /// Likewise for a transaction.
@@ -152,7 +164,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(None)
         };
         let leased = find();
-        self.core.stored(leased)?.map_or(Ok(()), |(inode, holder)| Err(self.recall_write_behind(inode, holder)))
+        self.core
+            .stored(leased)?
+            .map_or(Ok(()), |(inode, holder)| Err(self.recall_write_behind(inode, holder)))
     }
 
     fn recall_write_behind(&mut self, inode: InodeId, session: SessionId) -> MetaError {
@@ -166,7 +180,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(crate) fn end_write_behind(&mut self) -> Result<bool, MetaError> {
         self.core.leader.leases.write_behind_from = self.now.ms + PAUSE_MS;
         let machine = &self.core.machine;
-        let all = holders(&machine.committed()).and_then(|old| Ok([old, holders(&machine.proposed())?].concat()));
+        let all =
+            holders(&machine.committed()).and_then(|old| Ok([old, holders(&machine.proposed())?].concat()));
         let all = std::collections::BTreeSet::from_iter(self.core.stored(all)?);
         all.iter().for_each(|session| self.notify(*session, Notice::ReturnWriteBehind(None)));
         Ok(all.is_empty())

@@ -34,7 +34,8 @@ impl Contention {
     fn mark(&mut self, now: u64, inode: InodeId) -> Option<&mut Mark> {
         if now >= self.swept + CONTENDED_MS {
             self.swept = now;
-            self.marks.retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive).max(mark.write_behind));
+            self.marks
+                .retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive).max(mark.write_behind));
         }
         let has_room = self.marks.len() < INODES_MAX || self.marks.contains_key(&inode);
         has_room.then(|| self.marks.entry(inode).or_default())
@@ -68,7 +69,9 @@ impl Contention {
 
     /// No write-behind lease is granted while sessions use an inode in turn.
     pub(super) fn note_use(&mut self, now: u64, inode: InodeId, user: Option<SessionId>) {
-        if let Some(mark) = self.marks.get_mut(&inode).filter(|mark| now < mark.write_behind && mark.user != user) {
+        if let Some(mark) =
+            self.marks.get_mut(&inode).filter(|mark| now < mark.write_behind && mark.user != user)
+        {
             (mark.write_behind, mark.user) = (now + IN_TURN_MS, user);
         }
     }

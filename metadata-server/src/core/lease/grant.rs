@@ -90,7 +90,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.core.machine.open.close(session, lease.inode, ASSUMED_HANDLE);
             }
         }
-        let named = release.leases.iter().filter(|lease| lease.parts.has(Parts::NAME)).map(|lease| lease.inode);
+        let named =
+            release.leases.iter().filter(|lease| lease.parts.has(Parts::NAME)).map(|lease| lease.inode);
         for inode in named.chain(release.unpin.iter().copied()) {
             if !self.core.machine.open.is_open(session, inode) {
                 let pin = self.core.machine.proposed().get(&key::pin(inode, session));
@@ -323,8 +324,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let is_anothers = self.core.write_behind_holder(id)?.is_some_and(|holder| holder != to.session);
         let (machine, leases) = (&self.core.machine, &mut self.core.leader.leases);
         leases.contention.note_use(self.now.ms, id, Some(to.session));
-        let is_changing =
-            is_anothers || machine.is_speculative(&key::inode(id)) || leases.queues.ahead(id, ticket).is_some();
+        let is_changing = is_anothers
+            || machine.is_speculative(&key::inode(id))
+            || leases.queues.ahead(id, ticket).is_some();
         let mut parts =
             (wanted & to.parts).only_if(!is_changing) - leases.contention.withheld(self.now.ms, id);
         if parts.has(Parts::BODY)

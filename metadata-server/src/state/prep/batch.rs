@@ -89,8 +89,10 @@ impl Prep<'_> {
             self.time = change.time;
             self.execute_deferred(session, change, &mut reserved)?;
         }
-        (self.is_deferred, self.time) = (false, time_after(time, batch.changes.iter().map(|change| change.time)));
-        let changed: Result<Vec<_>> = self.changed_inodes().into_iter().map(|id| self.find_inode(id)).collect();
+        (self.is_deferred, self.time) =
+            (false, time_after(time, batch.changes.iter().map(|change| change.time)));
+        let changed: Result<Vec<_>> =
+            self.changed_inodes().into_iter().map(|id| self.find_inode(id)).collect();
         let digest = batch::digest(changed?.iter().flatten().map(|inode| &inode.attr));
         for (id, _) in &batch.returns {
             if holder(&self.draft, *id)? == Some(session) {
@@ -99,7 +101,10 @@ impl Prep<'_> {
             }
         }
         let Some(room) = batch::SESSION_LEASES_MAX.checked_sub(reserved.leases as usize) else {
-            return refuse(format!("a session has at most {} write-behind leases", batch::SESSION_LEASES_MAX));
+            return refuse(format!(
+                "a session has at most {} write-behind leases",
+                batch::SESSION_LEASES_MAX
+            ));
         };
         granted.truncate(room);
         granted.iter().for_each(|granted| self.lease_to(session, granted.inode, &mut reserved));
@@ -111,14 +116,18 @@ impl Prep<'_> {
         Ok(Outcome { digest, numbers, granted })
     }
 
-    fn execute_deferred(&mut self, session: SessionId, change: &Deferred, reserved: &mut Reserved) -> Result<()> {
+    fn execute_deferred(
+        &mut self,
+        session: SessionId,
+        change: &Deferred,
+        reserved: &mut Reserved,
+    ) -> Result<()> {
         let (subject, other) = match &change.op {
             WriteOp::Create { parent, handle: None, .. }
             | WriteOp::Unlink { parent, .. }
             | WriteOp::Rmdir { parent, .. } => (*parent, None),
-            WriteOp::Link { parent, inode: other, .. } | WriteOp::Rename { parent, new_parent: other, .. } => {
-                (*parent, Some(*other))
-            }
+            WriteOp::Link { parent, inode: other, .. }
+            | WriteOp::Rename { parent, new_parent: other, .. } => (*parent, Some(*other)),
             WriteOp::Setattr { inode, .. } | WriteOp::WriteInline { inode, .. } => (*inode, None),
             _ => return refuse("a change of this kind cannot be deferred"),
         };
@@ -162,7 +171,9 @@ impl Prep<'_> {
         let Some(reserved) = self.load::<Reserved>(&key::reserved(session))? else { return Ok(()) };
         if reserved.leases > 0 {
             let own = encode(&session);
-            for (row, holder) in self.draft.scan(&[key::WRITE_BEHIND], &[key::WRITE_BEHIND + 1], usize::MAX)? {
+            for (row, holder) in
+                self.draft.scan(&[key::WRITE_BEHIND], &[key::WRITE_BEHIND + 1], usize::MAX)?
+            {
                 if holder == own {
                     self.draft.delete(row);
                 }

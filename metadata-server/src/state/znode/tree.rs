@@ -197,7 +197,8 @@ impl Tree<'_> {
             is_closed |= is_private;
             is_hidden |= is_private && ancestor.is_some();
             if ancestor.is_none() {
-                is_closed |= self.data_file(&node.inode)?.is_some_and(|file| file.attr.mode & libc::S_IROTH == 0);
+                is_closed |=
+                    self.data_file(&node.inode)?.is_some_and(|file| file.attr.mode & libc::S_IROTH == 0);
             }
             ancestor = Some(self.directory(node.parent)?);
         }

@@ -195,6 +195,7 @@ fn a_private_data_file_closes_its_directory() {
     let directory = zoo.make(top, "d", FileKind::Directory).unwrap();
     let inode = zoo.make(directory, ".znode", FileKind::File).unwrap();
     zoo.fill(inode, b"secret");
-    zoo.mounted(WriteOp::Setattr { inode, change: SetAttr { mode: Some(0o600), ..SetAttr::default() } }).unwrap();
+    zoo.mounted(WriteOp::Setattr { inode, change: SetAttr { mode: Some(0o600), ..SetAttr::default() } })
+        .unwrap();
     assert_eq!(zoo.data("/d"), Err(Error::NoAuth));
 }
