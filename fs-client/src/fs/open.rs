@@ -264,6 +264,10 @@ impl ZabFs {
         if node.opened.get() == 0 {
             self.stop_keeping(node).await;
         }
+        if node.writers.get() == 0 && node.lease.owns_size() {
+            // Returning the write lease would cut the batch short, once for every large file that `tar` extracts.
+            self.meta.outlast_deferred(node.inode).await;
+        }
         if node.writers.get() == 0 {
             node.lease.change(|lease, _| lease.close());
             self.leave_lease(node).await;

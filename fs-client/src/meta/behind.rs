@@ -101,6 +101,14 @@ impl MetaClient {
         Ok(())
     }
 
+    /// Waits for an inode's deferred changes without hurrying them.
+    pub(crate) async fn outlast_deferred(&self, inode: InodeId) {
+        let batch = self.behind.get().last_batch(inode);
+        while !self.behind.get().is_committed(batch) {
+            self.behind.progress.notified().await;
+        }
+    }
+
     /// Waits until every change that has returned is committed.
     pub(crate) async fn commit_deferred(&self) -> Result<(), MetaFailure> {
         let batch = self.behind.get().newest_batch();
