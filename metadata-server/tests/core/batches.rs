@@ -116,7 +116,7 @@ fn the_leases_end_with_their_session() {
     let (one, other) = (rig.mount(1), rig.mount(2));
     rig.lease_root(one);
     let ticket = queued(rig.call(other, Request::Fetch(entry("f")), None), one);
-    rig.renew_for(u64::from(TIMEOUT_MS) + 500, &[other]);
+    rig.renew_for(2 * u64::from(TIMEOUT_MS), &[other]);
     assert!(rig.told(other).contains(&Notice::Retry(ticket)));
     assert_eq!((rig.rows(key::WRITE_BEHIND), rig.rows(key::RESERVED)), (0, 0));
 }

@@ -120,7 +120,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(crate) fn keep_read_leases(&mut self, session: SessionId, batch: &Batch) -> Result<()> {
         let state = self.core.machine.proposed();
         for (id, parts) in batch.returns.iter().filter(|(_, parts)| *parts != Parts::NONE) {
-            if holder(&state, *id)? == Some(session) {
+            let is_new = || batch.changes.iter().any(|change| change.created == Some(*id));
+            if holder(&state, *id)? == Some(session) || is_new() {
                 self.core.leader.leases.table.add(session, *id, *parts);
             }
         }

@@ -123,7 +123,7 @@ mod tests {
         let mut contention = Contention::default();
         (0..2 * INODES_MAX as u64).for_each(|inode| contention.note_downgrade(0, InodeId(inode)));
         assert_eq!(contention.marks.len(), INODES_MAX);
-        contention.note_downgrade(CONTENDED_MS, DIRECTORY);
+        contention.note_downgrade(IN_TURN_MS, DIRECTORY);
         assert_eq!(contention.marks.len(), 1);
     }
 }
