@@ -21,6 +21,8 @@ use protocol::ticket::TicketSecret;
 use protocol::{EntryName, Errno, FileKind, InodeId, MetadataServerId, PoolId, SessionId, Timestamp};
 use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Role, Zxid};
 
+#[path = "core/coordination.rs"]
+mod coordination;
 #[path = "core/deferral.rs"]
 mod deferral;
 #[path = "core/leases.rs"]

@@ -3,6 +3,7 @@
 //! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A connection that
 //! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
 
+use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
@@ -81,6 +82,17 @@ pub enum Request {
     ZnodeEvents(Option<u64>),
     /// → [`Reply::Export`] or [`Reply::Queued`]
     Export(export::Step),
+    /// A change of coordination, exactly once → [`Reply::Meta`] or [`Reply::Queued`]
+    Coordinate {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The change.
+        op: coordination::Op,
+    },
+    /// → [`Reply::Coordination`]
+    ReadCoordination(coordination::Read),
 }
 
 /// A successful answer to a [`Call`].
@@ -109,6 +121,8 @@ pub enum Reply {
     ZnodeEvents(Result<znode::EventPage, znode::Error>),
     /// The exported directory, if there is one.
     Export(Option<export::Export>),
+    /// What was read of coordination.
+    Coordination(coordination::Reading),
 }
 
 /// What travels back.
@@ -129,6 +143,8 @@ pub enum Notice {
     Leading,
     /// The event log has grown since this connection read its last page. The notice may overtake that page.
     ZnodeEvents,
+    /// Something of coordination has changed.
+    Coordination(coordination::Topic),
 }
 
 /// A place in the queue of an inode. It is void on any other attachment.

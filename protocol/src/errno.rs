@@ -93,6 +93,10 @@ table! {
     EDQUOT,
     /// The file or lock under this descriptor is gone.
     ESTALE,
+    /// A record or value is too large.
+    EMSGSIZE,
+    /// A mount has too many watches.
+    EMFILE,
 }
 
 impl fmt::Debug for Errno {

@@ -7,6 +7,7 @@
 //! | [`meta`] | client and data server → metadata cluster |
 //! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
 //! | [`znode`] | the exported directory as znodes |
+//! | [`coordination`] | queues, barriers, services, watches and transactions |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ends`] | what a client remembers of groups' orders |
@@ -22,6 +23,7 @@
 
 pub mod attr;
 pub mod call;
+pub mod coordination;
 pub mod crc32c;
 pub mod data;
 pub mod ends;

@@ -598,7 +598,7 @@ pub enum MetaReply {
     Statfs(Space),
     /// The lock is held.
     Granted {
-        /// Fencing token: revision of the grant.
+        /// Fencing token: the revision of the grant, or for a named lock that of the request.
         token: u64,
         /// The newest map epoch that fenced a session: carry it in data operations.
         fence: MapEpoch,

@@ -91,6 +91,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.expire();
             self.release();
             self.tend_znodes();
+            self.tend_change_log();
             self.take_out();
         }
         if self.core.planner.next_deadline().is_some_and(|at| now >= at) {

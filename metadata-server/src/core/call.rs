@@ -69,6 +69,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),
             Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
             Request::Export(step) => self.export(client, &step, ticket),
+            Request::Coordinate { sequence, low_water, op } => {
+                self.write(client, (sequence, low_water), Change::Coordination(&op, ticket))
+            }
+            Request::ReadCoordination(read) => self.confirm_read(client, Step::ReadCoordination(read)),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }

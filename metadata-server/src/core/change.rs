@@ -1,6 +1,7 @@
 //! Changes of files and locks, exactly once, and the handles that keep unlinked files.
 
 use super::call::Changed;
+use super::coordination::{is_for_readers, needs_space};
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
 use super::lease::Effects;
@@ -13,6 +14,7 @@ use crate::state::prep::znode::Caller;
 use crate::state::read::{may_open, opened};
 use crate::state::record::{Inode, encode};
 use protocol::call::{QueueTicket, Reply};
+use protocol::coordination;
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
 use protocol::meta::{
@@ -35,20 +37,21 @@ pub(super) enum Change<'a> {
     Lease(&'a LeaseChange, Option<QueueTicket>),
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
+    Coordination(&'a coordination::Op, Option<QueueTicket>),
 }
 
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
             Self::Plain(op) | Self::Called(op, _) => Some(op),
-            Self::Lease(..) | Self::Znodes(..) => None,
+            Self::Lease(..) | Self::Znodes(..) | Self::Coordination(..) => None,
         }
     }
 
     /// The step that answers it.
     fn done(self, session: SessionId, reply: MetaReply, effects: Option<Effects>) -> Step {
         let (leased, created) = match (self, &reply) {
-            (Self::Plain(_), _) => return Step::Say(Ok(reply)),
+            (Self::Plain(_) | Self::Coordination(..), _) => return Step::Say(Ok(reply)),
             (Self::Znodes(..), reply) => {
                 let outcomes =
                     if let MetaReply::Bytes(bytes) = reply { postcard::from_bytes(bytes).ok() } else { None };
@@ -84,7 +87,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket) | Change::Lease(_, ticket) | Change::Znodes(_, ticket) = change
+        if let Change::Called(_, ticket)
+        | Change::Lease(_, ticket)
+        | Change::Znodes(_, ticket)
+        | Change::Coordination(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
@@ -103,6 +109,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             _ => result,
         };
+        let result = match change {
+            Change::Coordination(coordination::Op::Lock { name, request, wait: false, .. }, _) => {
+                self.inquire(session, &LockResource::Named(name.clone()), request, result)
+            }
+            _ => result,
+        };
         let step =
             result.map_or_else(|error| Step::Say(Err(error)), |reply| change.done(session, reply, effects));
         Ok(Next::Applied(zxid, step))
@@ -118,6 +130,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
         if !write && matches!(change, Change::Znodes(..)) {
             return Err(Errno::EROFS.into());
+        }
+        match (change, change.op()) {
+            _ if write => {}
+            (Change::Coordination(op, _), _) if !is_for_readers(op) => return Err(Errno::EROFS.into()),
+            // Its mount would grant exclusive locks.
+            (_, Some(WriteOp::KeepLocks(_))) => return Err(MetaError::Busy),
+            _ => {}
         }
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
         if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
@@ -144,7 +163,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let most = change.op().and_then(|op| self.core.room.most(op));
         let growth_max = self.core.room.growth_max();
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
-        let asking = Some(session).filter(|_| !matches!(change, Change::Znodes(..)));
+        let asking =
+            Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
         let (zxid, result) = self.propose_for(asking, |prep| {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
@@ -155,6 +175,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     prep.check_open(session)?;
                     let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
                     MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
+                }
+                Change::Coordination(op, _) => {
+                    let reply = prep.coordinate(session, op)?;
+                    growth_max.filter(|_| needs_space(op)).map_or(Ok(()), |most| prep.check_room(most))?;
+                    reply
                 }
             };
             most.map_or(Ok(()), |most| prep.check_room(most))?;

@@ -7,7 +7,7 @@ use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
 use crate::state::read::{ReadError, read};
 use protocol::identity::Role;
-use protocol::meta::{MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
+use protocol::meta::{LockResource, MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
 use protocol::{DataServerId, Errno, MapEpoch, SessionId};
 use zab::mutant;
 
@@ -16,12 +16,16 @@ const INFO_BYTES_MAX: usize = 4096;
 /// Device ids index a table of weights, so they are small.
 const DATA_SERVER_ID_MAX: u32 = 100_000;
 
-/// What a read-only certificate must not do. Locks are allowed, and the hold: they protect reading too.
+/// What a read-only certificate must not do. Shared locks are allowed, and the hold: they protect reading too.
 fn modifies_files(op: &WriteOp) -> bool {
+    if let WriteOp::Lock { resource, request, .. } = op {
+        // A mount claims a shared-memory file with a byte that no program can name, also for readers.
+        let is_claim = matches!(resource, LockResource::Posix(_)) && request.start == u64::MAX;
+        return (request.exclusive && !is_claim) || matches!(resource, LockResource::Named(_));
+    }
     !matches!(
         op,
-        WriteOp::Lock { .. }
-            | WriteOp::Unlock { .. }
+        WriteOp::Unlock { .. }
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
             | WriteOp::KeepLocks(_)

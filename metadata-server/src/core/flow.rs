@@ -89,6 +89,7 @@ pub(super) enum Step {
     ReadZnode(znode::Read),
     ZnodeEvents(Option<u64>),
     ShowExport,
+    ReadCoordination(protocol::coordination::Read),
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -302,6 +303,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ReadZnode(read) => self.read_znode(client, &read),
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
+            Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),

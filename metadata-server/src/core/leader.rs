@@ -97,6 +97,8 @@ pub struct LeaderMemory {
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
     pub(super) znodes: Znodes,
+    /// Connections that have read the change log to its end.
+    pub(super) watchers: BTreeSet<super::ClientId>,
     last_tick: u64,
 }
 

@@ -48,6 +48,7 @@ mod balance;
 mod broadcast;
 mod call;
 mod change;
+mod coordination;
 mod data_server;
 mod dispatch;
 mod flow;
@@ -386,6 +387,7 @@ impl<D: Disk, T> Core<D, T> {
     pub fn handle_disconnected(&mut self, client: ClientId) {
         let Some(gone) = self.clients.remove(&client) else { return };
         self.leader.znodes.forget_client(client);
+        self.leader.watchers.remove(&client);
         if gone.refused.get() > 1 {
             tracing::warn!("{} at {} was refused {} times", gone.peer, gone.address, gone.refused.get());
         }

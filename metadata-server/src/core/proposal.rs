@@ -41,6 +41,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
     ) -> (Zxid, Result<(V, Effects), MetaError>) {
         let before = self.core.last_proposed;
         self.blocked = None;
+        let decide = |prep: &mut Prep<'_>| {
+            prep.origin = asking;
+            decide(prep)
+        };
         match self.core.machine.prepare(self.now.wall, decide) {
             Ok((txn, value)) => match self.submit_unless_leased(asking, txn) {
                 Ok((zxid, effects)) => (zxid, Ok((value, effects))),

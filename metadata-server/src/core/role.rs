@@ -145,6 +145,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
             }
             self.wake_applied();
+            self.announce_coordination();
             if self.core.machine.has_new_events() {
                 self.announce_events();
             }

@@ -30,6 +30,15 @@
 //! | 18 | znodes to sweep | milliseconds, inode | – |
 //! | 19 | event log | revision | events |
 //! | 1a | the answer to the last forwarded request | – | `Receipt` |
+//! | 1b | rosters of named locks | name | `Roster` |
+//! | 1c | owners and modes of names | kind, name | `Permissions` |
+//! | 1d | claims | session, number | `Claim` |
+//! | 1e | queues | name | `Queue` |
+//! | 1f | records | queue, id | bytes |
+//! | 20 | barriers | name | claims |
+//! | 21 | service instances | service, id | `Instance` |
+//! | 22 | watched paths | path | `Watched` |
+//! | 23 | change log | revision | changes |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -96,6 +105,24 @@ tables! {
     EVENT = 0x19,
     /// → Receipt
     RECEIPT = 0x1a,
+    /// name → Roster
+    NAMED = 0x1b,
+    /// kind, name → Permissions
+    PERMISSION = 0x1c,
+    /// session, number → Claim
+    CLAIM = 0x1d,
+    /// name → Queue
+    QUEUE = 0x1e,
+    /// queue, id → bytes
+    RECORD = 0x1f,
+    /// name → claims
+    BARRIER = 0x20,
+    /// service, id → Instance
+    INSTANCE = 0x21,
+    /// path → Watched
+    WATCHED = 0x22,
+    /// revision → changes
+    CHANGE = 0x23,
 }
 
 /// Kinds of [`MAP`] keys.

@@ -331,9 +331,9 @@ impl<'a> Draft<'a> {
         self.writes.insert(key, None);
     }
 
-    /// Forgets the changes so far.
-    pub(crate) fn clear(&mut self) {
-        *self = Self::new(self.base);
+    /// The state without the changes.
+    pub(crate) fn base(&self) -> &'a dyn View {
+        self.base
     }
 
     /// Bytes that the changes take in a transaction, or a little less than this.

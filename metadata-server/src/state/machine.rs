@@ -1,5 +1,6 @@
 //! The state machine of one server: layers, progress, and the committed cluster map kept decoded.
 
+use super::coordination::Announcements;
 use super::key::{self, Key};
 use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
@@ -37,6 +38,7 @@ pub struct Machine<D> {
     map: ClusterMap,
     /// Of the transaction that was applied last.
     commit_rows: CommitRows,
+    announcements: Announcements,
     /// Leader memory; empty elsewhere.
     pub open: OpenTable,
 }
@@ -107,6 +109,7 @@ impl<D: Disk> Machine<D> {
             under_way,
             map,
             commit_rows: CommitRows::default(),
+            announcements: Announcements::default(),
             open: OpenTable::default(),
         })
     }
@@ -208,7 +211,7 @@ impl<D: Disk> Machine<D> {
     /// Applies a committed transaction: the only way in which committed state changes.
     /// An empty one is the quorum's own business and moves only the position.
     pub fn apply(&mut self, zxid: zab::Zxid, bytes: &[u8]) -> Result<Applied, ApplyError> {
-        self.commit_rows = CommitRows::default();
+        (self.commit_rows, self.announcements) = Default::default();
         if bytes.is_empty() {
             self.progress = Progress { zab_epoch: zxid.epoch, counter: zxid.counter, ..self.progress };
             return Ok(Applied::default());
@@ -230,6 +233,7 @@ impl<D: Disk> Machine<D> {
             self.proposed = (txn.revision, txn.time);
         }
         self.commit_rows = CommitRows::of(&txn.writes);
+        self.announcements = Announcements::of(&txn.writes);
         self.layers.commit(txn.revision, txn.writes);
         if let Some(delta) = applied.map.clone() {
             self.map.apply(delta).expect("the map follows the same transactions");
@@ -245,6 +249,11 @@ impl<D: Disk> Machine<D> {
     /// What that transaction means for ZooKeeper's clients.
     pub(crate) fn take_commit_rows(&mut self) -> CommitRows {
         std::mem::take(&mut self.commit_rows)
+    }
+
+    /// What that transaction means for sessions that coordinate.
+    pub(crate) fn take_announcements(&mut self) -> Announcements {
+        std::mem::take(&mut self.announcements)
     }
 
     /// The transaction with this wire form: if it is the very bytes that were proposed here, the one at hand.

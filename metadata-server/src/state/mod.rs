@@ -8,6 +8,7 @@
 //! clock, draws a random number or knows tokio.
 
 pub mod balance;
+pub(crate) mod coordination;
 pub mod examine;
 pub mod key;
 pub mod layers;

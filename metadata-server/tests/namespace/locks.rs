@@ -156,7 +156,7 @@ fn the_end_of_a_session_promotes_who_waits_under_the_epoch_that_fences_it() {
     bench.world.end_session(bench.sessions[0], true);
     bench.world.settle();
     let fence = bench.world.leader.machine.map().blocked[&bench.sessions[0]];
-    let token = bench.world.revision();
+    let token = waiter;
     let push = Push::LockGranted { resource: named(), waiter, token, fence };
     assert!(bench.world.pushed.contains(&(bench.sessions[1], push)), "{:?}", bench.world.pushed);
     let state = bench.world.read(bench.sessions[1], &ReadOp::WaitState { resource: named(), waiter });

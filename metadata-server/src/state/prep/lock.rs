@@ -6,6 +6,9 @@
 //! flock and named locks are whole-resource. A flock that converts and has to wait lets go of what it had, as
 //! flock(2) says: otherwise two who convert would wait for each other for ever.
 //!
+//! A named lock is granted strictly in order of arrival, and its token is the revision of the request, as ZooKeeper's
+//! recipes have it. What it has beyond its table is in [`coordination`](super::coordination).
+//!
 //! A named lock that is broken stays with its holder, who may still be writing, until that unlocks or its session ends. The table
 //! says so by naming the holder's session as its keeper; readers of the lock's state no longer see the holder.
 
@@ -13,7 +16,7 @@ use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::encode;
-use protocol::locks::{KEPT_MAX, LockTable, Obstacle, conflict, cut, obstacle, owner_of, same_owner};
+use protocol::locks::{KEPT_MAX, LockTable, Obstacle, Owner, conflict, cut, obstacle, owner_of, same_owner};
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, Push};
 use protocol::{EntryName, Errno, SessionId};
 use std::collections::BTreeSet;
@@ -21,6 +24,8 @@ use zab::mutant;
 
 /// Most holders plus waiters of one resource; one more gets ENOLCK.
 const ENTRIES_MAX: usize = 10_000;
+/// Most entries of a named lock that one transaction takes from an ended session, if each has an event.
+const RELEASED_MAX: usize = 1000;
 /// Most POSIX lock tables that the search for deadlocks looks at.
 const DEADLOCK_SEARCH_MAX: usize = 10_000;
 /// Most waits that it follows: who waits behind thousands waits for each of them.
@@ -38,7 +43,10 @@ impl Prep<'_> {
         wait: bool,
         holder: &LockHolderInfo,
     ) -> Result<MetaReply> {
-        let request = checked(resource, request)?;
+        let (asked, mut request) = (request, checked(resource, request)?);
+        if self.arrival.is_some() {
+            request.exclusive = asked.exclusive;
+        }
         if let LockResource::Flock(id) | LockResource::Posix(id) = resource {
             self.inode(*id)?;
         }
@@ -55,7 +63,10 @@ impl Prep<'_> {
             table.holders.retain(|held| !same_owner(held, &entry));
             table.kept_by = table.kept_by.filter(|_| !table.holders.is_empty());
         }
-        let obstacle = obstacle(&table.holders, &table.waiters, &entry);
+        let obstacle = match obstacle_at(resource, &table.holders, &table.waiters, &entry) {
+            None if self.is_draining(resource, wait)? => Some(Obstacle::Holder),
+            found => found,
+        };
         let is_posix = matches!(resource, LockResource::Posix(_));
         match obstacle {
             None => {}
@@ -70,7 +81,7 @@ impl Prep<'_> {
         let fence = self.fence()?;
         table.grant(resource, entry);
         self.promote(resource, &mut table)?;
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::Granted { token: self.revision, fence })
     }
 
@@ -86,7 +97,7 @@ impl Prep<'_> {
         }
         table.waiters.push(entry);
         self.promote(resource, &mut table)?;
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::Queued { waiter: self.revision })
     }
 
@@ -108,7 +119,7 @@ impl Prep<'_> {
             return Err(Errno::ENOLCK.into());
         }
         self.promote(resource, &mut table)?;
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::Done)
     }
 
@@ -125,7 +136,7 @@ impl Prep<'_> {
         table.waiters.retain(|e| !abandoned(e));
         table.holders.retain(|e| !was_granted(e));
         self.promote(resource, &mut table)?;
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::Done)
     }
 
@@ -146,24 +157,54 @@ impl Prep<'_> {
     pub(super) fn break_lock(&mut self, name: &EntryName) -> Result<MetaReply> {
         let resource = LockResource::Named(name.clone());
         let mut table = self.lock_table(&resource)?;
-        let holder = table.holders.first().ok_or(Errno::ENOENT)?.session;
+        let held = table.holders.first().ok_or(Errno::ENOENT)?;
+        if !held.request.exclusive {
+            return Err(Errno::EBUSY.into());
+        }
+        let (holder, owner) = owner_of(held);
+        // A ZooKeeper client cannot be asked.
+        if self.roster_of(&resource)?.place_mut((holder, owner)).is_some_and(|place| place.prefix.is_some()) {
+            return self.remove_contender(&resource, (holder, owner)).map(|()| MetaReply::Done);
+        }
         table.kept_by = Some(holder);
         self.pushes.push((holder, Push::ReturnLocks(resource.clone())));
-        self.put_lock_table(&resource, &table, [holder]);
+        self.put_lock_table(&resource, &table, [holder])?;
         Ok(MetaReply::Done)
     }
 
-    /// A session ended: everything that it held or waited for on this resource goes.
-    pub(super) fn release_session(&mut self, session: SessionId, resource: &LockResource) -> Result<()> {
+    /// Removes a holder or waiter of a named lock.
+    pub(super) fn remove_contender(&mut self, resource: &LockResource, owner: Owner) -> Result<()> {
         let mut table = self.lock_table(resource)?;
-        table.holders.retain(|e| e.session != session);
-        table.waiters.retain(|e| e.session != session);
+        table.holders.retain(|e| owner_of(e) != owner);
+        table.waiters.retain(|e| owner_of(e) != owner);
+        self.promote(resource, &mut table)?;
+        self.put_lock_table(resource, &table, [owner.0])
+    }
+
+    /// Something outside the table no longer keeps its waiters back.
+    pub(super) fn grant_waiters(&mut self, resource: &LockResource) -> Result<()> {
+        let mut table = self.lock_table(resource)?;
+        self.promote(resource, &mut table)?;
+        self.put_lock_table(resource, &table, [])
+    }
+
+    /// A session ended: everything that it held or waited for on this resource goes. `false`: there is more.
+    pub(super) fn release_session(&mut self, session: SessionId, resource: &LockResource) -> Result<bool> {
+        let mut table = self.lock_table(resource)?;
+        let has_events = matches!(resource, LockResource::Named(_)) && self.is_export_served()?;
+        let (most, mut found) = (if has_events { RELEASED_MAX } else { usize::MAX }, 0);
+        let mut stays = |e: &LockEntry| {
+            found += usize::from(e.session == session);
+            e.session != session || found > most
+        };
+        table.holders.retain(&mut stays);
+        table.waiters.retain(&mut stays);
         if !mutant!("kept-locks-outlive-their-session") {
             table.kept_by = table.kept_by.filter(|keeper| *keeper != session);
         }
         self.promote(resource, &mut table)?;
-        self.put_lock_table(resource, &table, [session]);
-        Ok(())
+        self.put_lock_table(resource, &table, [session])?;
+        Ok(found <= most)
     }
 
     /// A session that is alone with the locks of a file decides about them itself, until it is asked.
@@ -180,7 +221,7 @@ impl Prep<'_> {
         let fence = self.fence()?;
         let holders = std::mem::take(&mut table.holders);
         table.kept_by = Some(session);
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::KeptLocks { holders, fence })
     }
 
@@ -216,7 +257,7 @@ impl Prep<'_> {
             }
             table.grant(resource, entry);
         }
-        self.put_lock_table(resource, &table, [session]);
+        self.put_lock_table(resource, &table, [session])?;
         Ok(MetaReply::Done)
     }
 
@@ -252,7 +293,10 @@ impl Prep<'_> {
         resource: &LockResource,
         table: &LockTable,
         touched: impl IntoIterator<Item = SessionId>,
-    ) {
+    ) -> Result<()> {
+        if let LockResource::Named(name) = resource {
+            self.follow_table(name, table)?;
+        }
         let key = key::lock(resource);
         match table.is_idle() {
             true => self.draft.delete(key),
@@ -267,6 +311,7 @@ impl Prep<'_> {
                 false => self.draft.delete(owned),
             }
         }
+        Ok(())
     }
 
     /// Grants what has become free, first in line first. A grant can free something too, when it turns a part
@@ -275,16 +320,30 @@ impl Prep<'_> {
         if is_broken(resource, table) && table.holders.is_empty() {
             table.kept_by = None;
         }
+        if table.waiters.is_empty() {
+            return Ok(());
+        }
+        let mut roster = self.roster_of(resource)?;
+        roster.follow(table, self.time);
+        if roster.draining_since().is_some() {
+            return Ok(());
+        }
         let fence = self.fence()?;
         loop {
             let mut still_waiting: Vec<LockEntry> = Vec::new();
             let before = table.waiters.len();
             for entry in std::mem::take(&mut table.waiters) {
-                if obstacle(&table.holders, &still_waiting, &entry).is_some() {
+                if obstacle_at(resource, &table.holders, &still_waiting, &entry).is_some() {
                     still_waiting.push(entry);
                     continue;
                 }
-                let (waiter, token) = (entry.token, self.revision);
+                let waiter = entry.token;
+                let token = match resource {
+                    // Waiters from before format 6 are older than the token before theirs.
+                    LockResource::Named(_) => waiter.max(roster.last_token + 1),
+                    _ => self.revision,
+                };
+                roster.last_token = token;
                 let push = Push::LockGranted { resource: resource.clone(), waiter, token, fence };
                 self.pushes.push((entry.session, push));
                 table.grant(resource, LockEntry { token, waiter, since: self.time, ..entry });
@@ -336,6 +395,21 @@ impl Prep<'_> {
     }
 }
 
+/// What `wish` has to wait for. A shared request for a named lock does not pass an exclusive one.
+fn obstacle_at(
+    resource: &LockResource,
+    holders: &[LockEntry],
+    queue: &[LockEntry],
+    wish: &LockEntry,
+) -> Option<Obstacle> {
+    let is_behind = || {
+        matches!(resource, LockResource::Named(_))
+            && !wish.request.exclusive
+            && queue.iter().any(|waiter| waiter.request.exclusive)
+    };
+    obstacle(holders, queue, wish).or_else(|| is_behind().then_some(Obstacle::Turn))
+}
+
 /// Whether this is a named lock that was broken, and whose holder has not confirmed that.
 pub(crate) fn is_broken(resource: &LockResource, table: &LockTable) -> bool {
     matches!(resource, LockResource::Named(_)) && table.kept_by.is_some()
@@ -349,7 +423,7 @@ fn keeper(resource: &LockResource, table: &LockTable) -> Option<SessionId> {
 /// A request with a range that makes sense: whole-resource locks have no other.
 fn checked(resource: &LockResource, request: &LockRequest) -> Result<LockRequest> {
     if !matches!(resource, LockResource::Posix(_)) {
-        // A named lock that thousands shared could be too large to be released in one transaction.
+        // Only the operations of coordination share a named lock.
         let exclusive = request.exclusive || matches!(resource, LockResource::Named(_));
         return Ok(LockRequest { start: 0, end: u64::MAX, exclusive, ..*request });
     }

@@ -4,6 +4,7 @@
 //! leaves its changes in the draft; the first error abandons the draft, so no operation happens by half.
 
 pub(crate) mod balance;
+pub(crate) mod coordination;
 pub(crate) mod data;
 mod deferral;
 pub(crate) mod lease;
@@ -73,6 +74,10 @@ pub struct Prep<'a> {
     /// Once it has been read.
     export: Cell<Option<Option<ExportRow>>>,
     events: znode::Events,
+    noted: coordination::Noted,
+    /// The session whose mount makes the change, and so knows of it.
+    pub(crate) origin: Option<SessionId>,
+    arrival: Option<coordination::Arrival>,
 }
 
 impl<'a> Prep<'a> {
@@ -88,7 +93,16 @@ impl<'a> Prep<'a> {
             last_cookie: 0,
             export: Cell::new(None),
             events: znode::Events::default(),
+            noted: Vec::new(),
+            origin: None,
+            arrival: None,
         }
+    }
+
+    /// Forgets the changes so far.
+    fn undo(&mut self) {
+        *self =
+            Self { origin: self.origin, ..Self::new(self.draft.base(), self.open, self.revision, self.time) };
     }
 
     /// Executes a client's change. Pushes that must go out even though the request is refused (recalls) are
@@ -172,6 +186,7 @@ impl<'a> Prep<'a> {
     /// The finished transaction. Whatever touched the map raises its epoch.
     pub fn finish(mut self) -> Result<Txn> {
         self.log_events()?;
+        self.finish_coordination()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;

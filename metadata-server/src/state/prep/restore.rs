@@ -39,6 +39,7 @@ impl Prep<'_> {
         let generation = Generation { number, revision: self.revision, sessions_from };
         self.draft.put(key::system("generation"), encode(&generation));
         self.raise_format();
+        self.restart_log()?;
         // Whoever has the backup knows it.
         self.draft.delete(key::system("tickets"));
         // The map changes in any case, as its generation does: no session that ended with the old one has this number.

@@ -12,6 +12,8 @@ use zab::mutant;
 /// Changes in bytes after which a transaction that releases things is large enough: the rest follows in others.
 /// The last thing may be a full lock table, and a transaction has 4 MiB.
 const RELEASE_BYTES_MAX: usize = 1 << 20;
+/// Likewise of the events of named locks, all of which have to fit a page of the event log.
+const RELEASE_EVENT_BYTES_MAX: usize = 256 << 10;
 /// Most things that one transaction looks at to release them.
 const RELEASE_ROWS_MAX: usize = 16_384;
 
@@ -84,7 +86,7 @@ impl Prep<'_> {
     }
 
     /// Releases what a session owns, what others may wait for first. `false`: there is more.
-    fn release_owned(&mut self, id: SessionId) -> Result<bool> {
+    pub(super) fn release_owned(&mut self, id: SessionId) -> Result<bool> {
         for kind in [key::OWNED_LOCK, key::OWNED_HOLD, key::OWNED_WRITER, key::OWNED_PIN] {
             let is_forgotten = (kind == key::OWNED_LOCK && mutant!("expiry-leaves-locks"))
                 || (kind == key::OWNED_HOLD && mutant!("expiry-leaves-holds"))
@@ -97,7 +99,7 @@ impl Prep<'_> {
             let rows = self.draft.scan(&prefix, &key::prefix_end(&prefix), RELEASE_ROWS_MAX)?;
             let has_more = rows.len() == RELEASE_ROWS_MAX;
             for (owned, _) in rows {
-                if self.draft.bytes() > RELEASE_BYTES_MAX {
+                if self.is_release_full() {
                     return Ok(false);
                 }
                 let (_, what) = key::parse_owned(&owned).ok_or(Errno::EIO)?;
@@ -107,7 +109,9 @@ impl Prep<'_> {
                     key::OWNED_PIN => self.unpin(id, inode_in(what)?)?,
                     _ => {
                         let resource = key::parse_lock(what).ok_or(Errno::EIO)?;
-                        self.release_session(id, &resource)?;
+                        if !self.release_session(id, &resource)? {
+                            return Ok(false);
+                        }
                     }
                 }
                 self.draft.delete(owned);
@@ -116,7 +120,12 @@ impl Prep<'_> {
                 return Ok(false);
             }
         }
-        Ok(true)
+        self.release_claims(id)
+    }
+
+    /// Whether a transaction that releases things is large enough.
+    pub(super) fn is_release_full(&self) -> bool {
+        self.draft.bytes() > RELEASE_BYTES_MAX || self.events.bytes > RELEASE_EVENT_BYTES_MAX
     }
 
     /// Whether the session is open. One whose end is under way, committed or not, is not: nothing more can become

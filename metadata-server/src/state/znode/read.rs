@@ -45,6 +45,9 @@ impl Reader<'_> {
             }
             _ => return Err(Error::BadPath.into()),
         };
+        if let Some(reading) = crate::state::coordination::znodes::read(tree.state, path, read)? {
+            return Ok(reading);
+        }
         if system::is_builtin(path) && (path != system::QUOTA_PATH || quotas(tree)?.is_none()) {
             return self.read_builtin(tree, path, read);
         }

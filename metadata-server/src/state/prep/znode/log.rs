@@ -23,8 +23,10 @@ const TRIMMED_MAX: usize = 16_384;
 #[derive(Default)]
 pub(in crate::state::prep) struct Events {
     list: Vec<Event>,
+    /// How many of them are of named locks.
+    of_locks: usize,
     /// At least what they take when encoded.
-    pub(super) bytes: usize,
+    pub(in crate::state::prep) bytes: usize,
     /// What they take in a page of the log, which has all or none of them.
     pub(super) page_bytes: usize,
 }
@@ -66,13 +68,9 @@ impl Prep<'_> {
     pub(in crate::state::prep) fn log_events(&mut self) -> prep::Result<()> {
         let Some(mut export) = self.export()?.filter(|export| export.is_served) else { return Ok(()) };
         // An operation that notes any event notes all of its own.
-        if self.events.list.is_empty() {
+        if self.events.list.len() == self.events.of_locks {
             for file in self.written_files() {
-                match self.note_written(&file) {
-                    Err(Fault::Prep(error)) => return Err(error),
-                    // Damage around a file must not keep a session from ending.
-                    Ok(()) | Err(Fault::Znode(_)) => {}
-                }
+                self.note_if_exported(&file)?;
             }
         }
         if !self.events.list.is_empty() {
@@ -90,6 +88,27 @@ impl Prep<'_> {
         let inodes = rows.filter_map(|(_, value)| postcard::from_bytes::<Inode>(value.as_ref()?).ok());
         let is_written = |inode: &Inode| inode.modified == self.revision && inode.created != self.revision;
         inodes.filter(|inode| inode.attr.kind == FileKind::File && is_written(inode)).collect()
+    }
+
+    pub(super) fn note_if_exported(&mut self, file: &Inode) -> prep::Result<()> {
+        match self.note_written(file) {
+            Err(Fault::Prep(error)) => Err(error),
+            // Damage around a file must not keep a session from ending.
+            Ok(()) | Err(Fault::Znode(_)) => Ok(()),
+        }
+    }
+
+    /// A contender of a named lock has come or gone. `path` is `None` if ZooKeeper's clients cannot name it.
+    pub(in crate::state::prep) fn note_lock_event(
+        &mut self,
+        kind: EventKind,
+        path: impl FnOnce() -> Option<String>,
+    ) -> prep::Result<()> {
+        if let Some(path) = self.is_export_served()?.then(path).flatten() {
+            self.events.of_locks += 1;
+            self.events.push(Event::new(kind, path));
+        }
+        Ok(())
     }
 
     fn note_written(&mut self, file: &Inode) -> Result<()> {

@@ -86,14 +86,16 @@ impl Prep<'_> {
                 Err(Fault::Prep(PrepError::Refused(MetaError::Errno(_)))) => Error::Damaged,
                 Err(Fault::Prep(error)) => return Err(error),
             };
-            self.draft.clear();
-            (self.events, self.cookies) = (Events::default(), 0);
+            self.undo();
             return Ok(Err(Failure { index: index as u32, error }));
         }
         Ok(Ok(outcomes))
     }
 
     fn apply_op(&mut self, caller: Caller<'_>, op: &Op) -> Result<Outcome> {
+        if let Some(outcome) = self.change_lock_znode(caller, op)? {
+            return Ok(outcome);
+        }
         match op {
             Op::Create { path, data, acl, lifetime, is_sequential } => {
                 let new = create::New { path, data, acl, lifetime: *lifetime, is_sequential: *is_sequential };
@@ -114,6 +116,10 @@ impl Prep<'_> {
             self.export.set(Some(crate::state::znode::export(&self.draft)?));
         }
         Ok(self.export.get().flatten())
+    }
+
+    pub(super) fn is_export_served(&self) -> super::Result<bool> {
+        Ok(self.export()?.is_some_and(|export| export.is_served))
     }
 
     fn put_export(&mut self, export: Option<ExportRow>) {

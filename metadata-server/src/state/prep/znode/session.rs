@@ -87,6 +87,12 @@ impl Prep<'_> {
         if self.znode_session(session)?.is_some() {
             self.draft.delete(key::znode_session(session));
         }
+        // A ZooKeeper client's named locks. Those of a mount go with the end of its session.
+        let is_mount = self.is_open(session)? || self.draft.get(&key::ending(session))?.is_some();
+        if !is_mount && !self.release_owned(session)? {
+            self.draft.put(key::orphaning(session), Bytes::new());
+            return Ok(false);
+        }
         let prefix = key::prefix1(key::EPHEMERAL, session.0);
         let rows = self.draft.scan(&prefix, &key::prefix_end(&prefix), REMOVED_MAX + 1)?;
         for (index, (row, path)) in rows.into_iter().enumerate() {

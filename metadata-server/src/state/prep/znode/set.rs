@@ -3,7 +3,7 @@
 use super::create::next_sequence;
 use super::{Caller, Result, check_version, mode_for};
 use crate::state::key;
-use crate::state::prep::Prep;
+use crate::state::prep::{self, Prep};
 use crate::state::record::Inode;
 use crate::state::znode::{Access, Node, system};
 use bytes::Bytes;
@@ -94,6 +94,16 @@ impl Prep<'_> {
         self.touch(file);
         self.put_inode(file);
         Ok(())
+    }
+
+    /// Replaces the contents of a file anywhere in the tree, as one version.
+    pub(in crate::state::prep) fn replace_contents(
+        &mut self,
+        file: &mut Inode,
+        data: Bytes,
+    ) -> prep::Result<()> {
+        self.overwrite(file, data)?;
+        self.note_if_exported(file)
     }
 
     /// Empties a file without counting that as a change. Write leases are recalled.

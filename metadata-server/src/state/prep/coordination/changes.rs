@@ -1,0 +1,167 @@
+//! A transaction's row in the change log, derived from its keys, so that no kind of request can bypass a watch.
+//!
+//! Keys do not keep the order of operations. The row has the net effect: deletions bottom-up, then creations top-down,
+//! then other changes. While no path is watched, all this costs one cached lookup.
+
+use super::watch::ROW_BYTES;
+use crate::state::coordination::changes::{Change, Log, Row, change_key, log_key, logged_since, watched_key};
+use crate::state::examine::find;
+use crate::state::key;
+use crate::state::layers::{StoreError, View};
+use crate::state::prep::{Prep, RESERVED_NAME, Result};
+use crate::state::record::{Dentry, Inode, encode};
+use protocol::coordination::Permissions;
+use protocol::coordination::watch::{ChangeKind, join};
+use protocol::{EntryName, FileKind, InodeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// A transaction with more bytes of changes is logged as a gap.
+const CHANGES_BYTES_MAX: usize = 128 << 10;
+/// Most names of one file that its change is reported under.
+const LINKS_MAX: usize = 64;
+/// Changes below more directories than this are not reported.
+const DEPTH_MAX: usize = 2048;
+
+/// Changes of paths below `.zabfs`, which have no inodes.
+pub(in crate::state::prep) type Noted = Vec<(ChangeKind, Vec<u8>)>;
+
+/// A directory's path, and the guards of its entries.
+type Location = (Vec<u8>, Vec<(u32, Permissions)>);
+
+/// Finds paths in one state.
+struct Paths<'a> {
+    state: &'a dyn View,
+    directories: BTreeMap<InodeId, Option<Rc<Location>>>,
+}
+
+impl Paths<'_> {
+    fn links(&self, id: InodeId, limit: usize) -> std::result::Result<Vec<(InodeId, EntryName)>, StoreError> {
+        let prefix = key::prefix1(key::LINK, id.0);
+        let rows = self.state.scan(&prefix, &key::prefix_end(&prefix), limit)?;
+        Ok(rows.iter().filter_map(|(row, _)| key::parse_link(row)).collect())
+    }
+
+    /// `None` if the directory has no name.
+    fn locate(&self, mut id: InodeId) -> Result<Option<Location>> {
+        let mut chain = Vec::new();
+        while id != InodeId::ROOT {
+            let link = self.links(id, 1)?.pop().filter(|_| chain.len() < DEPTH_MAX);
+            let Some((parent, name)) = link else { return Ok(None) };
+            chain.push((std::mem::replace(&mut id, parent), Some(name)));
+        }
+        let (mut path, mut guards) = (b"/".to_vec(), Vec::new());
+        for (id, name) in [(InodeId::ROOT, None)].into_iter().chain(chain.into_iter().rev()) {
+            if let Some(name) = name {
+                path = join(&path, name.as_bytes());
+            }
+            let attr = find::<Inode>(self.state, &key::inode(id))?.value().map(|inode| inode.attr);
+            if let Some(attr) = attr.filter(|attr| attr.mode & 0o555 != 0o555) {
+                guards
+                    .push((path.len() as u32, Permissions { uid: attr.uid, gid: attr.gid, mode: attr.mode }));
+            }
+        }
+        Ok(Some((path, guards)))
+    }
+
+    fn change(&mut self, kind: ChangeKind, parent: InodeId, name: &[u8]) -> Result<Option<Change>> {
+        if !self.directories.contains_key(&parent) {
+            self.directories.insert(parent, self.locate(parent)?.map(Rc::new));
+        }
+        let location = self.directories[&parent].as_deref();
+        Ok(location.map(|(path, guards)| Change { kind, path: join(path, name), guards: guards.clone() }))
+    }
+}
+
+impl Prep<'_> {
+    /// Notes a change of the special file with these names below `.zabfs`.
+    pub(super) fn note_special(&mut self, kind: ChangeKind, names: &[&[u8]]) {
+        self.noted.push((kind, names.iter().fold(join(b"/", RESERVED_NAME), |path, name| join(&path, name))));
+    }
+
+    pub(super) fn log_changes(&mut self) -> Result<()> {
+        let Some(mut log) = self.load::<Log>(&log_key())?.filter(|log| log.paths > 0) else { return Ok(()) };
+        let mut changes = self.tree_changes()?;
+        for (kind, path) in std::mem::take(&mut self.noted) {
+            if logged_since(&self.draft, &path)?.is_some() {
+                changes.push(Change { kind, path, guards: Vec::new() });
+            }
+        }
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let mut row = encode(&(changes, self.origin));
+        if row.len() > CHANGES_BYTES_MAX {
+            row = encode(&Row::default());
+        }
+        log.bytes += row.len() as u64 + ROW_BYTES;
+        self.draft.put(change_key(self.revision), row);
+        self.draft.put(log_key(), encode(&log));
+        Ok(())
+    }
+
+    /// The changes of watched paths.
+    fn tree_changes(&self) -> Result<Vec<Change>> {
+        let base = self.draft.base();
+        let mut before = Paths { state: base, directories: BTreeMap::new() };
+        let mut after = Paths { state: &self.draft, directories: BTreeMap::new() };
+        let (mut deleted, mut created, mut changed) = (Vec::new(), Vec::new(), Vec::new());
+        for (row, value) in self.draft.writes().iter().take_while(|(row, _)| row[0] <= key::DENTRY) {
+            let id = InodeId(key::number_at(row, 1).unwrap_or_default());
+            if row[0] == key::INODE {
+                let new = value.as_ref().and_then(|value| postcard::from_bytes::<Inode>(value).ok());
+                if find(base, row)?.value().zip(new).is_some_and(|(old, new)| is_changed(&old, &new)) {
+                    for (parent, name) in after.links(id, LINKS_MAX)? {
+                        changed.extend(after.change(ChangeKind::Changed, parent, name.as_bytes())?);
+                    }
+                }
+                continue;
+            }
+            let old = find::<Dentry>(base, row)?.value();
+            let new = value.as_ref().and_then(|value| postcard::from_bytes::<Dentry>(value).ok());
+            let is_replaced_file =
+                |old: Dentry, new: Dentry| ![old.kind, new.kind].contains(&FileKind::Directory);
+            match (old, new) {
+                (Some(old), Some(new)) if old.inode == new.inode => {}
+                (Some(old), Some(new)) if is_replaced_file(old, new) => {
+                    changed.extend(after.change(ChangeKind::Changed, id, &row[9..])?);
+                }
+                _ => {
+                    if old.is_some() {
+                        deleted.extend(before.change(ChangeKind::Deleted, id, &row[9..])?);
+                    }
+                    if new.is_some() {
+                        created.extend(after.change(ChangeKind::Created, id, &row[9..])?);
+                    }
+                }
+            }
+        }
+        deleted.sort_by(|a, b| b.path.cmp(&a.path));
+        created.sort_by(|a, b| a.path.cmp(&b.path));
+        let mut seen: BTreeSet<Vec<u8>> = created.iter().map(|change| change.path.clone()).collect();
+        changed.retain(|change| seen.insert(change.path.clone()));
+        let mut watched = Vec::new();
+        for change in deleted.into_iter().chain(created).chain(changed) {
+            if self.is_watched(&change)? {
+                watched.push(change);
+            }
+        }
+        Ok(watched)
+    }
+
+    fn is_watched(&self, change: &Change) -> Result<bool> {
+        if logged_since(&self.draft, &change.path)?.is_some() {
+            return Ok(true);
+        }
+        let below = watched_key(&join(&change.path, b""));
+        Ok(change.kind != ChangeKind::Changed
+            && !self.draft.scan(&below, &key::prefix_end(&below), 1)?.is_empty())
+    }
+}
+
+/// A directory's entries report their own changes.
+fn is_changed(old: &Inode, new: &Inode) -> bool {
+    let permissions = |inode: &Inode| (inode.attr.mode, inode.attr.uid, inode.attr.gid);
+    let contents = |inode: &Inode| (inode.data_version, inode.attr.size, inode.attr.mtime);
+    permissions(old) != permissions(new) || (!new.is_directory() && contents(old) != contents(new))
+}
