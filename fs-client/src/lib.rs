@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`meta`] | the session with the metadata cluster: leader, exactly-once changes, locks |
 //! | [`meta::znodes`] | znodes: create, get, set, delete, multi and watch |
+//! | [`meta::coordination`] | named locks, watches of the tree, and transactions over files |
 //! | `core` | read and write leases as pure state machines |
 //! | [`data`] | reads and writes of chunks, routed by the cluster map |
 //! | [`fs`] | what each operation of the kernel means |

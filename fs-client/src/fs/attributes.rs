@@ -36,7 +36,7 @@ impl ZabFs {
         Ok(attr)
     }
 
-    pub(super) async fn attr(self: &Rc<Self>, node: u64) -> Result<Attr, Errno> {
+    pub(crate) async fn attr(self: &Rc<Self>, node: u64) -> Result<Attr, Errno> {
         if node == ROOT_NODE {
             return self.root_attr().await;
         }

@@ -203,7 +203,7 @@ impl ZabFs {
     }
 
     /// The generation that a change which begins now is bound to. Without locks it may go on in the next session.
-    pub(super) fn binding(&self) -> Option<u64> {
+    pub(crate) fn binding(&self) -> Option<u64> {
         self.fence.may_hold_locks().then(|| self.meta.generation())
     }
 

@@ -92,6 +92,10 @@ impl FileHandle {
         Rc::new(handle)
     }
 
+    pub(crate) fn inode(&self) -> InodeId {
+        self.node.inode
+    }
+
     /// Whether the file can be mapped for writing through it.
     pub(crate) fn may_map(&self) -> bool {
         self.flags & libc::O_ACCMODE == libc::O_RDWR

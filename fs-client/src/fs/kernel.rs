@@ -104,6 +104,14 @@ impl Kernel {
         self.notify_blocking(move |notifier| notifier.expire_entry(parent, &name)).await
     }
 
+    /// Says that a polled file may be ready; never blocks.
+    pub(crate) fn wake_poll(&self, poll_handle: u64) {
+        if let Some(notifier) = self.notifier.get() {
+            // It fails only when the mount is gone.
+            let _ = notifier.poll_wakeup(poll_handle);
+        }
+    }
+
     /// Sends a notification that may wait for one of the mount's requests.
     async fn notify_blocking(
         &self,

@@ -10,7 +10,7 @@
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
 //! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
-//! | `fence` | processes that lost a lock |
+//! | `fence`, `fenced` | processes that lost a lock; the tree seen through a lock |
 //! | `leasing`, `lending`, `yielding` | write leases; the kernel's caches; deadlocks between those |
 //! | [`session`] | lost sessions |
 //! | [`vanished`] | what the kernel names and is gone |
@@ -29,6 +29,7 @@ mod attributes;
 mod commits;
 mod directory;
 mod fence;
+mod fenced;
 mod handles;
 mod kept_locks;
 mod kernel;
@@ -94,6 +95,10 @@ pub(crate) const ROOT_NODE: u64 = crate::fuse::abi::ROOT_NODE;
 /// The timeout of names and attributes without a lease.
 pub(crate) const UNCACHED: Duration = Duration::ZERO;
 
+/// What `poll` reports for a file that never blocks.
+pub(crate) const ALWAYS_READY: u32 =
+    (libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc::POLLWRNORM) as u32;
+
 /// How often the last known state of the cluster is fetched for times without servers, and how long that may take.
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
 const REFRESH_PATIENCE: Duration = Duration::from_secs(5);
@@ -126,6 +131,7 @@ pub struct ZabFs {
     page_room: PageRoom,
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
+    views: fenced::Views,
     lending: Lending,
     yielded: Yielded,
     mappings: Mappings,
@@ -163,6 +169,7 @@ impl ZabFs {
             page_room: PageRoom::default(),
             kernel: Kernel::default(),
             fence: Fence::default(),
+            views: fenced::Views::default(),
             lending: Lending::default(),
             yielded: Yielded::default(),
             mappings: Mappings::default(),
@@ -286,6 +293,11 @@ impl ZabFs {
         if InodeId::LOCAL_BASE <= request.node {
             return self.special_operation(request, operation, interrupt).await;
         }
+        if self.is_replaying(request.pid)
+            && let Some(answer) = Box::pin(self.replay(request, &operation)).await
+        {
+            return answer;
+        }
         let mut lost = BTreeSet::new();
         match Effect::of(&operation) {
             Effect::Changes => self.check_fence(request.pid, &interrupt).await?,
@@ -375,12 +387,13 @@ impl ZabFs {
             }
             Operation::SyncFs => self.syncfs().await,
             Operation::Ioctl { .. } => Err(Errno::ENOTTY),
-            // The kernel then does these by itself: it checks permissions, polls as always ready, finds no holes,
-            // and copies by reading and writing.
-            Operation::Access { .. }
-            | Operation::Poll { .. }
-            | Operation::Seek { .. }
-            | Operation::CopyFileRange { .. } => Err(Errno::ENOSYS),
+            // ENOSYS would switch polling off for queues and watches too.
+            Operation::Poll { .. } => Ok(Reply::Poll(ALWAYS_READY)),
+            // The kernel then does these by itself: it checks permissions, finds no holes, and copies by reading and
+            // writing.
+            Operation::Access { .. } | Operation::Seek { .. } | Operation::CopyFileRange { .. } => {
+                Err(Errno::ENOSYS)
+            }
         }
     }
 }

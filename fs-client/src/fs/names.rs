@@ -87,7 +87,7 @@ impl ZabFs {
 
     pub(super) async fn link(self: &Rc<Self>, source: u64, parent: u64, name: Vec<u8>) -> Answer {
         if special::is_local(source) {
-            return Err(Errno::EPERM);
+            return Err(self.special.refusal(source));
         }
         let name = self.new_name(parent, name)?;
         let parent = self.inode(parent);
@@ -135,7 +135,7 @@ impl ZabFs {
             _ => return Err(Errno::EINVAL),
         };
         if special::is_local(new_parent) {
-            return Err(Errno::EPERM);
+            return Err(self.special.refusal(new_parent));
         }
         let op = WriteOp::Rename {
             name: self.new_name(parent, name)?,

@@ -38,6 +38,7 @@ impl ZabFs {
             node.sharing.lose();
         }
         self.special.lose_session();
+        self.register_instances_again();
     }
 
     /// Opens files that are still good in the new session, so that they outlive their last name again.

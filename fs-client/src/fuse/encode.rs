@@ -122,6 +122,22 @@ impl Directory {
         true
     }
 
+    /// A READDIR answer as one to READDIRPLUS without attributes, of as many entries as fit into `size_max` bytes.
+    pub(crate) fn into_plus(self, size_max: u32) -> Self {
+        let (mut plus, mut rest) = (Self::new(size_max), &self.bytes[..]);
+        // A dirent is inode, offset, length of the name, kind and name. Names have at most 255 bytes.
+        while let Some(length) = rest.get(16..20).and_then(|field| field.iter().max()) {
+            let (dirent, next) = rest.split_at((DIRENT_SIZE + usize::from(*length)).next_multiple_of(8));
+            if plus.bytes.len() + ENTRY_SIZE + dirent.len() > plus.size_max {
+                break;
+            }
+            plus.bytes.resize(plus.bytes.len() + ENTRY_SIZE, 0);
+            plus.bytes.extend_from_slice(dirent);
+            rest = next;
+        }
+        plus
+    }
+
     /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()

@@ -3,6 +3,7 @@
 use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use protocol::Errno;
+use protocol::coordination::Op;
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp, WriteOp};
 use std::future::Future;
 use std::pin::Pin;
@@ -11,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A wait asks for its own state this often, in case that the message of its grant was lost with a leader.
+/// The session's first wait for a lock asks for its state this often, in case that a message was lost with a leader.
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// What to lock.
@@ -48,9 +49,16 @@ struct Held {
 impl MetaClient {
     /// Takes a lock that is free. Resolves with its fencing token, or EAGAIN.
     pub async fn try_lock(self: &Rc<Self>, ask: LockAsk) -> Result<u64, Errno> {
-        let LockAsk { resource, request, holder, generation } = ask;
-        let op = WriteOp::Lock { resource, request, wait: false, holder };
-        match self.write_in(generation, op).await? {
+        self.try_lock_as(ask, None).await
+    }
+
+    /// With `uid`, a named lock records its user and may be shared.
+    pub(crate) async fn try_lock_as(self: &Rc<Self>, ask: LockAsk, uid: Option<u32>) -> Result<u64, Errno> {
+        let reply = match named_op(&ask, uid, false) {
+            Some(op) => self.coordinate(ask.generation, op).await?,
+            None => self.write_in(ask.generation, plain_op(&ask, false)).await?,
+        };
+        match reply {
             MetaReply::Granted { token, fence } => {
                 self.note_fence(fence);
                 Ok(token)
@@ -61,9 +69,14 @@ impl MetaClient {
 
     /// Takes a lock or queues for it.
     pub fn lock(self: &Rc<Self>, ask: LockAsk) -> LockWait {
+        self.lock_as(ask, None)
+    }
+
+    /// With `uid` as in [`try_lock_as`](Self::try_lock_as).
+    pub(crate) fn lock_as(self: &Rc<Self>, ask: LockAsk, uid: Option<u32>) -> LockWait {
         let (sender, receiver) = oneshot::channel();
         let (wished, wish) = oneshot::channel();
-        tokio::task::spawn_local(acquire(self.clone(), ask.clone(), sender, wished));
+        tokio::task::spawn_local(acquire(self.clone(), ask.clone(), uid, sender, wished));
         LockWait { client: self.clone(), ask, receiver, wish: Some(wish) }
     }
 
@@ -156,15 +169,25 @@ impl Drop for LockWait {
     }
 }
 
+fn plain_op(ask: &LockAsk, wait: bool) -> WriteOp {
+    WriteOp::Lock { resource: ask.resource.clone(), request: ask.request, wait, holder: ask.holder.clone() }
+}
+
+fn named_op(ask: &LockAsk, uid: Option<u32>, wait: bool) -> Option<Op> {
+    let LockResource::Named(name) = &ask.resource else { return None };
+    Some(Op::Lock { name: name.clone(), request: ask.request, wait, holder: ask.holder.clone(), uid: uid? })
+}
+
 /// Runs until the lock is held and its owner told so, or the wait is cancelled.
 async fn acquire(
     client: Rc<MetaClient>,
     ask: LockAsk,
+    uid: Option<u32>,
     owner: oneshot::Sender<Result<Held, Errno>>,
     mut wish: oneshot::Sender<()>,
 ) {
     let answer = loop {
-        match request(&client, &ask, &mut wish).await {
+        match request(&client, &ask, uid, &mut wish).await {
             Ok(Asked::Granted(token)) => break Ok(Held { token, waiter: None }),
             Ok(Asked::Nothing) => return,
             Ok(Asked::Queued(waiter)) => match wait_for(&client, &ask.resource, waiter, &mut wish).await {
@@ -203,13 +226,16 @@ enum Waited {
 async fn request(
     client: &Rc<MetaClient>,
     ask: &LockAsk,
+    uid: Option<u32>,
     wish: &mut oneshot::Sender<()>,
 ) -> Result<Asked, MetaFailure> {
-    let LockAsk { resource, request, holder, generation } = ask.clone();
-    let op = WriteOp::Lock { resource, request, wait: true, holder };
     let mut backoff = Backoff::short();
     loop {
-        match client.write_once(generation, &op, None).await? {
+        let attempt = match named_op(ask, uid, true) {
+            Some(op) => client.coordinate_once(ask.generation, &op, None).await?,
+            None => client.write_once(ask.generation, &plain_op(ask, true), None).await?,
+        };
+        match attempt {
             Attempt::Done(MetaReply::Granted { token, fence }) => {
                 client.note_fence(fence);
                 return Ok(Asked::Granted(token));
@@ -255,7 +281,11 @@ async fn wait_for(
                 };
             }
             _ = attachments.changed() => {}
-            () = tokio::time::sleep(RECHECK_EVERY) => {}
+            () = tokio::time::sleep(RECHECK_EVERY) => {
+                if !client.waits.borrow().is_first(&(resource.clone(), waiter)) {
+                    continue;
+                }
+            }
         }
         let state = ReadOp::WaitState { resource: resource.clone(), waiter };
         let asked = tokio::select! {

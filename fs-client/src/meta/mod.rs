@@ -25,6 +25,7 @@ pub mod backup;
 pub mod bench;
 mod caching;
 mod connector;
+pub mod coordination;
 mod error;
 mod fetching;
 pub mod leader;
@@ -137,6 +138,7 @@ pub struct MetaClient {
     new_leader: Notify,
     /// Changes whenever a leader announces new znode events.
     znode_notices: watch::Sender<()>,
+    listeners: coordination::Listeners,
     /// The link that is attached, with the number of its attachment.
     attachment: watch::Sender<Option<Attachment>>,
     generation: watch::Sender<u64>,
@@ -232,6 +234,7 @@ impl MetaClient {
             queue: Rc::default(),
             new_leader: Notify::new(),
             znode_notices: watch::Sender::new(()),
+            listeners: coordination::Listeners::default(),
             attachment: watch::Sender::new(None),
             generation: watch::Sender::new(0),
             progress: Notify::new(),
@@ -740,6 +743,7 @@ impl MetaClient {
             Notice::Retry(ticket) if is_attached => self.queue.wake(ticket),
             Notice::Leading if !is_attached => self.new_leader.notify_waiters(),
             Notice::ZnodeEvents => self.znode_notices.send_replace(()),
+            Notice::Coordination(topic) => self.listeners.notice(topic),
             _ => {}
         }
     }
@@ -765,7 +769,10 @@ impl MetaClient {
             }
             Push::RecallHold(inode) => self.tell(MetaEvent::RecallHold(inode)),
             Push::Settle(inode) => self.tell(MetaEvent::Settle(inode)),
-            Push::ReturnLocks(resource) => self.tell(MetaEvent::ReturnLocks(resource)),
+            Push::ReturnLocks(resource) => {
+                self.listeners.lock_questions.send_replace(());
+                self.tell(MetaEvent::ReturnLocks(resource));
+            }
             Push::Map(delta) => {
                 if let Err(gap) = self.map.apply(delta) {
                     tracing::debug!(%gap, "asking for the whole map");

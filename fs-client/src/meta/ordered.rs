@@ -80,6 +80,7 @@ impl Ordered {
         if numbers(&entry.request).is_some_and(|(_, said)| said > low_water)
             && let Request::Meta(MetaRequest::Write { low_water: said, .. })
             | Request::ChangeLease { low_water: said, .. }
+            | Request::Coordinate { low_water: said, .. }
             | Request::ChangeZnodes { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
         {
             *said = low_water;
@@ -137,6 +138,7 @@ fn numbers(call: &Call) -> Option<(u64, u64)> {
     match call.request {
         Request::Meta(MetaRequest::Write { sequence, low_water, .. })
         | Request::ChangeLease { sequence, low_water, .. }
+        | Request::Coordinate { sequence, low_water, .. }
         | Request::ChangeZnodes { sequence, low_water, .. } => Some((sequence, low_water)),
         _ => None,
     }

@@ -55,6 +55,11 @@ impl Waits {
         self.early.retain(|(early, _)| early != key);
     }
 
+    /// Whether `key` is the session's oldest wait for its lock.
+    pub(super) fn is_first(&self, key: &WaitKey) -> bool {
+        self.waiting.range((key.0.clone(), 0)..key.clone()).next().is_none()
+    }
+
     /// Whether anybody waits.
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()

@@ -1,44 +1,57 @@
 //! Directories of `.zabfs`.
 
 use super::locks::What;
-use super::{ENTRIES, LOCK_BASE, LOCKS, ROOT, ROOT_NODE};
+use super::nodes::{FIRST, FIXED, Family, Node, fixed_id};
+use super::{ROOT, ROOT_NODE};
 use crate::fs::ZabFs;
 use crate::fuse::{Directory, DirectoryEntry, Opened, Reply};
 use crate::meta::MetaFailure;
-use protocol::meta::{MetaReply, ReadOp};
+use protocol::coordination::{Read, Reading};
 use protocol::{EntryName, Errno, FileKind};
 
 /// One entry of an open special directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     name: Vec<u8>,
-    /// `None`: a lock, whose node is made when the kernel wants one.
-    node: Option<u64>,
-    kind: FileKind,
+    inode: u64,
+    /// `None` for `.` and `..`.
+    node: Option<Node>,
 }
 
 impl ZabFs {
-    pub(super) async fn special_opendir(&self, node: u64) -> Result<Reply, Errno> {
-        let parent = if node == ROOT { ROOT_NODE } else { ROOT };
-        let directory =
-            |name: &[u8], node| Item { name: name.to_vec(), node: Some(node), kind: FileKind::Directory };
-        let mut items = vec![directory(b".", node), directory(b"..", parent)];
+    pub(super) async fn special_opendir(&self, id: u64, node: Node) -> Result<Reply, Errno> {
+        let item = |name: &[u8], node: Node| Item {
+            name: name.to_vec(),
+            inode: fixed_id(&node).unwrap_or(FIRST),
+            node: Some(node),
+        };
+        let dots = [(&b"."[..], id), (b"..", if id == ROOT { ROOT_NODE } else { ROOT })];
+        let mut items = Vec::from(dots.map(|(name, inode)| Item { name: name.to_vec(), inode, node: None }));
         match node {
-            ROOT => items.extend(ENTRIES.iter().map(|(name, node)| {
-                let kind = if *node == LOCKS { FileKind::Directory } else { FileKind::File };
-                Item { name: name.to_vec(), node: Some(*node), kind }
-            })),
-            LOCKS => {
-                let MetaReply::Names(names) = self.meta.read(ReadOp::NamedLocks).await? else {
-                    return Err(MetaFailure::Unexpected("a list of locks").into());
-                };
-                let lock = |name| Item { name, node: None, kind: FileKind::File };
-                items.extend(names.into_iter().map(lock));
+            Node::Root => items.extend(FIXED.into_iter().map(|(name, node)| item(name, node))),
+            Node::Family(family) => {
+                if let Some(kind) = family.kind() {
+                    let names = self.meta.names_in_use(kind).await?;
+                    items.extend(
+                        names.iter().map(|name| item(name.as_bytes(), Node::Named(family, name.clone()))),
+                    );
+                }
             }
+            Node::Named(Family::Services, service) => {
+                let Reading::Names(ids) =
+                    self.meta.read_coordination(Read::Instances(service.clone())).await?
+                else {
+                    return Err(MetaFailure::Unexpected("a list of instances").into());
+                };
+                let instance =
+                    |id: &EntryName| item(id.as_bytes(), Node::Instance(service.clone(), id.clone()));
+                items.extend(ids.iter().map(instance));
+            }
+            _ if node.is_directory() => {}
             _ => return Err(Errno::ENOTDIR),
         }
         let number = self.handles.number();
-        self.special_opened(number, node, What::Directory(items));
+        self.special_opened(number, id, What::Directory(items));
         Ok(Reply::Opened(Opened { handle: number, flags: 0 }))
     }
 
@@ -62,26 +75,20 @@ impl ZabFs {
     }
 
     fn list_item(&self, item: &Item, offset: u64, plus: bool, listing: &mut Directory) -> bool {
-        let is_dots = matches!(item.name.as_slice(), b"." | b"..");
-        let (node, lock) = match item.node {
-            Some(node) => (node, None),
-            // Shown without attributes unless the kernel takes a reference.
-            None if !plus => (LOCK_BASE, None),
-            None => match EntryName::new(item.name.clone()) {
-                Ok(name) => (self.special.locks.borrow_mut().lookup(name), Some(())),
-                Err(_) => return true,
-            },
-        };
-        let shown = DirectoryEntry { inode: node, offset, kind: item.kind, name: &item.name };
-        let fits = if plus {
-            let entry = self.special.entry(node);
-            listing.push_plus(&shown, (!is_dots).then_some(&entry))
+        let kind = if item.node.as_ref().is_none_or(Node::is_directory) {
+            FileKind::Directory
         } else {
-            listing.push(&shown)
+            FileKind::File
         };
-        if !fits && lock.is_some() {
-            self.special.forget(node, 1);
+        let shown = DirectoryEntry { inode: item.inode, offset, kind, name: &item.name };
+        if !plus {
+            return listing.push(&shown);
         }
-        fits
+        if !listing.fits_plus(&shown) {
+            return false;
+        }
+        let entry = item.node.clone().map(|node| self.special_entry(node));
+        let inode = entry.map_or(item.inode, |entry| entry.node);
+        listing.push_plus(&DirectoryEntry { inode, ..shown }, entry.as_ref())
     }
 }

@@ -1,4 +1,5 @@
-//! `.zabfs/locks/NAME`.
+//! `.zabfs/locks/NAME`. `rwlocks/NAME` is the same lock, shared by those that open it for reading. So is `elections/NAME`,
+//! whose holder writes a value for its readers.
 //!
 //! Opening for writing takes the lock, in the order of arrival over all mounts; closing the last descriptor
 //! (RELEASE) gives it back. `O_NONBLOCK` answers EAGAIN, a signal ends the wait with EINTR, and a retry within
@@ -6,17 +7,20 @@
 //! and who waits.
 
 use super::listing::Item;
-use super::{LOCK_BASE, now, text};
+use super::nodes::Report;
+use super::queues::QueueHandle;
+use super::services::Registration;
+use super::watches::WatchHandle;
+use super::{now, text};
 use crate::fs::{Handle, Loss, RELEASE_TIMEOUT, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
-use crate::meta::{LockAsk, LockWait, MetaFailure};
+use crate::meta::{LockAsk, LockWait};
 use crate::os;
 use crate::watch;
 use bytes::Bytes;
-use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaReply, ReadOp};
+use protocol::meta::{LockHolderInfo, LockRequest, LockResource};
 use protocol::{EntryName, Errno, InodeId};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -48,9 +52,12 @@ enum Standing {
 
 /// What is open.
 pub(super) enum What {
-    Status,
-    Waiting,
-    Sync,
+    Report(Report),
+    /// What the file held when it was opened.
+    Value(Bytes),
+    Queue(Rc<QueueHandle>),
+    Instance(Rc<Registration>),
+    Watch(Rc<WatchHandle>),
     LockState(EntryName),
     /// A lock that is held.
     Lock {
@@ -98,98 +105,42 @@ impl SpecialHandle {
 pub(super) struct Parked {
     id: u64,
     name: EntryName,
-    process: u32,
+    /// The process, and whether it wants the lock exclusively.
+    wish: (u32, bool),
     owner: u64,
     wait: LockWait,
 }
 
-/// Names that the kernel knows, with their node ids and its references.
-pub(super) struct LockNames {
-    nodes: BTreeMap<EntryName, u64>,
-    names: BTreeMap<u64, (EntryName, u64)>,
-    next: u64,
-}
-
-impl Default for LockNames {
-    fn default() -> Self {
-        // The first id is what plain listings show for all.
-        Self { nodes: BTreeMap::new(), names: BTreeMap::new(), next: LOCK_BASE + 1 }
-    }
-}
-
-impl LockNames {
-    /// The node of a name, with one more reference of the kernel.
-    pub(super) fn lookup(&mut self, name: EntryName) -> u64 {
-        let node = *self.nodes.entry(name.clone()).or_insert_with(|| {
-            self.next += 1;
-            self.next - 1
-        });
-        self.names.entry(node).or_insert((name, 0)).1 += 1;
-        node
-    }
-
-    pub(super) fn forget(&mut self, node: u64, lookups: u64) {
-        let Some((name, references)) = self.names.get_mut(&node) else { return };
-        *references = references.saturating_sub(lookups);
-        if *references == 0 {
-            self.nodes.remove(name);
-            self.names.remove(&node);
-        }
-    }
-
-    pub(super) fn name(&self, node: u64) -> Option<EntryName> {
-        self.names.get(&node).map(|(name, _)| name.clone())
-    }
-}
-
 impl ZabFs {
-    pub(super) async fn create_lock(
-        self: &Rc<Self>,
-        request: RequestHeader,
-        name: Vec<u8>,
-        flags: u32,
-        interrupt: Interrupt,
-    ) -> Result<Reply, Errno> {
-        let name = EntryName::new(name)?;
-        let node = self.special.locks.borrow_mut().lookup(name.clone());
-        let opened = if flags as i32 & libc::O_ACCMODE == libc::O_RDONLY {
-            Ok(self.special_opened(self.handles.number(), node, What::LockState(name)))
-        } else {
-            self.take_lock(request, node, name, flags, interrupt).await
-        };
-        let opened = opened.inspect_err(|_| self.special.forget(node, 1))?;
-        Ok(Reply::Created(self.special.entry(node), opened))
-    }
-
     /// Takes the lock for an opening. If its caller is gone by then, the dispatcher closes the handle again.
     pub(super) async fn take_lock(
         self: &Rc<Self>,
         request: RequestHeader,
-        node: u64,
         name: EntryName,
         flags: u32,
         interrupt: Interrupt,
     ) -> Result<Opened, Errno> {
         let number = self.handles.number();
         let (process, generation) = (os::process_of(request.pid), self.meta.generation());
+        let exclusive = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        let ask = || self.lock_ask(&name, LockRequest { exclusive, ..whole(number, process) });
         let (owner, token) = if flags as i32 & libc::O_NONBLOCK != 0 {
             self.named_releases_finished(&name).await;
-            (number, self.meta.try_lock(self.lock_ask(&name, number, process)).await?)
+            (number, self.meta.try_lock_as(ask(), Some(request.uid)).await?)
         } else {
-            let (owner, mut wait) = self.unpark(&name, process).unwrap_or_else(|| {
-                let ask = self.lock_ask(&name, number, process);
-                (number, self.meta.lock(ask))
-            });
+            let (owner, mut wait) = self
+                .unpark(&name, (process, exclusive))
+                .unwrap_or_else(|| (number, self.meta.lock_as(ask(), Some(request.uid))));
             tokio::select! {
                 biased;
                 taken = &mut wait => (owner, taken?),
                 () = interrupt.any_signal() => {
-                    self.park(name, process, owner, wait);
+                    self.park(name, (process, exclusive), owner, wait);
                     return Err(Errno::EINTR);
                 }
             }
         };
-        let opened = self.special_opened(number, node, What::Lock { name, owner, token, process });
+        let opened = self.special_opened(number, request.node, What::Lock { name, owner, token, process });
         self.fence.note_locked(number);
         // The grant may be of the session before.
         if self.meta.generation() != generation
@@ -226,26 +177,26 @@ impl ZabFs {
         }
     }
 
-    fn lock_ask(&self, name: &EntryName, owner: u64, process: u32) -> LockAsk {
+    fn lock_ask(&self, name: &EntryName, request: LockRequest) -> LockAsk {
         LockAsk {
             resource: LockResource::Named(name.clone()),
-            request: whole(owner, process),
-            holder: LockHolderInfo { host: self.config.host.clone(), command: os::command_of(process) },
+            request,
+            holder: LockHolderInfo { host: self.config.host.clone(), command: os::command_of(request.pid) },
             generation: None,
         }
     }
 
     /// Keeps the place of an interrupted wait, until its process comes back, ends, or takes too long.
-    fn park(self: &Rc<Self>, name: EntryName, process: u32, owner: u64, wait: LockWait) {
+    fn park(self: &Rc<Self>, name: EntryName, wish: (u32, bool), owner: u64, wait: LockWait) {
         if self.special.parked.borrow().len() >= PARKED_MAX {
             return;
         }
         let id = self.handles.number();
-        self.special.parked.borrow_mut().push(Parked { id, name, process, owner, wait });
+        self.special.parked.borrow_mut().push(Parked { id, name, wish, owner, wait });
         let fs = self.clone();
         tokio::task::spawn_local(async move {
             let deadline = tokio::time::Instant::now() + PARKED_FOR;
-            while os::is_running(process) && tokio::time::Instant::now() < deadline {
+            while os::is_running(wish.0) && tokio::time::Instant::now() < deadline {
                 tokio::time::sleep(PARKED_LOOK).await;
             }
             // Dropping the wait cancels it, or gives back what was granted.
@@ -253,9 +204,9 @@ impl ZabFs {
         });
     }
 
-    fn unpark(&self, name: &EntryName, process: u32) -> Option<(u64, LockWait)> {
+    fn unpark(&self, name: &EntryName, wish: (u32, bool)) -> Option<(u64, LockWait)> {
         let mut parked = self.special.parked.borrow_mut();
-        let index = parked.iter().position(|one| one.process == process && one.name == *name)?;
+        let index = parked.iter().position(|one| one.wish == wish && one.name == *name)?;
         let Parked { owner, wait, .. } = parked.remove(index);
         Some((owner, wait))
     }
@@ -265,7 +216,18 @@ impl ZabFs {
     pub(super) async fn special_release(self: &Rc<Self>, handle: u64) -> Result<Reply, Errno> {
         self.lift_fence(handle);
         let released = match self.handles.get(handle) {
-            Some(Handle::Special(special)) => self.release_named(&special, None).await,
+            Some(Handle::Special(special)) => {
+                match &special.what {
+                    What::Queue(queue) => queue.feed.close(),
+                    What::Watch(watch) => {
+                        self.special.replays.end(handle);
+                        watch.feed.close();
+                    }
+                    What::Instance(registration) => registration.close().await,
+                    _ => {}
+                }
+                self.release_named(&special, None).await
+            }
             _ => Ok(()),
         };
         self.handles.remove(handle);
@@ -291,31 +253,11 @@ impl ZabFs {
     }
 
     pub(super) async fn lock_text(&self, name: &EntryName) -> Result<String, Errno> {
-        match self.meta.read(ReadOp::LockState(LockResource::Named(name.clone()))).await? {
-            MetaReply::LockState { holders, waiters } => Ok(text::lock(&holders, &waiters, now())),
-            _ => Err(MetaFailure::Unexpected("a lock's state").into()),
-        }
+        let report = self.meta.lock_report(LockResource::Named(name.clone())).await?;
+        Ok(text::lock(&report.holders, &report.waiters, now()))
     }
 }
 
 pub(super) fn whole(owner: u64, pid: u32) -> LockRequest {
     LockRequest { owner, exclusive: true, start: 0, end: u64::MAX, pid }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_keeps_its_node_while_the_kernel_refers_to_it() {
-        let mut names = LockNames::default();
-        let name = EntryName::new("a").expect("legal");
-        let node = names.lookup(name.clone());
-        assert_eq!(names.lookup(name.clone()), node);
-        names.forget(node, 1);
-        assert_eq!(names.name(node), Some(name.clone()));
-        names.forget(node, 1);
-        assert_eq!(names.name(node), None);
-        assert_ne!(names.lookup(name), node, "ids are not used again");
-    }
 }

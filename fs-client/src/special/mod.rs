@@ -2,7 +2,12 @@
 //!
 //! | path | what |
 //! |---|---|
-//! | `.zabfs/locks/NAME` | opening for writing takes the lock ([`locks`]) |
+//! | `.zabfs/{locks,rwlocks,elections}/NAME` | opening takes the lock ([`locks`]) |
+//! | `.zabfs/queues/NAME`, `.zabfs/barriers/NAME@N` | records in order; waiting for N parties (`queues`) |
+//! | `.zabfs/services/NAME/ID` | exists while its creator has it open (`services`) |
+//! | `.zabfs/watch/PATH` | the changes of a path (`watches`) |
+//! | `.zabfs/fenced/LOCK/TOKEN/` | the tree, while the token holds the lock (`fs::fenced`) |
+//! | `.zabfs/{health,map,sessions}` | parts of the cluster's state |
 //! | `.zabfs/status` | the cluster, as `zabfs status` prints it; the last known state when servers are gone |
 //! | `.zabfs/waiting` | requests of this mount that are not answered yet |
 //! | `.zabfs/sync` | reading it returns when everything that this mount wrote is on stable storage |
@@ -10,22 +15,33 @@
 //! Its node ids are outside the cluster's range ([`InodeId::LOCAL_BASE`] and up). It cannot be renamed or removed,
 //! and nobody can create a `.zabfs` at the root of a mount: EPERM.
 
+mod attributes;
 mod broken;
+mod feed;
 mod listing;
 mod locks;
+mod nodes;
+mod queues;
+mod replay;
+mod services;
 mod text;
+mod watches;
 
 pub(crate) use locks::SpecialHandle;
+pub(crate) use nodes::Node;
 
-use crate::fs::{Handle, ROOT_NODE, UNCACHED, ZabFs};
+use crate::fs::{ALWAYS_READY, Answer, Handle, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::abi::fopen;
+use crate::fuse::operation::Write;
 use crate::fuse::{Entry, Interrupt, Opened, Operation, Reply, RequestHeader};
 use crate::meta::status::into_stale;
 use crate::os;
 use bytes::Bytes;
-use locks::{LockNames, Parked, What};
-use protocol::meta::ReadOp;
-use protocol::{Attr, EntryName, Errno, FileKind, InodeId, Timestamp};
+use locks::{Parked, What};
+use nodes::{Family, Nodes, Report};
+use protocol::coordination::{Kind, VALUE_BYTES_MAX};
+use protocol::meta::{ClusterStatus, LockResource};
+use protocol::{Errno, InodeId, Timestamp};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -34,16 +50,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub(crate) const NAME: &[u8] = b".zabfs";
 
 const ROOT: u64 = InodeId::LOCAL_BASE;
-const LOCKS: u64 = ROOT + 1;
-const STATUS: u64 = ROOT + 2;
-const WAITING: u64 = ROOT + 3;
-const SYNC: u64 = ROOT + 4;
-/// First node id of a lock.
-const LOCK_BASE: u64 = ROOT + 1024;
-
-/// The fixed entries of `.zabfs`.
-const ENTRIES: [(&[u8], u64); 4] =
-    [(b"locks", LOCKS), (b"status", STATUS), (b"sync", SYNC), (b"waiting", WAITING)];
 
 /// Reads that end, whatever the servers do, within this time.
 const STATUS_PATIENCE: Duration = Duration::from_millis(900);
@@ -52,16 +58,23 @@ const UNREACHED_PATIENCE: Duration = Duration::from_millis(300);
 
 /// What `.zabfs` remembers.
 pub(crate) struct Special {
-    locks: RefCell<LockNames>,
+    nodes: RefCell<Nodes>,
     /// Interrupted waits that keep their place for a moment.
     parked: RefCell<Vec<Parked>>,
+    replays: replay::Replays,
     since: Timestamp,
     owner: (u32, u32),
 }
 
 impl Default for Special {
     fn default() -> Self {
-        Self { locks: RefCell::default(), parked: RefCell::default(), since: now(), owner: os::own_ids() }
+        Self {
+            nodes: RefCell::default(),
+            parked: RefCell::default(),
+            replays: Default::default(),
+            since: now(),
+            owner: os::own_ids(),
+        }
     }
 }
 
@@ -76,36 +89,22 @@ impl Special {
         drop(self.parked.take());
     }
 
+    /// The id of a node, with one more reference of the kernel.
+    pub(crate) fn lookup(&self, node: Node) -> u64 {
+        self.nodes.borrow_mut().lookup(node)
+    }
+
     pub(crate) fn forget(&self, node: u64, lookups: u64) {
-        self.locks.borrow_mut().forget(node, lookups);
+        self.nodes.borrow_mut().forget(node, lookups);
     }
 
-    fn attr(&self, node: u64) -> Attr {
-        let (kind, mode, nlink) = match node {
-            ROOT => (FileKind::Directory, 0o755, 3),
-            LOCKS => (FileKind::Directory, 0o755, 2),
-            STATUS | WAITING | SYNC => (FileKind::File, 0o444, 1),
-            _ => (FileKind::File, 0o666, 1),
-        };
-        Attr {
-            inode: InodeId(node),
-            kind,
-            mode,
-            nlink,
-            uid: self.owner.0,
-            gid: self.owner.1,
-            rdev: 0,
-            size: 0,
-            blocks: 0,
-            atime: self.since,
-            mtime: self.since,
-            ctime: self.since,
-            btime: self.since,
-        }
+    pub(crate) fn node(&self, id: u64) -> Option<Node> {
+        self.nodes.borrow().get(id)
     }
 
-    fn entry(&self, node: u64) -> Entry {
-        Entry { node, generation: 0, attr: self.attr(node), entry_valid: UNCACHED, attr_valid: UNCACHED }
+    /// The error of a link or rename between the tree and this node. After EXDEV, `mv` copies.
+    pub(crate) fn refusal(&self, id: u64) -> Errno {
+        if matches!(self.node(id), Some(Node::Fenced(..))) { Errno::EXDEV } else { Errno::EPERM }
     }
 }
 
@@ -116,7 +115,7 @@ impl ZabFs {
     }
 
     pub(crate) fn special_root(&self) -> Entry {
-        self.special.entry(ROOT)
+        self.special_entry(Node::Root)
     }
 
     /// An operation on a node of `.zabfs`.
@@ -126,32 +125,60 @@ impl ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Result<Reply, Errno> {
-        let node = request.node;
+        let id = request.node;
+        let node = match self.special.node(id) {
+            Some(Node::Fenced(view, node)) => {
+                let request = RequestHeader { node, ..request };
+                return Box::pin(self.view_operation(view, request, operation, interrupt)).await;
+            }
+            Some(node) => node,
+            None => return self.release_forgotten(request, operation, interrupt).await,
+        };
         match operation {
-            Operation::Lookup { name } => self.special_lookup(node, name).await,
-            Operation::GetAttr { .. } => Ok(Reply::Attributes(self.known(node)?, UNCACHED)),
-            Operation::Statx { .. } => Ok(Reply::Statx(self.known(node)?, UNCACHED)),
-            Operation::SetAttr(change) => {
-                // O_TRUNC and `touch` mean nothing here and harm nothing.
-                let harmless = change.mode.is_none() && change.uid.is_none() && change.gid.is_none();
-                if harmless { Ok(Reply::Attributes(self.known(node)?, UNCACHED)) } else { Err(Errno::EPERM) }
+            Operation::Lookup { name } => self.special_lookup(id, node, name).await,
+            Operation::GetAttr { .. } => Ok(Reply::Attributes(self.special_attr(id, &node).await?, UNCACHED)),
+            Operation::Statx { .. } => Ok(Reply::Statx(self.special_attr(id, &node).await?, UNCACHED)),
+            Operation::SetAttr(change) => self.special_setattr(id, &node, &change).await,
+            Operation::Open { flags, .. } => {
+                self.special_open(request, node, flags, interrupt).await.map(Reply::Opened)
             }
-            Operation::Open { flags, .. } => self.special_open(request, flags, interrupt).await,
-            Operation::Create { name, flags, .. } if node == LOCKS => {
-                if flags as i32 & libc::O_EXCL != 0 {
-                    return Err(Errno::EEXIST);
+            // Every other name that can be opened exists already.
+            Operation::Create { name, flags, mode, umask, .. } => match node {
+                Node::Named(Family::Services, service) => {
+                    self.check_fence(request.pid, &interrupt).await?;
+                    self.create_instance(request, service, name, flags, mode & !umask).await
                 }
-                self.create_lock(request, name, flags, interrupt).await
+                _ => Err(Errno::EPERM),
+            },
+            Operation::Unlink { name } if matches!(node, Node::Family(family) if family.kind() == Some(Kind::Lock)) => {
+                self.remove_lock(request, name, &interrupt).await
             }
-            Operation::Unlink { name } if node == LOCKS => self.remove_lock(request, name, &interrupt).await,
-            Operation::Read { handle, offset, size, .. } => self.special_read(handle, offset, size).await,
-            Operation::Write(write) => {
-                // The lock is the message; what is written to it is not kept.
-                self.special_handle(write.handle)?.check()?;
-                Ok(Reply::Written(write.data.len() as u32))
+            Operation::Read { handle, offset, size, flags, lock_owner } => {
+                match &self.special_handle(handle)?.what {
+                    // The kernel reads for its page cache, and would drop what is beyond the file's size.
+                    What::Queue(_) | What::Watch(_) if lock_owner.is_none() => Err(Errno::EINVAL),
+                    What::Queue(queue) => {
+                        queue.note_reader(request.pid);
+                        queue.feed.read(size, flags, &interrupt, || self.start_consuming(queue)).await
+                    }
+                    What::Watch(watch) => {
+                        watch.feed.read(size, flags, &interrupt, || self.start_watching(watch)).await
+                    }
+                    _ => self.special_read(handle, offset, size).await,
+                }
+            }
+            Operation::Write(write) => self.special_write(request, &node, &write, &interrupt).await,
+            Operation::Poll { handle, poll_handle, events, notify } => {
+                self.special_poll(handle, events, notify.then_some(poll_handle)).await.map(Reply::Poll)
+            }
+            Operation::Flush { handle, .. } => {
+                if let What::Queue(queue) = &self.special_handle(handle)?.what {
+                    queue.flush(request.pid);
+                }
+                Ok(Reply::Done)
             }
             Operation::Release { handle, .. } => self.special_release(handle).await,
-            Operation::OpenDir { .. } => self.special_opendir(node).await,
+            Operation::OpenDir { .. } => self.special_opendir(id, node).await,
             Operation::ReadDir { handle, offset, size, plus } => {
                 self.special_readdir(handle, offset, size, plus)
             }
@@ -160,8 +187,14 @@ impl ZabFs {
                 Ok(Reply::Done)
             }
             Operation::StatFs => self.statfs(InodeId::ROOT).await,
-            Operation::Flush { .. } | Operation::Fsync { .. } | Operation::FsyncDir { .. } => Ok(Reply::Done),
-            Operation::GetXattr { .. } | Operation::RemoveXattr { .. } => Err(Errno::ENODATA),
+            Operation::Fsync { .. } | Operation::FsyncDir { .. } => Ok(Reply::Done),
+            Operation::GetXattr { name, size } => match node {
+                Node::Named(Family::Queues, queue) if name == queues::RECORDS_XATTR => {
+                    self.backlog_xattr(queue, size).await
+                }
+                _ => Err(Errno::ENODATA),
+            },
+            Operation::RemoveXattr { .. } => Err(Errno::ENODATA),
             Operation::ListXattr { size: 0 } => Ok(Reply::XattrSize(0)),
             Operation::ListXattr { .. } => Ok(Reply::Data(Bytes::new())),
             Operation::Ioctl { .. } => Err(Errno::ENOTTY),
@@ -172,7 +205,6 @@ impl ZabFs {
             | Operation::Fallocate { .. } => Err(Errno::EOPNOTSUPP),
             // Answering ENOSYS once would switch the operation off for the whole mount, where that is meant too.
             Operation::Access { .. }
-            | Operation::Poll { .. }
             | Operation::Seek { .. }
             | Operation::CopyFileRange { .. }
             | Operation::SyncFs => Err(Errno::ENOSYS),
@@ -180,54 +212,110 @@ impl ZabFs {
         }
     }
 
-    async fn special_lookup(&self, parent: u64, name: Vec<u8>) -> Result<Reply, Errno> {
-        let node = match (parent, name.as_slice()) {
-            (_, b".") => parent,
-            (ROOT, b"..") => {
-                let root = self.meta.read(ReadOp::Getattr(self.config.root)).await?;
-                return Ok(Reply::Entry(self.entry(crate::fs::expect_attr(root, "a lookup")?, None)));
+    /// The dispatcher forgets the node of a CREATE whose caller is gone, and then releases its handle.
+    async fn release_forgotten(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        operation: Operation,
+        interrupt: Interrupt,
+    ) -> Answer {
+        let Operation::Release { handle, .. } = operation else { return Err(Errno::ESTALE) };
+        match self.handles.file(handle) {
+            Ok(file) => {
+                let request = RequestHeader { node: self.node_id(file.inode()), ..request };
+                Box::pin(self.view_operation(0, request, operation, interrupt)).await
             }
-            (_, b"..") => ROOT,
-            (ROOT, name) => ENTRIES
-                .iter()
-                .find(|(entry, _)| *entry == name)
-                .map(|(_, node)| *node)
-                .ok_or(Errno::ENOENT)?,
-            (LOCKS, _) => self.special.locks.borrow_mut().lookup(EntryName::new(name)?),
-            _ => return Err(Errno::ENOTDIR),
-        };
-        Ok(Reply::Entry(self.special.entry(node)))
-    }
-
-    fn known(&self, node: u64) -> Result<Attr, Errno> {
-        if node >= LOCK_BASE && self.special.locks.borrow().name(node).is_none() {
-            return Err(Errno::ESTALE);
+            Err(_) => self.special_release(handle).await,
         }
-        Ok(self.special.attr(node))
     }
 
     async fn special_open(
         self: &Rc<Self>,
         request: RequestHeader,
+        node: Node,
         flags: u32,
         interrupt: Interrupt,
-    ) -> Result<Reply, Errno> {
-        let what = match request.node {
-            STATUS => What::Status,
-            WAITING => What::Waiting,
-            SYNC => What::Sync,
-            node => {
-                let name = self.special.locks.borrow().name(node).ok_or(Errno::ESTALE)?;
-                if flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
-                    return self.take_lock(request, node, name, flags, interrupt).await.map(Reply::Opened);
+    ) -> Result<Opened, Errno> {
+        let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        let what = match node {
+            Node::Named(family, name) => match family {
+                Family::Locks if !writes => What::LockState(name),
+                Family::Elections if !writes => {
+                    What::Value(self.meta.lock_report(LockResource::Named(name)).await?.value)
                 }
-                What::LockState(name)
+                Family::Locks | Family::RwLocks | Family::Elections => {
+                    return self.take_lock(request, name, flags, interrupt).await;
+                }
+                Family::Queues => return Ok(self.open_queue(request, name, flags)),
+                Family::Barriers => {
+                    self.pass_barrier(name, flags, &interrupt).await.map(|()| What::Value(Bytes::new()))?
+                }
+                Family::Services | Family::Fenced => return Err(Errno::EISDIR),
+            },
+            Node::Instance(service, id) => return self.open_instance(request, service, id, flags).await,
+            Node::WatchFile(watched, after) => {
+                return self.open_watch(request, &watched.path, after, flags).await;
             }
+            _ if writes => return Err(Errno::EACCES),
+            Node::Report(report) => What::Report(report),
+            _ => return Err(Errno::EISDIR),
         };
-        if flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
-            return Err(Errno::EACCES);
+        Ok(self.special_opened(self.handles.number(), request.node, what))
+    }
+
+    async fn special_write(
+        &self,
+        request: RequestHeader,
+        node: &Node,
+        write: &Write,
+        caller: &Interrupt,
+    ) -> Answer {
+        let special = self.special_handle(write.handle)?;
+        special.check()?;
+        let value = || match write.data.len() {
+            0..=VALUE_BYTES_MAX => Ok(Bytes::copy_from_slice(&write.data)),
+            _ => Err(Errno::EMSGSIZE),
+        };
+        match (&special.what, node) {
+            (What::Queue(queue), _) => {
+                self.check_fence(request.pid, caller).await?;
+                self.enqueue(queue, &write.data).await?;
+            }
+            (What::Instance(registration), _) => {
+                self.check_fence(request.pid, caller).await?;
+                registration.update(value()?).await?;
+            }
+            (What::Lock { name, owner, .. }, Node::Named(Family::Elections, _)) => {
+                self.meta
+                    .coordinate(None, protocol::coordination::Op::Publish(name.clone(), *owner, value()?))
+                    .await?;
+            }
+            (What::Watch(_), _) => self.special.replays.announce(write.handle, request.pid, &write.data)?,
+            // The lock is the message; what is written to it is not kept.
+            _ => {}
         }
-        Ok(Reply::Opened(self.special_opened(self.handles.number(), request.node, what)))
+        Ok(Reply::Written(write.data.len() as u32))
+    }
+
+    async fn special_poll(
+        self: &Rc<Self>,
+        handle: u64,
+        events: u32,
+        notify: Option<u64>,
+    ) -> Result<u32, Errno> {
+        const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
+        Ok(match &self.special_handle(handle)?.what {
+            What::Queue(queue) if queue.may_read && events & ALWAYS_READY & !WRITABLE != 0 => {
+                self.start_consuming(queue);
+                queue.feed.poll(notify).await | WRITABLE
+            }
+            What::Queue(_) => WRITABLE,
+            What::Watch(watch) => {
+                self.start_watching(watch);
+                watch.feed.poll(notify).await
+            }
+            _ => ALWAYS_READY,
+        })
     }
 
     fn special_opened(&self, number: u64, node: u64, what: What) -> Opened {
@@ -246,11 +334,19 @@ impl ZabFs {
         let special = self.special_handle(handle)?;
         special.check()?;
         // What a reader gets in pieces is of one moment: the one of its first piece.
-        if offset == 0 {
+        if let What::Value(value) = &special.what {
+            special.text.replace(value.clone());
+        } else if offset == 0 {
             let text = match &special.what {
-                What::Status => self.status_text().await,
-                What::Waiting => self.waiting_text(),
-                What::Sync => {
+                What::Report(Report::Status) => self.status_text().await,
+                What::Report(Report::Health) => text::health(self.current_status().await.as_ref()),
+                What::Report(Report::Map) => text::map(&self.meta.map().current()),
+                What::Report(Report::Sessions) => {
+                    let status = self.current_status().await.or_else(|| self.meta.last_status());
+                    text::sessions(&status.map(|status| status.sessions).unwrap_or_default())
+                }
+                What::Report(Report::Waiting) => self.waiting_text(),
+                What::Report(Report::Sync) => {
                     self.syncfs().await?;
                     "everything that this mount wrote is on stable storage\n".to_owned()
                 }
@@ -260,6 +356,7 @@ impl ZabFs {
                     format!("{token}\n")
                 }
                 What::Directory(_) => return Err(Errno::EISDIR),
+                What::Value(_) | What::Instance(_) | What::Queue(_) | What::Watch(_) => String::new(),
             };
             special.text.replace(Bytes::from(text));
         }
@@ -269,9 +366,14 @@ impl ZabFs {
         Ok(Reply::Data(text.slice(start..end)))
     }
 
-    async fn status_text(&self) -> String {
+    /// `None` if no server answers in time.
+    async fn current_status(&self) -> Option<ClusterStatus> {
         let patience = if self.meta.is_reachable() { STATUS_PATIENCE } else { UNREACHED_PATIENCE };
-        let status = self.meta.cluster_status(patience).await;
+        self.meta.cluster_status(patience).await
+    }
+
+    async fn status_text(&self) -> String {
+        let status = self.current_status().await;
         let reached = status.is_some();
         let cluster =
             text::status(reached, status.or_else(|| self.meta.last_status().map(into_stale)).as_ref());

@@ -6,8 +6,10 @@ use crate::fuse::waiting::InFlight;
 use crate::status_text;
 use protocol::Timestamp;
 use protocol::call::Queued;
-use protocol::meta::{ClusterStatus, LockEntry};
-use protocol::text::escape_word;
+use protocol::coordination::Contender;
+use protocol::map::{ClusterMap, Member};
+use protocol::meta::{ClusterStatus, LockEntry, SessionStatus};
+use protocol::text::{escape_message, escape_word};
 use std::fmt::Write;
 
 /// `.zabfs/status`.
@@ -24,6 +26,62 @@ pub(super) fn status(reached: bool, status: Option<&ClusterStatus>) -> String {
                 .to_owned()
         }
     }
+}
+
+/// `.zabfs/health`: `ok`, or one line per problem.
+pub(super) fn health(status: Option<&ClusterStatus>) -> String {
+    match status.map(ClusterStatus::problems) {
+        None => "no metadata server answers\n".to_owned(),
+        Some(problems) if problems.is_empty() => "ok\n".to_owned(),
+        Some(problems) => problems.iter().map(|problem| format!("{}\n", escape_message(problem))).collect(),
+    }
+}
+
+/// `.zabfs/map`.
+pub(super) fn map(map: &ClusterMap) -> String {
+    let mut text = format!("epoch {}\n", map.epoch);
+    for (id, server) in &map.data_servers {
+        let (host, state) = (escape_word(&server.host), if server.up { "up" } else { "down" });
+        let _ = writeln!(text, "server {id} address {} host {host} {state}", server.address);
+    }
+    for (id, pool) in &map.pools {
+        let (name, size, min_size) = (escape_word(&pool.name), pool.size, pool.min_size);
+        let _ = writeln!(
+            text,
+            "pool {} name {name} size {size} min_size {min_size} groups {}",
+            id.0, pool.pg_num
+        );
+    }
+    let list = |members: &[Member]| match members {
+        [] => "-".to_owned(),
+        _ => members.iter().map(|member| member.server.to_string()).collect::<Vec<_>>().join(","),
+    };
+    for (id, group) in &map.pgs {
+        let primary = group.primary.map_or("-".to_owned(), |server| server.to_string());
+        let _ = writeln!(
+            text,
+            "group {id} primary {primary} in_sync {} learners {}",
+            list(&group.in_sync),
+            list(&group.learners)
+        );
+    }
+    text
+}
+
+/// `.zabfs/sessions`.
+pub(super) fn sessions(sessions: &[SessionStatus]) -> String {
+    let line = |SessionStatus { session, info, certificate, expires_in_ms }: &SessionStatus| {
+        format!(
+            "session {session} host {} pid {} mount {} certificate {} expires {}.{} s\n",
+            word(&info.host),
+            info.pid,
+            word(&info.mountpoint),
+            word(certificate),
+            expires_in_ms / 1000,
+            expires_in_ms % 1000 / 100
+        )
+    };
+    sessions.iter().map(line).collect()
 }
 
 /// What `.zabfs/status` says of this mount.
@@ -94,27 +152,50 @@ pub(super) fn cache(usage: Usage) -> String {
 }
 
 /// A lock opened for reading.
-pub(super) fn lock(holders: &[LockEntry], waiters: &[LockEntry], now: Timestamp) -> String {
+pub(super) fn lock(holders: &[Contender], waiters: &[Contender], now: Timestamp) -> String {
     let mut text = String::new();
     if holders.is_empty() {
         text.push_str("free\n");
     }
     for holder in holders {
-        let _ = writeln!(text, "holder {} token {} age {}", who(holder), holder.token, age(holder, now));
+        let entry = &holder.entry;
+        let _ = writeln!(
+            text,
+            "holder {} token {} age {}{}",
+            who(entry),
+            entry.token,
+            age(entry, now),
+            details(holder)
+        );
     }
     for (index, waiter) in waiters.iter().enumerate() {
-        let _ = writeln!(text, "waiter {} {} age {}", index + 1, who(waiter), age(waiter, now));
+        let _ = writeln!(
+            text,
+            "waiter {} {} age {}{}",
+            index + 1,
+            who(&waiter.entry),
+            age(&waiter.entry, now),
+            details(waiter)
+        );
     }
     text
 }
 
+fn details(contender: &Contender) -> String {
+    let uid = contender.uid.map(|uid| format!(" uid {uid}")).unwrap_or_default();
+    if contender.entry.request.exclusive { uid } else { uid + " shared" }
+}
+
+fn word(text: &str) -> String {
+    if text.is_empty() { "?".to_owned() } else { escape_word(text).to_string() }
+}
+
 fn who(entry: &LockEntry) -> String {
-    let name = |text: &str| if text.is_empty() { "?".to_owned() } else { escape_word(text).to_string() };
     format!(
         "host {} pid {} command {} session {}",
-        name(&entry.holder.host),
+        word(&entry.holder.host),
         entry.request.pid,
-        name(&entry.holder.command),
+        word(&entry.holder.command),
         entry.session
     )
 }
@@ -132,15 +213,16 @@ mod tests {
     use protocol::meta::{LockHolderInfo, LockRequest};
     use std::time::Duration;
 
-    fn entry(pid: u32, token: u64) -> LockEntry {
-        LockEntry {
+    fn entry(pid: u32, token: u64) -> Contender {
+        let entry = LockEntry {
             session: SessionId(5),
             request: LockRequest { owner: 1, exclusive: true, start: 0, end: u64::MAX, pid },
             holder: LockHolderInfo { host: "alpha".to_owned(), command: "bash".to_owned() },
             token,
             waiter: 0,
             since: Timestamp { seconds: 100, nanoseconds: 0 },
-        }
+        };
+        Contender { entry, uid: None }
     }
 
     #[test]
@@ -159,7 +241,8 @@ mod tests {
     #[test]
     fn a_name_cannot_forge_a_token_or_a_line() {
         let mut holder = entry(7, 99);
-        holder.holder = LockHolderInfo { host: "a\nfree".to_owned(), command: "x token 43 y".to_owned() };
+        holder.entry.holder =
+            LockHolderInfo { host: "a\nfree".to_owned(), command: "x token 43 y".to_owned() };
         let text = lock(&[holder], &[], Timestamp { seconds: 100, nanoseconds: 0 });
         assert_eq!(
             text.lines().collect::<Vec<_>>(),

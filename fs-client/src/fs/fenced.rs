@@ -1,0 +1,185 @@
+//! `.zabfs/fenced/LOCK/TOKEN/`: the tree, for as long as the token holds the lock.
+//!
+//! A *view* has node ids of its own, which the kernel never caches. Its requests are those of the ordinary nodes, behind a
+//! gate. The mount has a claim on the token. When that is revoked it closes the gate, waits for the changes that have
+//! passed, and releases the claim; only then, or when its session is fenced, is the lock granted again.
+
+use super::fence::Effect;
+use super::vanished::Named;
+use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
+use crate::fuse::{Entry, Filesystem, Interrupt, Operation, Reply, RequestHeader};
+use crate::meta::coordination::Claim;
+use crate::special::Node;
+use crate::watch;
+use protocol::coordination::Target;
+use protocol::{Attr, EntryName, Errno, InodeId};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use tokio::sync::Mutex;
+
+/// The views of one mount.
+#[derive(Default)]
+pub(crate) struct Views {
+    /// Those whose gates are open, by number. There is one per token that holds a lock, at most.
+    open: RefCell<BTreeMap<u64, Rc<View>>>,
+    entering: Mutex<()>,
+    /// The changes that have passed a gate, by request: their view, and the inode that they are about.
+    changes: watch::Sender<BTreeMap<u64, (u64, InodeId)>>,
+}
+
+struct View {
+    lock: EntryName,
+    token: u64,
+    claim: Claim,
+}
+
+/// A change between its gate and its end.
+struct Passed<'a>(&'a Views, u64);
+
+impl Drop for Passed<'_> {
+    fn drop(&mut self) {
+        self.0.changes.send_modify(|changes| _ = changes.remove(&self.1));
+    }
+}
+
+impl Views {
+    /// Whether a change of this file or directory is under way in a view. It must not be deferred.
+    pub(crate) fn is_changing(&self, inode: InodeId) -> bool {
+        self.changes.borrow().values().any(|(_, changed)| *changed == inode)
+    }
+
+    fn check_open(&self, view: u64) -> Result<(), Errno> {
+        let is_open = self.open.borrow().get(&view).is_some_and(|view| view.claim.has_session());
+        if is_open { Ok(()) } else { Err(Errno::ESTALE) }
+    }
+
+    fn find(&self, lock: &EntryName, token: u64) -> Option<u64> {
+        let open = self.open.borrow();
+        let is_it = |view: &View| view.lock == *lock && view.token == token && view.claim.has_session();
+        open.iter().find(|(_, view)| is_it(view)).map(|(number, _)| *number)
+    }
+}
+
+impl ZabFs {
+    /// The lookup of `TOKEN` in `fenced/LOCK`.
+    pub(crate) async fn enter_view(self: &Rc<Self>, lock: EntryName, token: &[u8]) -> Answer {
+        let digits = std::str::from_utf8(token).ok().filter(|text| !text.starts_with(['0', '+']));
+        let token = digits.and_then(|digits| digits.parse().ok()).ok_or(Errno::ENOENT)?;
+        let view = match self.views.find(&lock, token) {
+            Some(view) => view,
+            None => self.open_view(lock, token).await?,
+        };
+        Ok(Reply::Entry(self.view_entry(view, ROOT_NODE, self.attr(ROOT_NODE).await?)))
+    }
+
+    async fn open_view(self: &Rc<Self>, lock: EntryName, token: u64) -> Result<u64, Errno> {
+        let _entering = self.views.entering.lock().await;
+        if let Some(view) = self.views.find(&lock, token) {
+            return Ok(view);
+        }
+        let claim = Claim::make(&self.meta, Target::Token(lock.clone(), token), false).await?;
+        let (fs, number, view) = (self.clone(), self.handles.number(), Rc::new(View { lock, token, claim }));
+        self.views.open.borrow_mut().insert(number, view.clone());
+        // From here on, changes are bound to the session that has the claim.
+        self.fence.note_locked(number);
+        tokio::task::spawn_local(async move {
+            view.claim.ended().await;
+            fs.views.open.borrow_mut().remove(&number);
+            let is_drained =
+                |changes: &BTreeMap<u64, (u64, InodeId)>| changes.values().all(|(of, _)| *of != number);
+            let _ = fs.views.changes.subscribe().wait_for(is_drained).await;
+            fs.lift_fence(number);
+            view.claim.release(false).await;
+        });
+        Ok(number)
+    }
+
+    fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
+        let node = self.special.lookup(Node::Fenced(view, node));
+        Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
+    }
+
+    /// An operation in a view. `request` names the node outside it.
+    pub(crate) async fn view_operation(
+        self: &Rc<Self>,
+        view: u64,
+        request: RequestHeader,
+        mut operation: Operation,
+        interrupt: Interrupt,
+    ) -> Answer {
+        if Effect::of(&operation) == Effect::Changes {
+            self.check_fence(request.pid, &interrupt).await?;
+        }
+        let listing_size = self.leave_view(view, request.node, &mut operation)?;
+        let closes = matches!(
+            operation,
+            Operation::Release { .. }
+                | Operation::ReleaseDir { .. }
+                | Operation::Flush { .. }
+                | Operation::SetLock { .. }
+        );
+        if !closes {
+            self.views.check_open(view)?;
+        }
+        let _passed = (Effect::of(&operation) == Effect::Changes).then(|| {
+            let change = (view, self.inode(request.node));
+            self.views.changes.send_modify(|changes| _ = changes.insert(request.unique, change));
+            debug_assert!(self.views.is_changing(change.1));
+            Passed(&self.views, request.unique)
+        });
+        let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
+        let answer = self.answer_here(request, operation, interrupt).await;
+        let reply = self.vanished.judge(request.pid, named, answer)?;
+        // The kernel does not know that its names outside the view are the same ones.
+        for (parent, name) in removed {
+            let _ = self.kernel.invalidate_entry(parent, &name).await;
+        }
+        let inside = |entry: Entry| {
+            self.forget(entry.node, 1);
+            self.view_entry(view, entry.node, entry.attr)
+        };
+        Ok(match (reply, listing_size) {
+            (Reply::Entry(entry), _) => Reply::Entry(inside(entry)),
+            (Reply::Created(entry, opened), _) => Reply::Created(inside(entry), opened),
+            (Reply::Attributes(attr, _), _) => Reply::Attributes(attr, UNCACHED),
+            (Reply::Statx(attr, _), _) => Reply::Statx(attr, UNCACHED),
+            (Reply::Directory(listing), Some(size)) => Reply::Directory(listing.into_plus(size)),
+            (reply, _) => reply,
+        })
+    }
+
+    /// Turns an operation in a view into the one outside. Returns the size of the answer if it was a READDIRPLUS.
+    fn leave_view(&self, view: u64, node: u64, operation: &mut Operation) -> Result<Option<u32>, Errno> {
+        match operation {
+            Operation::Lookup { name } if self.is_special(node, name) => return Err(Errno::ENOENT),
+            Operation::Rename { new_parent: other, .. } | Operation::Link { source: other, .. } => {
+                *other = match self.special.node(*other) {
+                    Some(Node::Fenced(of, node)) if of == view => node,
+                    _ => return Err(Errno::EXDEV),
+                };
+            }
+            // The view's pages are its own. They are read and written back whole, like any other data.
+            Operation::Read { lock_owner, .. } => *lock_owner = lock_owner.or(Some(0)),
+            Operation::Write(write) if write.from_cache => (write.from_cache, write.flags) = (false, 0),
+            Operation::ReadDir { size, plus: plus @ true, .. } => {
+                *plus = false;
+                // An entry without attributes takes about a quarter of the space.
+                return Ok(Some(std::mem::replace(size, *size / 4)));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+/// The names that no longer lead to the same inode after the operation.
+fn removed_names(node: u64, operation: &Operation) -> Vec<(u64, Vec<u8>)> {
+    match operation {
+        Operation::Unlink { name } | Operation::RmDir { name } => vec![(node, name.clone())],
+        Operation::Rename { name, new_parent, new_name, .. } => {
+            vec![(node, name.clone()), (*new_parent, new_name.clone())]
+        }
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,155 @@
+//! Names and attributes in `.zabfs`. The kernel checks owners and modes, as for any file.
+
+use super::nodes::{FIXED, Family, Node};
+use super::{ROOT, STATUS_PATIENCE};
+use crate::fs::{Answer, UNCACHED, ZabFs};
+use crate::fuse::operation::SetAttr;
+use crate::fuse::{Entry, Reply};
+use protocol::coordination::{Permissions, Subject, barrier_parties};
+use protocol::meta::ReadOp;
+use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
+use std::rc::Rc;
+
+/// What `chown` and `chmod` of the node change.
+fn subject(node: &Node) -> Option<Subject> {
+    match node {
+        Node::Family(family) => Some((family.kind()?, None)),
+        Node::Named(family, name) => Some((family.kind()?, Some(name.clone()))),
+        _ => None,
+    }
+}
+
+impl ZabFs {
+    pub(super) async fn special_lookup(self: &Rc<Self>, id: u64, parent: Node, name: Vec<u8>) -> Answer {
+        let node = match (parent, name.as_slice()) {
+            (parent, b".") => parent,
+            (Node::Root, b"..") => {
+                let root = self.meta.read(ReadOp::Getattr(self.config.root)).await?;
+                return Ok(Reply::Entry(self.entry(crate::fs::expect_attr(root, "a lookup")?, None)));
+            }
+            (Node::Named(family, _), b"..") => Node::Family(family),
+            (_, b"..") if id < super::nodes::FIRST => Node::Root,
+            (Node::Root, name) => {
+                FIXED.iter().find(|(entry, _)| *entry == name).ok_or(Errno::ENOENT)?.1.clone()
+            }
+            (Node::Family(family), _) => {
+                let name = EntryName::new(name)?;
+                if family == Family::Barriers && barrier_parties(&name).is_none() {
+                    return Err(Errno::EINVAL);
+                }
+                Node::Named(family, name)
+            }
+            (Node::Named(Family::Services, service), _) => {
+                let id = EntryName::new(name)?;
+                self.instance(&service, &id).await?.ok_or(Errno::ENOENT)?;
+                Node::Instance(service, id)
+            }
+            (Node::Named(Family::Fenced, lock), token) => return self.enter_view(lock, token).await,
+            (Node::WatchRoot, name) => self.watch_lookup(b"/", Some(self.config.root), name).await?,
+            (Node::WatchDirectory(parent, inode), name) => {
+                self.watch_lookup(&parent.path, inode, name).await?
+            }
+            _ => return Err(Errno::ENOTDIR),
+        };
+        Ok(Reply::Entry(self.special_entry(node)))
+    }
+
+    /// One more lookup of a node. The kernel asks for current attributes before it relies on them.
+    pub(super) fn special_entry(&self, node: Node) -> Entry {
+        let id = self.special.lookup(node.clone());
+        Entry {
+            node: id,
+            generation: 0,
+            attr: self.known_attr(id, &node),
+            entry_valid: UNCACHED,
+            attr_valid: UNCACHED,
+        }
+    }
+
+    pub(super) async fn special_attr(&self, id: u64, node: &Node) -> Result<Attr, Errno> {
+        match node {
+            // `ls -l .zabfs` works without servers.
+            Node::Family(_) => {
+                drop(tokio::time::timeout(STATUS_PATIENCE, self.meta.refresh_permissions()).await)
+            }
+            Node::Named(..) => self.meta.refresh_permissions().await?,
+            Node::Instance(service, name) => {
+                if let Some((instance, time)) = self.instance(service, name).await? {
+                    let (Permissions { uid, gid, mode }, size) =
+                        (instance.permissions, instance.value.len() as u64);
+                    return Ok(Attr {
+                        uid,
+                        gid,
+                        mode,
+                        size,
+                        mtime: time,
+                        ctime: time,
+                        ..self.known_attr(id, node)
+                    });
+                }
+            }
+            _ => {}
+        }
+        Ok(self.known_attr(id, node))
+    }
+
+    pub(super) async fn special_setattr(&self, id: u64, node: &Node, change: &SetAttr) -> Answer {
+        // O_TRUNC and `touch` mean nothing here and harm nothing.
+        if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
+            let subject = subject(node).ok_or(Errno::EPERM)?;
+            self.meta.refresh_permissions().await?;
+            let Permissions { uid, gid, mode } = self.permissions_of(node);
+            let wanted = Permissions {
+                uid: change.uid.unwrap_or(uid),
+                gid: change.gid.unwrap_or(gid),
+                mode: change.mode.unwrap_or(mode) & 0o777,
+            };
+            let wanted = Some(wanted).filter(|wanted| *wanted != self.default_permissions(node));
+            self.meta.set_permissions(subject, wanted).await?;
+        }
+        Ok(Reply::Attributes(self.special_attr(id, node).await?, UNCACHED))
+    }
+
+    fn default_permissions(&self, node: &Node) -> Permissions {
+        let (uid, gid) = self.special.owner;
+        let (uid, gid, mode) = match node {
+            Node::WatchDirectory(watched, _) | Node::WatchFile(watched, _) => watched.access,
+            Node::Report(_) => (uid, gid, 0o444),
+            Node::Named(Family::Services, _) => (uid, gid, 0o777),
+            _ if node.is_directory() => (uid, gid, 0o755),
+            _ => (uid, gid, 0o666),
+        };
+        Permissions { uid, gid, mode }
+    }
+
+    fn permissions_of(&self, node: &Node) -> Permissions {
+        let set = subject(node).and_then(|subject| self.meta.permissions(&subject));
+        set.unwrap_or_else(|| self.default_permissions(node))
+    }
+
+    fn known_attr(&self, id: u64, node: &Node) -> Attr {
+        let (Permissions { uid, gid, mode }, since) = (self.permissions_of(node), self.special.since);
+        let (kind, nlink) = match node {
+            _ if id == ROOT => {
+                (FileKind::Directory, 2 + FIXED.iter().filter(|(_, node)| node.is_directory()).count())
+            }
+            _ if node.is_directory() => (FileKind::Directory, 2),
+            _ => (FileKind::File, 1),
+        };
+        Attr {
+            inode: InodeId(id),
+            kind,
+            mode,
+            nlink: nlink as u32,
+            uid,
+            gid,
+            rdev: 0,
+            size: 0,
+            blocks: 0,
+            atime: since,
+            mtime: since,
+            ctime: since,
+            btime: since,
+        }
+    }
+}
