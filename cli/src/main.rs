@@ -6,6 +6,7 @@ mod balance_command;
 mod bench_command;
 mod client_arguments;
 mod cluster_file;
+mod coordination_command;
 mod crush_command;
 mod daemon;
 mod data_command;
@@ -39,6 +40,9 @@ mod zookeeper_flags;
 
 use bench_command::BenchCommand;
 use clap::{Parser, Subcommand};
+use coordination_command::{
+    ElectCommand, InotifyCommand, LockCommand, LocksCommand, TxnCommand, WatchCommand,
+};
 use crush_command::CrushCommand;
 use data_command::DataCommand;
 use data_server_command::DataServerCommand;
@@ -133,6 +137,22 @@ enum Command {
     /// ZooKeeper's protocol: export a directory, import an ensemble's znodes
     #[command(subcommand)]
     Zookeeper(ZooKeeperCommand),
+    /// Run a command under a named lock, as flock(1) does
+    ///
+    /// ZABFS_TOKEN has the fencing token. If the lock is lost, the command is stopped and the exit status is 75.
+    Lock(LockCommand),
+    /// Run a command as the leader of an election; without one, print the leader's value
+    ///
+    /// ZABFS_TOKEN has the fencing token. If the leadership is lost, the command is stopped and the exit status is 75.
+    Elect(ElectCommand),
+    /// List the holders and waiters of named, flock and fcntl locks
+    Locks(LocksCommand),
+    /// Print the changes at and below a path
+    Watch(WatchCommand),
+    /// Check and change several files, all or none
+    Txn(TxnCommand),
+    /// Make inotify on this machine report what other machines change below a directory, until it is stopped
+    Inotify(InotifyCommand),
 }
 
 impl Command {
@@ -180,6 +200,12 @@ fn main() -> ExitCode {
         Command::Scrub(command) => command.run(),
         Command::Znode(command) => command.run(),
         Command::Zookeeper(command) => command.run(),
+        Command::Lock(command) => command.run(),
+        Command::Elect(command) => command.run(),
+        Command::Locks(command) => command.run(),
+        Command::Watch(command) => command.run(),
+        Command::Txn(command) => command.run(),
+        Command::Inotify(command) => command.run(),
     };
     result.unwrap_or_else(|error| {
         eprintln!("zabfs: {}", escape_message(&format!("{error:#}")));
