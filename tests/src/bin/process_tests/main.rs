@@ -12,6 +12,7 @@ mod balance;
 mod bit_rot;
 mod bounds;
 mod coherence;
+mod coordination;
 mod crash;
 mod disks;
 mod failover;
@@ -134,6 +135,7 @@ fn all() -> Vec<Test> {
         locks::TESTS,
         scenarios::TESTS,
         zookeeper::TESTS,
+        coordination::TESTS,
         security::TESTS,
         bounds::TESTS,
         bit_rot::TESTS,

@@ -23,7 +23,7 @@ pub(crate) const TESTS: &[Row] = &[
 const FIRST_PORT: u16 = 2181;
 /// The runner's deadline ends a program that hangs before this does.
 const LIMIT: Duration = Duration::from_secs(900 * PATIENCE as u64);
-const KILL_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const KILL_EVERY: Duration = Duration::from_secs(5);
 
 /// The part of kazoo's suite that CI runs: the operations themselves.
 const KAZOO_SHORT: &[&str] =
@@ -97,13 +97,13 @@ fn failover(scene: &Scene) -> anyhow::Result<()> {
     unreachable!("the last round returns")
 }
 
-fn cluster(scene: &Scene) -> anyhow::Result<TestCluster> {
+pub(crate) fn cluster(scene: &Scene) -> anyhow::Result<TestCluster> {
     let settings = Settings { zookeeper_port: Some(FIRST_PORT), ..Settings::default() };
     scene.cluster_with(&Options { settings, ..Options::default() })
 }
 
 /// pytest, with the environment that `tests/zookeeper/conftest.py` describes.
-fn pytest(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
+pub(crate) fn pytest(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
     let mut hosts = Vec::new();
     for server in cluster.servers()? {
         hosts.extend(cluster.zookeeper_address(server)?.map(|address| address.to_string()));
@@ -126,7 +126,7 @@ fn start(scene: &Scene, cluster: &Cluster, files: &[&str]) -> anyhow::Result<Run
 }
 
 /// Waits for pytest, and prints what it said.
-fn finish(pytest: Running) -> anyhow::Result<()> {
+pub(crate) fn finish(pytest: Running) -> anyhow::Result<()> {
     let output = pytest.wait(LIMIT)?;
     print!("{}", output.stdout);
     output.success().map(drop)

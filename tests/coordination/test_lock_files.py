@@ -1,0 +1,122 @@
+"""Shared locks, elections, owners and modes, fenced views, and ZooKeeper's recipes on the same locks."""
+
+import fcntl
+import mmap
+import os
+import shutil
+import subprocess
+import threading
+
+import pytest
+from helpers import NOBODY, as_nobody, line_of, try_open, wait_for_waiters
+from kazoo.exceptions import NoAuthError
+from support import TIMEOUT, error_of, session, wait_until, zabfs
+
+
+def test_readers_share_a_lock_and_do_not_pass_a_writer(a, b, spawn):
+    with (a / ".zabfs/rwlocks/rw").open() as first, (b / ".zabfs/rwlocks/rw").open() as second:
+        assert int(first.read()) < int(second.read())
+        assert (a / ".zabfs/locks/rw").read_text().count(" uid 0 shared\n") == 2
+        assert try_open(b / ".zabfs/locks/rw") == "EAGAIN" and error_of(os.unlink, first.name) == "ok"
+        writer = spawn(f"exec 9> {b}/.zabfs/rwlocks/rw; echo held")
+        wait_for_waiters(a, "rw", 1)
+        assert try_open(a / ".zabfs/rwlocks/rw", os.O_RDONLY) == "EAGAIN"
+        assert error_of(os.unlink, first.name) == "EBUSY"
+    assert line_of(writer) == "held"
+
+
+def test_readers_see_the_leaders_value(a, b, spawn):
+    election = b / ".zabfs/elections/chief"
+    assert election.read_text() == ""
+    with (a / ".zabfs/elections/chief").open("wb", buffering=0) as leader:
+        leader.write(b"a:1\n")
+        spawn(f"exec 9> {election}; echo b:2 >&9; read -r _")
+        wait_for_waiters(a, "chief", 1)
+        assert election.read_text() == zabfs("elect", "chief") == "a:1\n"
+    wait_until(lambda: election.read_text() == "b:2\n")
+
+
+def test_owner_and_mode_decide_who_may_lock(a, b):
+    take = "exec 9> .zabfs/locks/guarded; cat .zabfs/locks/guarded"
+    assert as_nobody(b, take).stdout.endswith(f" uid {NOBODY}\n")
+    assert as_nobody(b, "chmod 600 .zabfs/locks/guarded").returncode == 1
+    (a / ".zabfs/locks/guarded").chmod(0o600)
+    wait_until(lambda: (b / ".zabfs/elections/guarded").stat().st_mode & 0o777 == 0o600)
+    for script in (take, "exec 9< .zabfs/rwlocks/guarded", "exec 9> .zabfs/elections/guarded"):
+        assert "Permission denied" in as_nobody(b, script).stderr
+    with session() as zk, pytest.raises(NoAuthError):
+        zk.create("/.zabfs/locks/guarded/x", ephemeral=True, sequence=True)
+    os.chown(b / ".zabfs/locks/guarded", NOBODY, NOBODY)
+    assert as_nobody(b, take).stdout.startswith("holder ") and "guarded" in os.listdir(a / ".zabfs/locks")
+    (a / ".zabfs/queues").chmod(0o700)
+    assert "Permission denied" in as_nobody(a, "echo x > .zabfs/queues/any").stderr
+    (a / ".zabfs/queues").chmod(0o755)
+
+
+def test_a_read_only_certificate_takes_only_shared_locks(a):
+    (a / "flocked").touch()
+    with (a.parent / "reader/flocked").open() as file:
+        for _ in range(20):
+            fcntl.flock(file, fcntl.LOCK_SH)
+            fcntl.flock(file, fcntl.LOCK_UN)
+        assert error_of(fcntl.flock, file, fcntl.LOCK_EX) == "EROFS"
+    assert try_open(a.parent / "reader/.zabfs/rwlocks/read", os.O_RDONLY) == "ok"
+
+
+def test_a_fenced_view_is_the_tree_until_its_token_ends(a, b, tmp_path):
+    source = tmp_path / "source"
+    (source / "sub").mkdir(parents=True)
+    for number in range(60):
+        (source / f"sub/file-{number}").write_text(str(number))
+    (source / "large").write_bytes(os.urandom(300_000))
+    (source / "link").symlink_to("large")
+    with (a / ".zabfs/locks/view").open("rb+") as lock:
+        token = int(lock.read())
+        view = b / f".zabfs/fenced/view/{token}"
+        assert error_of(os.stat, b / f".zabfs/fenced/view/{token + 1}") == "ESTALE"
+        subprocess.run(["cp", "-a", source, view / "copy"], check=True)
+        for top in (view, b, a):
+            subprocess.run(["diff", "-r", source, top / "copy"], check=True)
+        (view / "copy/sub/file-1").rename(view / "copy/sub/file-2")
+        assert not (b / "copy/sub/file-1").exists() and (b / "copy/sub/file-2").read_text() == "1"
+        assert error_of(os.rename, b / "copy/link", view / "link") == "EXDEV" and not (view / ".zabfs").exists()
+        shutil.rmtree(view / "copy/sub")
+        assert not (b / "copy/sub").exists()
+        file = os.open(view / "copy/large", os.O_RDWR)
+        with mmap.mmap(file, 4096) as mapping:
+            mapping[:6] = b"mapped"
+            mapping.flush()
+    with (a / ".zabfs/locks/view").open("wb"):
+        assert error_of(os.write, file, b"stale") == error_of(os.mkdir, view / "stale") == "ESTALE"
+        assert (a / "copy/large").read_bytes().startswith(b"mapped")
+    os.close(file)
+
+
+def test_kazoo_and_mounts_queue_for_one_lock(a, b, spawn):
+    with session() as zk:
+        lock = zk.Lock("/.zabfs/locks/mixed", "kazoo:1")
+        with (a / ".zabfs/locks/mixed").open("rb+") as held:
+            first = int(held.read())
+            assert not lock.acquire(blocking=False)
+            waiting = threading.Thread(target=lock.acquire)
+            waiting.start()
+            wait_for_waiters(a, "mixed", 1)
+            last = spawn(f"exec 9<> {b}/.zabfs/locks/mixed; cat <&9")
+            wait_for_waiters(a, "mixed", 2)
+        waiting.join(TIMEOUT)
+        token = zk.exists(f"{lock.path}/{lock.node}").czxid
+        assert (a / ".zabfs/elections/mixed").read_text() == "kazoo:1"
+        (a / f".zabfs/fenced/mixed/{token}/by-kazoo").touch()
+        assert last.poll() is None and ".zabfs" not in zk.get_children("/")
+        lock.release()
+        assert first < token < int(line_of(last))
+
+
+def test_kazoo_shares_a_lock_with_mounts_and_frees_it_with_its_session(a):
+    path = a / ".zabfs/rwlocks/both"
+    with session() as zk:
+        with path.open():
+            assert not zk.WriteLock("/.zabfs/locks/both").acquire(blocking=False)
+            assert zk.ReadLock("/.zabfs/locks/both").acquire(blocking=False)
+        assert try_open(path) == "EAGAIN"
+    assert try_open(path) == "ok"
