@@ -81,22 +81,23 @@ def processor_share(seconds):
     return (used() - before) / seconds
 
 
-def test_a_thousand_waiters_use_no_processor(a, b):
-    seconds, granted = 30 if FULL else 2, []
+def test_waiters_use_no_processor(a, b):
+    count, seconds = (1000, 30) if FULL else (200, 2)
+    granted: list[int] = []
 
     def wait(mount):
         with (mount / ".zabfs/locks/crowd").open("rb+") as lock:
             granted.append(int(lock.read()))
 
-    waiters = [threading.Thread(target=wait, args=[(a, b)[number % 2]]) for number in range(1000)]
+    waiters = [threading.Thread(target=wait, args=[(a, b)[number % 2]]) for number in range(count)]
     with (a / ".zabfs/locks/crowd").open("wb"):
         idle = processor_share(seconds)
         for waiter in waiters:
             waiter.start()
-        wait_for_waiters(a, "crowd", 1000)
+        wait_for_waiters(a, "crowd", count)
         crowded = processor_share(seconds)
     for waiter in waiters:
         waiter.join(TIMEOUT)
-    print(f"{idle:.2%} of a processor without waiters, {crowded:.2%} with 1,000")
-    assert len(granted) == 1000 and granted == sorted(set(granted))
+    print(f"{idle:.2%} of a processor without waiters, {crowded:.2%} with {count}")
+    assert len(granted) == count and granted == sorted(set(granted))
     assert crowded < idle + (0.01 if FULL else 0.15)
