@@ -107,7 +107,7 @@ def test_inotify_reports_another_mounts_changes(a, b, spawn):
     assert libc.inotify_add_watch(inotify, bytes(b / "noticed"), mask) > 0
 
     def events(count):
-        found = []
+        found: list[tuple[int, str]] = []
         while len(found) < count:
             assert is_readable(inotify), found
             data = os.read(inotify, 4096)
