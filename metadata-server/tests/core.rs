@@ -23,6 +23,8 @@ use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Ro
 
 #[path = "core/batches.rs"]
 mod batches;
+#[path = "core/coordination.rs"]
+mod coordination;
 #[path = "core/deferral.rs"]
 mod deferral;
 #[path = "core/leases.rs"]

@@ -4,6 +4,7 @@
 //! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
 
 use crate::batch::{Batch, Batched};
+use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
@@ -100,6 +101,17 @@ pub enum Request {
         /// `None` restores the default.
         value: Option<String>,
     },
+    /// A change of coordination, exactly once → [`Reply::Meta`] or [`Reply::Queued`]
+    Coordinate {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The change.
+        op: coordination::Op,
+    },
+    /// → [`Reply::Coordination`]
+    ReadCoordination(coordination::Read),
 }
 
 /// A successful answer to a [`Call`].
@@ -132,6 +144,8 @@ pub enum Reply {
     Batched(Batched),
     /// The cluster settings.
     Settings(crate::settings::Values),
+    /// What was read of coordination.
+    Coordination(coordination::Reading),
 }
 
 /// What travels back.
@@ -154,6 +168,8 @@ pub enum Notice {
     ZnodeEvents,
     /// Commit what is deferred of this inode, or of all, and return the write-behind lease. It may overtake the grant.
     ReturnWriteBehind(Option<InodeId>),
+    /// Something of coordination has changed.
+    Coordination(coordination::Topic),
 }
 
 /// A place in the queue of an inode. It is void on any other attachment.

@@ -74,6 +74,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Export(step) => self.export(client, &step, ticket),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
+            Request::Coordinate { sequence, low_water, op } => {
+                self.write(client, (sequence, low_water), Change::Coordination(&op, ticket))
+            }
+            Request::ReadCoordination(read) => self.confirm_read(client, Step::ReadCoordination(read)),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }

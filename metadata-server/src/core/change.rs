@@ -1,6 +1,7 @@
 //! Changes of files and locks, exactly once, and the handles that keep unlinked files.
 
 use super::call::Changed;
+use super::coordination::{is_for_readers, needs_space};
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
 use super::lease::{Effects, Subjects};
@@ -14,6 +15,7 @@ use crate::state::read::{may_open, opened};
 use crate::state::record::{Inode, encode};
 use protocol::batch::Batch;
 use protocol::call::{QueueTicket, Reply};
+use protocol::coordination;
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
 use protocol::meta::{
@@ -39,13 +41,14 @@ pub(super) enum Change<'a> {
     Znodes(&'a [Op], Option<QueueTicket>),
     /// Likewise.
     Batch(&'a Batch, Option<QueueTicket>),
+    Coordination(&'a coordination::Op, Option<QueueTicket>),
 }
 
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
             Self::Plain(op) | Self::Called(op, _) => Some(op),
-            Self::Lease(..) | Self::Znodes(..) | Self::Batch(..) => None,
+            Self::Lease(..) | Self::Znodes(..) | Self::Batch(..) | Self::Coordination(..) => None,
         }
     }
 
@@ -60,7 +63,7 @@ impl<'a> Change<'a> {
     /// The step that answers it.
     fn done(self, session: SessionId, reply: MetaReply, effects: Option<Effects>) -> Step {
         let (leased, created) = match (self, &reply) {
-            (Self::Plain(_), _) => return Step::Say(Ok(reply)),
+            (Self::Plain(_) | Self::Coordination(..), _) => return Step::Say(Ok(reply)),
             (Self::Znodes(..), reply) => {
                 return with_outcome(reply, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
             }
@@ -103,7 +106,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if let Change::Called(_, ticket)
         | Change::Lease(_, ticket)
         | Change::Znodes(_, ticket)
-        | Change::Batch(_, ticket) = change
+        | Change::Batch(_, ticket)
+        | Change::Coordination(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
@@ -122,6 +126,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             _ => result,
         };
+        let result = match change {
+            Change::Coordination(coordination::Op::Lock { name, request, wait: false, .. }, _) => {
+                self.inquire(session, &LockResource::Named(name.clone()), request, result)
+            }
+            _ => result,
+        };
         let step =
             result.map_or_else(|error| Step::Say(Err(error)), |reply| change.done(session, reply, effects));
         Ok(Next::Applied(zxid, step))
@@ -137,6 +147,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
         if !write && matches!(change, Change::Znodes(..) | Change::Batch(..)) {
             return Err(Errno::EROFS.into());
+        }
+        match (change, change.op()) {
+            _ if write => {}
+            (Change::Coordination(op, _), _) if !is_for_readers(op) => return Err(Errno::EROFS.into()),
+            // Its mount would grant exclusive locks.
+            (_, Some(WriteOp::KeepLocks(_))) => return Err(MetaError::Busy),
+            _ => {}
         }
         self.check_change(session, change.subjects())?;
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
@@ -164,7 +181,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let most = change.op().and_then(|op| self.core.room.most(op));
         let growth_max = self.core.room.growth_max();
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
-        let asking = Some(session).filter(|_| !matches!(change, Change::Znodes(..)));
+        let asking =
+            Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
         let mut granted = Vec::new();
         if let Change::Batch(batch, _) = change {
             let chosen =
@@ -187,6 +205,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
                 Change::Batch(batch, _) => {
                     MetaReply::Bytes(encode(&prep.execute_batch(session, batch, granted)?).into())
+                }
+                Change::Coordination(op, _) => {
+                    let reply = prep.coordinate(session, op)?;
+                    growth_max.filter(|_| needs_space(op)).map_or(Ok(()), |most| prep.check_room(most))?;
+                    reply
                 }
             };
             most.map_or(Ok(()), |most| prep.check_room(most))?;

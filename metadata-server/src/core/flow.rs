@@ -93,6 +93,7 @@ pub(super) enum Step {
     ZnodeEvents(Option<u64>),
     ShowExport,
     ShowSettings,
+    ReadCoordination(protocol::coordination::Read),
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -308,6 +309,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
+            Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),

@@ -5,6 +5,7 @@
 
 pub(crate) mod balance;
 pub(crate) mod batch;
+pub(crate) mod coordination;
 pub(crate) mod data;
 mod deferral;
 pub(crate) mod lease;
@@ -79,6 +80,10 @@ pub struct Prep<'a> {
     is_deferred: bool,
     /// The number that the next new inode gets, if not the counter's.
     reserved_number: Option<InodeId>,
+    noted: coordination::Noted,
+    /// The session whose mount makes the change, and so knows of it.
+    pub(crate) origin: Option<SessionId>,
+    arrival: Option<coordination::Arrival>,
 }
 
 impl<'a> Prep<'a> {
@@ -96,7 +101,16 @@ impl<'a> Prep<'a> {
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
+            noted: Vec::new(),
+            origin: None,
+            arrival: None,
         }
+    }
+
+    /// Forgets the changes so far.
+    fn undo(&mut self) {
+        *self =
+            Self { origin: self.origin, ..Self::new(self.draft.base(), self.open, self.revision, self.time) };
     }
 
     /// Executes a client's change. Pushes that must go out even though the request is refused (recalls) are
@@ -180,6 +194,7 @@ impl<'a> Prep<'a> {
     /// The finished transaction. Whatever touched the map raises its epoch.
     pub fn finish(mut self) -> Result<Txn> {
         self.log_events()?;
+        self.finish_coordination()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;

@@ -13,6 +13,7 @@ mod bit_rot;
 mod bounds;
 mod coherence;
 mod config;
+mod coordination;
 mod crash;
 mod deferral;
 mod disks;
@@ -154,6 +155,7 @@ fn all() -> Vec<Test> {
         config::TESTS,
         deferral::TESTS,
         zookeeper::TESTS,
+        coordination::TESTS,
         security::TESTS,
         bounds::TESTS,
         bit_rot::TESTS,
