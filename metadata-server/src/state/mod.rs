@@ -19,6 +19,7 @@ pub mod prep;
 pub mod read;
 pub mod record;
 mod row_cache;
-mod rows;
+mod row_key;
+pub(crate) mod rows;
 pub mod txn;
 pub(crate) mod znode;

@@ -2,86 +2,72 @@
 //! without a search.
 
 use super::key::Key;
+use super::row_key::RowKey;
 use std::collections::BTreeMap;
 use std::collections::btree_map::{Entry, Range};
-use std::ops::Bound;
-use std::sync::Arc;
 
 /// Number of rows by table.
-#[derive(Clone, Copy, Debug, Default)]
-struct Tables([usize; 32]);
+#[derive(Clone, Copy, Debug)]
+struct Tables([usize; 64]);
 
 impl Tables {
-    /// Tables beyond 32 share a number: an answer is then "perhaps" more often.
+    /// Tables beyond 64 share a number: an answer is then "perhaps" more often.
     fn of(&mut self, key: &[u8]) -> &mut usize {
-        &mut self.0[usize::from(key.first().copied().unwrap_or_default()) % 32]
+        &mut self.0[usize::from(key.first().copied().unwrap_or_default()) % 64]
     }
 
     fn may_have(&self, key: &[u8]) -> bool {
-        self.0[usize::from(key.first().copied().unwrap_or_default()) % 32] > 0
+        self.0[usize::from(key.first().copied().unwrap_or_default()) % 64] > 0
     }
 }
 
-/// Rows by key. Frozen by [`share`](Self::share): then they are only read.
+/// Rows by key.
 #[derive(Debug)]
-pub(super) struct Rows<V> {
-    rows: Arc<BTreeMap<Key, V>>,
+pub(crate) struct Rows<V> {
+    rows: BTreeMap<RowKey, V>,
     tables: Tables,
 }
 
 impl<V> Default for Rows<V> {
     fn default() -> Self {
-        Self { rows: Arc::default(), tables: Tables::default() }
+        Self { rows: BTreeMap::new(), tables: Tables([0; 64]) }
     }
 }
 
 impl<V> Rows<V> {
-    /// Nobody else can have them: they are shared only once they are not changed any more.
-    fn rows(&mut self) -> &mut BTreeMap<Key, V> {
-        Arc::get_mut(&mut self.rows).expect("only a frozen layer is shared")
-    }
-
-    pub(super) fn share(&self) -> Arc<BTreeMap<Key, V>> {
-        self.rows.clone()
-    }
-
-    pub(super) fn into_shared(self) -> Arc<BTreeMap<Key, V>> {
-        self.rows
+    /// In key order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &V)> {
+        self.rows.iter().map(|(key, value)| (key.to_key(), value))
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&V> {
-        if self.tables.may_have(key) { self.rows.get(key) } else { None }
+        if self.tables.may_have(key) { self.rows.get(&RowKey::new(key)) } else { None }
     }
 
     pub(super) fn contains_key(&self, key: &[u8]) -> bool {
         self.get(key).is_some()
     }
 
-    pub(super) fn range(&self, range: (Bound<&[u8]>, Bound<&[u8]>)) -> Range<'_, Key, V> {
-        self.rows.range::<[u8], _>(range)
+    pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, V> {
+        self.rows.range(RowKey::new(from)..RowKey::new(to))
     }
 
     /// Sets a row. Returns the one before.
-    pub(super) fn insert(&mut self, key: Key, value: V) -> Option<V> {
-        let in_table = self.tables.of(&key);
-        let rows = Arc::get_mut(&mut self.rows).expect("only a frozen layer is shared");
-        match rows.entry(key) {
-            Entry::Vacant(row) => {
-                *in_table += 1;
-                row.insert(value);
-                None
-            }
-            Entry::Occupied(mut row) => Some(row.insert(value)),
-        }
+    pub(crate) fn insert(&mut self, key: &[u8], value: V) -> Option<V> {
+        let before = self.rows.insert(RowKey::new(key), value);
+        *self.tables.of(key) += usize::from(before.is_none());
+        before
     }
 
     /// Removes a row for which `is_it` holds.
     pub(super) fn remove_if(&mut self, key: &[u8], is_it: impl FnOnce(&V) -> bool) -> Option<V> {
-        if !self.get(key).is_some_and(is_it) {
-            return None;
+        match self.tables.may_have(key).then(|| self.rows.entry(RowKey::new(key)))? {
+            Entry::Occupied(row) if is_it(row.get()) => {
+                *self.tables.of(key) -= 1;
+                Some(row.remove())
+            }
+            _ => None,
         }
-        *self.tables.of(key) -= 1;
-        self.rows().remove(key)
     }
 }
 
@@ -92,8 +78,8 @@ mod tests {
     #[test]
     fn rows_of_a_table_are_counted() {
         let mut rows = Rows::default();
-        assert_eq!(rows.insert(vec![1, 7], 'a'), None);
-        assert_eq!(rows.insert(vec![1, 7], 'b'), Some('a'));
+        assert_eq!(rows.insert(&[1, 7], 'a'), None);
+        assert_eq!(rows.insert(&[1, 7], 'b'), Some('a'));
         assert_eq!((rows.get(&[1, 7]), rows.get(&[1, 8]), rows.get(&[2, 7])), (Some(&'b'), None, None));
         assert_eq!(rows.remove_if(&[1, 7], |value| *value == 'a'), None);
         assert_eq!(rows.remove_if(&[1, 7], |value| *value == 'b'), Some('b'));
