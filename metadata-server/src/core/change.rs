@@ -14,7 +14,7 @@ use crate::state::prep::znode::Caller;
 use crate::state::read::{may_open, opened};
 use crate::state::record::{Inode, encode};
 use protocol::batch::Batch;
-use protocol::call::{QueueTicket, Reply};
+use protocol::call::{Notice, QueueTicket, Reply};
 use protocol::coordination;
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
@@ -156,6 +156,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             _ => {}
         }
         self.check_change(session, change.subjects())?;
+        if let Change::Coordination(coordination::Op::Transact(steps), _) = change {
+            self.check_steps(session, steps)?;
+        }
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
         if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
             return Err(Errno::EROFS.into());
@@ -183,7 +186,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
         let asking =
             Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
-        let mut granted = Vec::new();
+        let (mut granted, mut is_watched) = (Vec::new(), false);
         if let Change::Batch(batch, _) = change {
             let chosen =
                 self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
@@ -204,7 +207,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
                 }
                 Change::Batch(batch, _) => {
-                    MetaReply::Bytes(encode(&prep.execute_batch(session, batch, granted)?).into())
+                    let outcome = prep.execute_batch(session, batch, granted)?;
+                    is_watched = prep.has_followed_steps()?;
+                    MetaReply::Bytes(encode(&outcome).into())
                 }
                 Change::Coordination(op, _) => {
                     let reply = prep.coordinate(session, op)?;
@@ -217,6 +222,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             prep.release_pins(session, needless)?;
             Ok(reply)
         });
+        if is_watched {
+            // Its leases are older than the watch. From now on each change there gets a revision of its own.
+            self.notify(session, Notice::ReturnWriteBehind(None));
+        }
         if let Ok((reply, _)) = &result {
             self.forgot_replies(session, finished);
             if let Some(clock) = self.core.leader.clocks.get_mut(&session) {

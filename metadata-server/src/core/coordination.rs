@@ -1,12 +1,20 @@
 //! The leader serves coordination: rights of certificates, reads, and notices.
 
 use super::flow::{Flow, Next};
+use super::lease::Subjects;
 use super::{Action, ClientId, Turn};
 use crate::state::coordination;
+use crate::state::key;
 use crate::state::layers::Disk;
 use crate::state::prep::coordination::is_log_due;
+use crate::state::prep::load;
+use crate::state::record::Dentry;
 use protocol::call::{Notice, Reply};
+use protocol::coordination::transaction::{STEPS_MAX, Step};
+use protocol::coordination::watch::normalize;
 use protocol::coordination::{Op, Read, Reading, Target, Topic};
+use protocol::meta::MetaError;
+use protocol::{EntryName, InodeId, SessionId};
 
 /// Whether a read-only certificate may do this.
 pub(super) fn is_for_readers(op: &Op) -> bool {
@@ -24,6 +32,26 @@ pub(super) fn needs_space(op: &Op) -> bool {
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
+    /// *Busy*, with a recall, if another session may have deferred changes on a path of a transaction.
+    pub(super) fn check_steps(&mut self, session: SessionId, steps: &[Step]) -> Result<(), MetaError> {
+        let paths = steps.iter().take(STEPS_MAX).flat_map(|step| match step {
+            Step::Version(path, _) | Step::Write(path, ..) | Step::Remove(path) => vec![path],
+            Step::Rename(from, to) => vec![from, to],
+            _ => Vec::new(),
+        });
+        for path in paths.filter_map(|path| normalize(path)) {
+            let mut inode = Some(InodeId::ROOT);
+            let mut names = path[1..].split(|byte| *byte == b'/').map(EntryName::new);
+            while let Some(id) = inode {
+                self.check_change(session, Subjects::inode(id))?;
+                let Some(Ok(name)) = names.next() else { break };
+                let entry = load::<Dentry>(&self.core.machine.proposed(), &key::dentry(id, &name));
+                inode = self.core.stored(entry)?.map(|entry| entry.inode);
+            }
+        }
+        Ok(())
+    }
+
     /// Once a read of committed state is linearizable.
     pub(super) fn read_coordination(&mut self, client: ClientId, read: &Read) -> Flow {
         let session = self.session(client)?;

@@ -4,6 +4,8 @@ use super::leases::{chmod, entry, queued};
 use super::*;
 use protocol::batch::{Batch, Batched, Deferred};
 use protocol::call::{Reply, Request};
+use protocol::coordination::Op;
+use protocol::coordination::transaction::Step;
 use protocol::lease::{Fetch, Parts};
 
 const TIME: Timestamp = Timestamp { seconds: 1_700_000_000, nanoseconds: 7 };
@@ -133,4 +135,35 @@ fn a_later_change_has_a_later_time_unless_the_mounts_clock_is_far_ahead() {
         let next = rig.file(one, "g");
         assert_eq!(rig.fetch(one, Fetch::Attributes(next)).items[0].attr.mtime > time, is_later);
     }
+}
+
+#[test]
+fn a_watcher_sees_each_change_of_a_batch_and_ends_the_deferral() {
+    let mut rig = Rig::new();
+    let (one, watcher) = (rig.mount(1), rig.mount(2));
+    let number = rig.lease_root(one);
+    rig.apply(watcher, [Op::Watch("/".into())]);
+    let (start, second) = (rig.revision(), InodeId(number.0 + 1));
+    rig.batch(one, |batch| {
+        batch.changes =
+            vec![creation("z", number), creation("a", second), Deferred::new(unlink("z"), TIME, None)];
+        batch.returns = vec![(InodeId::ROOT, Parts::NONE)];
+    });
+    assert_eq!(rig.changes(watcher, "/", start), ["created /z", "created /a", "deleted /z"]);
+    assert_eq!(rig.told(one), [Notice::ReturnWriteBehind(None)]);
+    assert_eq!(rig.leased(one, InodeId::ROOT, 0), []);
+    rig.wall_offset += 11 * 60 * 1000;
+    assert_eq!(rig.leased(one, InodeId::ROOT, 0), [(InodeId::ROOT, true)], "the watcher has gone");
+}
+
+#[test]
+fn a_transaction_checks_no_version_in_a_leased_directory() {
+    let mut rig = Rig::new();
+    let (one, other) = (rig.mount(1), rig.mount(2));
+    rig.lease_root(one);
+    let op = Op::Transact(vec![Step::Version("/deferred".into(), None)]);
+    rig.sequence += 1;
+    let (sequence, low_water) = (rig.sequence, rig.sequence);
+    queued(rig.call(other, Request::Coordinate { sequence, low_water, op }, None), one);
+    assert_eq!(rig.told(one), [Notice::ReturnWriteBehind(Some(InodeId::ROOT))]);
 }

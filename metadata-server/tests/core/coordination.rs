@@ -71,7 +71,7 @@ impl Rig {
     }
 
     /// The events after a revision, without their revisions.
-    fn changes(&mut self, owner: Owner, path: &str, after: u64) -> Vec<String> {
+    pub(super) fn changes(&mut self, owner: Owner, path: &str, after: u64) -> Vec<String> {
         let cursor = Cursor { path: path.into(), after, user: User::default(), is_foreign_only: false };
         let Reading::Changes(page) = self.reading(owner, Read::Changes(cursor)) else { panic!("no page") };
         let text = |event| match event {
@@ -81,7 +81,7 @@ impl Rig {
         page.events.into_iter().map(text).collect()
     }
 
-    fn revision(&self) -> u64 {
+    pub(super) fn revision(&self) -> u64 {
         self.core.machine().progress().revision
     }
 
@@ -279,5 +279,36 @@ fn a_transaction_that_fails_changes_nothing() {
     assert_eq!(rig.coordinate(owner, Op::Transact(steps[..2].to_vec())), Ok(MetaReply::Done));
     assert!(
         matches!(rig.answer(owner.connection, lookup("b")), Ok(MetaReply::Entry(attr)) if attr.size == 4)
+    );
+}
+
+#[test]
+fn a_broken_shared_lock_is_granted_again_when_every_holder_has_left() {
+    let mut rig = Rig::new();
+    let [first, second, third, late] = [1, 2, 3, 4].map(|nonce| rig.mount(nonce));
+    [first, second, third].into_iter().for_each(|owner| rig.apply(owner, [lock(false)]));
+    rig.change(late, WriteOp::BreakLock { name: name("n") }, None).expect("it is held");
+    for owner in [first, second, third] {
+        assert_eq!(rig.told(owner), [Notice::Meta(Push::ReturnLocks(resource()))]);
+    }
+    assert!(matches!(rig.coordinate(late, lock(false)), Ok(MetaReply::Queued { .. })));
+    rig.change(first, unlock(), None).expect("a release");
+    rig.renew_for(u64::from(TIMEOUT_MS) + 1000, &[first, third, late]);
+    assert_eq!(rig.holders(late), [], "the end of the second session does not mend the lock");
+    rig.change(third, unlock(), None).expect("a release");
+    assert_eq!(rig.holders(late).into_iter().map(|(session, _)| session).collect::<Vec<_>>(), [late.session]);
+}
+
+#[test]
+fn paths_without_watchers_make_room_for_new_ones() {
+    let mut rig = Rig::new();
+    let owner = rig.mount(1);
+    rig.apply(owner, (0..4096).map(|number| Op::Watch(format!("/{number}").into())));
+    rig.wall_offset += 11 * 60 * 1000;
+    let start = rig.revision();
+    rig.apply(owner, [Op::Watch("/0".into()), Op::Watch("/new".into())]);
+    assert_eq!(
+        (rig.changes(owner, "/0", start), rig.changes(owner, "/1", start)),
+        (vec![], vec!["compacted".into()])
     );
 }

@@ -7,6 +7,7 @@ use crate::core::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::batch::{Granted, Outcome, holder};
+use crate::state::prep::coordination::has_watcher;
 use crate::state::prep::lease::writers;
 use crate::state::prep::load;
 use crate::state::record::{Dentry, Inode};
@@ -112,7 +113,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && !leases.contention.is_used_in_turn(now, id)
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
-            && !is_exported(state, &inode)?;
+            && !is_exported(state, &inode)?
+            && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
     }
 

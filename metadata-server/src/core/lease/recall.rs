@@ -219,7 +219,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// A session that is away reasserts and retries when it returns.
-    pub(super) fn notify(&mut self, session: SessionId, notice: Notice) {
+    pub(crate) fn notify(&mut self, session: SessionId, notice: Notice) {
         if let Some(client) = self.core.attached.get(&session) {
             self.core.outputs.push_back(Action::Notice { client: *client, notice });
         }

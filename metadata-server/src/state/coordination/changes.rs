@@ -3,15 +3,20 @@
 use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
 use crate::state::prep::load;
-use protocol::SessionId;
 use protocol::coordination::Permissions;
-use protocol::coordination::watch::{ChangeKind, Cursor, Event, Page, User, is_within};
+use protocol::coordination::watch::{ChangeKind, Cursor, Event, Page, RETENTION_S, User, is_within, join};
+use protocol::{SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Most transactions of one page.
 const PAGE_ROWS_MAX: usize = 256;
 /// A page takes no further transaction beyond this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
+
+/// A path has no watcher once it was not renewed for this many seconds: twice the interval of renewals.
+const IDLE_AFTER_S: i64 = RETENTION_S / 6;
+/// The path of the special files.
+const SPECIAL: &[u8] = b"/.zabfs";
 
 /// The extent of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +41,12 @@ pub(crate) struct Watched {
     pub(crate) expires: i64,
 }
 
+impl Watched {
+    pub(crate) fn is_idle(self, now: Timestamp) -> bool {
+        now.seconds >= self.expires - RETENTION_S + IDLE_AFTER_S
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Change {
     pub(crate) kind: ChangeKind,
@@ -46,6 +57,12 @@ pub(crate) struct Change {
 
 impl Change {
     fn concerns(&self, cursor: &Cursor) -> bool {
+        if is_within(&self.path, SPECIAL) {
+            // They are not part of the tree, and the kernel has checked none of their directories.
+            return is_within(&cursor.path, SPECIAL)
+                && is_within(&self.path, &cursor.path)
+                && self.guards.iter().all(|(_, directory)| may_list(&cursor.user, directory));
+        }
         if !is_within(&self.path, &cursor.path) {
             return self.kind != ChangeKind::Changed && is_within(&cursor.path, &self.path);
         }
@@ -78,14 +95,24 @@ pub(crate) fn change_key(revision: u64) -> Key {
     key::prefix1(key::CHANGE, revision)
 }
 
+/// The watched paths at and above `path`.
+fn watched_above(state: &dyn View, path: &[u8]) -> Result<Vec<Watched>, StoreError> {
+    let ends = (1..=path.len()).filter(|end| *end == 1 || path.get(*end).is_none_or(|byte| *byte == b'/'));
+    ends.filter_map(|end| load(state, &watched_key(&path[..end])).transpose()).collect()
+}
+
 /// The revision after which every change at and below `path` was logged, if they are.
 pub(crate) fn logged_since(state: &dyn View, path: &[u8]) -> Result<Option<u64>, StoreError> {
-    let ends = (1..=path.len()).filter(|end| *end == 1 || path.get(*end).is_none_or(|byte| *byte == b'/'));
-    let mut since = Vec::new();
-    for end in ends {
-        since.extend(load::<Watched>(state, &watched_key(&path[..end]))?.map(|watched| watched.since));
-    }
-    Ok(since.into_iter().min())
+    Ok(watched_above(state, path)?.iter().map(|watched| watched.since).min())
+}
+
+/// Whether a path at, above or below `path` has a watcher now. Special files do not count.
+pub(crate) fn is_followed(state: &dyn View, path: &[u8], now: Timestamp) -> Result<bool, StoreError> {
+    let below = watched_key(&join(path, b""));
+    let rows = state.scan(&below, &key::prefix_end(&below), usize::MAX)?;
+    let of_tree = rows.iter().filter(|(row, _)| !is_within(&row[1..], SPECIAL));
+    let below = of_tree.filter_map(|(_, value)| postcard::from_bytes::<Watched>(value).ok());
+    Ok(watched_above(state, path)?.into_iter().chain(below).any(|watched| !watched.is_idle(now)))
 }
 
 /// The page after `cursor`, in a state that is at `revision`.

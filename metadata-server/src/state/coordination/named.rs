@@ -1,7 +1,7 @@
 //! What a named lock has beyond its lock table: users, values, and the order that ZooKeeper's clients see.
 //!
 //! The table decides who holds the lock. Each of its owners has a [`Place`] in the lock's [`Roster`], which
-//! [follows](Roster::follow) the table. A table from before format 6 has no roster, and gets one the same way.
+//! [follows](Roster::follow) the table. A table from before format 7 has no roster, and gets one the same way.
 
 use super::rows::{self, ClaimId};
 use crate::state::key;

@@ -87,7 +87,7 @@ impl Prep<'_> {
         self.is_deferred = true;
         for change in &batch.changes {
             self.time = change.time;
-            self.execute_deferred(session, change, &mut reserved)?;
+            self.step(|prep| prep.execute_deferred(session, change, &mut reserved))?;
         }
         (self.is_deferred, self.time) =
             (false, time_after(time, batch.changes.iter().map(|change| change.time)));

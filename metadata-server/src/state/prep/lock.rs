@@ -9,8 +9,8 @@
 //! A named lock is granted strictly in order of arrival, and its token is the revision of the request, as ZooKeeper's
 //! recipes have it. What it has beyond its table is in [`coordination`](super::coordination).
 //!
-//! A named lock that is broken stays with its holder, who may still be writing, until that unlocks or its session ends. The table
-//! says so by naming the holder's session as its keeper; readers of the lock's state no longer see the holder.
+//! A named lock that is broken stays with its holders, who may still be writing, until they unlock or their sessions end. The table
+//! says so by naming the first holder's session as its keeper; readers of the lock's state no longer see the holders.
 
 use super::{Prep, Result, load};
 use crate::state::key;
@@ -61,10 +61,12 @@ impl Prep<'_> {
             self.pushes.push((holder, Push::ReturnLocks(resource.clone())));
             // An owner that asks again has given its broken lock up.
             table.holders.retain(|held| !same_owner(held, &entry));
-            table.kept_by = table.kept_by.filter(|_| !table.holders.is_empty());
+            table.kept_by = table.holders.first().map(|held| held.session);
         }
         let obstacle = match obstacle_at(resource, &table.holders, &table.waiters, &entry) {
-            None if self.is_draining(resource, wait)? => Some(Obstacle::Holder),
+            None if is_broken(resource, &table) || self.is_draining(resource, wait)? => {
+                Some(Obstacle::Holder)
+            }
             found => found,
         };
         let is_posix = matches!(resource, LockResource::Posix(_));
@@ -156,19 +158,17 @@ impl Prep<'_> {
 
     pub(super) fn break_lock(&mut self, name: &EntryName) -> Result<MetaReply> {
         let resource = LockResource::Named(name.clone());
-        let mut table = self.lock_table(&resource)?;
-        let held = table.holders.first().ok_or(Errno::ENOENT)?;
-        if !held.request.exclusive {
-            return Err(Errno::EBUSY.into());
-        }
-        let (holder, owner) = owner_of(held);
+        let (mut table, mut roster) = (self.lock_table(&resource)?, self.roster_of(&resource)?);
+        let sessions: BTreeSet<SessionId> = table.holders.iter().map(|held| held.session).collect();
+        table.kept_by = Some(*sessions.first().ok_or(Errno::ENOENT)?);
         // A ZooKeeper client cannot be asked.
-        if self.roster_of(&resource)?.place_mut((holder, owner)).is_some_and(|place| place.prefix.is_some()) {
-            return self.remove_contender(&resource, (holder, owner)).map(|()| MetaReply::Done);
-        }
-        table.kept_by = Some(holder);
-        self.pushes.push((holder, Push::ReturnLocks(resource.clone())));
-        self.put_lock_table(&resource, &table, [holder])?;
+        table
+            .holders
+            .retain(|held| roster.place_mut(owner_of(held)).is_none_or(|place| place.prefix.is_none()));
+        let asked: BTreeSet<SessionId> = table.holders.iter().map(|held| held.session).collect();
+        self.pushes.extend(asked.into_iter().map(|holder| (holder, Push::ReturnLocks(resource.clone()))));
+        self.promote(&resource, &mut table)?;
+        self.put_lock_table(&resource, &table, sessions)?;
         Ok(MetaReply::Done)
     }
 
@@ -199,7 +199,7 @@ impl Prep<'_> {
         };
         table.holders.retain(&mut stays);
         table.waiters.retain(&mut stays);
-        if !mutant!("kept-locks-outlive-their-session") {
+        if !is_broken(resource, &table) && !mutant!("kept-locks-outlive-their-session") {
             table.kept_by = table.kept_by.filter(|keeper| *keeper != session);
         }
         self.promote(resource, &mut table)?;
@@ -317,10 +317,10 @@ impl Prep<'_> {
     /// Grants what has become free, first in line first. A grant can free something too, when it turns a part
     /// of what its owner held into a shared lock: then those before it in the line are looked at again.
     fn promote(&mut self, resource: &LockResource, table: &mut LockTable) -> Result<()> {
-        if is_broken(resource, table) && table.holders.is_empty() {
-            table.kept_by = None;
+        if is_broken(resource, table) {
+            table.kept_by = table.holders.first().map(|held| held.session);
         }
-        if table.waiters.is_empty() {
+        if table.waiters.is_empty() || is_broken(resource, table) {
             return Ok(());
         }
         let mut roster = self.roster_of(resource)?;
@@ -339,7 +339,7 @@ impl Prep<'_> {
                 }
                 let waiter = entry.token;
                 let token = match resource {
-                    // Waiters from before format 6 are older than the token before theirs.
+                    // Waiters from before format 7 are older than the token before theirs.
                     LockResource::Named(_) => waiter.max(roster.last_token + 1),
                     _ => self.revision,
                 };

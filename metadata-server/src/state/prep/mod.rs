@@ -101,7 +101,7 @@ impl<'a> Prep<'a> {
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
-            noted: Vec::new(),
+            noted: coordination::Noted::default(),
             origin: None,
             arrival: None,
         }

@@ -1,18 +1,21 @@
 //! A transaction's row in the change log, derived from its keys, so that no kind of request can bypass a watch.
 //!
-//! Keys do not keep the order of operations. The row has the net effect: deletions bottom-up, then creations top-down,
-//! then other changes. While no path is watched, all this costs one cached lookup.
+//! Keys do not keep the order of operations. The row has the net effect of the transaction, or of each change of a batch:
+//! deletions bottom-up, then creations top-down, then other changes. While no path is watched, all this costs one cached lookup.
 
 use super::watch::ROW_BYTES;
-use crate::state::coordination::changes::{Change, Log, Row, change_key, log_key, logged_since, watched_key};
+use crate::state::coordination::changes::{
+    Change, Log, Row, change_key, is_followed, log_key, logged_since, watched_key,
+};
+use crate::state::coordination::rows;
 use crate::state::examine::find;
 use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Prep, RESERVED_NAME, Result};
+use crate::state::layers::{Draft, StoreError, View, Writes};
+use crate::state::prep::{Prep, RESERVED_NAME, Result, load};
 use crate::state::record::{Dentry, Inode, encode};
-use protocol::coordination::Permissions;
 use protocol::coordination::watch::{ChangeKind, join};
-use protocol::{EntryName, FileKind, InodeId};
+use protocol::coordination::{Kind, Permissions};
+use protocol::{EntryName, FileKind, InodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -23,8 +26,14 @@ const LINKS_MAX: usize = 64;
 /// Changes below more directories than this are not reported.
 const DEPTH_MAX: usize = 2048;
 
-/// Changes of paths below `.zabfs`, which have no inodes.
-pub(in crate::state::prep) type Noted = Vec<(ChangeKind, Vec<u8>)>;
+/// Changes that the transaction's keys do not show.
+#[derive(Default)]
+pub(in crate::state::prep) struct Noted {
+    /// Of special files: a kind's directory, a name, and a service's instance.
+    special: Vec<(ChangeKind, Kind, EntryName, Option<EntryName>)>,
+    /// Of the tree, if the transaction consists of steps.
+    steps: Option<Vec<Change>>,
+}
 
 /// A directory's path, and the guards of its entries.
 type Location = (Vec<u8>, Vec<(u32, Permissions)>);
@@ -43,7 +52,7 @@ impl Paths<'_> {
     }
 
     /// `None` if the directory has no name.
-    fn locate(&self, mut id: InodeId) -> Result<Option<Location>> {
+    fn locate(&self, mut id: InodeId) -> std::result::Result<Option<Location>, StoreError> {
         let mut chain = Vec::new();
         while id != InodeId::ROOT {
             let link = self.links(id, 1)?.pop().filter(|_| chain.len() < DEPTH_MAX);
@@ -73,18 +82,91 @@ impl Paths<'_> {
     }
 }
 
+/// Whether a watcher follows changes of this inode or, if it is a directory, of a name below it.
+pub(crate) fn has_watcher(
+    state: &dyn View,
+    inode: &Inode,
+    now: Timestamp,
+) -> std::result::Result<bool, StoreError> {
+    if load::<Log>(state, &log_key())?.is_none_or(|log| log.paths == 0) {
+        return Ok(false);
+    }
+    let paths = Paths { state, directories: BTreeMap::new() };
+    let path = paths.locate(inode.attr.inode)?;
+    path.map_or(Ok(false), |(path, _)| is_followed(state, &path, now))
+}
+
 impl Prep<'_> {
-    /// Notes a change of the special file with these names below `.zabfs`.
-    pub(super) fn note_special(&mut self, kind: ChangeKind, names: &[&[u8]]) {
-        self.noted.push((kind, names.iter().fold(join(b"/", RESERVED_NAME), |path, name| join(&path, name))));
+    /// Notes a change of an election's value or of a service's instance.
+    pub(super) fn note_special(
+        &mut self,
+        change: ChangeKind,
+        kind: Kind,
+        name: &EntryName,
+        id: Option<&EntryName>,
+    ) {
+        self.noted.special.push((change, kind, name.clone(), id.cloned()));
+    }
+
+    fn active_log(&self) -> Result<Option<Log>> {
+        Ok(self.load::<Log>(&log_key())?.filter(|log| log.paths > 0))
+    }
+
+    /// Executes one of several changes that watchers have to see in order. All of the transaction's changes of the tree must be
+    /// steps.
+    pub(in crate::state::prep) fn step(
+        &mut self,
+        change: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        if self.active_log()?.is_none() {
+            return change(self);
+        }
+        self.draft.begin_step();
+        change(self)?;
+        let undo = self.draft.end_step()?;
+        let before = Draft::with(&self.draft, undo);
+        let changes = self.tree_changes(&before, before.writes())?;
+        self.noted.steps.get_or_insert_default().extend(changes);
+        Ok(())
+    }
+
+    /// Whether a watcher follows one of the steps so far.
+    pub(crate) fn has_followed_steps(&self) -> Result<bool> {
+        for change in self.noted.steps.iter().flatten() {
+            if is_followed(&self.draft, &change.path, self.time)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn special_change(
+        &self,
+        change: ChangeKind,
+        kind: Kind,
+        name: EntryName,
+        id: Option<EntryName>,
+    ) -> Result<Change> {
+        let directory: &[u8] = if kind == Kind::Service { b"services" } else { b"elections" };
+        let (mut path, mut guards) = (join(&join(b"/", RESERVED_NAME), directory), Vec::new());
+        for (subject, below) in [(None, Some(name.clone())), (Some(name), id)] {
+            let Some(below) = below else { break };
+            let row = rows::permissions(&(kind, subject)).expect("it is a known kind");
+            guards.extend(self.load::<Permissions>(&row)?.map(|set| (path.len() as u32, set)));
+            path = join(&path, below.as_bytes());
+        }
+        Ok(Change { kind: change, path, guards })
     }
 
     pub(super) fn log_changes(&mut self) -> Result<()> {
-        let Some(mut log) = self.load::<Log>(&log_key())?.filter(|log| log.paths > 0) else { return Ok(()) };
-        let mut changes = self.tree_changes()?;
-        for (kind, path) in std::mem::take(&mut self.noted) {
-            if logged_since(&self.draft, &path)?.is_some() {
-                changes.push(Change { kind, path, guards: Vec::new() });
+        let Some(mut log) = self.active_log()? else { return Ok(()) };
+        let Noted { special, steps } = std::mem::take(&mut self.noted);
+        let mut changes =
+            steps.map_or_else(|| self.tree_changes(self.draft.base(), self.draft.writes()), Ok)?;
+        for (change, kind, name, id) in special {
+            let change = self.special_change(change, kind, name, id)?;
+            if logged_since(&self.draft, &change.path)?.is_some() {
+                changes.push(change);
             }
         }
         if changes.is_empty() {
@@ -100,13 +182,13 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// The changes of watched paths.
-    fn tree_changes(&self) -> Result<Vec<Change>> {
-        let base = self.draft.base();
+    /// The changes of watched paths between `base` and the draft, which differ in the keys of `rows`.
+    fn tree_changes(&self, base: &dyn View, rows: &Writes) -> Result<Vec<Change>> {
         let mut before = Paths { state: base, directories: BTreeMap::new() };
         let mut after = Paths { state: &self.draft, directories: BTreeMap::new() };
         let (mut deleted, mut created, mut changed) = (Vec::new(), Vec::new(), Vec::new());
-        for (row, value) in self.draft.writes().iter().take_while(|(row, _)| row[0] <= key::DENTRY) {
+        for row in rows.keys().take_while(|row| row[0] <= key::DENTRY) {
+            let value = self.draft.get(row)?;
             let id = InodeId(key::number_at(row, 1).unwrap_or_default());
             if row[0] == key::INODE {
                 let new = value.as_ref().and_then(|value| postcard::from_bytes::<Inode>(value).ok());

@@ -9,7 +9,7 @@ use crate::state::prep::{Prep, Result};
 use crate::state::record::encode;
 use bytes::Bytes;
 use protocol::coordination::watch::ChangeKind;
-use protocol::coordination::{Instance, Target, barrier_parties};
+use protocol::coordination::{Instance, Kind, Target, barrier_parties};
 use protocol::meta::MetaReply;
 use protocol::{EntryName, Errno, SessionId};
 
@@ -134,7 +134,7 @@ impl Prep<'_> {
     }
 
     fn note_instance(&mut self, kind: ChangeKind, service: &EntryName, id: &EntryName) {
-        self.note_special(kind, &[b"services", service.as_bytes(), id.as_bytes()]);
+        self.note_special(kind, Kind::Service, service, Some(id));
     }
 }
 

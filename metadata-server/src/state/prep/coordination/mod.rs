@@ -19,6 +19,7 @@ mod watch;
 mod znodes;
 
 pub(super) use changes::Noted;
+pub(crate) use changes::has_watcher;
 pub(super) use named::Arrival;
 pub(crate) use watch::is_log_due;
 

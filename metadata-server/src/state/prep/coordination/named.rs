@@ -9,6 +9,7 @@ use crate::state::prep::{Prep, Result};
 use crate::state::record::encode;
 use crate::state::znode::milliseconds;
 use bytes::Bytes;
+use protocol::coordination::Kind;
 use protocol::coordination::watch::ChangeKind;
 use protocol::locks::{LockTable, Owner, owner_of};
 use protocol::meta::{LockResource, MetaError};
@@ -66,7 +67,7 @@ impl Prep<'_> {
             self.draft.put(rows::claim(user), encode(&Claim::Token { lock: name.clone(), is_revoked: true }));
         }
         if turnover.gone.iter().any(|place| place.is_granted && !place.value.is_empty()) {
-            self.note_special(ChangeKind::Changed, &[b"elections", name.as_bytes()]);
+            self.note_special(ChangeKind::Changed, Kind::Lock, name, None);
         }
         let new = turnover.new.iter().map(|index| (EventKind::Created, &roster.places[*index]));
         for (kind, place) in turnover.gone.iter().map(|place| (EventKind::Deleted, place)).chain(new) {
@@ -94,7 +95,7 @@ impl Prep<'_> {
         let mut lock = NamedLock::load(&self.draft, name)?;
         let is_leader = lock.holders().iter().any(|held| owner_of(held) == owner && held.request.exclusive);
         lock.roster.place_mut(owner).filter(|_| is_leader).ok_or(Errno::ESTALE)?.value = value.clone();
-        self.note_special(ChangeKind::Changed, &[b"elections", name.as_bytes()]);
+        self.note_special(ChangeKind::Changed, Kind::Lock, name, None);
         self.store_roster(name, &lock.roster, true)
     }
 

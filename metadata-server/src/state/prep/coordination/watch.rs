@@ -37,6 +37,10 @@ impl Prep<'_> {
         let mut log: Log = self.load(&log_key())?.unwrap_or_default();
         let since = logged_since(&self.draft, path)?.unwrap_or(self.revision);
         let watched = Watched { since, expires: self.time.seconds + RETENTION_S };
+        if log.paths >= PATHS_MAX && self.draft.get(&watched_key(path))?.is_none() {
+            let now = self.time;
+            self.forget_paths(&mut log, |watched| watched.is_idle(now))?;
+        }
         log.next_expiry = if log.paths == 0 { watched.expires } else { log.next_expiry.min(watched.expires) };
         log.paths += u32::from(self.draft.get(&watched_key(path))?.is_none());
         if log.paths > PATHS_MAX {
@@ -51,7 +55,8 @@ impl Prep<'_> {
     pub(crate) fn tend_log(&mut self) -> Result<()> {
         let mut log: Log = self.load(&log_key())?.unwrap_or_default();
         if log.next_expiry <= self.time.seconds {
-            self.expire_paths(&mut log)?;
+            let now = self.time.seconds;
+            self.forget_paths(&mut log, |watched| watched.expires <= now)?;
         }
         let wanted = if log.paths == 0 { 0 } else { LOG_BYTES_MAX / 16 * 15 };
         let limit = (log.bytes.saturating_sub(wanted).div_ceil(ROW_BYTES) as usize).min(TRIMMED_MAX);
@@ -71,15 +76,15 @@ impl Prep<'_> {
         Ok(())
     }
 
-    fn expire_paths(&mut self, log: &mut Log) -> Result<()> {
+    fn forget_paths(&mut self, log: &mut Log, is_meant: impl Fn(Watched) -> bool) -> Result<()> {
         let (mut expired, mut kept) = (0, Vec::new());
         for (row, _) in self.draft.scan(&[key::WATCHED], &[key::WATCHED + 1], usize::MAX)? {
-            let expires = self.load::<Watched>(&row)?.map_or(0, |watched| watched.expires);
-            if expires <= self.time.seconds && expired < EXPIRED_MAX {
+            let Some(watched) = self.load::<Watched>(&row)? else { continue };
+            if is_meant(watched) && expired < EXPIRED_MAX {
                 expired += 1;
                 self.draft.delete(row);
             } else {
-                kept.push(expires);
+                kept.push(watched.expires);
             }
         }
         (log.paths, log.next_expiry) = (kept.len() as u32, kept.into_iter().min().unwrap_or(i64::MAX));
