@@ -156,11 +156,11 @@ pub async fn run_with_options(
     // Nobody may wait for it.
     let _ = ready.send(());
     let ended = serve(&mount, dispatcher, shutdown).await;
-    settle(&fs, &meta).await;
+    let settled = settle(&fs, &meta).await;
     drop(mount);
     endpoint.close("the mount ends");
     let _ = tokio::time::timeout(FAREWELL_PATIENCE, endpoint.wait_idle()).await;
-    ended
+    ended.and_then(|ended| Ok(settled.map(|()| ended)?))
 }
 
 /// An endpoint of a client, for servers at these addresses.
@@ -254,8 +254,8 @@ async fn serve(
     Ok(())
 }
 
-/// Commits what is on its way and closes the session.
-async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) {
+/// Commits what is on its way and closes the session. Fails if deferred work may be lost.
+async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) -> std::io::Result<()> {
     if tokio::time::timeout(PAGES_PATIENCE, fs.settle_pages()).await.is_err() {
         tracing::error!(
             "no data server has taken pages that programs changed through mappings for {PAGES_PATIENCE:?}: unless one does within \
@@ -266,17 +266,26 @@ async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) {
         tracing::warn!("some closed files were not closed in the cluster; they are when the session expires");
     }
     // As on a local disk: what was written before the file system was unmounted survives a power failure.
-    if !matches!(tokio::time::timeout(SETTLE_PATIENCE, fs.syncfs()).await, Ok(Ok(_))) {
+    let synced = tokio::time::timeout(SETTLE_PATIENCE, fs.syncfs()).await;
+    if !matches!(synced, Ok(Ok(_))) {
         tracing::warn!(
             "the data servers have not confirmed that what was written last is on their disks: a power failure of all of \
              them in the next seconds could take it away"
         );
     }
     let (changes, bytes) = (meta.behind_usage().map_or(0, |usage| usage.changes), fs.buffered_bytes());
-    if changes > 0 || bytes > 0 {
-        tracing::error!(
-            "no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost"
-        );
-    }
     meta.close(CLOSE_PATIENCE).await;
+    let loss = match synced {
+        _ if changes > 0 || bytes > 0 => {
+            format!(
+                "no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost"
+            )
+        }
+        Ok(Err(_)) if meta.writes_behind() => {
+            "deferred changes or writes were lost; the log names them".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    tracing::error!("{loss}");
+    Err(std::io::Error::other(loss))
 }

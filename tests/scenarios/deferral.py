@@ -188,6 +188,35 @@ def a_refused_write_is_reported(a, b):
         expect((a / "d" / name).read_bytes(), (b / "d" / name).read_bytes(), f"{name} on both mounts")
 
 
+def a_truncation_beside_an_appender_leaves_no_zeros(a, _):
+    log, is_over = a / "log", threading.Event()
+
+    def append():
+        with open(log, "ab", buffering=0) as file:
+            while not is_over.is_set():
+                file.write(b"x" * 4096)
+
+    log.touch()
+    appender = threading.Thread(target=append)
+    appender.start()
+    try:
+        for _ in range(10):
+            wait_until("the log has grown", lambda: log.stat().st_size > 100_000)
+            log.open("wb").close()
+            wait_until("the log has bytes again", lambda: log.stat().st_size > 0)
+            with open(log, "rb") as file:
+                expect(file.read(1), b"x", "the first byte after a truncation")
+    finally:
+        is_over.set()
+        appender.join()
+
+
+def waits_for_mount(pid, command):
+    process = Path(f"/proc/{pid}")
+    is_started = (process / "comm").read_text().strip() == command
+    return is_started and (process / "wchan").read_text() == "request_wait_answer"
+
+
 def dropped_work_is_reported(a, b, mount):
     """Prints the path of the file that was lost."""
     # Repeated if the mount commits before it is stopped.
@@ -195,18 +224,23 @@ def dropped_work_is_reported(a, b, mount):
         (a / attempt).mkdir()
         (a / attempt / "synced").write_bytes(b"synced")
         sync(a)
-        directory = os.open(a / attempt, os.O_RDONLY)
+        directories = [os.open(a / attempt, os.O_RDONLY) for _ in range(2)]
+        remover = prepared("rm", "-f", a / attempt / "none", a / attempt / "synced")
         fd = os.open(a / attempt / "dropped", os.O_WRONLY | os.O_CREAT)
         os.write(fd, b"dropped")
         with frozen(mount):
             # Waits until the session has expired.
             names = os.listdir(b / attempt)
+            print(file=remover.stdin, flush=True)
+            wait_until("rm waits for the mount", lambda pid=remover.pid: waits_for_mount(pid, "rm"))
+        remover.wait(TIMEOUT)
         if "dropped" not in names:
             break
     else:
         raise AssertionError("nothing was deferred")
     expect(outcome(os.fsync, fd), "EIO", "fsync of the file")
-    expect(outcome(os.fsync, directory), "EIO", "fsync of its directory")
+    expect([outcome(os.fsync, directory) for directory in directories], ["EIO"] * 2, "fsync of its directory")
+    expect(remover.returncode, 1, "the exit code of the rm that waited during the loss")
     expect([outcome(sync, a), outcome(sync, a)], ["EIO", "ok"], "two reads of .zabfs/sync")
     for side in (a, b):
         expect(os.listdir(side / attempt), ["synced"], "the directory afterwards")

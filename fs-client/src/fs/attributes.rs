@@ -142,6 +142,7 @@ impl ZabFs {
             return Err(Errno::EFBIG);
         }
         let node = self.nodes.get(self.inode(node));
+        let _resizing = node.buffer.begin_resize();
         self.drain(&node).await;
         let _gate = node.gate.write().await;
         drop(self.use_lease(&node, Need::Truncate, generation).await?);

@@ -48,9 +48,25 @@ pub(crate) struct Buffer {
     drained: Cell<u64>,
     is_in_round: Cell<bool>,
     round_ended: Notify,
+    /// Truncations that are under way. The end of the file is not known meanwhile.
+    resizes: Cell<u32>,
+}
+
+/// Writes to a file are synchronous until this is dropped.
+pub(super) struct Resizing<'a>(&'a Buffer);
+
+impl Drop for Resizing<'_> {
+    fn drop(&mut self) {
+        self.0.resizes.set(self.0.resizes.get() - 1);
+    }
 }
 
 impl Buffer {
+    pub(super) fn begin_resize(&self) -> Resizing<'_> {
+        self.resizes.set(self.resizes.get() + 1);
+        Resizing(self)
+    }
+
     /// The size of the file, of which `drained` bytes are outside the buffer.
     pub(super) fn size(&self, drained: u64) -> u64 {
         drained.max(self.end.get())
@@ -98,6 +114,7 @@ impl ZabFs {
         if may
             && has_room()
             && let Some(size) = self.meta.may_buffer(generation, node.inode).await?
+            && node.buffer.resizes.get() == 0
         {
             let size = node.buffer.size(node.lease.get().size(size));
             let offset = if flags & libc::O_APPEND != 0 { size } else { write.offset };
@@ -233,6 +250,8 @@ impl ZabFs {
             if let Err(errno) = written
                 && fs.meta.generation() == generation
             {
+                // Later writes would leave a hole where these are missing.
+                fs.discard_buffer(&node);
                 fs.fail_writes(node.inode, errno);
             }
             node.buffer.is_in_round.set(false);
@@ -291,6 +310,12 @@ impl ZabFs {
         written
     }
 
+    /// Drops the writes that are not in a round.
+    fn discard_buffer(&self, node: &Node) {
+        self.buffers.bytes.set(self.buffers.bytes() - node.buffer.extents.take().cost());
+        node.buffer.since.set(None);
+    }
+
     /// A round has failed. The descriptors that are open for writing are told, or else the file's next fsync.
     fn fail_writes(self: &Rc<Self>, inode: InodeId, errno: Errno) {
         self.buffers.paused_until.set(os::boottime() + PAUSE);
@@ -312,14 +337,12 @@ impl ZabFs {
     /// The session is lost, and with it these changes and everything that is buffered.
     pub(super) fn lose_buffers(self: &Rc<Self>, unsent: Vec<Unsent>) {
         for node in self.buffers.nodes() {
-            let cost = node.buffer.extents.take().cost();
-            node.buffer.since.set(None);
+            self.discard_buffer(&node);
             if node.buffer.is_in_round.get() {
-                self.buffers.bytes.set(self.buffers.bytes() - cost);
                 node.buffer.end.set(0);
                 self.buffers.files.borrow_mut().remove(&node.inode);
             } else {
-                self.end_round(&node, node.buffer.written.get(), cost);
+                self.end_round(&node, node.buffer.written.get(), 0);
             }
         }
         let inodes: BTreeSet<_> = unsent.iter().map(|unsent| unsent.inode).collect();
@@ -328,7 +351,11 @@ impl ZabFs {
         {
             file.late_error.set(Some(Errno::EIO));
         }
+        for directory in self.handles.directories().iter().filter(|open| inodes.contains(&open.inode)) {
+            directory.has_lost.set(true);
+        }
         self.note_losses(inodes);
+        self.refuse_removals();
         spawn_local(self.meta.clone().log_unsent(unsent));
     }
 }

@@ -2,17 +2,19 @@
 //!
 //! A *view* has node ids of its own, which the kernel never caches. Its requests are those of the ordinary nodes, behind a
 //! gate. The mount has a claim on the token. When that is revoked it closes the gate, waits for the changes that have
-//! passed, and releases the claim; only then, or when its session is fenced, is the lock granted again.
+//! passed, and releases the claim; only then, or when its session is fenced, is the lock granted again. Like an unlock,
+//! the release first commits what `cache=full` has deferred.
 
 use super::fence::Effect;
+use super::open::FILE_FLAGS;
 use super::vanished::Named;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
-use crate::fuse::{Entry, Filesystem, Interrupt, Operation, Reply, RequestHeader};
+use crate::fuse::{Entry, Filesystem, Interrupt, Opened, Operation, Reply, RequestHeader};
 use crate::meta::coordination::Claim;
 use crate::special::Node;
 use crate::watch;
 use protocol::coordination::Target;
-use protocol::{Attr, EntryName, Errno, InodeId};
+use protocol::{Attr, EntryName, Errno};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,8 +26,8 @@ pub(crate) struct Views {
     /// Those whose gates are open, by number. There is one per token that holds a lock, at most.
     open: RefCell<BTreeMap<u64, Rc<View>>>,
     entering: Mutex<()>,
-    /// The changes that have passed a gate, by request: their view, and the inode that they are about.
-    changes: watch::Sender<BTreeMap<u64, (u64, InodeId)>>,
+    /// The changes that have passed a gate, by request, with their views.
+    changes: watch::Sender<BTreeMap<u64, u64>>,
 }
 
 struct View {
@@ -44,11 +46,6 @@ impl Drop for Passed<'_> {
 }
 
 impl Views {
-    /// Whether a change of this file or directory is under way in a view. It must not be deferred.
-    pub(crate) fn is_changing(&self, inode: InodeId) -> bool {
-        self.changes.borrow().values().any(|(_, changed)| *changed == inode)
-    }
-
     fn check_open(&self, view: u64) -> Result<(), Errno> {
         let is_open = self.open.borrow().get(&view).is_some_and(|view| view.claim.has_session());
         if is_open { Ok(()) } else { Err(Errno::ESTALE) }
@@ -86,8 +83,7 @@ impl ZabFs {
         tokio::task::spawn_local(async move {
             view.claim.ended().await;
             fs.views.open.borrow_mut().remove(&number);
-            let is_drained =
-                |changes: &BTreeMap<u64, (u64, InodeId)>| changes.values().all(|(of, _)| *of != number);
+            let is_drained = |changes: &BTreeMap<u64, u64>| changes.values().all(|of| *of != number);
             let _ = fs.views.changes.subscribe().wait_for(is_drained).await;
             fs.lift_fence(number);
             view.claim.release(false).await;
@@ -108,6 +104,7 @@ impl ZabFs {
         mut operation: Operation,
         interrupt: Interrupt,
     ) -> Answer {
+        self.waiting.retarget(request.unique, request.node, &operation);
         if Effect::of(&operation) == Effect::Changes {
             self.check_fence(request.pid, &interrupt).await?;
         }
@@ -123,9 +120,7 @@ impl ZabFs {
             self.views.check_open(view)?;
         }
         let _passed = (Effect::of(&operation) == Effect::Changes).then(|| {
-            let change = (view, self.inode(request.node));
-            self.views.changes.send_modify(|changes| _ = changes.insert(request.unique, change));
-            debug_assert!(self.views.is_changing(change.1));
+            self.views.changes.send_modify(|changes| _ = changes.insert(request.unique, view));
             Passed(&self.views, request.unique)
         });
         let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
@@ -141,12 +136,21 @@ impl ZabFs {
         };
         Ok(match (reply, listing_size) {
             (Reply::Entry(entry), _) => Reply::Entry(inside(entry)),
-            (Reply::Created(entry, opened), _) => Reply::Created(inside(entry), opened),
+            (Reply::Created(entry, opened), _) => Reply::Created(inside(entry), self.opened_in_view(opened)),
+            (Reply::Opened(opened), _) => Reply::Opened(self.opened_in_view(opened)),
             (Reply::Attributes(attr, _), _) => Reply::Attributes(attr, UNCACHED),
             (Reply::Statx(attr, _), _) => Reply::Statx(attr, UNCACHED),
             (Reply::Directory(listing), Some(size)) => Reply::Directory(listing.into_plus(size)),
             (reply, _) => reply,
         })
+    }
+
+    /// No recall reaches the pages of a view, so its files bypass the page cache in every cache mode.
+    fn opened_in_view(&self, opened: Opened) -> Opened {
+        let Ok(file) = self.handles.file(opened.handle) else { return opened };
+        file.is_in_view.set(true);
+        file.is_cached.set(false);
+        Opened { flags: FILE_FLAGS, ..opened }
     }
 
     /// Turns an operation in a view into the one outside. Returns the size of the answer if it was a READDIRPLUS.

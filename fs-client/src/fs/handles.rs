@@ -53,6 +53,8 @@ pub(crate) struct FileHandle {
     pub(crate) users: Cell<[u32; 2]>,
     /// Reads and writes go through the kernel's page cache.
     pub(crate) is_cached: Cell<bool>,
+    /// It was opened below `.zabfs/fenced`, where the file has pages of its own.
+    pub(crate) is_in_view: Cell<bool>,
     /// The mount's count of filled pages when it was opened.
     pub(crate) opened_at_fill: Cell<u64>,
     /// Dirty pages were dropped because of a lost lock or session: close says EIO, until an fsync has.
@@ -79,6 +81,7 @@ impl FileHandle {
             flocked: Cell::new(false),
             users: Cell::default(),
             is_cached: Cell::new(false),
+            is_in_view: Cell::new(false),
             opened_at_fill: Cell::new(0),
             dropped_pages: Cell::new(false),
             tainted_by: RefCell::default(),
@@ -159,6 +162,9 @@ impl FileHandle {
 
 /// An open directory.
 pub(crate) struct DirectoryHandle {
+    pub(crate) inode: InodeId,
+    /// Deferred changes of it were dropped, and no fsync through this handle has said so.
+    pub(crate) has_lost: Cell<bool>,
     /// Entries that were fetched and did not fit into the last answer.
     pub(crate) ahead: RefCell<Option<Ahead>>,
 }
@@ -216,6 +222,15 @@ impl Handles {
             _ => None,
         };
         self.table.borrow().values().filter_map(file).collect()
+    }
+
+    /// Every open directory.
+    pub(crate) fn directories(&self) -> Vec<Rc<DirectoryHandle>> {
+        let directory = |handle: &Handle| match handle {
+            Handle::Directory(directory) => Some(directory.clone()),
+            _ => None,
+        };
+        self.table.borrow().values().filter_map(directory).collect()
     }
 
     /// Every open regular or special file, with its inode.

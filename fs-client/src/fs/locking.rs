@@ -85,7 +85,7 @@ impl ZabFs {
         let (node, flock, generation) = (&file.node, wanted.flock, self.meta.generation());
         let users = [file.users.get()[0], wanted.lock.pid];
         let claim = async || match claimant {
-            Some(claimant) => self.claim(claimant, request(wanted), interrupt).await,
+            Some(claimant) => self.claim(claimant, file, request(wanted), interrupt).await,
             None => Ok(()),
         };
         let had = if flock { file.flocked.get() } else { node.posix_owners.contains(wanted.owner) };

@@ -7,7 +7,7 @@
 //! | [`xattrs`] | SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR |
 //! | [`open`] | OPEN, CREATE, TMPFILE, RELEASE, FLUSH, OPENDIR, RELEASEDIR |
 //! | [`read`], [`write`], [`write_back`], [`allocate`], [`sync`] | READ, WRITE, FALLOCATE, FSYNC |
-//! | `buffering` | writes that return before they are sent (`cache=full`) |
+//! | `buffering`, `removals` | `cache=full`: writes that return before they are sent; removals after a loss |
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
 //! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
@@ -46,6 +46,7 @@ mod posix_owners;
 mod privileges;
 mod ranges;
 mod read;
+mod removals;
 mod session;
 mod sharing;
 mod sync;
@@ -136,6 +137,7 @@ pub struct ZabFs {
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
     views: fenced::Views,
+    removals: removals::Removals,
     lending: Lending,
     yielded: Yielded,
     mappings: Mappings,
@@ -175,6 +177,7 @@ impl ZabFs {
             kernel: Kernel::default(),
             fence: Fence::default(),
             views: fenced::Views::default(),
+            removals: removals::Removals::default(),
             lending: Lending::default(),
             yielded: Yielded::default(),
             mappings: Mappings::default(),
@@ -236,6 +239,7 @@ impl ZabFs {
     pub async fn keep_last_known(self: Rc<Self>) {
         loop {
             let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
+            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.meta.refresh_permissions()).await;
             self.meta.cluster_status(REFRESH_PATIENCE).await;
             tokio::time::sleep(REFRESH_EVERY).await;
         }
@@ -336,6 +340,7 @@ impl ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Answer {
+        self.removals.check(request.pid, &operation)?;
         let node = request.node;
         match operation {
             Operation::Lookup { name } => self.lookup(request, name).await,
@@ -383,7 +388,7 @@ impl ZabFs {
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(request, size).await,
             Operation::RemoveXattr { name } => self.removexattr(node, name).await,
-            Operation::OpenDir { .. } => self.opendir(),
+            Operation::OpenDir { .. } => self.opendir(node),
             Operation::ReadDir { handle, offset, size, plus } => {
                 self.readdir(node, handle, offset, size, plus).await
             }
@@ -391,7 +396,7 @@ impl ZabFs {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
-            Operation::FsyncDir { .. } => self.fsyncdir(node).await,
+            Operation::FsyncDir { handle, .. } => self.fsyncdir(node, handle).await,
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
             Operation::Fallocate { handle, offset, length, mode } => {

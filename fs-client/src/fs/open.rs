@@ -10,13 +10,13 @@ use crate::fuse::{Opened, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use protocol::meta::{self, LockRequest, SetTime, WriteOp};
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// Regular files bypass the page cache: another mount may change it at any time.
-const FILE_FLAGS: u32 = fopen::DIRECT_IO | fopen::PARALLEL_DIRECT_WRITES;
+pub(super) const FILE_FLAGS: u32 = fopen::DIRECT_IO | fopen::PARALLEL_DIRECT_WRITES;
 /// How often in a row others may make and remove the name that a call creates.
 const RACES_MAX: u32 = 100;
 /// close(2) waits this long for its locks to be released; then that goes on by itself.
@@ -194,9 +194,13 @@ impl ZabFs {
         Some(if keeps { fopen::KEEP_CACHE } else { 0 })
     }
 
-    pub(super) fn opendir(&self) -> Answer {
+    pub(super) fn opendir(&self, node: u64) -> Answer {
         let number = self.handles.number();
-        let directory = DirectoryHandle { ahead: RefCell::new(None) };
+        let directory = DirectoryHandle {
+            inode: self.inode(node),
+            has_lost: Cell::new(false),
+            ahead: RefCell::new(None),
+        };
         self.handles.insert(number, Handle::Directory(Rc::new(directory)));
         Ok(Reply::Opened(Opened { handle: number, flags: 0 }))
     }

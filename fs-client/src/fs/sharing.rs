@@ -8,7 +8,7 @@
 //! lock on it. Pages are refreshed and flushed when the claim begins and ends, not at each lock.
 
 use super::ZabFs;
-use super::handles::Lost;
+use super::handles::{FileHandle, Lost};
 use super::mappings::WHOLE_FILE;
 use super::node::Node;
 use crate::fuse::Interrupt;
@@ -127,6 +127,7 @@ impl ZabFs {
     pub(super) async fn claim(
         self: &Rc<Self>,
         Claimant(node): &Claimant,
+        file: &FileHandle,
         request: LockRequest,
         caller: &Interrupt,
     ) -> Result<(), Errno> {
@@ -141,6 +142,14 @@ impl ZabFs {
         }
         if !sharing.is_shared_memory() {
             return Ok(());
+        }
+        if file.is_in_view.get() {
+            tracing::error!(
+                inode = %node.inode,
+                "locks on a shared-memory file (SQLite in WAL mode, or LMDB) are refused with ENOLCK below .zabfs/fenced, where \
+                 the kernel has a second copy of it; use SQLite's locking_mode=EXCLUSIVE or journal_mode=DELETE"
+            );
+            return Err(Errno::ENOLCK);
         }
         let _turn = sharing.turn.lock().await;
         if sharing.is_claimed() {

@@ -11,7 +11,7 @@
 //! disks. Once that is a [habit](SyncHabit), the disks are asked when the data servers have the bytes, while the commit is on
 //! its way; the fsync still asks, and finds most of the work done. Nothing is promised by asking early.
 
-use super::handles::{FileHandle, Lost};
+use super::handles::{FileHandle, Handle, Lost};
 use super::node::Node;
 use super::{Answer, ZabFs};
 use crate::fuse::Reply;
@@ -70,11 +70,13 @@ impl ZabFs {
     }
 
     /// Commits every deferred change, as the stream is ordered.
-    pub(super) async fn fsyncdir(&self, node: u64) -> Answer {
+    pub(super) async fn fsyncdir(&self, node: u64, handle: u64) -> Answer {
         let committed = self.meta.commit_deferred().await;
-        let has_lost = self.untold_losses.borrow_mut().remove(&self.inode(node));
+        let is_untold = self.untold_losses.borrow_mut().remove(&self.inode(node));
+        let has_lost =
+            matches!(self.handles.get(handle), Some(Handle::Directory(open)) if open.has_lost.take());
         committed?;
-        if has_lost { Err(Errno::EIO) } else { Ok(Reply::Done) }
+        if is_untold || has_lost { Err(Errno::EIO) } else { Ok(Reply::Done) }
     }
 
     /// As [`sync_node`](Self::sync_node), after which `file` has nothing to lose.
@@ -197,6 +199,7 @@ impl ZabFs {
         }
         self.tell_losses();
         let has_lost_some = self.has_losses.take();
+        self.removals.allow();
         synced?;
         committed?;
         if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }

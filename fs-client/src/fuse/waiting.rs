@@ -77,6 +77,8 @@ pub(crate) struct Pending {
     pub(super) name: &'static str,
     pub(super) opcode: u32,
     pub(super) header: RequestHeader,
+    /// The node that it is about. For a request in a fenced view that is not the header's.
+    subject: u64,
     /// What a LOOKUP asks for.
     pub(super) looked_up: Option<Vec<u8>>,
     started: Instant,
@@ -167,7 +169,7 @@ impl Waiting {
 
     /// Abandoned operations that may still change the bytes of `node`.
     pub fn changes_to(&self, node: u64) -> Vec<u64> {
-        self.abandoned_changes(|pending| pending.header.node == node)
+        self.abandoned_changes(|pending| pending.subject == node)
     }
 
     /// Abandoned operations that may still change the bytes of any file for `process`.
@@ -186,7 +188,7 @@ impl Waiting {
     pub(crate) fn changes(&self) -> Vec<u64> {
         let table = self.0.borrow();
         let is_change = |pending: &Pending| {
-            pending.header.node < InodeId::LOCAL_BASE
+            pending.subject < InodeId::LOCAL_BASE
                 && (CHANGING.contains(&pending.opcode) || pending.opcode == opcode::OPEN)
         };
         let all = table.in_flight.iter().chain(&table.abandoned);
@@ -255,17 +257,25 @@ impl Waiting {
             name: operation.name(),
             opcode,
             header,
+            subject: header.node,
             looked_up: operation.looked_up().map(<[u8]>::to_vec),
             started: now,
             interrupt: interrupt.clone(),
             signalled: early.then_some(now),
-            patience: patience(operation),
+            patience: patience(header.node, operation),
             locks_inode: locks_inode(operation, opcode),
             bytes: if let Operation::Write(write) = operation { write.data.len() } else { 0 },
             process: None,
         };
         table.in_flight.insert(header.unique, pending);
         interrupt
+    }
+
+    /// The request is executed on another node than the one that it names.
+    pub(crate) fn retarget(&self, unique: u64, node: u64, operation: &Operation) {
+        if let Some(pending) = self.0.borrow_mut().in_flight.get_mut(&unique) {
+            (pending.subject, pending.patience) = (node, patience(node, operation));
+        }
     }
 
     /// An INTERRUPT for `unique` came.
@@ -367,8 +377,14 @@ fn locks_inode(operation: &Operation, opcode: u32) -> bool {
     }
 }
 
-fn patience(operation: &Operation) -> Patience {
+fn patience(node: u64, operation: &Operation) -> Patience {
     match operation {
+        // Queues and watches are read for hours. Without O_DIRECT the kernel sends an INTERRUPT.
+        Operation::Read { flags, .. }
+            if node >= InodeId::LOCAL_BASE && *flags as i32 & libc::O_DIRECT == 0 =>
+        {
+            Patience::UntilKilled
+        }
         Operation::Release { .. } | Operation::ReleaseDir { .. } => Patience::Endless,
         Operation::Write(write) if write.from_cache => Patience::Endless,
         Operation::Read { .. } | Operation::Write(_) | Operation::Flush { .. } => Patience::Watched,

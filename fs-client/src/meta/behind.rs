@@ -13,7 +13,7 @@ use protocol::{Attr, InodeId};
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
@@ -35,6 +35,8 @@ pub(super) struct Deferring {
     /// Rung when the sender has something to do before `sleeps_until`.
     wake: Notify,
     sleeps_until: Cell<Duration>,
+    /// Changes of locks pass their barriers one at a time, in order of arrival.
+    lock_turn: Mutex<()>,
 }
 
 impl Deferring {
@@ -123,6 +125,10 @@ impl MetaClient {
         if !self.writes_behind() || targets.order() == Order::None {
             return Ok(None);
         }
+        let _turn = match targets.order() {
+            Order::Locks | Order::Everything => Some(self.behind.lock_turn.lock().await),
+            _ => None,
+        };
         if let (Order::Everything, Some(upstream)) = (targets.order(), self.upstream()) {
             upstream.drain_writes().await;
         }

@@ -13,6 +13,8 @@ pub(crate) enum Order {
     Inode,
     /// All changes, so that a crash leaves a prefix.
     Stream,
+    /// As `Stream`, and behind this session's earlier unlocks, which would otherwise release what it takes.
+    Locks,
     /// Buffered writes too: another session may rely on them once a lock is free.
     #[default]
     Everything,
@@ -66,11 +68,11 @@ impl Targets {
             | WriteOp::Defer(inode)
             | WriteOp::Settle { inode, .. }
             | WriteOp::Seal(inode) => Self::inode(*inode),
-            WriteOp::Tmpfile { .. }
-            | WriteOp::Lock { .. }
+            WriteOp::Tmpfile { .. } => ordered,
+            WriteOp::Lock { .. }
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
-            | WriteOp::KeepLocks(_) => ordered,
+            | WriteOp::KeepLocks(_) => Self { order: Order::Locks, ..ordered },
             WriteOp::Unlock { .. } | WriteOp::BreakLock { .. } | WriteOp::ReturnLocks { .. } => {
                 Self::default()
             }

@@ -106,6 +106,10 @@ impl MetaClient {
         self.listeners.permissions.borrow().get(subject).copied()
     }
 
+    pub(crate) fn knows_permissions(&self) -> bool {
+        self.listeners.permissions_read_at.get().is_some()
+    }
+
     /// Reads all owners and modes, unless the leader would have announced a change.
     pub(crate) async fn refresh_permissions(&self) -> Result<(), MetaFailure> {
         let listeners = &self.listeners;

@@ -34,6 +34,7 @@ fn visible(scene: &Scene) -> anyhow::Result<()> {
     let follower = stage.cluster.address(follower)?.to_string();
     let backup = scene.dir().join("backup").display().to_string();
     stage.play("deferral", "attributes_do_not_change_at_the_commit", &[])?;
+    stage.play("deferral", "a_truncation_beside_an_appender_leaves_no_zeros", &[])?;
     stage.play("deferral", "warm_reads_come_from_the_page_cache_and_are_never_stale", &[&mount])?;
     stage.play("deferral", "a_follower_shows_a_deferred_create", &[&mount, &binary, &dir, &follower])?;
     stage.play("deferral", "a_backup_holds_what_was_acknowledged", &[&mount, &binary, &dir, &backup])?;
