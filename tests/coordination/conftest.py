@@ -1,7 +1,7 @@
 """Fixtures for the tests beside this file, which `tests/src/bin/process_tests/coordination.rs` runs on a cluster.
 
 The environment is that of `tests/zookeeper`, whose `support` is imported too. TEST_DIR/a and TEST_DIR/b are mounts, and
-PID_A, PID_B and PID_LEADER their processes and the first metadata leader's. FULL is set for the sizes of a soak.
+PID_A, PID_B and PID_SERVERS their processes and the first metadata servers'. FULL is set for the sizes of a soak.
 """
 
 import contextlib

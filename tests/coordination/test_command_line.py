@@ -33,6 +33,22 @@ def test_a_broken_lock_stops_the_command_and_its_descendants(a, spawn):
     assert holder.wait(TIMEOUT) == 75
 
 
+def test_a_terminated_command_leaves_nothing_running(a, spawn):
+    holder = spawn("exec zabfs lock term -c 'sleep 600 & echo $!; wait'")
+    job = Path("/proc") / line_of(holder)
+    holder.terminate()
+    with (a / ".zabfs/locks/term").open("wb"):
+        assert not (job / "cwd").exists()
+    assert holder.wait(TIMEOUT) == 143
+
+
+def test_json_keeps_the_bytes_of_names(a):
+    directory = bytes(a / ".zabfs/locks")
+    with open(directory + b"/odd\\xff\n", "wb"), open(directory + b"/odd\xff", "wb"):
+        rows = [row for row in json.loads(zabfs("locks", "--json")) if row["name"].startswith("odd")]
+    assert [(row["name"], row.get("name_hex")) for row in rows] == [("odd\\xff\n", None), ("odd\ufffd", "6f6464ff")]
+
+
 def test_locks_lists_every_kind(a, b, spawn):
     with (a / "listed").open("wb") as file, (a / ".zabfs/locks/listed").open("wb"):
         # Often enough for the mount to get the delegation.

@@ -64,11 +64,25 @@ def test_an_instance_returns_and_a_record_is_handed_on_after_a_session(a, b):
         assert (b / ".zabfs/services/s/i").read_text() == "here"
 
 
+def test_a_signal_ends_a_wait_without_a_leader(a, spawn):
+    for path in ("locks/alone", "barriers/alone@2"):
+        handler = "signal.signal(signal.SIGALRM, lambda *_: os._exit(7)); signal.alarm(1)"
+        script = f"import os, signal; print(flush=True); input(); {handler}; open('{a}/.zabfs/{path}', 'w')"
+        waiter = spawn(f'exec python3 -c "{script}"')
+        line_of(waiter)
+        with contextlib.ExitStack() as servers:
+            for pid in os.environ["PID_SERVERS"].split():
+                servers.enter_context(frozen(int(pid)))
+            waiter.communicate("\n", timeout=TIMEOUT)
+        assert waiter.returncode == 7
+        (a / ".zabfs/locks/alone").open("wb").close()
+
+
 def processor_share(seconds):
-    """What the mounts and the leader use of one processor."""
+    """What the mounts and the metadata servers use of one processor."""
 
     def used():
-        pids = [os.environ[f"PID_{name}"] for name in ("A", "B", "LEADER")]
+        pids = [pid for name in ("A", "B", "SERVERS") for pid in os.environ[f"PID_{name}"].split()]
         tasks = [task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir()]
         total = 0
         for task in tasks:

@@ -16,13 +16,13 @@ from support import TIMEOUT, error_of, session, wait_until, zabfs
 def test_readers_share_a_lock_and_do_not_pass_a_writer(a, b, spawn):
     with (a / ".zabfs/rwlocks/rw").open() as first, (b / ".zabfs/rwlocks/rw").open() as second:
         assert int(first.read()) < int(second.read())
-        assert (a / ".zabfs/locks/rw").read_text().count(" uid 0 shared\n") == 2
+        assert (a / ".zabfs/locks/rw").read_text().count(" s shared\n") == 2
         assert try_open(b / ".zabfs/locks/rw") == "EAGAIN" and error_of(os.unlink, first.name) == "ok"
         writer = spawn(f"exec 9> {b}/.zabfs/rwlocks/rw; echo held")
         wait_for_waiters(a, "rw", 1)
         assert try_open(a / ".zabfs/rwlocks/rw", os.O_RDONLY) == "EAGAIN"
-        assert error_of(os.unlink, first.name) == "EBUSY"
-    assert line_of(writer) == "held"
+        assert error_of(os.unlink, first.name) == "ok" and line_of(writer) == "held"
+        assert error_of(os.pread, second.fileno(), 20, 0) == "ESTALE"
 
 
 def test_readers_see_the_leaders_value(a, b, spawn):
@@ -51,6 +51,28 @@ def test_owner_and_mode_decide_who_may_lock(a, b):
     (a / ".zabfs/queues").chmod(0o700)
     assert "Permission denied" in as_nobody(a, "echo x > .zabfs/queues/any").stderr
     (a / ".zabfs/queues").chmod(0o755)
+
+
+def test_only_root_and_owners_break_a_lock(a, b, spawn):
+    (a / ".zabfs/locks").chmod(0o777)
+    assert line_of(spawn(f"exec 9> {b}/.zabfs/locks/owned; echo held; read -r _")) == "held"
+    assert "not permitted" in as_nobody(a, "rm .zabfs/locks/owned").stderr
+    os.chown(a / ".zabfs/locks/owned", NOBODY, NOBODY)
+    assert as_nobody(a, "rm .zabfs/locks/owned && exec 9> .zabfs/locks/owned").returncode == 0
+    (a / ".zabfs/locks").chmod(0o755)
+
+
+def test_a_view_reads_no_stale_page_and_refuses_shared_memory(a, b):
+    (b / "viewed").write_text("old")
+    with (a / ".zabfs/locks/pages").open("rb+") as lock:
+        view = a / f".zabfs/fenced/pages/{int(lock.read())}"
+        with (view / "viewed").open("rb", buffering=0) as reader:
+            assert reader.read() == b"old"
+            with (a / "viewed").open("r+") as writer:
+                writer.write("new")
+            assert os.pread(reader.fileno(), 9, 0) == b"new"
+        with (view / "app.db-shm").open("wb+") as shared:
+            assert error_of(fcntl.lockf, shared, fcntl.LOCK_EX) == "ENOLCK"
 
 
 def test_a_read_only_certificate_takes_only_shared_locks(a):

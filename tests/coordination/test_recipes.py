@@ -53,8 +53,8 @@ def test_a_standby_takes_over(a, b, recipe):
 def test_a_dead_workers_job_is_done_by_another(a, b, recipe):
     program, queue = ("resize", 'echo "$1"; exec sleep "$TAKES"'), a / ".zabfs/queues/resize"
     slow = recipe("A work queue", a, program, TAKES="600")
-    for job in ("one.jpg", "two.jpg"):
-        queue.write_text(f"{job}\n")
+    for job in ("one.jpg\n", "two.jpg"):
+        queue.write_text(job)
     assert line_of(slow) == "one.jpg"
     quick = recipe("A work queue", b, program, TAKES="0")
     assert line_of(quick) == "two.jpg"

@@ -121,6 +121,24 @@ def test_a_watch_hides_what_its_user_cannot_list(a, b):
     assert "Permission denied" in as_nobody(b, "head -1 .zabfs/watch/shared/private@").stderr
 
 
+def test_a_watch_of_the_tree_has_no_special_files_and_changes_no_call(a, b):
+    (a / ".zabfs/services/hidden").chmod(0o700)
+    with (a / ".zabfs/watch/@").open("rb+", buffering=0) as tree, (a / ".zabfs/watch/.zabfs/services@").open("rb") as all_:
+        for service in ("hidden", "shown"):
+            (b / f".zabfs/services/{service}/id").open("wb").close()
+        (a / "real").mkdir()
+        assert (b / "real").is_dir() and changes(tree, 1) == ["created /real"]
+        start = int(all_.readline().split()[0]) - 1
+    assert as_nobody(b, f"head -1 .zabfs/watch/.zabfs/services@{start}").stdout.endswith("/shown/id\n")
+
+
+def test_a_watch_of_a_subtree_mount_ends_when_its_root_moves(a):
+    with (a.parent / "subtree/.zabfs/watch/@").open("rb", buffering=0) as watch:
+        (a / "top/sub/d").mkdir()
+        (a / "top").rename(a / "top-moved")
+        assert changes(watch, 1) == ["created /d"] and error_of(watch.read, 9) == "ESTALE"
+
+
 def test_a_mount_has_a_limit_of_watches(a):
     with contextlib.ExitStack() as watches:
         for _ in range(256):

@@ -38,15 +38,18 @@ impl InotifyCommand {
         let mountpoint = on_device.last().unwrap_or(&directory);
         let root = OwnedFd::from(File::open(mountpoint)?);
         let stream = Path::new(".zabfs/watch").join(directory.strip_prefix(mountpoint)?).join("@");
-        let watch = match openat(&root, &stream, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()) {
-            Ok(watch) => File::from(watch),
-            Err(Errno::NOENT) => bail!("{shown} is not on a zabfs mount"),
-            Err(Errno::ACCESS) => bail!("this command needs root, in the pid namespace of the mount"),
-            Err(Errno::ROFS) => {
-                bail!("the mount is read-only, so the kernel refuses the calls that cause events")
-            }
-            Err(error) => bail!("cannot watch {shown}: {error}"),
-        };
+        let watch =
+            match openat(&root, &stream, OFlags::RDWR | OFlags::NOATIME | OFlags::CLOEXEC, Mode::empty()) {
+                Ok(watch) => File::from(watch),
+                Err(Errno::NOENT) => bail!("{shown} is not on a zabfs mount"),
+                Err(Errno::ACCESS | Errno::PERM) => {
+                    bail!("this command needs root, in the pid namespace of the mount")
+                }
+                Err(Errno::ROFS) => {
+                    bail!("the mount is read-only, so the kernel refuses the calls that cause events")
+                }
+                Err(error) => bail!("cannot watch {shown}: {error}"),
+            };
         eprintln!("Passing changes below {shown} on to inotify.");
         let replayer = Replayer { root, watch };
         for record in BufReader::new(&replayer.watch).split(0) {

@@ -1,6 +1,6 @@
 //! `zabfs locks`: every holder and waiter.
 
-use super::in_session;
+use super::{hex_unless_utf8, in_session};
 use crate::client_arguments::ClientArguments;
 use clap::Args;
 use fs_client::meta::MetaClient;
@@ -32,6 +32,11 @@ struct Row {
     kind: &'static str,
     /// A lock's name or a file's path.
     name: String,
+    /// Its bytes, if they are not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name_hex: Option<String>,
+    #[serde(skip)]
+    shown_name: String,
     state: &'static str,
     mode: Option<&'static str>,
     /// The first byte of a fcntl lock, and its last unless it reaches to the end.
@@ -65,19 +70,24 @@ impl LocksCommand {
 async fn rows(meta: &MetaClient, resource: LockResource) -> anyhow::Result<Vec<Row>> {
     let report = recalled_report(meta, &resource).await?;
     let (kind, name) = match &resource {
-        LockResource::Named(name) => ("named", escape(name.as_bytes()).to_string()),
+        LockResource::Named(name) => ("named", name.as_bytes().to_vec()),
         LockResource::Flock(inode) | LockResource::Posix(inode) => {
             let name = match meta.read(ReadOp::Path(*inode)).await {
-                Ok(MetaReply::Bytes(path)) => escape(&path).to_string(),
-                _ => format!("inode {inode}"),
+                Ok(MetaReply::Bytes(path)) => path,
+                _ => format!("inode {inode}").into_bytes(),
             };
             (if matches!(resource, LockResource::Flock(_)) { "flock" } else { "fcntl" }, name)
         }
     };
+    let named = || Row {
+        kind,
+        name: String::from_utf8_lossy(&name).into(),
+        name_hex: hex_unless_utf8(&name),
+        shown_name: escape(&name).to_string(),
+        ..Row::default()
+    };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let row = |state, Contender { entry, uid }| Row {
-        kind,
-        name: name.clone(),
         state,
         mode: Some(if entry.request.exclusive { "exclusive" } else { "shared" }),
         start: (kind == "fcntl").then_some(entry.request.start),
@@ -89,14 +99,9 @@ async fn rows(meta: &MetaClient, resource: LockResource) -> anyhow::Result<Vec<R
         session: entry.session.0,
         token: (state == "held" && kind == "named").then_some(entry.token),
         age_seconds: Some(now.saturating_add_signed(entry.since.seconds.saturating_neg())),
+        ..named()
     };
-    let delegated = |session: protocol::SessionId| Row {
-        kind,
-        name: name.clone(),
-        state: "delegated",
-        session: session.0,
-        ..Row::default()
-    };
+    let delegated = |session: protocol::SessionId| Row { state: "delegated", session: session.0, ..named() };
     let holders = report.holders.into_iter().map(|holder| row("held", holder));
     let waiters = report.waiters.into_iter().map(|waiter| row("waiting", waiter));
     Ok(holders.chain(waiters).chain(report.delegate.map(delegated)).collect())
@@ -140,7 +145,7 @@ fn print_table(rows: &[Row]) {
                 row.session.to_string(),
                 cell(row.token),
                 cell(row.age_seconds.map(|age| format!("{age}s"))),
-                row.name.clone(),
+                row.shown_name.clone(),
             ]
         };
     let lines: Vec<_> = std::iter::once(header.map(str::to_owned)).chain(rows.iter().map(cells)).collect();

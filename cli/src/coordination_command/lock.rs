@@ -213,12 +213,22 @@ impl Job {
                 return Ok(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 });
             }
         };
+        let mut is_terminated = false;
         loop {
             tokio::select! {
                 biased;
                 () = &mut lost => break,
-                status = child.wait() => return status.context("cannot wait for the command"),
-                () = signals.received() => child.terminate(),
+                status = child.wait() => {
+                    // A shell dies of the signal and leaves its job running.
+                    if is_terminated {
+                        child.stop().await;
+                    }
+                    return status.context("cannot wait for the command");
+                }
+                () = signals.received() => {
+                    is_terminated = true;
+                    child.terminate();
+                }
             }
         }
         child.stop().await;

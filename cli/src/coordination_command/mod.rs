@@ -47,3 +47,8 @@ fn path_parser() -> impl TypedValueParser<Value = TreePath> {
 fn name_parser() -> impl TypedValueParser<Value = EntryName> {
     OsStringValueParser::new().try_map(|text| EntryName::new(text.into_encoded_bytes()))
 }
+
+/// JSON has no strings of other bytes than UTF-8.
+fn hex_unless_utf8(name: &[u8]) -> Option<String> {
+    std::str::from_utf8(name).is_err().then(|| name.iter().map(|byte| format!("{byte:02x}")).collect())
+}

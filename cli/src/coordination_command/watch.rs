@@ -1,6 +1,6 @@
 //! `zabfs watch`.
 
-use super::{TreePath, in_session, path_parser};
+use super::{TreePath, hex_unless_utf8, in_session, path_parser};
 use crate::client_arguments::ClientArguments;
 use crate::znode_session::until_signal;
 use anyhow::bail;
@@ -58,8 +58,11 @@ impl WatchCommand {
     fn print(&self, event: &Event) {
         match event {
             Event::Change(revision, kind, path) if self.json => {
-                let path = String::from_utf8(path.clone()).unwrap_or_else(|_| escape(path).to_string());
-                println!("{}", json!({ "revision": revision, "event": kind.name(), "path": path }));
+                let mut line = json!({ "revision": revision, "event": kind.name(), "path": String::from_utf8_lossy(path) });
+                if let Some(hex) = hex_unless_utf8(path) {
+                    line["path_hex"] = hex.into();
+                }
+                println!("{line}");
             }
             Event::Compacted(revision) if self.json => {
                 println!("{}", json!({ "revision": revision, "event": "compacted" }))

@@ -251,6 +251,13 @@ async fn request(
     }
 }
 
+/// All waits wake at the same moment, so that a thousand cost one wake-up of the thread.
+fn until_recheck() -> Duration {
+    let passed =
+        Duration::from_millis((crate::os::boottime().as_millis() % RECHECK_EVERY.as_millis()) as u64);
+    RECHECK_EVERY - passed
+}
+
 async fn wait_for(
     client: &Rc<MetaClient>,
     resource: &LockResource,
@@ -281,7 +288,7 @@ async fn wait_for(
                 };
             }
             _ = attachments.changed() => {}
-            () = tokio::time::sleep(RECHECK_EVERY) => {
+            () = tokio::time::sleep(until_recheck()) => {
                 if !client.waits.borrow().is_first(&(resource.clone(), waiter)) {
                     continue;
                 }

@@ -68,11 +68,7 @@ impl ZabFs {
 
     pub(super) async fn special_attr(&self, id: u64, node: &Node) -> Result<Attr, Errno> {
         match node {
-            // `ls -l .zabfs` works without servers.
-            Node::Family(_) => {
-                drop(tokio::time::timeout(STATUS_PATIENCE, self.meta.refresh_permissions()).await)
-            }
-            Node::Named(..) => self.meta.refresh_permissions().await?,
+            Node::Family(_) | Node::Named(..) => self.learn_permissions().await?,
             Node::Instance(service, name) => {
                 if let Some((instance, time)) = self.instance(service, name).await? {
                     let (Permissions { uid, gid, mode }, size) =
@@ -91,6 +87,26 @@ impl ZabFs {
             _ => {}
         }
         Ok(self.known_attr(id, node))
+    }
+
+    /// While no server answers the last known ones count, so that `ls -l .zabfs` works, and an `open` gets as far as the wait
+    /// that a signal ends.
+    async fn learn_permissions(&self) -> Result<(), Errno> {
+        let refreshing = self.meta.refresh_permissions();
+        if !self.meta.knows_permissions() {
+            return Ok(refreshing.await?);
+        }
+        if self.meta.is_reachable() {
+            let _ = tokio::time::timeout(STATUS_PATIENCE, refreshing).await;
+        }
+        Ok(())
+    }
+
+    /// Only root and the owners of a lock and of its directory may break it.
+    pub(super) fn check_breaker(&self, uid: u32, name: &EntryName) -> Result<(), Errno> {
+        let nodes = [Node::Family(Family::Locks), Node::Named(Family::Locks, name.clone())];
+        let may = uid == 0 || nodes.iter().any(|node| self.permissions_of(node).uid == uid);
+        if may { Ok(()) } else { Err(Errno::EPERM) }
     }
 
     pub(super) async fn special_setattr(&self, id: u64, node: &Node, change: &SetAttr) -> Answer {

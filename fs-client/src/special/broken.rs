@@ -34,6 +34,7 @@ impl ZabFs {
             self.release_named(&special, Some(caller)).await?;
             return Ok(Reply::Done);
         }
+        self.check_breaker(request.uid, &name)?;
         self.change(WriteOp::BreakLock { name: name.clone() }).await?;
         // The leader answers this when the holder has confirmed, and reminds the holder until then.
         let test = ReadOp::TestLock { resource: LockResource::Named(name), request: whole(0, 0) };

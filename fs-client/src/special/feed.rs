@@ -85,7 +85,7 @@ impl Feed {
             let status = *changes.borrow_and_update();
             let available = self.buffer.borrow().len();
             match status {
-                Status::Failed(errno) => return Err(errno),
+                Status::Failed(errno) if available == 0 => return Err(errno),
                 _ if available > 0 || status == Status::Ended => {
                     return Ok(Reply::Data(self.buffer.borrow_mut().split_to(available.min(size as usize))));
                 }

@@ -9,8 +9,8 @@ use crate::fs::{Answer, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::fatal::{self, Exit};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
-use crate::meta::MetaFailure;
 use crate::meta::coordination::Claim;
+use crate::meta::{MetaClient, MetaFailure};
 use crate::os;
 use bytes::Bytes;
 use protocol::coordination::{Op, RECORD_BYTES_MAX, Read, Reading, Target};
@@ -18,11 +18,14 @@ use protocol::{EntryName, Errno};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 /// The extended attribute with the number of a queue's records.
 pub(super) const RECORDS_XATTR: &[u8] = b"zabfs.records";
 /// Most threads of which a descriptor remembers that they have read it.
 const READERS_MAX: usize = 64;
+/// After a signal, a party waits this long for the leader to say whether it was counted.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open queue.
 pub(super) struct QueueHandle {
@@ -129,18 +132,31 @@ impl ZabFs {
         flags: u32,
         caller: &Interrupt,
     ) -> Result<(), Errno> {
-        let claim =
-            Claim::make(&self.meta, Target::Barrier(name), flags as i32 & libc::O_NONBLOCK == 0).await?;
-        let waited = tokio::select! {
-            biased;
-            granted = claim.granted() => granted.map(drop).map_err(Errno::from),
-            () = caller.any_signal() => Err(Errno::EINTR),
+        let wait = flags as i32 & libc::O_NONBLOCK == 0;
+        let passing = tokio::task::spawn_local(pass(self.meta.clone(), name, wait, caller.clone()));
+        let interrupted = async {
+            caller.any_signal().await;
+            tokio::time::sleep(WITHDRAWAL_TIMEOUT).await;
         };
-        if waited.is_ok() {
-            tokio::task::spawn_local(async move { claim.release(false).await });
-            return Ok(());
+        tokio::select! {
+            biased;
+            passed = passing => passed.unwrap_or(Err(Errno::EIO)),
+            () = interrupted => Err(Errno::EINTR),
         }
-        // If the others have counted it, a repeated call would wait for the next generation.
-        if claim.release(false).await { Ok(()) } else { waited }
     }
+}
+
+async fn pass(meta: Rc<MetaClient>, name: EntryName, wait: bool, caller: Interrupt) -> Result<(), Errno> {
+    let claim = Claim::make(&meta, Target::Barrier(name), wait).await?;
+    let waited = tokio::select! {
+        biased;
+        granted = claim.granted() => granted.map(drop).map_err(Errno::from),
+        () = caller.any_signal() => Err(Errno::EINTR),
+    };
+    if waited.is_ok() {
+        tokio::task::spawn_local(async move { claim.release(false).await });
+        return Ok(());
+    }
+    // If the others have counted it, a repeated call would wait for the next generation.
+    if claim.release(false).await { Ok(()) } else { waited }
 }

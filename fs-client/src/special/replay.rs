@@ -4,9 +4,9 @@
 //! reports only system calls made on this machine. So a thread *replays* other mounts' changes as such calls, and the mount
 //! answers them without changing anything.
 //!
-//! A thread replays while it has a watch open for reading and writing. It reads records of `+`, `-`, `=` or `!` (compacted), a
-//! path and NUL. Before it creates or deletes a name it writes `+` or `-`, the directory's inode number, `/` and the name, and
-//! afterwards anything else.
+//! Such a thread opens a watch with `O_RDWR | O_NOATIME`, and reads records of `+`, `-`, `=` or `!` (compacted), a path and NUL.
+//! Before it creates, deletes or touches a name it writes `+`, `-` or `=`, the directory's inode number, `/` and the name, and
+//! afterwards anything else. Only between these two writes are its calls not executed.
 
 use super::nodes::Node;
 use crate::fs::{Answer, UNCACHED, ZabFs};
@@ -17,10 +17,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The name that a thread is about to create or delete.
+/// The name that a thread is about to create, delete or touch.
 #[derive(Clone)]
 struct Intent {
-    deletes: bool,
+    sign: u8,
     directory: InodeId,
     name: Vec<u8>,
 }
@@ -41,19 +41,22 @@ impl Replays {
     /// A write to a watch. It fails unless the writer's calls are answered here, and so are harmless.
     pub(super) fn announce(&self, handle: u64, thread: u32, text: &[u8]) -> Result<(), Errno> {
         let parse = || {
-            let (sign, rest) = text.split_first().filter(|(sign, _)| b"+-".contains(sign))?;
+            let (sign, rest) = text.split_first().filter(|(sign, _)| b"+-=".contains(sign))?;
             let (number, name) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);
             let directory = InodeId(std::str::from_utf8(number).ok()?.parse().ok()?);
-            Some(Intent { deletes: *sign == b'-', directory, name: name[1..].to_vec() })
+            Some(Intent { sign: *sign, directory, name: name[1..].to_vec() })
         };
         let mut replays = self.0.borrow_mut();
         replays.get_mut(&handle).filter(|(opener, _)| *opener == thread).ok_or(Errno::EPERM)?.1 = parse();
         Ok(())
     }
 
-    /// `None` if the thread does not replay.
-    fn intent(&self, thread: u32) -> Option<Option<Intent>> {
-        self.0.borrow().values().find(|(opener, _)| *opener == thread).map(|(_, intent)| intent.clone())
+    fn intent(&self, thread: u32) -> Option<Intent> {
+        self.0
+            .borrow()
+            .values()
+            .filter(|(opener, _)| *opener == thread)
+            .find_map(|(_, intent)| intent.clone())
     }
 }
 
@@ -85,9 +88,12 @@ impl ZabFs {
             |is_directory| Ok(Reply::Entry(self.special_entry(Node::StandIn(request.unique, is_directory))));
         Some(match operation {
             Operation::Lookup { name } => {
-                let intent = intent
-                    .filter(|intent| intent.directory == self.inode(request.node) && intent.name == *name)?;
-                if intent.deletes { stand_in(false) } else { Err(Errno::ENOENT) }
+                let is_meant = intent.directory == self.inode(request.node) && intent.name == *name;
+                match intent.sign {
+                    b'-' if is_meant => stand_in(false),
+                    b'+' if is_meant => Err(Errno::ENOENT),
+                    _ => return None,
+                }
             }
             Operation::MkNod { .. } => stand_in(false),
             Operation::MkDir { .. } => stand_in(true),

@@ -193,8 +193,9 @@ pub(super) fn lock(holders: &[Contender], waiters: &[Contender], now: Timestamp)
     text
 }
 
+/// Root's exclusive locks have none, and so keep the format of 0.1.0.
 fn details(contender: &Contender) -> String {
-    let uid = contender.uid.map(|uid| format!(" uid {uid}")).unwrap_or_default();
+    let uid = contender.uid.filter(|uid| *uid != 0).map(|uid| format!(" uid {uid}")).unwrap_or_default();
     if contender.entry.request.exclusive { uid } else { uid + " shared" }
 }
 
@@ -234,7 +235,7 @@ mod tests {
             waiter: 0,
             since: Timestamp { seconds: 100, nanoseconds: 0 },
         };
-        Contender { entry, uid: None }
+        Contender { entry, uid: Some(0) }
     }
 
     #[test]

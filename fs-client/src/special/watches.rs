@@ -13,7 +13,7 @@ use crate::meta::MetaFailure;
 use crate::meta::coordination::TreeWatch;
 use crate::os;
 use bytes::Bytes;
-use protocol::coordination::watch::{Event, User, is_within, join, normalize, split_suffix};
+use protocol::coordination::watch::{ChangeKind, Event, User, is_within, join, normalize, split_suffix};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 use std::cell::RefCell;
@@ -35,6 +35,11 @@ pub(super) struct WatchHandle {
 }
 
 impl WatchHandle {
+    /// Whether the root of the mount no longer has its path.
+    fn is_moved_by(&self, event: &Event) -> bool {
+        matches!(event, Event::Change(_, ChangeKind::Deleted, path) if is_within(&self.root, path))
+    }
+
     fn text(&self, events: Vec<Event>) -> Bytes {
         let in_mount = |event| match event {
             Event::Change(revision, kind, path) if self.root != b"/" => {
@@ -97,6 +102,7 @@ impl ZabFs {
     ) -> Result<Opened, Errno> {
         let is_replayed = match flags as i32 & libc::O_ACCMODE {
             libc::O_RDONLY => false,
+            libc::O_RDWR if flags as i32 & libc::O_NOATIME == 0 => false,
             // All threads of other pid namespaces have the number 0.
             libc::O_RDWR if request.pid != 0 => true,
             _ => return Err(Errno::EACCES),
@@ -143,9 +149,14 @@ impl ZabFs {
         tokio::task::spawn_local(async move {
             let fetching = async {
                 loop {
-                    let text = handle.text(watch.read().await?);
+                    let mut events = watch.read().await?;
+                    if let Some(index) = events.iter().position(|event| handle.is_moved_by(event)) {
+                        events.truncate(index);
+                        return Ok((handle.text(events), Status::Failed(Errno::ESTALE)));
+                    }
+                    let text = handle.text(events);
                     if !text.is_empty() {
-                        return Ok::<_, MetaFailure>(text);
+                        return Ok::<_, MetaFailure>((text, Status::Idle));
                     }
                     handle.feed.wait();
                     watch.changed().await;
@@ -158,7 +169,7 @@ impl ZabFs {
             };
             handle.watch.replace(Some(watch));
             match fetched {
-                Ok(text) => handle.feed.deliver(&fs, text, Status::Idle),
+                Ok((text, next)) => handle.feed.deliver(&fs, text, next),
                 Err(failure) => handle.feed.deliver(&fs, Bytes::new(), Status::Failed(failure.into())),
             }
         });

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use cluster_tests::harness::{Cluster, MountCall, Signal, Target};
+use cluster_tests::harness::{Cluster, MountCall, Server, Signal, Target};
 use cluster_tests::programs::{self, Running};
 
 use crate::Row;
@@ -22,6 +22,9 @@ fn features(scene: &Scene) -> anyhow::Result<()> {
     cluster.issue_client("reader", true)?;
     cluster
         .mount(&MountCall { identity: "reader".to_owned(), ..MountCall::at(&scene.scratch("reader")?) })?;
+    std::fs::create_dir_all(scene.mount(&cluster, "setup")?.join("top/sub"))?;
+    let options = Some("subtree=/top/sub".to_owned());
+    cluster.mount(&MountCall { options, ..MountCall::at(&scene.scratch("subtree")?) })?;
     finish(start(scene, &cluster, &["special_files", "lock_files", "command_line", "recipes"])?)
 }
 
@@ -63,8 +66,8 @@ fn start(scene: &Scene, cluster: &Cluster, files: &[&str]) -> anyhow::Result<Run
             mountpoint.file_name().context("a mountpoint has a name")?.to_string_lossy().to_uppercase();
         command.env(format!("PID_{name}"), process.pid().to_string());
     }
-    let leader = Target::Server(cluster.leader(Duration::from_secs(30) * PATIENCE)?);
-    command.env("PID_LEADER", cluster.find(&leader)?.1.pid().to_string());
+    let pid = |id| Ok(cluster.find(&Target::Server(Server::metadata(id)))?.1.pid().to_string());
+    command.env("PID_SERVERS", (1..=3).map(pid).collect::<anyhow::Result<Vec<_>>>()?.join(" "));
     command.args(["-s", "--durations=3"]).args(files.iter().map(|file| format!("test_{file}.py")));
     programs::spawn(&mut command).context("`scripts/install-tools` installs kazoo")
 }

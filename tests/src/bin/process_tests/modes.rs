@@ -17,8 +17,17 @@ pub(crate) enum Mode {
 }
 
 /// Tests whose name starts with one of these hold in every mode. The others choose their modes or need strict mounts.
-const EVERY_MODE: &[&str] =
-    &["appends::", "coherence::", "local::", "locks::", "programs::", "scenarios::", "suites::", "times::"];
+const EVERY_MODE: &[&str] = &[
+    "appends::",
+    "coherence::",
+    "coordination::",
+    "local::",
+    "locks::",
+    "programs::",
+    "scenarios::",
+    "suites::",
+    "times::",
+];
 
 /// What a run without `--cache` repeats in another mode.
 const SELECTION: &[(Mode, &str)] = &[
