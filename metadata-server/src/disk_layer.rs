@@ -9,9 +9,8 @@
 use crate::paced_file::PacedFile;
 use crate::quorum::{CheckpointJob, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource, StateError};
 use crate::state::key::{self, Key};
-use crate::state::layers::{Disk, Frozen, StoreError, Writes};
+use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::record::{Progress, encode};
-use crate::state::rows::Rows;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use checked_file::CheckedFile;
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
@@ -131,14 +130,7 @@ impl StateFile {
 
     /// The job that writes one frozen layer, which ends at `zxid`.
     pub fn checkpoint(&self, writes: Arc<Writes>, zxid: Zxid) -> Checkpoint {
-        let mut rows = Rows::default();
-        writes.iter().for_each(|(key, value)| drop(rows.insert(key, value.clone())));
-        self.checkpoint_rows(Arc::new(rows), zxid)
-    }
-
-    /// As [`checkpoint`](Self::checkpoint), without a copy.
-    pub(crate) fn checkpoint_rows(&self, rows: Frozen, zxid: Zxid) -> Checkpoint {
-        Checkpoint { file: self.clone(), rows, zxid }
+        Checkpoint { file: self.clone(), writes, zxid }
     }
 
     /// Rows of the last checkpoint, to be sent to another server.
@@ -175,7 +167,7 @@ impl Disk for DiskLayer {
 /// Writes one frozen layer.
 pub struct Checkpoint {
     file: StateFile,
-    rows: Frozen,
+    writes: Arc<Writes>,
     zxid: Zxid,
 }
 
@@ -186,7 +178,7 @@ impl CheckpointJob for Checkpoint {
         write.set_quick_repair(true);
         {
             let mut table = write.open_table(STATE)?;
-            for (key, value) in self.rows.iter() {
+            for (key, value) in self.writes.iter() {
                 match value {
                     Some(value) => drop(table.insert(key.as_slice(), &value[..])?),
                     None => drop(table.remove(key.as_slice())?),

@@ -363,8 +363,8 @@ impl StateMachine for NodeMachine {
 
     fn checkpoint(&mut self) -> Option<Box<dyn CheckpointJob>> {
         let node = &mut *self.0.borrow_mut();
-        let (rows, zxid) = node.core.checkpoint_rows()?;
-        Some(Box::new(node.file.checkpoint_rows(rows, zxid)))
+        let (writes, zxid) = node.core.checkpoint()?;
+        Some(Box::new(node.file.checkpoint(writes, zxid)))
     }
 
     fn is_damaged(&self) -> bool {
@@ -375,7 +375,7 @@ impl StateMachine for NodeMachine {
         let node = &mut *self.0.borrow_mut();
         match node.file.view() {
             Ok(view) => {
-                let frozen = node.core.rows_checkpointed(view);
+                let frozen = node.core.checkpointed(view);
                 // Up to millions of rows, which take longer than anybody should have to wait for this thread.
                 tokio::task::spawn_blocking(move || drop(frozen));
             }

@@ -294,9 +294,10 @@ impl Builder {
     }
 
     pub(super) fn checkpoint(&mut self) -> Result<(), BackupError> {
-        let job = self.file.checkpoint_rows(self.machine.freeze_rows(), self.zxid);
+        let (writes, _) = self.machine.freeze();
+        let job = self.file.checkpoint(writes, self.zxid);
         Box::new(job).run().map_err(|error| StoreError(error.to_string()))?;
-        self.machine.thaw_rows(self.file.view()?);
+        self.machine.thaw(self.file.view()?);
         Ok(())
     }
 

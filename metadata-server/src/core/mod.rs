@@ -75,7 +75,7 @@ pub use purge::{Trim, TrimFailed, UNDER_WAY_MAX};
 pub use znode::Overrun;
 
 use crate::state::key::Key;
-use crate::state::layers::{Disk, Frozen, StoreError, Writes};
+use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::machine::Machine;
 use background::Planner;
 use flow::{Asker, Step};
@@ -495,26 +495,16 @@ impl<D: Disk, T> Core<D, T> {
     /// Freezes the committed state: what to write below, and the zxid that it ends at. `None` if nothing changed
     /// since the last checkpoint, or that one is still being written.
     pub fn checkpoint(&mut self) -> Option<(Arc<Writes>, Zxid)> {
-        self.may_checkpoint().then(|| (self.machine.freeze().0, self.applied_zxid()))
-    }
-
-    /// As [`checkpoint`](Self::checkpoint), without a copy.
-    pub(crate) fn checkpoint_rows(&mut self) -> Option<(Frozen, Zxid)> {
-        self.may_checkpoint().then(|| (self.machine.freeze_rows(), self.applied_zxid()))
-    }
-
-    fn may_checkpoint(&self) -> bool {
-        !self.machine.is_freezing() && self.machine.needs_checkpoint()
+        if self.machine.is_freezing() || !self.machine.needs_checkpoint() {
+            return None;
+        }
+        let zxid = self.applied_zxid();
+        Some((self.machine.freeze().0, zxid))
     }
 
     /// What was frozen is durable and visible in `disk`. Returns it, because freeing it takes a while.
     pub fn checkpointed(&mut self, disk: D) -> Option<Arc<Writes>> {
         self.machine.thaw(disk)
-    }
-
-    /// As [`checkpointed`](Self::checkpointed), without a copy.
-    pub(crate) fn rows_checkpointed(&mut self, disk: D) -> Option<Frozen> {
-        self.machine.thaw_rows(disk)
     }
 
     /// The state is another one from now on: a snapshot came from the leader.

@@ -14,25 +14,17 @@
 
 use super::key::{Key, is_written_once};
 use super::row_cache::RowCache;
-use super::row_key::RowKey;
 use super::rows::Rows;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
+use std::ops::Bound;
 use std::sync::Arc;
 use zab::mutant;
 
 /// Changes by key; `None` deletes.
 pub type Writes = BTreeMap<Key, Option<Bytes>>;
-
-/// A layer that a checkpoint writes.
-pub(crate) type Frozen = Arc<Rows<Option<Bytes>>>;
-
-/// A copy in the public form.
-pub(crate) fn frozen_writes(frozen: &Frozen) -> Arc<Writes> {
-    Arc::new(frozen.iter().map(|(key, value)| (key, value.clone())).collect())
-}
 
 /// Reading the disk layer failed. The server cannot go on: it leaves the quorum and says so.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -73,7 +65,7 @@ pub struct Layers<D> {
     disk: D,
     /// What `disk` says; nothing that `committed` or `frozen` say anything about.
     cache: RefCell<RowCache>,
-    frozen: Option<Frozen>,
+    frozen: Option<Rows<Option<Bytes>>>,
     committed: Rows<Option<Bytes>>,
     committed_bytes: usize,
     /// Each with the revision that wrote it last.
@@ -96,7 +88,7 @@ impl<D: Disk> Layers<D> {
     /// Adds a proposed transaction's changes on top.
     pub fn speculate(&mut self, revision: u64, writes: &Writes) {
         for (key, value) in writes {
-            self.speculative.insert(key, (revision, value.clone()));
+            self.speculative.insert(key.clone(), (revision, value.clone()));
         }
     }
 
@@ -105,17 +97,17 @@ impl<D: Disk> Layers<D> {
         for (key, value) in writes {
             self.speculative.remove_if(&key, |(by, _)| *by == revision);
             self.cache.get_mut().forget(&key);
-            self.commit_row(&key, value);
+            self.commit_row(key, value);
         }
     }
 
-    fn commit_row(&mut self, key: &[u8], value: Option<Bytes>) {
+    fn commit_row(&mut self, key: Key, value: Option<Bytes>) {
         // A reply that comes and goes within this layer leaves no trace: nothing below can have it, so nothing has to
         // be hidden.
-        let once = is_written_once(key);
+        let once = is_written_once(&key);
         if once
             && value.is_none()
-            && let Some(reply) = self.committed.remove_if(key, Option::is_some)
+            && let Some(reply) = self.committed.remove_if(&key, Option::is_some)
         {
             self.committed_bytes -= row_bytes(key.len(), reply.as_ref());
             return;
@@ -150,31 +142,23 @@ impl<D: Disk> Layers<D> {
 
     /// Starts a checkpoint: the committed layer becomes immutable and a new one begins.
     pub fn freeze(&mut self) -> Arc<Writes> {
-        frozen_writes(&self.freeze_rows())
-    }
-
-    /// As [`freeze`](Self::freeze), without a copy.
-    pub(crate) fn freeze_rows(&mut self) -> Frozen {
         assert!(self.frozen.is_none(), "one checkpoint at a time");
         let mut frozen = std::mem::take(&mut self.committed);
         if mutant!("checkpoint-holds-speculation") {
-            for (key, (_, value)) in self.speculative.iter() {
-                frozen.insert(&key, value.clone());
+            for (key, (_, value)) in self.speculative.share().iter() {
+                frozen.insert(key.clone(), value.clone());
             }
         }
         self.committed_bytes = 0;
-        self.frozen.insert(Arc::new(frozen)).clone()
+        let shared = frozen.share();
+        self.frozen = Some(frozen);
+        shared
     }
 
     /// Ends a checkpoint: `disk` holds what was frozen. Returns that, because freeing it takes a while.
     pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
-        self.thaw_rows(disk).as_ref().map(frozen_writes)
-    }
-
-    /// As [`thaw`](Self::thaw), without a copy.
-    pub(crate) fn thaw_rows(&mut self, disk: D) -> Option<Frozen> {
         self.disk = disk;
-        self.frozen.take()
+        self.frozen.take().map(Rows::into_shared)
     }
 
     /// What is committed.
@@ -206,10 +190,9 @@ impl<D: Disk> Layers<D> {
             let base = self.disk.scan(&from, to, want)?;
             let is_last = base.len() < want;
             for (key, value) in base {
-                let row = RowKey::new(&key);
-                overlay.take_below(Some(&row), limit, &mut result);
+                overlay.take_below(Some(&key), limit, &mut result);
                 from.clone_from(&key);
-                let value = overlay.take(&row).map_or(Some(value), |newer| newer.clone());
+                let value = overlay.take(&key).map_or(Some(value), |newer| newer.clone());
                 result.extend(value.map(|value| (key, value)));
             }
             if is_last {
@@ -224,13 +207,14 @@ impl<D: Disk> Layers<D> {
 
     /// What stands above the disk in `[from, to)`.
     fn overlay(&self, from: &[u8], to: &[u8], with_speculative: bool) -> Overlay<'_> {
+        let range = (Bound::Included(from), Bound::Excluded(to));
         let mut layers: Vec<Peekable<LayerRows<'_>>> = Vec::with_capacity(3);
         if with_speculative {
-            let rows = self.speculative.range(from, to).map(|(key, (_, value))| (key, value));
+            let rows = self.speculative.range(range).map(|(key, (_, value))| (key, value));
             layers.push((Box::new(rows) as LayerRows<'_>).peekable());
         }
-        for layer in [Some(&self.committed), self.frozen.as_deref()].into_iter().flatten() {
-            layers.push((Box::new(layer.range(from, to)) as LayerRows<'_>).peekable());
+        for layer in [Some(&self.committed), self.frozen.as_ref()].into_iter().flatten() {
+            layers.push((Box::new(layer.range(range)) as LayerRows<'_>).peekable());
         }
         Overlay { layers }
     }
@@ -256,7 +240,7 @@ pub(super) fn row_bytes(key_bytes: usize, value: Option<&Bytes>) -> usize {
     key_bytes + value.map_or(0, Bytes::len) + 64
 }
 
-type LayerRows<'a> = Box<dyn Iterator<Item = (&'a RowKey, &'a Option<Bytes>)> + 'a>;
+type LayerRows<'a> = Box<dyn Iterator<Item = (&'a Key, &'a Option<Bytes>)> + 'a>;
 
 /// Several layers read as one, the newest first. Looks at no more rows than it is asked for.
 struct Overlay<'a> {
@@ -264,28 +248,28 @@ struct Overlay<'a> {
 }
 
 impl<'a> Overlay<'a> {
-    fn first_key(&mut self) -> Option<&'a RowKey> {
+    fn first_key(&mut self) -> Option<&'a Key> {
         self.layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, _)| *key)).min()
     }
 
     /// The newest row of `key`, if there is one; the rows of that key are behind.
-    fn take(&mut self, key: &RowKey) -> Option<&'a Option<Bytes>> {
+    fn take(&mut self, key: &[u8]) -> Option<&'a Option<Bytes>> {
         let mut newest = None;
         for layer in &mut self.layers {
-            let row = layer.next_if(|(other, _)| *other == key);
+            let row = layer.next_if(|(other, _)| other.as_slice() == key);
             newest = newest.or(row.map(|(_, value)| value));
         }
         newest
     }
 
     /// Moves rows below `end` to `result`, until that has `limit`.
-    fn take_below(&mut self, end: Option<&RowKey>, limit: usize, result: &mut Vec<(Key, Bytes)>) {
+    fn take_below(&mut self, end: Option<&[u8]>, limit: usize, result: &mut Vec<(Key, Bytes)>) {
         while result.len() < limit
             && let Some(key) = self.first_key()
-            && end.is_none_or(|end| key < end)
+            && end.is_none_or(|end| key.as_slice() < end)
         {
             let value = self.take(key).and_then(Option::as_ref);
-            result.extend(value.map(|value| (key.to_key(), value.clone())));
+            result.extend(value.map(|value| (key.clone(), value.clone())));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::coordination::Announcements;
 use super::key::{self, Key};
-use super::layers::{Disk, Frozen, Layers, StoreError, View, Writes, frozen_writes};
+use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
 use super::prep::{Prep, PrepError, load};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
@@ -289,19 +289,14 @@ impl<D: Disk> Machine<D> {
 
     /// Starts a checkpoint: what to write, ending exactly at the current progress.
     pub fn freeze(&mut self) -> (Arc<Writes>, Progress) {
-        let mut writes = frozen_writes(&self.freeze_rows());
+        let record = Writes::from([(key::system("progress"), Some(encode(&self.progress)))]);
+        self.layers.commit(0, record);
+        self.frozen_revision = self.progress.revision;
+        let mut writes = self.layers.freeze();
         if mutant!("checkpoint-without-sessions") {
             Arc::make_mut(&mut writes).retain(|key, _| key.first() != Some(&key::SESSION));
         }
         (writes, self.progress)
-    }
-
-    /// As [`freeze`](Self::freeze), without a copy.
-    pub(crate) fn freeze_rows(&mut self) -> Frozen {
-        let record = Writes::from([(key::system("progress"), Some(encode(&self.progress)))]);
-        self.layers.commit(0, record);
-        self.frozen_revision = self.progress.revision;
-        self.layers.freeze_rows()
     }
 
     /// Whether a checkpoint is under way.
@@ -312,11 +307,6 @@ impl<D: Disk> Machine<D> {
     /// Ends a checkpoint. Returns what was frozen, because freeing it takes a while.
     pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
         self.layers.thaw(disk)
-    }
-
-    /// As [`thaw`](Self::thaw), without a copy.
-    pub(crate) fn thaw_rows(&mut self, disk: D) -> Option<Frozen> {
-        self.layers.thaw_rows(disk)
     }
 
     fn consequences(&self, txn: &Txn) -> Result<Applied, postcard::Error> {

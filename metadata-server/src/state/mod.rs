@@ -19,7 +19,6 @@ pub mod prep;
 pub mod read;
 pub mod record;
 mod row_cache;
-mod row_key;
-pub(crate) mod rows;
+mod rows;
 pub mod txn;
 pub(crate) mod znode;

@@ -27,7 +27,7 @@ impl RowCache {
             *self = Self::default();
         }
         let bytes = row_bytes(key.len(), value.as_ref());
-        if self.rows.insert(key, value).is_none() {
+        if self.rows.insert(key.to_vec(), value).is_none() {
             self.bytes += bytes;
         }
     }

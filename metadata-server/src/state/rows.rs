@@ -2,9 +2,10 @@
 //! without a search.
 
 use super::key::Key;
-use super::row_key::RowKey;
 use std::collections::BTreeMap;
 use std::collections::btree_map::{Entry, Range};
+use std::ops::Bound;
+use std::sync::Arc;
 
 /// Number of rows by table.
 #[derive(Clone, Copy, Debug)]
@@ -21,53 +22,66 @@ impl Tables {
     }
 }
 
-/// Rows by key.
+/// Rows by key. Frozen by [`share`](Self::share): then they are only read.
 #[derive(Debug)]
-pub(crate) struct Rows<V> {
-    rows: BTreeMap<RowKey, V>,
+pub(super) struct Rows<V> {
+    rows: Arc<BTreeMap<Key, V>>,
     tables: Tables,
 }
 
 impl<V> Default for Rows<V> {
     fn default() -> Self {
-        Self { rows: BTreeMap::new(), tables: Tables([0; 64]) }
+        Self { rows: Arc::default(), tables: Tables([0; 64]) }
     }
 }
 
 impl<V> Rows<V> {
-    /// In key order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &V)> {
-        self.rows.iter().map(|(key, value)| (key.to_key(), value))
+    /// Nobody else can have them: they are shared only once they are not changed any more.
+    fn rows(&mut self) -> &mut BTreeMap<Key, V> {
+        Arc::get_mut(&mut self.rows).expect("only a frozen layer is shared")
+    }
+
+    pub(super) fn share(&self) -> Arc<BTreeMap<Key, V>> {
+        self.rows.clone()
+    }
+
+    pub(super) fn into_shared(self) -> Arc<BTreeMap<Key, V>> {
+        self.rows
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&V> {
-        if self.tables.may_have(key) { self.rows.get(&RowKey::new(key)) } else { None }
+        if self.tables.may_have(key) { self.rows.get(key) } else { None }
     }
 
     pub(super) fn contains_key(&self, key: &[u8]) -> bool {
         self.get(key).is_some()
     }
 
-    pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, V> {
-        self.rows.range(RowKey::new(from)..RowKey::new(to))
+    pub(super) fn range(&self, range: (Bound<&[u8]>, Bound<&[u8]>)) -> Range<'_, Key, V> {
+        self.rows.range::<[u8], _>(range)
     }
 
     /// Sets a row. Returns the one before.
-    pub(crate) fn insert(&mut self, key: &[u8], value: V) -> Option<V> {
-        let before = self.rows.insert(RowKey::new(key), value);
-        *self.tables.of(key) += usize::from(before.is_none());
-        before
+    pub(super) fn insert(&mut self, key: Key, value: V) -> Option<V> {
+        let in_table = self.tables.of(&key);
+        let rows = Arc::get_mut(&mut self.rows).expect("only a frozen layer is shared");
+        match rows.entry(key) {
+            Entry::Vacant(row) => {
+                *in_table += 1;
+                row.insert(value);
+                None
+            }
+            Entry::Occupied(mut row) => Some(row.insert(value)),
+        }
     }
 
     /// Removes a row for which `is_it` holds.
     pub(super) fn remove_if(&mut self, key: &[u8], is_it: impl FnOnce(&V) -> bool) -> Option<V> {
-        match self.tables.may_have(key).then(|| self.rows.entry(RowKey::new(key)))? {
-            Entry::Occupied(row) if is_it(row.get()) => {
-                *self.tables.of(key) -= 1;
-                Some(row.remove())
-            }
-            _ => None,
+        if !self.get(key).is_some_and(is_it) {
+            return None;
         }
+        *self.tables.of(key) -= 1;
+        self.rows().remove(key)
     }
 }
 
@@ -78,8 +92,8 @@ mod tests {
     #[test]
     fn rows_of_a_table_are_counted() {
         let mut rows = Rows::default();
-        assert_eq!(rows.insert(&[1, 7], 'a'), None);
-        assert_eq!(rows.insert(&[1, 7], 'b'), Some('a'));
+        assert_eq!(rows.insert(vec![1, 7], 'a'), None);
+        assert_eq!(rows.insert(vec![1, 7], 'b'), Some('a'));
         assert_eq!((rows.get(&[1, 7]), rows.get(&[1, 8]), rows.get(&[2, 7])), (Some(&'b'), None, None));
         assert_eq!(rows.remove_if(&[1, 7], |value| *value == 'a'), None);
         assert_eq!(rows.remove_if(&[1, 7], |value| *value == 'b'), Some('b'));
