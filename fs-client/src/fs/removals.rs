@@ -9,7 +9,8 @@ use crate::os;
 use protocol::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
@@ -36,7 +37,7 @@ impl Removals {
 
 impl ZabFs {
     pub(super) fn refuse_removals(&self) {
-        let threads = self.waiting.list(Instant::now()).into_iter().map(|request| request.pid);
+        let threads = self.waiting.list(Instant::now().into_std()).into_iter().map(|request| request.pid);
         // 0 stands for the kernel, and for every thread of another pid namespace.
         self.removals.threads.replace(threads.filter(|thread| *thread != 0).collect());
         self.removals.until.set(os::boottime() + REFUSED_FOR);
