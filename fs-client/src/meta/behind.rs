@@ -134,10 +134,7 @@ impl MetaClient {
         }
         let batch = self.behind.change(|core| {
             core.begin_change(targets);
-            match targets.subject() {
-                Some(inode) if targets.order() == Order::Inode => core.last_batch(inode),
-                _ => core.newest_batch(),
-            }
+            core.newest_batch()
         });
         let changing = Changing(&self.behind, targets);
         self.commit_batch(batch).await?;

@@ -9,8 +9,6 @@ use protocol::{EntryName, InodeId};
 pub(crate) enum Order {
     /// It is a batch of that work.
     None,
-    /// The changes of its inode.
-    Inode,
     /// All changes, so that a crash leaves a prefix.
     Stream,
     /// As `Stream`, and behind this session's earlier unlocks, which would otherwise release what it takes.
@@ -32,7 +30,7 @@ pub(crate) struct Targets {
 impl Targets {
     /// Of a change of a file's bytes or write lease.
     pub(crate) fn inode(inode: InodeId) -> Self {
-        Self { inodes: vec![inode], order: Order::Inode, ..Self::default() }
+        Self { inodes: vec![inode], order: Order::Stream, ..Self::default() }
     }
 
     pub(crate) fn batch() -> Self {
