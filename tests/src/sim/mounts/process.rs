@@ -101,7 +101,7 @@ impl Status {
         result == Err(Errno::EIO) && self.setbacks() > before.unwrap_or(0)
     }
 
-    /// Whether `result` may be the refusal to rename or link a file that has lost changes.
+    /// Whether `result` may be the refusal to rename, link or unlink after changes were lost.
     pub(super) fn refuses_name(&self, result: Result<(), Errno>) -> bool {
         result == Err(Errno::EIO) && self.has_dropped_work.get()
     }

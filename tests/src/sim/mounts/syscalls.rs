@@ -44,6 +44,8 @@ pub(super) struct File {
     /// FOPEN_DIRECT_IO: `read` bypasses the page cache.
     pub(super) is_direct: bool,
     has_flock: Cell<bool>,
+    /// In the last cached `read` the kernel ignored a GETATTR reply with another size than its own.
+    pub(super) ignored_size: Cell<bool>,
 }
 
 impl File {
@@ -497,7 +499,14 @@ impl Kernel {
         if !is_direct && (flags & libc::O_ACCMODE != libc::O_RDONLY || !self.is_full) {
             self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
         }
-        File { dentry, handle: opened.handle, flags, is_direct, has_flock: Cell::new(false) }
+        File {
+            dentry,
+            handle: opened.handle,
+            flags,
+            is_direct,
+            has_flock: Cell::new(false),
+            ignored_size: Cell::new(false),
+        }
     }
 
     /// As a program that ignores the result.
@@ -549,7 +558,8 @@ impl Kernel {
         }
         // `fuse_cache_read_iter` with AUTO_INVAL_DATA. It uses the inode's size, also if it has ignored the reply.
         let inode = &file.dentry.inode;
-        self.attributes(caller, inode, Some(file.handle)).await?;
+        let told = self.attributes(caller, inode, Some(file.handle)).await?;
+        file.ignored_size.set(told.size != inode.stat.get().size);
         self.env.counts.borrow_mut().cached_reads += 1;
         let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
         loop {

@@ -102,7 +102,11 @@ impl Owner {
             self.process.think().await;
         }
         kernel.close(*caller, file).await;
-        if env.chance(80) { kernel.unlink(*caller, &self.path).await } else { result }
+        if !env.chance(80) {
+            return result;
+        }
+        let unlinked = kernel.unlink(*caller, &self.path).await;
+        if self.process.status.refuses_name(unlinked) { result } else { unlinked }
     }
 
     async fn open(&self) -> Result<File, Errno> {

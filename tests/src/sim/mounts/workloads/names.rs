@@ -156,7 +156,9 @@ async fn unlink(process: &Process, group: Group, name: usize) {
     call.attempts(Op::Unlink(name));
     call.will_change_mtime(group.parent(name));
     let result = process.kernel.unlink(process.caller, &group.path(name)).await;
-    finish_on_existing(call, name, result);
+    if !process.status.refuses_name(result) {
+        finish_on_existing(call, name, result);
+    }
 }
 
 async fn rename(process: &Process, group: Group, from: usize, to: usize) {

@@ -120,7 +120,10 @@ impl Owner {
     }
 
     fn was_naming(&self) -> bool {
-        matches!(self.journal.borrow().last_change(), Some(Change::Rename(..) | Change::Link(..)))
+        matches!(
+            self.journal.borrow().last_change(),
+            Some(Change::Rename(..) | Change::Link(..) | Change::Unlink(_))
+        )
     }
 
     /// Ends the burst after a lost session, because the tree is then unknown.
