@@ -25,6 +25,8 @@ use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Ro
 mod batches;
 #[path = "core/coordination.rs"]
 mod coordination;
+#[path = "core/coordination_model.rs"]
+mod coordination_model;
 #[path = "core/deferral.rs"]
 mod deferral;
 #[path = "core/leases.rs"]

@@ -60,7 +60,7 @@ impl Rig {
         }
     }
 
-    fn is_claim(&mut self, owner: Owner, number: u64, state: ClaimState) -> bool {
+    pub(super) fn is_claim(&mut self, owner: Owner, number: u64, state: ClaimState) -> bool {
         self.reading(owner, Read::Claim(number)) == Reading::Claim(state)
     }
 
