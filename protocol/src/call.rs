@@ -146,6 +146,8 @@ pub enum Reply {
     Settings(crate::settings::Values),
     /// What was read of coordination.
     Coordination(coordination::Reading),
+    /// The answer to an [`access::Request`](crate::access::Request).
+    Access(crate::access::Reply),
 }
 
 /// What travels back.

@@ -15,6 +15,7 @@
 //! | [`channel_kind`] | what the channels of a connection are for |
 //! | [`frame`], [`transport`] | frames, and the QUIC connections that carry them |
 //! | [`identity`] | the certificate authority and who the certificates name |
+//! | [`access`] | join tokens, revocation, and the limits of clients |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
 //! | [`settings`] | the cluster settings, and the values that they take |
 //! | [`split`] | which groups multiply into which |
@@ -22,6 +23,7 @@
 //!
 //! Architecture invariant: nothing here decides anything about the namespace, replication or placement.
 
+pub mod access;
 pub mod attr;
 pub mod attr_rules;
 pub mod batch;
@@ -74,6 +76,10 @@ pub mod channel_kind {
     pub const NOTICES: u8 = 8;
     /// Frames of [`Batch`](crate::znode::forward::Batch) from a metadata server to the leader.
     pub const FORWARD: u8 = 9;
+    /// Calls to a metadata server: [`access::Request`](crate::access::Request) → [`Response`](crate::call::Response).
+    pub const ACCESS: u8 = 16;
+    /// Frames of [`Revocations`](crate::access::Revocations), opened by a metadata server on a data server's connection.
+    pub const REVOCATIONS: u8 = 17;
 }
 
 pub use attr::{Attr, FileKind, FileView, Layout, Timestamp, Truncation};

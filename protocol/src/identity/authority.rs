@@ -5,27 +5,29 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+    KeyPair, KeyUsagePurpose, PublicKeyData as _, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 
-use super::certificate::random_bytes;
+use super::certificate::{claim_of, lifetime, public_key, random_bytes};
 use super::store::{
     Access, CA_FILE, CERTIFICATE_FILE, KEY_FILE, create_directory, read_text, write_atomically,
 };
+use super::terms::Terms;
 use super::uri::Claim;
 use super::{ClusterId, IdentityError, Limits, PeerIdentity, Role};
+use crate::access::{AuthorityPem, Holder, Scope};
 
 /// The authority's private key, beside `ca.pem`.
 const CA_KEY_FILE: &str = "ca.key";
 
 /// Certificates count from this long before they were made, so that a machine whose clock is behind accepts them.
-const BACKDATED: Duration = Duration::from_secs(3600);
+pub(super) const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// The authority itself lives this long; a new one means new certificates everywhere.
 const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
 
 /// The certificate authority of one cluster. Whoever holds its directory can be anyone in the cluster: keep it on
-/// one machine, offline if possible.
+/// one machine, offline if possible. A cluster that admits joining machines has a copy in its metadata.
 pub struct Authority {
     cluster: ClusterId,
     certificate_pem: String,
@@ -82,14 +84,113 @@ impl Authority {
         limits: &Limits,
         validity: Duration,
     ) -> Result<Issued, IdentityError> {
+        self.issue_scoped(role, name, id, (limits, &Scope::default()), validity)
+    }
+
+    /// As [`issue`](Self::issue), with a scope.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn issue_scoped(
+        &self,
+        role: Role,
+        name: &str,
+        id: u32,
+        (limits, scope): (&Limits, &Scope),
+        validity: Duration,
+    ) -> Result<Issued, IdentityError> {
+        let terms = Terms { scope: scope.clone(), ..Terms::default() };
         let claim = Claim { cluster: self.cluster, role, id, name: name.to_owned(), limits: *limits };
         let key = KeyPair::generate()?;
-        let certificate = leaf_params(&claim, validity)?.signed_by(&key, &self.issuer)?;
+        let certificate = leaf_params(&claim, &terms, validity)?.signed_by(&key, &self.issuer)?;
         Ok(Issued {
             ca_pem: self.certificate_pem.clone(),
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
         })
+    }
+
+    /// Issues a renewable certificate, as PEM, for a SubjectPublicKeyInfo (DER).
+    ///
+    /// # Errors
+    /// The key does not parse, or the record is not that of a valid certificate.
+    pub fn certify(&self, holder: &Holder, key: &[u8]) -> Result<String, IdentityError> {
+        let role = holder.role.ok_or(IdentityError::NoIdentity)?;
+        let limits = Limits { read_only: holder.read_only };
+        let claim = Claim { cluster: self.cluster, role, id: holder.id, name: holder.name.clone(), limits };
+        let terms = Terms { scope: holder.scope.clone(), is_renewable: true, first: None };
+        self.sign(&claim, &terms, key, Duration::from_secs(holder.lifetime_s))
+    }
+
+    /// Renews a verified certificate (DER) with the same key, identity, limits and lifetime. Returns PEM.
+    ///
+    /// # Errors
+    /// It was issued offline, so its end is deliberate.
+    pub fn renew(&self, certificate: &[u8]) -> Result<String, IdentityError> {
+        let (claim, terms) = claim_of(certificate)?;
+        if !terms.is_renewable {
+            let why = "only certificates from 'zabfs join' are renewed; use 'zabfs cert issue'".to_owned();
+            return Err(IdentityError::Malformed { what: format!("the certificate '{}'", claim.name), why });
+        }
+        let first = Some(PeerIdentity::from_certificate(certificate)?.fingerprint);
+        let validity = Duration::from_secs(lifetime(certificate)?.try_into().unwrap_or(0));
+        self.sign(&claim, &Terms { first, ..terms }, &public_key(certificate)?, validity)
+    }
+
+    /// The certificate and the private key.
+    pub fn export(&self) -> AuthorityPem {
+        AuthorityPem { certificate: self.certificate_pem.clone(), key: self.issuer.key().serialize_pem() }
+    }
+
+    /// The inverse of [`export`](Self::export).
+    ///
+    /// # Errors
+    /// A part does not parse, or the key is not the certificate's.
+    pub fn import(pem: &AuthorityPem) -> Result<Authority, IdentityError> {
+        let authority = Authority::from_pem(pem.certificate.clone(), &pem.key)?;
+        if public_key(&authority.der()?)? != authority.issuer.key().subject_public_key_info() {
+            let why = "it does not belong to the authority's certificate".to_owned();
+            return Err(IdentityError::Malformed { what: "the authority's key".to_owned(), why });
+        }
+        Ok(authority)
+    }
+
+    /// Writes the directory that [`open`](Self::open) reads.
+    ///
+    /// # Errors
+    /// `dir` holds an authority already, or cannot be written.
+    pub fn write_to(&self, dir: &Path) -> Result<(), IdentityError> {
+        let key_path = dir.join(CA_KEY_FILE);
+        if key_path.exists() {
+            return Err(IdentityError::Exists { path: key_path });
+        }
+        create_directory(dir)?;
+        write_atomically(&key_path, &self.export().key, Access::OwnerOnly)?;
+        write_atomically(&dir.join(CA_FILE), &self.certificate_pem, Access::Everyone)
+    }
+
+    /// Whether it is the authority that `identity` trusts.
+    pub fn is_trusted_by(&self, identity: &super::Identity) -> bool {
+        self.der().is_ok_and(|der| super::sha256(&der) == identity.authority().0)
+    }
+
+    fn der(&self) -> Result<Vec<u8>, IdentityError> {
+        Ok(super::store::certificate_from_pem(
+            self.certificate_pem.as_bytes(),
+            "the authority's certificate",
+        )?
+        .to_vec())
+    }
+
+    fn sign(
+        &self,
+        claim: &Claim,
+        terms: &Terms,
+        key: &[u8],
+        validity: Duration,
+    ) -> Result<String, IdentityError> {
+        let key = SubjectPublicKeyInfo::from_der(key)?;
+        Ok(leaf_params(claim, terms, validity)?.signed_by(&key, &self.issuer)?.pem())
     }
 
     fn from_pem(certificate_pem: String, key_pem: &str) -> Result<Authority, IdentityError> {
@@ -117,14 +218,14 @@ fn ca_params(cluster: ClusterId) -> Result<CertificateParams, IdentityError> {
     // The authority names itself like its certificates do, so that opening it tells the cluster. It can be no
     // peer: it lacks the extended key usages that the handshake demands.
     let claim = Claim { cluster, role: Role::Admin, id: 0, name: "ca".to_owned(), limits: Limits::NONE };
-    let mut params = common_params(&claim, CA_VALIDITY)?;
+    let mut params = common_params(&claim, &Terms::default(), CA_VALIDITY)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn leaf_params(claim: &Claim, validity: Duration) -> Result<CertificateParams, IdentityError> {
-    let mut params = common_params(claim, validity)?;
+fn leaf_params(claim: &Claim, terms: &Terms, validity: Duration) -> Result<CertificateParams, IdentityError> {
+    let mut params = common_params(claim, terms, validity)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -135,8 +236,12 @@ fn leaf_params(claim: &Claim, validity: Duration) -> Result<CertificateParams, I
     Ok(params)
 }
 
-fn common_params(claim: &Claim, validity: Duration) -> Result<CertificateParams, IdentityError> {
-    let uri = claim.to_uri()?;
+fn common_params(
+    claim: &Claim,
+    terms: &Terms,
+    validity: Duration,
+) -> Result<CertificateParams, IdentityError> {
+    let uri = terms.to_uri(claim)?;
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into()?)];
     params.distinguished_name = DistinguishedName::new();

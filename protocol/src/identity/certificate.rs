@@ -7,8 +7,11 @@ use rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::authority::BACKDATED;
+use super::terms::Terms;
 use super::uri::{Claim, SCHEME};
 use super::{Fingerprint, IdentityError, PeerIdentity};
+use crate::access::Scope;
 
 /// TLS 1.3 with the cheapest strong suite first: on machines of this class AES-128-GCM runs faster than the
 /// memory copies around it.
@@ -25,31 +28,61 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 });
 
 impl PeerIdentity {
-    /// Reads what a certificate (DER) says. Says nothing about who issued it: verify the chain first.
+    /// Reads what a certificate (DER) says. Says nothing about who issued it: verify the chain first. A client's
+    /// [`Scope`] is not part of the result: see [`Connection::scope`](crate::transport::Connection::scope).
     ///
     /// # Errors
     /// It is no certificate, or holds no identity, several, or one that this version does not understand.
     pub fn from_certificate(der: &[u8]) -> Result<PeerIdentity, IdentityError> {
-        let certificate = parse(der)?;
-        let mut claims = certificate
-            .extensions()
-            .iter()
-            .filter_map(|extension| match extension.parsed_extension() {
-                ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
-                _ => None,
-            })
-            .flatten()
-            .filter_map(|name| match name {
-                GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
-                _ => None,
-            });
-        let uri = claims.next().ok_or(IdentityError::NoIdentity)?;
-        if claims.next().is_some() {
-            return Err(malformed("it holds several identities"));
-        }
-        let Claim { cluster, role, id, name, limits } = Claim::parse(uri)?;
-        Ok(PeerIdentity { cluster, role, id, name, limits, fingerprint: Fingerprint(sha256(der)) })
+        let (Claim { cluster, role, id, name, limits }, terms) = claim_of(der)?;
+        let fingerprint = terms.first.unwrap_or_else(|| Fingerprint(sha256(der)));
+        Ok(PeerIdentity { cluster, role, id, name, limits, fingerprint })
     }
+}
+
+pub(super) fn claim_of(der: &[u8]) -> Result<(Claim, Terms), IdentityError> {
+    let certificate = parse(der)?;
+    let mut claims = certificate
+        .extensions()
+        .iter()
+        .filter_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
+            _ => None,
+        })
+        .flatten()
+        .filter_map(|name| match name {
+            GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
+            _ => None,
+        });
+    let uri = claims.next().ok_or(IdentityError::NoIdentity)?;
+    if claims.next().is_some() {
+        return Err(malformed("it holds several identities"));
+    }
+    Terms::parse(uri)
+}
+
+pub(crate) fn scope_of(der: &[u8]) -> Result<Scope, IdentityError> {
+    Ok(claim_of(der)?.1.scope)
+}
+
+/// The seconds for which a certificate (DER) was issued.
+pub(super) fn lifetime(der: &[u8]) -> Result<i64, IdentityError> {
+    Ok(expiry(der)? - parse(der)?.validity().not_before.timestamp() - BACKDATED.as_secs() as i64)
+}
+
+/// The SubjectPublicKeyInfo of a certificate, both as DER.
+pub(super) fn public_key(der: &[u8]) -> Result<Vec<u8>, IdentityError> {
+    Ok(parse(der)?.public_key().raw.to_vec())
+}
+
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
+    (digits.len() == 2 * N)
+        .then(|| std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8))
 }
 
 /// When a certificate (DER) ends, in seconds since 1970.

@@ -11,14 +11,17 @@
 
 mod authority;
 mod certificate;
+mod enrollment;
 mod store;
+mod terms;
 pub mod uri;
 
 use std::fmt;
 use std::str::FromStr;
 
 pub use authority::{Authority, Issued};
-pub(crate) use certificate::PROVIDER;
+pub(crate) use certificate::{PROVIDER, from_hex, random_bytes, scope_of, sha256, to_hex};
+pub use enrollment::{PendingKey, check_public_key};
 pub use store::Identity;
 
 /// The number that tells one cluster's certificates and data from another's.
@@ -28,7 +31,7 @@ pub struct ClusterId(pub [u8; 16]);
 impl ClusterId {
     /// A new cluster's id, from the system's random source.
     pub fn random() -> Result<Self, IdentityError> {
-        Ok(ClusterId(certificate::random_bytes()?))
+        Ok(ClusterId(random_bytes()?))
     }
 }
 
@@ -61,7 +64,8 @@ impl FromStr for ClusterId {
 }
 
 /// What a process is allowed to be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Role {
     /// A member of the metadata quorum, or an observer of it.
     Metadata,
@@ -159,7 +163,7 @@ impl Limits {
     pub const NONE: Limits = Limits { read_only: false };
 }
 
-/// SHA-256 of a certificate.
+/// SHA-256 of a certificate. One that the cluster renewed keeps the fingerprint of the first, and so its tickets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 

@@ -2,8 +2,8 @@
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use rustls::RootCertStore;
@@ -11,8 +11,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use super::certificate::{PROVIDER, expiry, sha256};
-use super::{IdentityError, PeerIdentity};
+use super::certificate::{PROVIDER, claim_of, expiry, lifetime, scope_of, sha256};
+use super::{Fingerprint, IdentityError, PeerIdentity};
+use crate::access::Scope;
 use crate::text;
 
 pub(super) const CA_FILE: &str = "ca.pem";
@@ -25,12 +26,38 @@ const WARN_DAYS: i64 = 60;
 /// This process's certificate and key, and the authority whose certificates it accepts.
 pub struct Identity {
     me: PeerIdentity,
-    /// When the certificate ends, in seconds since 1970.
-    expires: i64,
+    scope: Scope,
+    authority: Fingerprint,
+    authority_pem: String,
     roots: Arc<RootCertStore>,
-    certified: Arc<SingleCertAndKey>,
+    current: Mutex<Current>,
+    /// Where a renewed certificate appears.
+    dir: Option<PathBuf>,
     /// Derived from the key: the same after a restart, unknown to anyone else.
     reset_secret: [u8; 32],
+}
+
+/// The certificate that handshakes present.
+pub(super) struct Current {
+    certified: CertifiedKey,
+    /// When it ends, in seconds since 1970.
+    expires: i64,
+    /// When a third of its life is over, if the cluster renews it.
+    renew_at: Option<i64>,
+}
+
+impl Current {
+    fn new(certified: CertifiedKey) -> Result<Self, IdentityError> {
+        let der = certified.end_entity_cert()?;
+        let expires = expiry(der)?;
+        let renew_at = claim_of(der)?.1.is_renewable.then_some(expires - lifetime(der)? * 2 / 3);
+        Ok(Self { certified, expires, renew_at })
+    }
+}
+
+fn seconds(time: SystemTime) -> i64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
 impl Identity {
@@ -40,9 +67,10 @@ impl Identity {
     /// A file is missing or damaged, key and certificate do not match, or the certificate holds no identity.
     pub fn load(dir: &Path) -> Result<Identity, IdentityError> {
         let read = |name: &str| read_text(&dir.join(name));
-        let identity = Identity::from_pem(&read(CA_FILE)?, &read(CERTIFICATE_FILE)?, &read(KEY_FILE)?)?;
+        let mut identity = Identity::from_pem(&read(CA_FILE)?, &read(CERTIFICATE_FILE)?, &read(KEY_FILE)?)?;
+        identity.dir = Some(dir.to_owned());
         let days = identity.days_left(SystemTime::now());
-        if days < WARN_DAYS {
+        if days < WARN_DAYS && identity.renewal_time().is_none() {
             let PeerIdentity { role, name, .. } = identity.me();
             tracing::warn!(
                 "the certificate in {} expires in {days} days, and then nobody talks to its holder: issue a new one with \
@@ -55,20 +83,26 @@ impl Identity {
 
     /// Whole days from `now` until the certificate expires; negative afterwards.
     pub fn days_left(&self, now: SystemTime) -> i64 {
-        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        (self.expires - i64::try_from(now).unwrap_or(i64::MAX)).div_euclid(86_400)
+        (self.current().expires - seconds(now)).div_euclid(86_400)
+    }
+
+    /// From when the certificate is to be renewed; `None` if it was issued offline.
+    pub fn renewal_time(&self) -> Option<SystemTime> {
+        let at = self.current().renew_at?;
+        Some(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(at.try_into().unwrap_or(0)))
     }
 
     /// The same from the files' contents.
     pub fn from_pem(ca: &str, certificate: &str, key: &str) -> Result<Identity, IdentityError> {
         let [ca, certificate, key] = [ca, certificate, key].map(text::normalize);
+        let authority_pem = ca.to_string();
         let ca = certificate_from_pem(ca.as_bytes(), "the authority's certificate")?;
         let certificate = certificate_from_pem(certificate.as_bytes(), "the certificate")?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
             IdentityError::Malformed { what: "the private key".to_owned(), why: error.to_string() }
         })?;
         let me = PeerIdentity::from_certificate(&certificate)?;
-        let expires = expiry(&certificate)?;
+        let (scope, authority) = (scope_of(&certificate)?, Fingerprint(sha256(&ca)));
         let mut roots = RootCertStore::empty();
         roots.add(ca)?;
         let mut seed = b"zabfs stateless reset".to_vec();
@@ -77,9 +111,12 @@ impl Identity {
         let certified = CertifiedKey::from_der(vec![certificate], PrivateKeyDer::Pkcs8(key), &PROVIDER)?;
         Ok(Identity {
             me,
-            expires,
+            scope,
+            authority,
+            authority_pem,
             roots: Arc::new(roots),
-            certified: Arc::new(certified.into()),
+            current: Mutex::new(Current::new(certified)?),
+            dir: None,
             reset_secret,
         })
     }
@@ -93,8 +130,46 @@ impl Identity {
         &self.roots
     }
 
-    pub(crate) fn certified(&self) -> &Arc<SingleCertAndKey> {
-        &self.certified
+    /// What the certificate confines this process to.
+    pub fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
+    /// The fingerprint of the authority's certificate, which join tokens carry.
+    pub fn authority(&self) -> Fingerprint {
+        self.authority
+    }
+
+    pub(crate) fn authority_pem(&self) -> &str {
+        &self.authority_pem
+    }
+
+    /// For a handshake. The disk is read only while a renewal is due.
+    pub(crate) fn certified(&self) -> Arc<SingleCertAndKey> {
+        if self.renewal_time().is_some_and(|at| at <= SystemTime::now())
+            && let Some(dir) = &self.dir
+        {
+            match read_text(&dir.join(CERTIFICATE_FILE)).and_then(|pem| self.accept_renewal(&pem)) {
+                Ok(renewed) => *self.current() = renewed,
+                Err(error) => tracing::debug!("the certificate is not reloaded: {error}"),
+            }
+        }
+        Arc::new(self.current().certified.clone().into())
+    }
+
+    pub(super) fn accept_renewal(&self, pem: &str) -> Result<Current, IdentityError> {
+        let der = certificate_from_pem(pem.as_bytes(), "the renewed certificate")?;
+        if PeerIdentity::from_certificate(&der)? != self.me {
+            let why = "it names another identity".to_owned();
+            return Err(IdentityError::Malformed { what: "the renewed certificate".to_owned(), why });
+        }
+        let certified = CertifiedKey::new(vec![der], self.current().certified.key.clone());
+        certified.keys_match()?;
+        Current::new(certified)
+    }
+
+    fn current(&self) -> MutexGuard<'_, Current> {
+        self.current.lock().expect("nothing panics while the lock is held")
     }
 
     pub(crate) fn reset_secret(&self) -> &[u8; 32] {
@@ -103,6 +178,14 @@ impl Identity {
 }
 
 impl PeerIdentity {
+    /// As [`from_certificate`](Self::from_certificate), from PEM.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn from_pem(certificate: &str) -> Result<PeerIdentity, IdentityError> {
+        PeerIdentity::from_certificate(&certificate_from_pem(certificate.as_bytes(), "the certificate")?)
+    }
+
     /// Whose identity directory `dir` is, by its certificate alone; `None` if it has neither a certificate nor a key.
     ///
     /// # Errors

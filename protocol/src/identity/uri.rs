@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A reader refuses keys that it does not know: each restricts the holder, and ignoring one would grant more than
-//! was issued.
+//! was issued. So [`Claim::parse`] also refuses those of a [`Scope`](crate::access::Scope), which it cannot return.
 
 use super::{ClusterId, IdentityError, Limits, NAME_BYTES_MAX, Role};
 
@@ -94,7 +94,7 @@ fn malformed(what: String, why: &str) -> IdentityError {
     IdentityError::Malformed { what, why: why.to_owned() }
 }
 
-fn name_is_valid(name: &str) -> bool {
+pub(crate) fn name_is_valid(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }

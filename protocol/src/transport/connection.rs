@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 use super::channel::{Channel, FrameReceiver, FrameSender, RawReceiver};
 use super::refusals::Refusals;
 use super::{Lost, PROTOCOL_VERSION, TransportError, close_code, probe};
+use crate::access::Scope;
 use crate::channel_kind;
 use crate::identity::{ClusterId, PeerIdentity};
 
@@ -33,6 +34,7 @@ pub struct Connection {
 struct Inner {
     quic: quinn::Connection,
     peer: Arc<PeerIdentity>,
+    scope: Scope,
     cluster: ClusterId,
     channels: Mutex<mpsc::Receiver<Opened>>,
     next_group: AtomicU32,
@@ -77,7 +79,7 @@ struct Stream {
 impl Connection {
     pub(super) fn new(
         quic: quinn::Connection,
-        peer: PeerIdentity,
+        (peer, scope): (PeerIdentity, Scope),
         cluster: ClusterId,
         probe_interval: Option<Duration>,
         refusals: Arc<Refusals>,
@@ -87,12 +89,14 @@ impl Connection {
         let acceptor =
             ChannelAcceptor { quic: quic.clone(), cluster, closer: closer.clone(), halves: BTreeMap::new() };
         let mut tasks = vec![tokio::spawn(acceptor.run(sender)).abort_handle()];
+        tasks.push(tokio::spawn(watch_revocation(peer.name.clone(), closer.clone())).abort_handle());
         if let Some(interval) = probe_interval {
             tasks.push(tokio::spawn(watch_port(quic.clone(), closer.clone(), interval)).abort_handle());
         }
         let inner = Inner {
             quic,
             peer: Arc::new(peer),
+            scope,
             cluster,
             channels: Mutex::new(channels),
             next_group: AtomicU32::new(0),
@@ -105,6 +109,16 @@ impl Connection {
     /// Who is at the other end, as its verified certificate says.
     pub fn peer(&self) -> &Arc<PeerIdentity> {
         &self.inner.peer
+    }
+
+    /// What the peer's certificate confines it to.
+    pub fn scope(&self) -> &Scope {
+        &self.inner.scope
+    }
+
+    /// The peer's verified certificate, as DER.
+    pub fn certificate(&self) -> Vec<u8> {
+        super::endpoint::peer_certificate(&self.inner.quic).expect("the handshake verified one").to_vec()
     }
 
     /// Where the peer is now.
@@ -271,6 +285,16 @@ impl Closer {
             quinn::ConnectionError::Reset => Lost::Restarted,
             other => Lost::Failed { why: other.to_string() },
         }
+    }
+}
+
+async fn watch_revocation(name: String, closer: Closer) {
+    let mut revoked = closer.refusals.revoked.subscribe();
+    let is_revoked = revoked.wait_for(|list| list.names.contains(&name)).await.is_ok();
+    if is_revoked && closer.quic.close_reason().is_none() {
+        let why = closer.refusals.count_revoked(&name);
+        closer.refusals.record_closed(&name, closer.quic.remote_address(), &why);
+        closer.close(close_code::REVOKED, &why);
     }
 }
 

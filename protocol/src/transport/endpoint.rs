@@ -4,17 +4,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use super::connection::{Connection, welcome};
+use super::join::{self, Desk, JoinCall};
 use super::refusals::Refusals;
 use super::socket::QuietRuntime;
 use super::verify::{Verifier, sentence};
 use super::{
     ALPN, Resolver, TransportConfig, TransportError, close_code, is_own_address, link, reachability,
 };
-use crate::identity::{Identity, PROVIDER, PeerIdentity, Role, Roles};
+use crate::access::{AccessRefusals, Revocations, Scope};
+use crate::identity::{Identity, PROVIDER, PeerIdentity, Role, Roles, scope_of};
+use rustls::pki_types::CertificateDer;
 
 mod tokens;
 
@@ -67,6 +70,7 @@ struct Inner {
     local: SocketAddr,
     accepted: Mutex<mpsc::Receiver<Connection>>,
     refusals: Arc<Refusals>,
+    desk: Arc<Desk>,
     accepting: Option<AbortHandle>,
 }
 
@@ -90,6 +94,7 @@ impl Endpoint {
             identity: identity.clone(),
             config: Arc::new(config),
             refusals: Arc::new(Refusals::default()),
+            desk: Arc::default(),
         };
         let server_config = if serves {
             Some(acceptor.server_config(local).map_err(|why| TransportError::Config(why.to_string()))?)
@@ -104,10 +109,11 @@ impl Endpoint {
         )
         .map_err(failed)?;
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
-        let (config, refusals) = (acceptor.config.clone(), acceptor.refusals.clone());
+        let (config, refusals, desk) =
+            (acceptor.config.clone(), acceptor.refusals.clone(), acceptor.desk.clone());
         let accepting = serves.then(|| tokio::spawn(acceptor.run(quic.clone(), sender)).abort_handle());
         let accepted = Mutex::new(accepted);
-        let inner = Inner { quic, identity, config, local, accepted, refusals, accepting };
+        let inner = Inner { quic, identity, config, local, accepted, refusals, desk, accepting };
         Ok(Endpoint { inner: Arc::new(inner), resolver: Resolver::default() })
     }
 
@@ -142,6 +148,37 @@ impl Endpoint {
     /// Who this process is.
     pub fn me(&self) -> &PeerIdentity {
         self.inner.identity.me()
+    }
+
+    /// This process's certificate.
+    pub fn identity(&self) -> &Identity {
+        &self.inner.identity
+    }
+
+    /// Refuses these certificates from now on, and closes their connections. An older list than the present one is ignored.
+    pub fn set_revocations(&self, list: Revocations) {
+        self.inner.refusals.revoked.send_if_modified(|present| {
+            let is_newer = list.version > present.version;
+            if is_newer {
+                *present = list;
+            }
+            is_newer
+        });
+    }
+
+    /// The present list, and its changes.
+    pub fn revocations(&self) -> watch::Receiver<Revocations> {
+        self.inner.refusals.revoked.subscribe()
+    }
+
+    /// Accepts machines without a certificate from now on, for [`join`](super::join()) only. `None` after the first call.
+    pub fn accept_joins(&self) -> Option<mpsc::Receiver<JoinCall>> {
+        self.inner.desk.open()
+    }
+
+    /// Tokens of other clusters and revoked certificates that this endpoint has refused.
+    pub fn access_refusals(&self) -> AccessRefusals {
+        self.inner.refusals.access()
     }
 
     pub fn stats(&self) -> EndpointStats {
@@ -209,7 +246,8 @@ impl Inner {
             .connect_with(config, address, "zabfs")
             .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
         let quic = connecting.await.map_err(|error| open_error(address, error, &self.config))?;
-        let peer = verified_peer(&quic).map_err(|why| TransportError::Refused { address, why })?;
+        let peer =
+            verified_peer(&quic, &self.refusals).map_err(|why| TransportError::Refused { address, why })?;
         welcome::receive(&quic, self.identity.me().cluster).await.map_err(|error| match error {
             welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
             welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
@@ -229,7 +267,7 @@ impl Inner {
             .map_err(|error| TransportError::Config(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(self.identity.certified().clone());
+            .with_client_cert_resolver(self.identity.certified());
         tls.alpn_protocols = vec![ALPN.to_vec()];
         // Each connection proves both certificates anew.
         tls.resumption = rustls::client::Resumption::disabled();
@@ -247,6 +285,14 @@ struct Acceptor {
     identity: Arc<Identity>,
     config: Arc<TransportConfig>,
     refusals: Arc<Refusals>,
+    desk: Arc<Desk>,
+}
+
+/// What a handshake has led to.
+enum Arrival {
+    Peer(Connection),
+    /// Not authenticated.
+    Joiner(quinn::Connection),
 }
 
 impl Acceptor {
@@ -270,38 +316,48 @@ impl Acceptor {
         self,
         incoming: quinn::Incoming,
         accepted: mpsc::Sender<Connection>,
-        _permit: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
         let peer = incoming.remote_address();
         match tokio::time::timeout(self.config.handshake_timeout, self.verify(incoming)).await {
             // An error means that the endpoint was closed meanwhile, which closes the connection too.
-            Ok(Ok(connection)) => drop(accepted.send(connection).await),
+            Ok(Ok(Arrival::Peer(connection))) => drop(accepted.send(connection).await),
+            Ok(Ok(Arrival::Joiner(quic))) => {
+                drop(permit);
+                self.desk.serve(quic, &self.identity, &self.refusals).await;
+            }
             Ok(Err(Unverified::Refused(why))) => self.refusals.record(peer, &why),
             Ok(Err(Unverified::GaveUp(why))) => tracing::debug!("{peer} began a handshake: {why}."),
             Err(_) => tracing::debug!("{peer} began a handshake and did not finish it in time."),
         }
     }
 
-    async fn verify(&self, incoming: quinn::Incoming) -> Result<Connection, Unverified> {
+    async fn verify(&self, incoming: quinn::Incoming) -> Result<Arrival, Unverified> {
         let config = self.server_config(incoming.remote_address()).map_err(|error| error.to_string())?;
         let connecting = incoming.accept_with(Arc::new(config)).map_err(|error| error.to_string())?;
         let quic = connecting.await.map_err(|error| Unverified::of(&error))?;
-        let peer = verified_peer(&quic)?;
+        if join::is_join(&quic) {
+            return Ok(Arrival::Joiner(quic));
+        }
+        let peer = verified_peer(&quic, &self.refusals)?;
         let cluster = self.identity.me().cluster;
         welcome::send(&quic, cluster).await.map_err(|error| error.to_string())?;
         // The other end listens too if it is a server: only then does a closed port mean that it is gone.
-        let probe_interval = self.config.probe_interval.filter(|_| peer.role.is_server());
-        Ok(Connection::new(quic, peer, cluster, probe_interval, self.refusals.clone()))
+        let probe_interval = self.config.probe_interval.filter(|_| peer.0.role.is_server());
+        Ok(Arrival::Peer(Connection::new(quic, peer, cluster, probe_interval, self.refusals.clone())))
     }
 
     fn server_config(&self, peer: SocketAddr) -> Result<quinn::ServerConfig, TransportError> {
-        let verifier = Verifier::new(&self.identity, Expect { roles: self.config.accept_roles, id: None })?;
+        let (expect, admits_joiners) =
+            (Expect { roles: self.config.accept_roles, id: None }, self.desk.is_open());
+        let verifier = Verifier::for_server(&self.identity, expect, admits_joiners)?;
         let mut tls = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| TransportError::Config(error.to_string()))?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(self.identity.certified().clone());
+            .with_cert_resolver(self.identity.certified());
         tls.alpn_protocols = vec![ALPN.to_vec()];
+        tls.alpn_protocols.extend(admits_joiners.then(|| join::ALPN.to_vec()));
         tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         tls.send_tls13_tickets = 0;
         let crypto =
@@ -314,13 +370,27 @@ impl Acceptor {
     }
 }
 
-fn verified_peer(quic: &quinn::Connection) -> Result<PeerIdentity, String> {
-    let certificates = quic
-        .peer_identity()
-        .and_then(|any| any.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok())
-        .ok_or("it presented no certificate")?;
-    let certificate = certificates.first().ok_or("it presented no certificate")?;
-    PeerIdentity::from_certificate(certificate).map_err(|error| error.to_string())
+pub(super) fn peer_certificate(quic: &quinn::Connection) -> Result<CertificateDer<'static>, String> {
+    let certificates =
+        quic.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    Ok(certificates.and_then(|all| all.into_iter().next()).ok_or("it presented no certificate")?)
+}
+
+/// Closes the connection, with the reason, unless the peer has a certificate that is not revoked.
+fn verified_peer(quic: &quinn::Connection, refusals: &Refusals) -> Result<(PeerIdentity, Scope), String> {
+    let read = peer_certificate(quic).and_then(|der| {
+        let peer = PeerIdentity::from_certificate(&der).and_then(|peer| Ok((peer, scope_of(&der)?)));
+        peer.map_err(|error| error.to_string())
+    });
+    let (code, why) = match read {
+        Ok((peer, _)) if refusals.revoked.borrow().names.contains(&peer.name) => {
+            (close_code::REVOKED, refusals.count_revoked(&peer.name))
+        }
+        Ok(verified) => return Ok(verified),
+        Err(why) => (close_code::INCOMPATIBLE, why),
+    };
+    quic.close(code.into(), why.as_bytes());
+    Err(why)
 }
 
 /// Why a handshake came to nothing.

@@ -23,6 +23,7 @@ mod awake;
 mod channel;
 mod connection;
 mod endpoint;
+mod join;
 mod link;
 mod probe;
 mod reachability;
@@ -41,6 +42,7 @@ pub use awake::let_processors_sleep;
 pub use channel::{Channel, FrameReceiver, FrameSender};
 pub use connection::Connection;
 pub use endpoint::{Endpoint, EndpointStats, Expect};
+pub use join::{JoinCall, JoinError, join};
 pub use reachability::address_warnings;
 pub use resolver::Resolver;
 pub use settings::TransportConfig;
@@ -50,7 +52,7 @@ use crate::identity::IdentityError;
 
 /// The version of everything above TLS. Peers of another version are refused. Raised by every change after which one
 /// side would misread what the other says; `docs/FORMATS.md` has the rule and the history.
-pub const PROTOCOL_VERSION: u16 = 20;
+pub const PROTOCOL_VERSION: u16 = 21;
 
 /// The name that TLS negotiates: of the frames, the welcome and a channel's first frame, which all versions share, so that
 /// a peer of another [`PROTOCOL_VERSION`] is told so in a sentence.
@@ -121,4 +123,6 @@ mod close_code {
     pub(super) const INCOMPATIBLE: u32 = 2;
     /// The peer's process is gone.
     pub(super) const GONE: u32 = 3;
+    /// The peer's certificate is revoked.
+    pub(super) const REVOKED: u32 = 4;
 }

@@ -1,5 +1,6 @@
 //! Telling about refused peers without letting them fill the log.
 
+use crate::access::{AccessRefusals, Revocations, revoked_message};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -17,6 +18,9 @@ const ADDRESSES_MAX: usize = 1024;
 pub(super) struct Refusals {
     count: AtomicU64,
     misbehaved: AtomicU64,
+    foreign_tokens: AtomicU64,
+    revoked_certificates: AtomicU64,
+    pub(super) revoked: tokio::sync::watch::Sender<Revocations>,
     /// By address, or by name where a certificate gave one.
     told: Mutex<BTreeMap<String, Instant>>,
 }
@@ -24,6 +28,24 @@ pub(super) struct Refusals {
 impl Refusals {
     pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn access(&self) -> AccessRefusals {
+        AccessRefusals {
+            foreign_tokens: self.foreign_tokens.load(Ordering::Relaxed),
+            revoked_certificates: self.revoked_certificates.load(Ordering::Relaxed),
+            ..AccessRefusals::default()
+        }
+    }
+
+    pub(super) fn count_foreign_token(&self) {
+        self.foreign_tokens.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a connection of a revoked certificate, and returns the error message.
+    pub(super) fn count_revoked(&self, name: &str) -> String {
+        self.revoked_certificates.fetch_add(1, Ordering::Relaxed);
+        revoked_message(name)
     }
 
     /// Connections closed because the peer sent what makes no sense.
@@ -43,6 +65,13 @@ impl Refusals {
             tracing::warn!("Refused the connection from {peer}: {why}.");
         } else {
             tracing::debug!("Refused the connection from {peer}: {why}.");
+        }
+    }
+
+    /// Logs the end of a revoked certificate's connection, once per name and minute.
+    pub(super) fn record_closed(&self, name: &str, peer: SocketAddr, why: &str) {
+        if self.is_news(name, Instant::now()) {
+            tracing::warn!("Closed the connection to {peer}: {why}.");
         }
     }
 

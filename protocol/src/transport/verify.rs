@@ -34,15 +34,33 @@ pub(super) struct Verifier {
     expect: Expect,
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
+    /// A handshake without a client certificate completes, for [`super::join`].
+    admits_joiners: bool,
 }
 
 impl Verifier {
     pub(super) fn new(identity: &Identity, expect: Expect) -> Result<Arc<Verifier>, TransportError> {
-        let roots = identity.roots().clone();
+        Self::with_roots(identity.me().cluster, identity.roots().clone(), expect).map(Arc::new)
+    }
+
+    pub(super) fn for_server(
+        identity: &Identity,
+        expect: Expect,
+        admits_joiners: bool,
+    ) -> Result<Arc<Verifier>, TransportError> {
+        let verifier = Self::with_roots(identity.me().cluster, identity.roots().clone(), expect)?;
+        Ok(Arc::new(Verifier { admits_joiners, ..verifier }))
+    }
+
+    pub(super) fn with_roots(
+        cluster: ClusterId,
+        roots: Arc<RootCertStore>,
+        expect: Expect,
+    ) -> Result<Verifier, TransportError> {
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone())
             .build()
             .map_err(|error| TransportError::Config(error.to_string()))?;
-        Ok(Arc::new(Verifier { cluster: identity.me().cluster, expect, roots, clients }))
+        Ok(Verifier { cluster, expect, roots, clients, admits_joiners: false })
     }
 
     fn check_identity(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
@@ -117,6 +135,10 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.admits_joiners
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -212,7 +234,7 @@ fn explain(error: Error) -> Error {
     refusal(why)
 }
 
-fn check_signature(
+pub(super) fn check_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
@@ -220,7 +242,7 @@ fn check_signature(
     verify_tls13_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
 }
 
-fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
+pub(super) fn schemes(provider: &CryptoProvider) -> Vec<SignatureScheme> {
     provider.signature_verification_algorithms.supported_schemes()
 }
 

@@ -15,7 +15,7 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Cluster {
-    authority: Authority,
+    pub(crate) authority: Authority,
     _dir: tempfile::TempDir,
 }
 

@@ -1,0 +1,101 @@
+//! The limits of a client's certificate beyond read-only.
+
+use crate::coordination::watch::{is_within, normalize};
+use crate::meta::WriteOp;
+use crate::text::escape;
+use crate::{Attr, Errno, FileKind};
+use serde::{Deserialize, Serialize};
+
+/// The user and group that root is mapped to.
+pub const NOBODY: u32 = 65_534;
+/// Longest path of a subtree, in bytes.
+pub const SUBTREE_BYTES_MAX: usize = 1024;
+
+/// What a client's certificate is confined to. The default has no limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Scope {
+    /// The normalized path of the only directory that the client may use. Never `/`.
+    pub subtree: Option<String>,
+    /// The client has the rights of every user and group but root.
+    pub root_squash: bool,
+}
+
+impl Scope {
+    /// A scope from a path as a user types it.
+    ///
+    /// # Errors
+    /// The path cannot be a subtree.
+    pub fn new(subtree: Option<&str>, root_squash: bool) -> Result<Self, String> {
+        let normalized = |path: &str| {
+            let bytes = normalize(path.as_bytes()).and_then(|bytes| String::from_utf8(bytes).ok());
+            bytes.filter(|path| path.len() <= SUBTREE_BYTES_MAX && !is_within(path.as_bytes(), b"/.zabfs")).ok_or_else(|| {
+                format!(
+                    "'{}' cannot be a subtree: give an absolute path without '..', outside /.zabfs, of at most \
+                     {SUBTREE_BYTES_MAX} bytes",
+                    escape(path)
+                )
+            })
+        };
+        Ok(Self { subtree: subtree.map(normalized).transpose()?.filter(|path| path != "/"), root_squash })
+    }
+
+    /// # Errors
+    /// [`Self::new`] would not have made it.
+    pub fn validate(&self) -> Result<(), String> {
+        let is_normal = Self::new(self.subtree.as_deref(), self.root_squash)? == *self;
+        if is_normal { Ok(()) } else { Err("the path of the subtree is not normalized".into()) }
+    }
+
+    /// Whether it restricts anything.
+    pub fn is_limited(&self) -> bool {
+        self.subtree.is_some() || self.root_squash
+    }
+
+    /// Whether a normalized path is at or below the subtree.
+    pub fn covers(&self, path: &[u8]) -> bool {
+        self.subtree.as_ref().is_none_or(|subtree| is_within(path, subtree.as_bytes()))
+    }
+
+    /// The user or group that `id` acts as.
+    pub fn map_id(&self, id: u32) -> u32 {
+        if self.root_squash && id == 0 { NOBODY } else { id }
+    }
+
+    /// Whether root squashing leaves the client these permissions (4 read, 2 write, 1 search): some user other than root,
+    /// in any groups but root's, must have them. A program that runs as root cannot be written.
+    pub fn permits(&self, attr: &Attr, wanted: u32) -> bool {
+        let runs_as_root = attr.kind != FileKind::Directory
+            && ((attr.uid == 0 && attr.mode & libc::S_ISUID != 0)
+                || (attr.gid == 0 && attr.mode & libc::S_ISGID != 0));
+        let granted = match (attr.uid, attr.gid) {
+            (0, 0) => attr.mode,
+            (0, _) => attr.mode | attr.mode >> 3,
+            _ => 0o7,
+        };
+        !self.root_squash || (granted & wanted == wanted && !(runs_as_root && wanted & 0o2 != 0))
+    }
+
+    /// The rules of root squashing that need no state. A mount applies them before it defers a change, so that no server
+    /// refuses one that was acknowledged.
+    ///
+    /// # Errors
+    /// EPERM for a change that only root may make.
+    pub fn check_privilege(&self, op: &WriteOp) -> Result<(), Errno> {
+        let needs_root = match op {
+            _ if !self.root_squash => false,
+            WriteOp::Create { node, .. } | WriteOp::Tmpfile { node, .. } => {
+                node.uid == 0
+                    || node.gid == 0
+                    || matches!(node.kind, FileKind::CharDevice | FileKind::BlockDevice)
+            }
+            WriteOp::Setattr { change, .. } => change.uid == Some(0) || change.gid == Some(0),
+            WriteOp::Setxattr { name, .. } | WriteOp::Removexattr { name, .. } => {
+                name.starts_with(b"trusted.") || name.starts_with(b"security.")
+            }
+            WriteOp::BreakLock { .. } => true,
+            _ => false,
+        };
+        if needs_root { Err(Errno::EPERM) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,60 @@
+//! The holder's side of joining and renewing: keys that never leave their machine.
+
+use std::path::Path;
+
+use rcgen::{KeyPair, PublicKeyData as _, SubjectPublicKeyInfo};
+
+use super::store::{Access, CERTIFICATE_FILE, create_directory, read_text, write_atomically};
+use super::{Identity, IdentityError, Issued};
+
+/// A private key that waits for its certificate.
+pub struct PendingKey(KeyPair);
+
+impl PendingKey {
+    /// Reads the key in this file, or generates and stores one.
+    ///
+    /// # Errors
+    /// The file is damaged or cannot be written.
+    pub fn open(path: &Path) -> Result<Self, IdentityError> {
+        if path.exists() {
+            return Ok(Self(KeyPair::from_pem(&read_text(path)?)?));
+        }
+        let key = KeyPair::generate()?;
+        path.parent().map(create_directory).transpose()?;
+        write_atomically(path, &key.serialize_pem(), Access::OwnerOnly)?;
+        Ok(Self(key))
+    }
+
+    /// SubjectPublicKeyInfo, as DER.
+    pub fn public(&self) -> Vec<u8> {
+        self.0.subject_public_key_info()
+    }
+
+    /// Writes an identity directory.
+    ///
+    /// # Errors
+    /// The certificate is not for this key, or `dir` cannot be written.
+    pub fn install(&self, ca: &str, certificate: &str, dir: &Path) -> Result<(), IdentityError> {
+        let key_pem = self.0.serialize_pem();
+        Identity::from_pem(ca, certificate, &key_pem)?;
+        Issued { ca_pem: ca.to_owned(), certificate_pem: certificate.to_owned(), key_pem }.write_to(dir)
+    }
+}
+
+/// # Errors
+/// No certificate can be issued for this SubjectPublicKeyInfo (DER).
+pub fn check_public_key(der: &[u8]) -> Result<(), IdentityError> {
+    SubjectPublicKeyInfo::from_der(der)?;
+    Ok(())
+}
+
+impl Identity {
+    /// Replaces the certificate in `dir`, from which this identity was loaded. Running processes pick it up.
+    ///
+    /// # Errors
+    /// It is no renewal of this certificate, or cannot be written.
+    pub fn install_renewal(&self, certificate: &str, dir: &Path) -> Result<(), IdentityError> {
+        self.accept_renewal(certificate)?;
+        write_atomically(&dir.join(CERTIFICATE_FILE), certificate, Access::Everyone)
+    }
+}
