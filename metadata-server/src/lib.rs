@@ -10,10 +10,12 @@
 //! | [`backup`] | backups of everything, and clusters made from them |
 //! | [`fsck`] | compares all rows of one revision and all objects; pure |
 //! | `gateway` | the ZooKeeper ports, and the link that forwards their writes to the leader |
+//! | `access` | signs certificates, and passes revocations to the endpoint and to data servers |
 //! | [`node`] | the core between the quorum and the connections |
 //! | [`trims`] | asks data servers to cut objects |
 //! | [`server`] | wires all of it |
 
+mod access;
 pub mod backup;
 pub mod config;
 pub mod core;

@@ -9,12 +9,14 @@ use crate::gateway::{Gateway, Route};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
+use crate::state::layers::View;
 use bytes::Bytes;
+use protocol::access::{self, AccessRefusals};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
-use protocol::transport::Connection;
 use protocol::transport::rpc::Responder;
+use protocol::transport::{Connection, JoinCall};
 use protocol::znode::forward::Batch;
 use protocol::{MetadataServerId, Revision, Timestamp};
 use std::cell::RefCell;
@@ -80,6 +82,9 @@ pub struct Node {
     /// What finds no room there, of this leadership.
     waiting_trims: VecDeque<Trim>,
     backups: Backups,
+    /// Joins that the core is deciding, by number.
+    joins: BTreeMap<u64, JoinCall>,
+    last_join: u64,
     /// Present if this server listens for ZooKeeper clients.
     pub(crate) gateway: Option<Gateway>,
     started: Instant,
@@ -109,6 +114,8 @@ impl Node {
             trims,
             waiting_trims: VecDeque::new(),
             backups: Backups::default(),
+            joins: BTreeMap::new(),
+            last_join: 0,
             gateway: None,
             started: Instant::now(),
             timer: None,
@@ -155,7 +162,8 @@ impl Node {
 
     /// A verified peer opened a connection; what it is told unasked goes to `pushes`.
     pub fn connected(&mut self, client: ClientId, connection: Connection, pushes: mpsc::Sender<Push>) {
-        self.core.handle_connected(client, connection.peer().clone(), connection.remote_address());
+        let (peer, address) = (connection.peer().clone(), connection.remote_address());
+        self.core.handle_connected_within(client, peer, connection.scope(), address);
         self.links.insert(client, Link { connection, pushes, notices: None });
     }
 
@@ -170,6 +178,51 @@ impl Node {
         let now = self.now();
         self.core.handle_call(client, responder.cast(), call, &mut self.quorum, now);
         self.carry_out();
+    }
+
+    pub(crate) fn committed(&self) -> impl View + '_ {
+        self.core.machine().committed()
+    }
+
+    /// Tokens and requests that this server has refused. Its endpoint counts refused connections.
+    pub fn access_refusals(&self) -> AccessRefusals {
+        self.core.access_refusals()
+    }
+
+    pub(crate) fn access(
+        &mut self,
+        client: ClientId,
+        request: access::Request,
+        responder: Responder<Response>,
+    ) {
+        let now = self.now();
+        self.core.handle_access(client, responder.cast(), request, &mut self.quorum, now);
+        self.carry_out();
+    }
+
+    pub(crate) fn join(&mut self, call: JoinCall) {
+        let (now, request) = (self.now(), call.request.clone());
+        self.last_join += 1;
+        self.joins.insert(self.last_join, call);
+        self.core.handle_join(self.last_join, request, &mut self.quorum, now);
+        self.carry_out();
+    }
+
+    fn admit(&mut self, number: u64, response: Response) {
+        let Some(JoinCall { request, address, reply, .. }) = self.joins.remove(&number) else { return };
+        let now = self.now();
+        let servers = self.core.metadata_servers(&mut self.quorum, now);
+        let response = crate::access::certify(&self.committed(), &request, response, servers);
+        match &response {
+            Ok(_) => tracing::info!(
+                "{} at {address} joins with the token {}",
+                request.machine,
+                request.secret.hash().id()
+            ),
+            Err(error) => tracing::debug!("{address} cannot join: {error}"),
+        }
+        // The machine may be gone.
+        let _ = reply.send(response);
     }
 
     /// A connection ended.
@@ -232,6 +285,7 @@ impl Node {
             match action {
                 Action::Answer { token, response } => token.cast().send(&response, Bytes::new()),
                 Action::Notice { client, notice } => self.notify(client, notice),
+                Action::Admit { number, response } => self.admit(number, response),
                 Action::Output(output) => self.output(output),
             }
         }

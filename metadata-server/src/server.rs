@@ -9,6 +9,7 @@
 //! | one per channel of a connection | the core: requests |
 //! | the disk's watch | the core: whether the state may grow |
 //! | the setup check | nothing: it logs mistakes in addresses and failure domains |
+//! | `access` | the endpoint: revoked certificates; the core: joins |
 //! | the scrub | nothing: it reads the whole state now and then |
 //! | the core's clock | the core: expiry, placement, purging |
 //! | the ZooKeeper ports, one per connection, the link to the leader | the gateway; the core: forwarded requests |
@@ -22,7 +23,7 @@ use crate::gateway::{self, Ports};
 use crate::node::{Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
-use crate::trims;
+use crate::{access, trims};
 use bytes::Bytes;
 use protocol::call::Call;
 use protocol::identity::{Identity, Role, Roles};
@@ -158,7 +159,10 @@ pub async fn run_with_options(
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
     let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
+    // Before the first connection is served.
+    access::refresh(&node, &endpoint);
     let tasks = [
+        spawn_local(access::run(node.clone(), endpoint.clone())),
         spawn_local(accept(node.clone(), quorum.clone(), endpoint.clone())),
         spawn_local(keep_time(node.clone())),
         spawn_local(check_setup(node.clone())),
@@ -410,18 +414,28 @@ async fn accept(node: Rc<RefCell<Node>>, quorum: Quorum, endpoint: Endpoint) {
     let gate = Gate::new(ALL_REQUESTS_MAX);
     while let Some(connection) = endpoint.accept().await {
         next_id += 1;
-        spawn_local(serve(node.clone(), quorum.clone(), connection, next_id, gate.clone()));
+        spawn_local(serve(node.clone(), quorum.clone(), endpoint.clone(), connection, next_id, gate.clone()));
     }
 }
 
 /// Serves one connection until it ends.
-async fn serve(node: Rc<RefCell<Node>>, quorum: Quorum, connection: Connection, id: u64, gate: Gate) {
+async fn serve(
+    node: Rc<RefCell<Node>>,
+    quorum: Quorum,
+    endpoint: Endpoint,
+    connection: Connection,
+    id: u64,
+    gate: Gate,
+) {
     let (pushes, waiting) = mpsc::channel(PUSHES_MAX);
     node.borrow_mut().connected(id, connection.clone(), pushes);
     let pusher = spawn_local(push(connection.clone(), channel_kind::PUSH, waiting));
     let (notices, waiting) = mpsc::channel(PUSHES_MAX);
     let notifier = spawn_local(push(connection.clone(), channel_kind::NOTICES, waiting));
     let mut channels = Vec::new();
+    if connection.peer().role == Role::Data {
+        channels.push(spawn_local(access::push_revocations(endpoint.clone(), connection.clone())));
+    }
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, connection.peer().role) {
@@ -437,6 +451,13 @@ async fn serve(node: Rc<RefCell<Node>>, quorum: Quorum, connection: Connection, 
                 node.borrow_mut().accepts_notices(id, notices.clone());
                 let handler =
                     move |call: Call, _payload, responder| node.borrow_mut().call(id, call, responder);
+                channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
+            }
+            (channel_kind::ACCESS, _) => {
+                let (node, endpoint, connection) = (node.clone(), endpoint.clone(), connection.clone());
+                let handler = move |request, _payload, responder| {
+                    access::serve(&node, &endpoint, (id, &connection), request, responder);
+                };
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::ZAB, Role::Metadata) => quorum.accept_channel(channel),

@@ -21,6 +21,8 @@ use protocol::ticket::TicketSecret;
 use protocol::{EntryName, Errno, FileKind, InodeId, MetadataServerId, PoolId, SessionId, Timestamp};
 use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Role, Zxid};
 
+#[path = "core/access.rs"]
+mod access;
 #[path = "core/batches.rs"]
 mod batches;
 #[path = "core/coordination.rs"]
@@ -33,6 +35,8 @@ mod deferral;
 mod leases;
 #[path = "core/locks.rs"]
 mod locks;
+#[path = "core/scope.rs"]
+mod scope;
 #[path = "core/znodes/mod.rs"]
 mod znodes;
 
@@ -192,7 +196,7 @@ impl Rig {
                 Action::Output(Output::Reply { token, response }) => {
                     assert!(self.answers.insert(token, response).is_none(), "answered twice");
                 }
-                Action::Answer { token, response } => {
+                Action::Answer { token, response } | Action::Admit { number: token, response } => {
                     assert!(self.responses.insert(token, response).is_none(), "answered twice");
                 }
                 Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),

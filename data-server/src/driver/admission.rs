@@ -69,7 +69,13 @@ impl Admission {
             return Err(DataError::Unavailable(why.to_owned()));
         };
         let inode = context.object.inode;
-        match key.admits(&peer.fingerprint, inode, context.ticket) {
+        let is_admitted = match request {
+            DataRequest::Write { request, .. } | DataRequest::Zero { request, .. } => {
+                key.admits_writer(&peer.fingerprint, inode, request.session, context.ticket)
+            }
+            _ => key.admits_reader(&peer.fingerprint, inode, context.ticket),
+        };
+        match is_admitted {
             true => Ok(()),
             false => Err(DataError::WrongTicket(inode)),
         }
@@ -146,6 +152,18 @@ mod tests {
         let other = peer(Role::Client, 2, false);
         assert_eq!(admission.admit(&other, &read(5, ticket)), Err(DataError::WrongTicket(InodeId(5))));
         assert_eq!(admission.refused(), 3);
+    }
+
+    #[test]
+    fn a_limited_ticket_admits_only_the_writes_of_its_session() {
+        let (admission, client) = (Admission::default(), peer(Role::Client, 1, false));
+        admission.set_tickets(SECRET);
+        for (writer, may_write) in [(None, false), (Some(SessionId(2)), false), (Some(SessionId(1)), true)] {
+            let ticket = TicketKey::new(SECRET).limited_ticket(&client.fingerprint, InodeId(5), writer);
+            assert_eq!(admission.admit(&client, &read(5, ticket)), Ok(()));
+            assert!(admission.admit(&client, &read(6, ticket)).is_err());
+            assert_eq!(admission.admit(&client, &write(5, ticket)).is_ok(), may_write);
+        }
     }
 
     #[test]

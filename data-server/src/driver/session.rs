@@ -12,7 +12,7 @@ use protocol::identity::Role;
 use protocol::map::{ClusterMap, RESTORE_RAISES};
 use protocol::meta::{DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcClient;
-use protocol::transport::{Connection, Endpoint, Expect, FrameReceiver, TransportError};
+use protocol::transport::{Channel, Connection, Endpoint, Expect, FrameReceiver, TransportError};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -271,7 +271,11 @@ impl Session {
                 _ = look.tick() => learn_servers(rpc, servers).await,
                 () = driver.map_needed.notified() => self.fetch_map(driver, rpc).await,
                 Some(proposal) = proposals.recv() => propose(rpc, proposal).await,
-                channel = connection.accept_channel(), if pushes.is_none() => match channel {
+                channel = connection.accept_channel() => match channel {
+                    Ok((channel_kind::REVOCATIONS, channel)) => {
+                        tokio::task::spawn_local(follow_revocations(self.endpoint.clone(), channel));
+                        Ok(())
+                    }
                     Ok((channel_kind::PUSH, channel)) => {
                         pushes = Some(channel.split().1);
                         Ok(())
@@ -352,6 +356,14 @@ async fn learn_servers(rpc: &Rpc, servers: &RefCell<Vec<SocketAddr>>) -> Result<
         }
     }
     Ok(())
+}
+
+/// Ends with the connection.
+async fn follow_revocations(endpoint: Endpoint, channel: Channel) {
+    let (_sender, mut receiver) = channel.split();
+    while let Ok(Some((list, _))) = receiver.recv().await {
+        endpoint.set_revocations(list);
+    }
 }
 
 async fn next_push(pushes: &mut Option<FrameReceiver>) -> Result<Push, String> {

@@ -92,6 +92,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.release();
             self.tend_znodes();
             self.tend_change_log();
+            self.grow();
             self.take_out();
         }
         if self.core.planner.next_deadline().is_some_and(|at| now >= at) {

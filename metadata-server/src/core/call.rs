@@ -3,7 +3,9 @@
 use super::change::Change;
 use super::flow::{Flow, Next, Step};
 use super::lease::{Effects, Fetching};
+use super::scope::Basis;
 use super::{ClientId, Turn};
+use crate::state::guard::{READ, is_allowed};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::lease::write_mode;
@@ -11,7 +13,7 @@ use crate::state::prep::znode::inline_limit;
 use crate::state::prep::{data, load};
 use crate::state::record::Inode;
 use protocol::call::{Call, Reply, Request};
-use protocol::lease::{WriteGrant, WriteMode};
+use protocol::lease::{SESSION_LEASES_MAX, WriteGrant, WriteMode};
 use protocol::meta::{MetaError, MetaReply, MetaRequest};
 use protocol::{InodeId, SessionId};
 
@@ -48,6 +50,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         // Only clients have sessions that may lease.
         self.authorize(client, &MetaRequest::Attach { session: SessionId(0), nonce: 0, open: Vec::new() })?;
+        if matches!(request, Request::ReadZnode(_) | Request::ZnodeEvents(_) | Request::Export(_)) {
+            self.guard(client, Basis::Committed, |guard| guard.superuser())?;
+        }
         match request {
             Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {
                 self.write(client, (sequence, low_water), Change::Called(&op, ticket))
@@ -55,7 +60,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ChangeLease { sequence, low_water, change } => {
                 self.write(client, (sequence, low_water), Change::Lease(&change, ticket))
             }
-            Request::Reassert(leases) => self.reassert(client, &leases),
+            Request::Reassert(mut leases) => {
+                if leases.len() <= SESSION_LEASES_MAX {
+                    self.retain_in_scope(client, &mut leases, |guard, (id, _)| {
+                        Ok(is_allowed(guard.check(*id, 0))?)
+                    })?;
+                }
+                self.reassert(client, &leases)
+            }
             Request::Renew { low_water } => {
                 self.session(client)?;
                 self.confirm(Step::Renew { low_water })
@@ -93,7 +105,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let update = self.core.stored(update)?;
         let Some(inode) = leased else { return Ok(Next::Answer(Reply::Changed(reply, update))) };
         let grant = self.write_grant(session, inode);
-        Ok(Next::Answer(Reply::Leased(self.core.stored(grant)?, update)))
+        let mut grant = self.core.stored(grant)?;
+        // Returning a lease is not checked, nor is the inode that a repeated request names.
+        if !self.is_in_scope(client, |guard| guard.check(inode, READ))? {
+            (grant.view, grant.inline_limit) = (None, None);
+        }
+        Ok(Next::Answer(Reply::Leased(grant, update)))
     }
 
     fn write_grant(&self, session: SessionId, id: InodeId) -> Result<WriteGrant, StoreError> {

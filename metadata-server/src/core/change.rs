@@ -155,12 +155,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             (_, Some(WriteOp::KeepLocks(_))) => return Err(MetaError::Busy),
             _ => {}
         }
+        let (is_read_only, write) = (!write, self.guard_change(client, change)? && write);
         self.check_change(session, change.subjects())?;
         if let Change::Coordination(coordination::Op::Transact(steps), _) = change {
             self.check_steps(session, steps)?;
         }
         let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
-        if !write && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
+        if is_read_only && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
             return Err(Errno::EROFS.into());
         }
         let state = self.core.machine.proposed();
@@ -187,14 +188,21 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let asking =
             Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
         let (mut granted, mut is_watched) = (Vec::new(), false);
+        let client = self.core.attached.get(&session).copied().unwrap_or_default();
         if let Change::Batch(batch, _) = change {
             let chosen =
                 self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
-            match self.core.stored(chosen) {
-                Ok(chosen) => granted = chosen,
-                Err(error) => return (self.core.last_proposed, Err(error)),
+            let chosen = self.core.stored(chosen).and_then(|chosen| {
+                granted = chosen;
+                self.retain_in_scope(client, &mut granted, |guard, granted| {
+                    Ok(guard.may_defer(granted.inode)?)
+                })
+            });
+            if let Err(error) = chosen {
+                return (self.core.last_proposed, Err(error));
             }
         }
+        let scope = matches!(change, Change::Coordination(..)).then(|| self.core.scope(client)).flatten();
         let (zxid, result) = self.propose_for(asking, |prep| {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
@@ -212,6 +220,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     MetaReply::Bytes(encode(&outcome).into())
                 }
                 Change::Coordination(op, _) => {
+                    prep.scope = scope;
                     let reply = prep.coordinate(session, op)?;
                     growth_max.filter(|_| needs_space(op)).map_or(Ok(()), |most| prep.check_room(most))?;
                     reply

@@ -2,6 +2,7 @@
 
 use super::flow::{Flow, Next};
 use super::lease::Subjects;
+use super::scope::Basis;
 use super::{Action, ClientId, Turn};
 use crate::state::coordination;
 use crate::state::key;
@@ -11,7 +12,7 @@ use crate::state::prep::load;
 use crate::state::record::Dentry;
 use protocol::call::{Notice, Reply};
 use protocol::coordination::transaction::{STEPS_MAX, Step};
-use protocol::coordination::watch::normalize;
+use protocol::coordination::watch::{Cursor, normalize};
 use protocol::coordination::{Op, Read, Reading, Target, Topic};
 use protocol::meta::MetaError;
 use protocol::{EntryName, InodeId, SessionId};
@@ -55,7 +56,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
     pub(super) fn read_coordination(&mut self, client: ClientId, read: &Read) -> Flow {
         let session = self.session(client)?;
-        let reading = coordination::read(&self.core.machine.committed(), self.revision().0, session, read);
+        self.guard(client, Basis::Committed, |guard| guard.read_coordination(read))?;
+        let mut read = read.clone();
+        if let (Read::Changes(Cursor { user, .. }), Some(scope)) = (&mut read, self.core.scope(client)) {
+            user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
+        }
+        let reading = coordination::read(&self.core.machine.committed(), self.revision().0, session, &read);
         let reading = reading.map_err(|error| self.refuse_read(error))?;
         if matches!(&reading, Reading::Changes(page) if page.is_last) {
             self.core.leader.watchers.insert(client);

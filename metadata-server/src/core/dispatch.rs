@@ -3,6 +3,7 @@
 use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
 use super::lease::Subjects;
+use super::scope::Basis;
 use super::{ClientId, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
@@ -41,12 +42,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin(&mut self, client: ClientId, request: MetaRequest) -> Flow {
         self.authorize(client, &request)?;
         if let MetaRequest::Status = request {
-            return Ok(Next::Reply(MetaReply::Status(self.status())));
+            let mut status = self.status();
+            if !self.is_in_scope(client, |guard| guard.global())? {
+                status.sessions.clear();
+            }
+            return Ok(Next::Reply(MetaReply::Status(status)));
         }
         if let MetaRequest::MetadataServers = request {
             return Ok(Next::Reply(MetaReply::MetadataServers(self.metadata_members())));
         }
         if let MetaRequest::ReadAt { at_least, op } = request {
+            self.guard(client, Basis::Committed, |guard| guard.superuser())?;
             return self.read_at(at_least, op);
         }
         if let MetaRequest::BackupNext = request {
@@ -271,6 +277,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Err(MetaError::SessionExpired);
         }
         let session = session.unwrap_or_default();
+        self.guard(client, Basis::Committed, |guard| guard.read(op))?;
         self.check_read(session, Subjects::of_read(op))?;
         let space = match op {
             ReadOp::Statfs => self.space_of(DEFAULT_POOL),
@@ -283,6 +290,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         } else {
             read(&core.machine.committed(), session, op, space)
         };
+        if let (ReadOp::Path(_), Ok(MetaReply::Bytes(path)), Some(scope)) =
+            (op, &result, self.core.scope(client))
+            && !scope.covers(path)
+        {
+            // The oldest of its names is outside.
+            return Err(Errno::ENOENT.into());
+        }
         result.map(Next::Reply).map_err(|error| self.refuse_read(error))
     }
 

@@ -2,7 +2,9 @@
 
 use super::call::Changed;
 use super::lease::Fetching;
+use super::scope::Basis;
 use super::{Action, ClientId, Core, Output, Turn};
+use crate::state::guard::{READ, WRITE};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::batch::Outcome;
@@ -29,6 +31,8 @@ pub(super) enum Asker<T> {
         /// It came as a call.
         is_call: bool,
     },
+    /// A machine without a certificate, by the number that the driver gave its request.
+    Joiner(u64),
     /// The planner: it plans again when its last plan took effect.
     Planner,
     /// The purger: it goes on when an item is off the queue.
@@ -40,7 +44,7 @@ impl<T> Asker<T> {
     pub(super) fn client(&self) -> ClientId {
         match self {
             Self::Client { client, .. } => *client,
-            Self::Planner | Self::Purger => 0,
+            Self::Joiner(_) | Self::Planner | Self::Purger => 0,
         }
     }
 }
@@ -94,6 +98,10 @@ pub(super) enum Step {
     ShowExport,
     ShowSettings,
     ReadCoordination(protocol::coordination::Read),
+    ReadAccess(Box<protocol::access::Request>),
+    Join(Box<protocol::access::JoinRequest>),
+    /// The revocation of these certificates is applied.
+    Revoked(Vec<String>),
     /// The cluster is formed.
     Dispatch(Box<MetaRequest>),
     Read(ReadOp),
@@ -164,9 +172,18 @@ pub(super) struct Attaching {
 impl<D: Disk, T> Core<D, T> {
     /// Whoever is shown where a file's bytes are may ask data servers for them.
     fn with_tickets(&mut self, client: ClientId, mut reply: Reply) -> Response {
-        let Some(holder) = self.clients.get(&client).map(|client| client.peer.fingerprint) else {
+        let Some((holder, session)) =
+            self.clients.get(&client).map(|client| (client.peer.fingerprint, client.session))
+        else {
             return Ok(reply);
         };
+        let scope = self.scope(client);
+        let lacks =
+            |view: &FileView, wanted| scope.as_ref().is_some_and(|scope| !scope.permits(&view.attr, wanted));
+        if let Reply::Fetched(fetched) = &mut reply {
+            // A page of entries may have views of files that only root may read.
+            fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(view, READ))));
+        }
         let views: Vec<&mut FileView> = match &mut reply {
             Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
             Reply::Leased(grant, _) => grant.view.iter_mut().collect(),
@@ -178,7 +195,13 @@ impl<D: Disk, T> Core<D, T> {
         if !views.is_empty()
             && let Some(key) = self.ticket_key()?
         {
-            views.into_iter().for_each(|view| view.ticket = key.ticket(&holder, view.attr.inode));
+            for view in views {
+                let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(view, WRITE)));
+                view.ticket = match scope {
+                    Some(_) => key.limited_ticket(&holder, inode, writer),
+                    None => key.ticket(&holder, inode),
+                };
+            }
         }
         Ok(reply)
     }
@@ -285,6 +308,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let response = response.and_then(|reply| self.core.with_tickets(client, reply));
                 self.core.answer(token, is_call, response);
             }
+            Asker::Joiner(number) => self.core.outputs.push_back(Action::Admit { number, response }),
             Asker::Planner => {
                 if let Err(error) = &response {
                     tracing::debug!("the plan was not carried out: {error}");
@@ -298,6 +322,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// One step of a request of `client`.
     pub(super) fn step(&mut self, client: ClientId, step: Step) -> Flow {
         self.blocked = None;
+        if let Step::OpenFile { inode, .. } | Step::View { inode, .. } = step {
+            self.guard(client, Basis::Committed, |guard| guard.check(inode, READ))?;
+        }
         match step {
             Step::Say(response) => response.map(Next::Reply),
             Step::Answer(reply) => Ok(Next::Answer(reply)),
@@ -310,6 +337,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
+            Step::ReadAccess(request) => self.read_access(&request),
+            Step::Join(request) => self.join(&request),
+            Step::Revoked(names) => self.revoked(names),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),
             Step::Look(inode, names) => self.look(inode, &names),

@@ -99,6 +99,8 @@ pub struct LeaderMemory {
     pub(super) znodes: Znodes,
     /// Connections that have read the change log to its end.
     pub(super) watchers: BTreeSet<super::ClientId>,
+    /// When the cluster is next checked for [growth](super::growth).
+    pub(super) grow_at: u64,
     last_tick: u64,
 }
 

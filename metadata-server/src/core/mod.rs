@@ -23,6 +23,7 @@
 //! | `flow` | how a request goes on: what it waits for, what comes then |
 //! | `dispatch`, `call` | who may ask what; the first step of every request |
 //! | `session`, `change`, `data_server`, `status` | the other steps |
+//! | `access`, `scope`, `growth` | joins and revocation; the limits of clients; more voters and replicas as machines join |
 //! | `proposal` | transactions made and proposed |
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `membership` | who the metadata servers are, and changes of that |
@@ -43,6 +44,7 @@
 //! * A read at a revision is answered by any server that takes part, once it has applied that revision.
 //! * A heartbeat is answered after a quorum round that began after it arrived: a deposed leader confirms nothing.
 
+mod access;
 mod background;
 mod balance;
 mod broadcast;
@@ -53,6 +55,7 @@ mod data_server;
 mod dispatch;
 mod flow;
 mod fsck;
+mod growth;
 mod inquiries;
 pub mod leader;
 mod lease;
@@ -62,6 +65,7 @@ mod purge;
 mod read_at;
 mod role;
 mod room;
+mod scope;
 mod session;
 mod settings;
 mod setup;
@@ -80,6 +84,7 @@ use crate::state::machine::Machine;
 use background::Planner;
 use flow::{Asker, Step};
 use leader::LeaderMemory;
+use protocol::access::{AccessRefusals, Scope};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::identity::{ClusterId, PeerIdentity};
@@ -195,12 +200,21 @@ pub enum Action<T> {
         /// What.
         notice: Notice,
     },
+    /// Answer a join: with an error, or by signing the [certificates](protocol::access::Reply::Certificates).
+    Admit {
+        /// As it was handed in.
+        number: u64,
+        /// The answer.
+        response: Response,
+    },
 }
 
 /// A connection of a client, data server or administrator.
 #[derive(Debug)]
 struct Client {
     peer: Arc<PeerIdentity>,
+    /// `None` if its certificate has no such limits.
+    scope: Option<Arc<Scope>>,
     address: SocketAddr,
     /// The session that it is attached to.
     session: Option<SessionId>,
@@ -222,6 +236,7 @@ pub struct Core<D, T> {
     clients: BTreeMap<ClientId, Client>,
     /// Requests of all connections since the start that their certificates did not allow.
     refused: Cell<u64>,
+    access_refusals: AccessRefusals,
     /// Which connection speaks for a session.
     attached: BTreeMap<SessionId, ClientId>,
     /// The newest proposal of this leadership.
@@ -269,6 +284,7 @@ impl<D: Disk, T> Core<D, T> {
             leader: LeaderMemory::default(),
             clients: BTreeMap::new(),
             refused: Cell::new(0),
+            access_refusals: AccessRefusals::default(),
             attached: BTreeMap::new(),
             last_proposed: Zxid::ZERO,
             waiters: VecDeque::new(),
@@ -304,7 +320,7 @@ impl<D: Disk, T> Core<D, T> {
     pub fn poll_output(&mut self) -> Option<Output<T>> {
         std::iter::from_fn(|| self.poll_action()).find_map(|action| match action {
             Action::Output(output) => Some(output),
-            Action::Answer { .. } | Action::Notice { .. } => None,
+            Action::Answer { .. } | Action::Notice { .. } | Action::Admit { .. } => None,
         })
     }
 
@@ -371,10 +387,22 @@ impl<D: Disk, T> Core<D, T> {
 
     /// A verified peer opened a connection. `client` was never used before.
     pub fn handle_connected(&mut self, client: ClientId, peer: Arc<PeerIdentity>, address: SocketAddr) {
+        self.handle_connected_within(client, peer, &Scope::default(), address);
+    }
+
+    /// As [`handle_connected`](Self::handle_connected), with the scope of the peer's certificate.
+    pub fn handle_connected_within(
+        &mut self,
+        client: ClientId,
+        peer: Arc<PeerIdentity>,
+        scope: &Scope,
+        address: SocketAddr,
+    ) {
         self.clients.insert(
             client,
             Client {
                 peer,
+                scope: scope.is_limited().then(|| Arc::new(scope.clone())),
                 address,
                 session: None,
                 is_subscribed: false,

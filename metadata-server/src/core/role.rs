@@ -85,9 +85,11 @@ impl<D: Disk, T> Core<D, T> {
 
     fn give_up(&mut self, askers: impl IntoIterator<Item = Asker<T>>) {
         for asker in askers {
-            if let Asker::Client { token, is_call, .. } = asker {
-                let error = MetaError::NotLeader { leader: None };
-                self.answer(token, is_call, Err(error));
+            let response = Err(MetaError::NotLeader { leader: None });
+            match asker {
+                Asker::Client { token, is_call, .. } => self.answer(token, is_call, response),
+                Asker::Joiner(number) => self.outputs.push_back(Action::Admit { number, response }),
+                Asker::Planner | Asker::Purger => {}
             }
         }
     }

@@ -4,7 +4,7 @@ use super::flow::{Attaching, Flow, Next, Opening, Step};
 use super::{ClientId, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::{NewSession, load};
+use crate::state::prep::{NewSession, Prep, load};
 use crate::state::record::SessionKind;
 use protocol::meta::{MetaError, MetaReply, MetaResponse};
 use protocol::{MapEpoch, SessionId};
@@ -20,6 +20,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     pub(super) fn open_session(&mut self, client: ClientId, opening: Opening) -> Flow {
         let Opening { nonce, timeout_ms, info } = opening;
+        self.check_not_revoked(client)?;
         let certificate = self.certificate(client);
         // A session that an earlier leader opened is left to expire: its owner may have learned of it and have files
         // open, which only an attach can tell, and until then everything that loses its name would be pinned for it.
@@ -30,7 +31,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let timeout_ms = timeout_ms.clamp(*TIMEOUT_MS.start(), *TIMEOUT_MS.end());
         let new = NewSession { nonce, timeout_ms, certificate, info, kind: SessionKind::Client };
-        self.change(|prep| prep.open_session(new), Step::Opened)
+        let scope = self.core.scope(client);
+        let open = |prep: &mut Prep<'_>| {
+            let session = prep.open_session(new)?;
+            scope.iter().for_each(|scope| prep.set_scope(session, scope));
+            Ok(session)
+        };
+        self.change(open, Step::Opened)
     }
 
     pub(super) fn resume(&mut self, client: ClientId, session: SessionId) -> Flow {

@@ -41,6 +41,11 @@
 //! | 23 | change log | revision | changes |
 //! | 28 | write-behind leases | inode | session |
 //! | 29 | reserved inode numbers | session | `Reserved` |
+//! | 30 | the authority | – | `AuthorityRow` |
+//! | 31 | join tokens | hash | `TokenRow` |
+//! | 32 | certificates | name | `Holder` |
+//! | 33 | revoked certificates | name | – |
+//! | 34 | scopes of sessions | session | `Scope` |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -129,6 +134,16 @@ tables! {
     WRITE_BEHIND = 0x28,
     /// session → Reserved
     RESERVED = 0x29,
+    /// → AuthorityRow
+    AUTHORITY = 0x30,
+    /// hash → TokenRow
+    TOKEN = 0x31,
+    /// name → Holder
+    CERTIFICATE = 0x32,
+    /// name
+    REVOKED = 0x33,
+    /// session → Scope
+    SCOPE = 0x34,
 }
 
 /// Kinds of [`MAP`] keys.

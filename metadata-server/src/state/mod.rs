@@ -7,9 +7,11 @@
 //! Architecture invariant: nothing here does I/O (beyond reading the [`layers::Disk`] it is given), reads a
 //! clock, draws a random number or knows tokio.
 
+pub(crate) mod access;
 pub mod balance;
 pub(crate) mod coordination;
 pub mod examine;
+pub(crate) mod guard;
 pub mod key;
 pub mod layers;
 pub mod machine;

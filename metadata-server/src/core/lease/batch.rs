@@ -131,8 +131,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// The batch is applied.
-    pub(crate) fn batched(&mut self, client: ClientId, outcome: Outcome) -> Flow {
+    pub(crate) fn batched(&mut self, client: ClientId, mut outcome: Outcome) -> Flow {
         let session = self.session(client)?;
+        if self.core.scope(client).is_some() {
+            // A repeated batch must not show what has been returned since, and may have left the subtree.
+            let state = self.core.machine.committed();
+            outcome
+                .granted
+                .retain(|granted| holder(&state, granted.inode).is_ok_and(|held| held == Some(session)));
+        }
         let batched = self.describe_outcome(session, outcome);
         Ok(Next::Answer(Reply::Batched(self.core.stored(batched)?)))
     }

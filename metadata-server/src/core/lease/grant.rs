@@ -4,6 +4,7 @@ use super::contention::CONTENDED_MS;
 use super::recall::ASSUMED_HANDLE;
 use super::{Effects, HOLD_BACK, Subjects};
 use crate::core::flow::{Flow, Next, Step};
+use crate::core::scope::Basis;
 use crate::core::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
@@ -108,7 +109,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
     pub(crate) fn fetch(&mut self, client: ClientId, fetching: Box<Fetching>) -> Flow {
         let (session, ticket) = (self.session(client)?, fetching.ticket);
-        let prepared = if fetching.is_settled { Ok(true) } else { self.prepare_fetch(session, &fetching) };
+        let prepared = match self.guard(client, Basis::Committed, |guard| guard.fetch(&fetching.fetch)) {
+            Ok(_) if fetching.is_settled => Ok(true),
+            Ok(_) => self.prepare_fetch(session, &fetching),
+            Err(error) => Err(error),
+        };
         let fetched = match prepared {
             Ok(false) => {
                 return self.settle(Step::Fetch(Box::new(Fetching { is_settled: true, ..*fetching })));

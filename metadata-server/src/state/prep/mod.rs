@@ -3,6 +3,7 @@
 //! One file per family of operations. Each is a method of [`Prep`] that reads through the draft, checks, and
 //! leaves its changes in the draft; the first error abandons the draft, so no operation happens by half.
 
+pub(crate) mod access;
 pub(crate) mod balance;
 pub(crate) mod batch;
 pub(crate) mod coordination;
@@ -32,10 +33,12 @@ use super::open::OpenTable;
 use super::record::{Counters, Inode, encode};
 use super::txn::Txn;
 use super::znode::ExportRow;
+use protocol::access::Scope;
 use protocol::meta::{MetaError, MetaReply, Push, WriteOp};
 use protocol::{EntryName, Errno, InodeId, MapEpoch, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::cell::Cell;
+use std::sync::Arc;
 
 /// The pool that new files go to.
 pub const DEFAULT_POOL: PoolId = PoolId(1);
@@ -84,6 +87,10 @@ pub struct Prep<'a> {
     /// The session whose mount makes the change, and so knows of it.
     pub(crate) origin: Option<SessionId>,
     arrival: Option<coordination::Arrival>,
+    /// The directory of the entry that was removed last.
+    removed_from: Option<InodeId>,
+    /// Of the client whose steps of a transaction are executed.
+    pub(crate) scope: Option<Arc<Scope>>,
 }
 
 impl<'a> Prep<'a> {
@@ -104,6 +111,8 @@ impl<'a> Prep<'a> {
             noted: coordination::Noted::default(),
             origin: None,
             arrival: None,
+            removed_from: None,
+            scope: None,
         }
     }
 

@@ -310,6 +310,7 @@ impl Prep<'_> {
 
     pub(super) fn remove_entry(&mut self, directory: &mut Inode, name: &EntryName, dentry: Dentry) {
         let parent = directory.attr.inode;
+        self.removed_from = Some(parent);
         self.draft.delete(key::dentry(parent, name));
         self.draft.delete(key::order(parent, dentry.cookie));
         self.draft.delete(key::link(dentry.inode, parent, name));
@@ -371,7 +372,7 @@ impl Prep<'_> {
         let mut is_pinned = self.is_pinned(inode.attr.inode)?;
         for session in self.open.holders(inode.attr.inode) {
             // The end of a session may be proposed and not yet known to the table.
-            if self.is_open(session)? {
+            if self.is_open(session)? && self.may_pin(session, self.removed_from)? {
                 self.pin(session, inode.attr.inode);
                 is_pinned = true;
             }

@@ -40,6 +40,7 @@ impl Prep<'_> {
         self.draft.put(key::system("generation"), encode(&generation));
         self.raise_format();
         self.restart_log()?;
+        self.forget_tokens()?;
         // Whoever has the backup knows it.
         self.draft.delete(key::system("tickets"));
         // The map changes in any case, as its generation does: no session that ended with the old one has this number.

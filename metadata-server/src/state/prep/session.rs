@@ -67,6 +67,7 @@ impl Prep<'_> {
         }
         self.end_write_behind(id)?;
         self.orphan_ephemerals(id)?;
+        self.forget_scope(id)?;
         if !self.release_owned(id)? {
             self.draft.put(key::ending(id), bytes::Bytes::new());
         }

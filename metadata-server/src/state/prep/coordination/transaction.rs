@@ -1,6 +1,7 @@
 //! Several checks and file operations as one transaction.
 
 use crate::state::coordination::named::NamedLock;
+use crate::state::guard::{Denial, Guard, READ, Verdict, WRITE};
 use crate::state::prep::{Prep, PrepError, Result};
 use crate::state::record::{Inode, encode};
 use bytes::Bytes;
@@ -35,7 +36,7 @@ impl Prep<'_> {
                 return check(NamedLock::load(&self.draft, name)?.holder(*token).is_some());
             }
             Step::Version(path, version) => {
-                let found = match self.resolve(path) {
+                let found = match self.resolve(session, path) {
                     Err(PrepError::Refused(MetaError::Errno(Errno::ENOENT))) => None,
                     resolved => resolved?.2,
                 };
@@ -48,16 +49,32 @@ impl Prep<'_> {
                 return self.write_file(session, path, contents, permissions);
             }
             Step::Rename(from, to) => {
-                let ((parent, name, _), (new_parent, new_name, _)) = (self.resolve(from)?, self.resolve(to)?);
+                let ((parent, name, _), (new_parent, new_name, _)) =
+                    (self.resolve(session, from)?, self.resolve(session, to)?);
                 WriteOp::Rename { parent, name, new_parent, new_name, mode: RenameMode::Replace }
             }
-            Step::Remove(path) => match self.resolve(path)? {
+            Step::Remove(path) => match self.resolve(session, path)? {
                 (parent, name, Some(inode)) if inode.is_directory() => WriteOp::Rmdir { parent, name },
                 (parent, name, _) => WriteOp::Unlink { parent, name },
             },
             _ => return Err(Errno::EINVAL.into()),
         };
-        self.execute_mounted(session, &op).map(drop)
+        self.execute_step(session, &op)
+    }
+
+    fn execute_step(&mut self, session: SessionId, op: &WriteOp) -> Result<()> {
+        self.check_scope(session, |guard| guard.change(op))?;
+        self.execute_mounted(session, op).map(drop)
+    }
+
+    fn check_scope(&self, session: SessionId, check: impl FnOnce(&Guard<'_>) -> Verdict) -> Result<()> {
+        let Some(scope) = &self.scope else { return Ok(()) };
+        check(&Guard::new(&self.draft, scope, session)?).map_err(|denial| match denial {
+            Denial::Outside => Errno::EACCES.into(),
+            Denial::Squashed(errno) => errno.into(),
+            Denial::Gone => Errno::ENOENT.into(),
+            Denial::Store(error) => error.into(),
+        })
     }
 
     fn write_file(
@@ -67,23 +84,28 @@ impl Prep<'_> {
         contents: &Bytes,
         new: &Permissions,
     ) -> Result<()> {
-        let (parent, name, found) = self.resolve(path)?;
+        let (parent, name, found) = self.resolve(session, path)?;
         match found {
             None => {
                 let &Permissions { uid, gid, mode } = new;
+                let [uid, gid] =
+                    [uid, gid].map(|id| self.scope.as_ref().map_or(id, |scope| scope.map_id(id)));
                 let node =
                     NewNode { kind: FileKind::File, mode, uid, gid, rdev: 0, target: contents.to_vec() };
-                self.execute_mounted(session, &WriteOp::Create { parent, name, node, handle: None }).map(drop)
+                self.execute_step(session, &WriteOp::Create { parent, name, node, handle: None })
             }
             Some(inode) if inode.is_directory() => Err(Errno::EISDIR.into()),
             Some(inode) if inode.attr.kind != FileKind::File => Err(Errno::EINVAL.into()),
             Some(inode) if contents.len() > self.inline_limit(&inode)? as usize => Err(Errno::EFBIG.into()),
-            Some(mut inode) => self.replace_contents(&mut inode, contents.clone()),
+            Some(mut inode) => {
+                self.check_scope(session, |guard| guard.check(inode.attr.inode, READ | WRITE))?;
+                self.replace_contents(&mut inode, contents.clone())
+            }
         }
     }
 
     /// The directory and last name of a path, and the inode there.
-    fn resolve(&self, path: &[u8]) -> Result<(InodeId, EntryName, Option<Inode>)> {
+    fn resolve(&self, session: SessionId, path: &[u8]) -> Result<(InodeId, EntryName, Option<Inode>)> {
         let path = normalize(path).ok_or(Errno::EINVAL)?;
         let mut names =
             path[1..].split(|byte| *byte == b'/').map(|name| EntryName::new(name).map_err(Errno::from));
@@ -93,6 +115,7 @@ impl Prep<'_> {
             let entry = self.dentry(parent, &name?)?.ok_or(Errno::ENOENT)?;
             parent = Some(entry.inode).filter(|_| entry.kind == FileKind::Directory).ok_or(Errno::ENOTDIR)?;
         }
+        self.check_scope(session, |guard| guard.lookup(parent, &last))?;
         let found = self.dentry(parent, &last)?.map(|entry| self.inode(entry.inode)).transpose()?;
         Ok((parent, last, found))
     }

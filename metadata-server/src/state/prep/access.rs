@@ -1,0 +1,288 @@
+//! Changes of access control: the authority, tokens, joins and revocations.
+
+use super::pool::refused;
+use super::{DEFAULT_POOL, Prep, Result};
+use crate::state::access::{
+    self, AuthorityRow, RevocationHead, TokenRow, authority_key, head_key, holder_key, revoked_key,
+    scope_key, token_key,
+};
+use crate::state::guard::Guard;
+use crate::state::key;
+use crate::state::layers::View;
+use crate::state::record::encode;
+use protocol::access::{Enabling, Holder, JoinRequest, Scope, TokenHash, TokenTerms, check_machine_name};
+use protocol::identity::{NAME_BYTES_MAX, Role};
+use protocol::map::Pool;
+use protocol::text::escape;
+use protocol::{InodeId, SessionId};
+
+/// Most tokens that have not expired.
+const TOKENS_MAX: usize = 256;
+/// An expired token is kept for this many seconds, to tell it from an unknown one, while there is room.
+const EXPIRED_KEPT_S: i64 = 7 * 86_400;
+/// Most certificates that are issued for tokens.
+const ISSUED_MAX: u32 = 65_536;
+/// Most revoked names. The list travels in one frame.
+const REVOKED_MAX: u32 = 16_384;
+/// A machine becomes a metadata server by default while there are fewer.
+const METADATA_SERVERS_WANTED: usize = 5;
+/// Size and `min_size` at which the default pool stops growing.
+pub(crate) const POOL_GROWN: (u32, u32) = (3, 2);
+
+/// What a join depends on outside the rows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Servers {
+    pub(crate) metadata_count: usize,
+    pub(crate) highest_metadata: u32,
+    pub(crate) highest_data: u32,
+}
+
+/// The roles of the certificates that a machine gets.
+fn granted_roles(terms: &TokenTerms, wanted: &[Role], servers: Servers) -> Result<Vec<Role>> {
+    let allows = |role: Role| terms.roles.contains(&role);
+    if let Some(role) = wanted.iter().find(|role| !allows(**role)) {
+        return refused(format!("the token does not allow the role {role}"));
+    }
+    let is_needed = servers.metadata_count < METADATA_SERVERS_WANTED || !allows(Role::Data);
+    let is_wanted = |role: Role| match wanted {
+        [] => allows(role) && (role != Role::Metadata || is_needed),
+        _ => wanted.contains(&role),
+    };
+    let is_granted = |role: &Role| match role {
+        Role::Client => allows(Role::Client),
+        // A metadata server stores the authority's key in any case.
+        Role::Admin => is_wanted(Role::Metadata),
+        _ => is_wanted(*role),
+    };
+    Ok(Role::ALL.into_iter().filter(is_granted).collect())
+}
+
+impl Prep<'_> {
+    fn authority(&self) -> Result<AuthorityRow> {
+        access::authority(&self.draft)?.map_or_else(
+            || refused("joining is not switched on in this cluster; run 'zabfs token enable'".into()),
+            Ok,
+        )
+    }
+
+    /// A repetition only records further certificates.
+    pub(crate) fn enable_joining(&mut self, enabling: &Enabling) -> Result<()> {
+        let pool = self.load::<Pool>(&key::map_pool(DEFAULT_POOL))?.filter(|_| enabling.grows_pool);
+        let mut row = access::authority(&self.draft)?.unwrap_or_else(|| AuthorityRow {
+            pem: enabling.authority.clone(),
+            first_id: enabling.first_id,
+            next_ids: [enabling.first_id.max(1); 4],
+            issued: 0,
+            pool: pool.map(|pool| (pool.size, pool.min_size)),
+        });
+        for holder in &enabling.issued {
+            check_name(&holder.name)?;
+            if let Some(role) = holder.role {
+                let next = &mut row.next_ids[role as usize];
+                *next = holder.id.saturating_add(1).max(*next);
+            }
+            if self.load::<Holder>(&holder_key(&holder.name))?.is_none_or(|known| known.role.is_none()) {
+                self.draft.put(holder_key(&holder.name), encode(holder));
+            }
+        }
+        self.draft.put(authority_key(), encode(&row));
+        self.raise_format();
+        Ok(())
+    }
+
+    pub(crate) fn create_token(&mut self, hash: &TokenHash, terms: &TokenTerms) -> Result<()> {
+        self.authority()?;
+        terms.validate().or_else(refused)?;
+        if self.draft.get(&token_key(hash))?.is_some() {
+            return Ok(());
+        }
+        let (now, mut tokens) = (self.time.seconds, access::tokens(&self.draft)?);
+        tokens.sort_by_key(|(_, token)| token.expires);
+        let mut count = tokens.len();
+        for (old, token) in tokens {
+            if token.expires <= now && (count >= TOKENS_MAX || token.expires + EXPIRED_KEPT_S <= now) {
+                self.draft.delete(token_key(&old));
+                count -= 1;
+            }
+        }
+        if count >= TOKENS_MAX {
+            return refused(format!(
+                "there are {TOKENS_MAX} tokens already; end some with 'zabfs token delete'"
+            ));
+        }
+        let row = TokenRow { terms: terms.clone(), expires: now + terms.ttl_s as i64, joined: Vec::new() };
+        self.draft.put(token_key(hash), encode(&row));
+        Ok(())
+    }
+
+    /// The token expires now.
+    pub(crate) fn delete_token(&mut self, id: &str) -> Result<()> {
+        let Some((hash, token)) = access::tokens(&self.draft)?.into_iter().find(|(hash, _)| hash.id() == id)
+        else {
+            return refused(format!("there is no token '{}'; see 'zabfs token list'", escape(id)));
+        };
+        let expires = token.expires.min(self.time.seconds);
+        self.draft.put(token_key(&hash), encode(&TokenRow { expires, ..token }));
+        Ok(())
+    }
+
+    /// Uses a token that has been [judged](TokenRow::judge) valid, and records the machine's certificates.
+    pub(crate) fn join(
+        &mut self,
+        request: &JoinRequest,
+        mut token: TokenRow,
+        servers: Servers,
+    ) -> Result<Vec<Holder>> {
+        assert!(token.joined.len() < token.terms.uses as usize, "the token is used up");
+        check_machine_name(&request.machine).or_else(refused)?;
+        let (mut authority, mut holders) = (self.authority()?, Vec::new());
+        for role in granted_roles(&token.terms, &request.roles, servers)? {
+            let in_use = match role {
+                Role::Metadata => servers.highest_metadata,
+                Role::Data => servers.highest_data,
+                Role::Client | Role::Admin => 0,
+            };
+            let id = authority.next_ids[role as usize].max(in_use.saturating_add(1));
+            if id == u32::MAX || authority.issued >= ISSUED_MAX {
+                return refused(format!(
+                    "the cluster has no number left for another certificate of role {role}"
+                ));
+            }
+            (authority.next_ids[role as usize], authority.issued) = (id + 1, authority.issued + 1);
+            let mut holder = Holder::of_machine(&request.machine, role, id);
+            (holder.joined, holder.lifetime_s) = (self.revision, token.terms.lifetime_of(role));
+            (holder.read_only, holder.scope) = (token.terms.read_only, token.terms.scope.clone());
+            self.draft.put(holder_key(&holder.name), encode(&holder));
+            holders.push(holder);
+        }
+        token.joined.push((request.digest(), holders.iter().map(|holder| holder.name.clone()).collect()));
+        self.draft.put(token_key(&request.secret.hash()), encode(&token));
+        self.draft.put(authority_key(), encode(&authority));
+        Ok(holders)
+    }
+
+    /// Revokes the certificate or machine `name`, unless `objection` has an error message for one of the certificates.
+    pub(crate) fn revoke(
+        &mut self,
+        name: &str,
+        unlisted: bool,
+        objection: impl Fn(&Holder) -> Option<String>,
+    ) -> Result<Vec<String>> {
+        check_name(name)?;
+        let holders = self.holders_named(name, unlisted)?;
+        if let Some(why) = holders.iter().find_map(objection) {
+            return refused(why);
+        }
+        for holder in &holders {
+            self.set_revoked(&holder.name, true)?;
+        }
+        Ok(holders.into_iter().map(|holder| holder.name).collect())
+    }
+
+    fn holders_named(&mut self, name: &str, unlisted: bool) -> Result<Vec<Holder>> {
+        let exact: Option<Holder> = self.load(&holder_key(name))?;
+        if let Some(holder) = exact {
+            return Ok(vec![holder]);
+        }
+        let all = access::holders_on(&self.draft, name)?;
+        let valid: Vec<Holder> = all.iter().filter(|holder| !holder.revoked).cloned().collect();
+        match valid.first() {
+            // Machines choose their own names, so one may share that of an offline certificate.
+            _ if unlisted => {
+                let mut holder = Holder::default();
+                holder.name = name.to_owned();
+                self.draft.put(holder_key(name), encode(&holder));
+                Ok(vec![holder])
+            }
+            Some(first) if valid.iter().any(|other| other.joined != first.joined) => refused(format!(
+                "several machines have joined as '{name}'; revoke their certificates by the names in 'zabfs cert list'"
+            )),
+            Some(_) => Ok(valid),
+            None if !all.is_empty() => Ok(all),
+            None => refused(format!(
+                "the cluster knows no certificate or machine '{}'; see 'zabfs cert list', or give --unlisted for one \
+                 from 'zabfs cert issue'",
+                escape(name)
+            )),
+        }
+    }
+
+    pub(crate) fn unrevoke(&mut self, name: &str) -> Result<()> {
+        check_name(name)?;
+        if self.draft.get(&holder_key(name))?.is_none() {
+            return refused(format!(
+                "the cluster knows no certificate '{}'; see 'zabfs cert list'",
+                escape(name)
+            ));
+        }
+        self.set_revoked(name, false)
+    }
+
+    fn set_revoked(&mut self, name: &str, is_revoked: bool) -> Result<()> {
+        if access::is_revoked(&self.draft, name)? == is_revoked {
+            return Ok(());
+        }
+        let head: RevocationHead = self.load(&head_key())?.unwrap_or_default();
+        let count = if is_revoked { head.count + 1 } else { head.count.saturating_sub(1) };
+        if count > REVOKED_MAX {
+            return refused(format!(
+                "{REVOKED_MAX} certificates are revoked already; drop expired ones with 'zabfs cert unrevoke'"
+            ));
+        }
+        match is_revoked {
+            true => self.draft.put(revoked_key(name), bytes::Bytes::new()),
+            false => self.draft.delete(revoked_key(name)),
+        }
+        self.draft.put(head_key(), encode(&RevocationHead { version: self.revision, count }));
+        self.raise_format();
+        Ok(())
+    }
+
+    /// Sets size and `min_size` of the default pool, unless they are no longer `from`.
+    pub(crate) fn grow_pool(&mut self, from: (u32, u32), to: (u32, u32)) -> Result<()> {
+        let authority = self.authority()?;
+        let pool = self.load::<Pool>(&key::map_pool(DEFAULT_POOL))?;
+        let Some(pool) = pool.filter(|pool| (pool.size, pool.min_size) == from) else {
+            return refused("the pool has been changed".into());
+        };
+        self.draft.put(key::map_pool(DEFAULT_POOL), encode(&Pool { size: to.0, min_size: to.1, ..pool }));
+        let pool = Some(to).filter(|to| *to != POOL_GROWN);
+        self.draft.put(authority_key(), encode(&AuthorityRow { pool, ..authority }));
+        Ok(())
+    }
+
+    /// After a restore no token is valid: it may have been used since the backup.
+    pub(super) fn forget_tokens(&mut self) -> Result<()> {
+        for (hash, _) in access::tokens(&self.draft)? {
+            self.draft.delete(token_key(&hash));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_scope(&mut self, session: SessionId, scope: &Scope) {
+        self.draft.put(scope_key(session), encode(scope));
+        self.raise_format();
+    }
+
+    pub(super) fn forget_scope(&mut self, session: SessionId) -> Result<()> {
+        if self.draft.get(&scope_key(session))?.is_some() {
+            self.draft.delete(scope_key(session));
+        }
+        Ok(())
+    }
+
+    /// Whether a session may pin an inode that has just lost its last name in `directory`. A pin is the only proof of access
+    /// to a nameless inode, and a client can claim to have any inode open.
+    pub(super) fn may_pin(&self, session: SessionId, directory: Option<InodeId>) -> Result<bool> {
+        let Some(scope) = self.load::<Scope>(&scope_key(session))? else { return Ok(true) };
+        let Some(directory) = directory else { return Ok(false) };
+        Ok(Guard::new(&self.draft, &scope, session)?.reaches_into(directory)?)
+    }
+}
+
+fn check_name(name: &str) -> Result<()> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        return refused(format!("a certificate's name has 1 to {NAME_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
