@@ -5,6 +5,7 @@ use anyhow::{Context as _, anyhow};
 use fs_client::meta::backup::BackupRows;
 use fs_client::meta::status::{ask_cluster, ask_leader};
 use fs_client::mount;
+use protocol::access;
 use protocol::identity::Identity;
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest, MetadataServers};
 use protocol::transport::Endpoint;
@@ -50,6 +51,13 @@ impl Admin {
     /// The leader's answer.
     pub(crate) async fn ask(&self, request: &MetaRequest) -> anyhow::Result<MetaReply> {
         ask_leader(&self.endpoint, &self.candidates(), request, PATIENCE).await.map_err(|why| anyhow!(why))
+    }
+
+    /// The leader's answer to a request of access control.
+    pub(crate) async fn access(&self, request: &access::Request) -> anyhow::Result<access::Reply> {
+        fs_client::meta::access::ask(&self.endpoint, &self.metadata, request, PATIENCE)
+            .await
+            .map_err(|why| anyhow!(why))
     }
 
     /// From now on the servers of `servers` are asked, too.

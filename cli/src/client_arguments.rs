@@ -2,6 +2,7 @@
 
 use crate::address::Seeds;
 use crate::cluster_file::{ClusterFile, ServerEntry};
+use crate::machine::{CLUSTER_FILE, DEFAULT_DIR};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use protocol::transport::{HostPort, Resolver};
@@ -11,7 +12,8 @@ use std::path::{Path, PathBuf};
 /// Which cluster, and as whom.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ClientArguments {
-    /// Directory of a cluster that 'zabfs init' made: gives the addresses and the certificate
+    /// Directory of a cluster that 'zabfs init' or 'zabfs join' made: gives the addresses and the certificate [default:
+    /// /etc/zabfs, if it has a cluster.json]
     #[arg(long, value_name = "CLUSTERDIR", env = "ZABFS_DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Addresses of metadata servers, HOST:PORT, separated by commas
@@ -36,6 +38,12 @@ pub(crate) struct ClientOf {
 }
 
 impl ClientArguments {
+    /// `--dir`, or the default directory if it has a cluster and no other was named.
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        let is_default = |dir: &PathBuf| self.metadata.is_empty() && dir.join(CLUSTER_FILE).exists();
+        self.dir.clone().or_else(|| Some(PathBuf::from(DEFAULT_DIR)).filter(is_default))
+    }
+
     /// Finds addresses and certificate. `roles` are sub-directories of the cluster's directory, in order of
     /// preference.
     pub(crate) fn resolve(&self, roles: &[&str]) -> anyhow::Result<ClientOf> {
@@ -46,7 +54,8 @@ impl ClientArguments {
 
     /// As [`Self::resolve`], but returns the warnings about the cluster file and the names instead of logging them.
     pub(crate) fn resolve_with_warnings(&self, roles: &[&str]) -> anyhow::Result<(ClientOf, Vec<String>)> {
-        let (given, data, mut warnings) = match (&self.dir, self.metadata.as_slice()) {
+        let dir = self.directory();
+        let (given, data, mut warnings) = match (&dir, self.metadata.as_slice()) {
             (Some(dir), []) => {
                 let (file, warnings) = ClusterFile::read_with_warnings(&dir.join("cluster.json"))?;
                 (file.metadata_addresses(), file.data, warnings)
@@ -61,7 +70,7 @@ impl ClientArguments {
         let seeds = Seeds::resolve(&given);
         seeds.ensure_any()?;
         warnings.extend(seeds.warnings());
-        let identity = match (&self.identity, &self.dir) {
+        let identity = match (&self.identity, &dir) {
             (Some(identity), _) => identity.clone(),
             (None, Some(dir)) => identity_in(dir, roles)?,
             (None, None) => bail!("say who you are: --identity DIR with ca.pem, cert.pem and key.pem"),

@@ -7,6 +7,7 @@ use protocol::transport::HostPort;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -112,11 +113,7 @@ impl ClusterFile {
 impl<A: Clone + Serialize> ClusterFile<A> {
     /// Writes the file; replaces an old one atomically.
     pub(crate) fn save(&self, path: &Path) -> anyhow::Result<()> {
-        let shown = path.display();
-        let new = path.with_extension("json.new");
-        let text = serde_json::to_string_pretty(self)? + "\n";
-        std::fs::write(&new, text).with_context(|| format!("cannot write {}", new.display()))?;
-        std::fs::rename(&new, path).with_context(|| format!("cannot replace the cluster file {shown}"))
+        save_json(self, path)
     }
 
     /// The voters by id.
@@ -133,6 +130,19 @@ impl<A: Clone + Serialize> ClusterFile<A> {
     pub(crate) fn data_address(&self, id: u32) -> Option<A> {
         self.data.iter().find(|s| s.id == id).map(|s| s.address.clone())
     }
+}
+
+/// Replaces a file atomically, also across a power failure.
+pub(crate) fn save_json(value: &impl Serialize, path: &Path) -> anyhow::Result<()> {
+    let new = path.with_extension("json.new");
+    let text = serde_json::to_string_pretty(value)? + "\n";
+    std::fs::write(&new, text)
+        .and_then(|()| File::open(&new)?.sync_all())
+        .with_context(|| format!("cannot write {}", new.display()))?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    std::fs::rename(&new, path)
+        .and_then(|()| File::open(dir)?.sync_all())
+        .with_context(|| format!("cannot replace {}", path.display()))
 }
 
 fn unknown_keys(json: &Value) -> Vec<String> {

@@ -14,11 +14,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::access_command::{ClusterCertCommand, ScopeFlags};
 use crate::cluster_file::{ClusterFile, ServerEntry};
 use crate::flag_values;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use protocol::identity::{Authority, ClusterId, Limits, PeerIdentity, Role};
+use protocol::access::Scope;
+use protocol::identity::{Authority, ClusterId, Identity, Limits, PeerIdentity, Role};
 use protocol::text::{self, escape_path};
 use protocol::transport::{Host, HostPort};
 
@@ -32,7 +34,7 @@ const TLS_DIRECTORY: &str = "tls";
 const CLUSTER_FILE: &str = "cluster.json";
 
 /// The list of issued certificates, in the authority's directory.
-const ISSUED_FILE: &str = "issued";
+pub(crate) const ISSUED_FILE: &str = "issued";
 
 /// Arguments of `zabfs init`.
 #[derive(Debug, Args)]
@@ -68,6 +70,8 @@ pub(crate) struct InitCommand {
 pub(crate) enum CertCommand {
     /// Issue a certificate, or renew one under the same role, number and name
     Issue(IssueCommand),
+    #[command(flatten)]
+    Cluster(ClusterCertCommand),
 }
 
 /// Arguments of `zabfs cert issue`.
@@ -91,18 +95,20 @@ pub(crate) struct IssueCommand {
     /// One that was limited to reading may write from now on
     #[arg(long, conflicts_with = "read_only")]
     read_write: bool,
+    #[command(flatten)]
+    scope: ScopeFlags,
     /// For how long the certificate is valid: days, or a duration such as 52w
     #[arg(long, default_value_t = DAYS, value_parser = flag_values::days(1..=DAYS_MAX))]
     days: u32,
     /// Where to write ca.pem, cert.pem and key.pem; without it DIR/NAME/tls
     #[arg(long, value_name = "DIR2")]
     out: Option<PathBuf>,
-    /// Replace a key that belongs to another identity
+    /// Replace a key that belongs to another identity, or change the subtree or root squashing of this one
     #[arg(long)]
     force: bool,
 }
 
-/// Ten years: nothing renews certificates by itself, and a cluster that stops on a forgotten day helps nobody.
+/// Ten years: nothing renews these certificates by itself, and a cluster that stops on a forgotten day helps nobody.
 const DAYS: u32 = 3650;
 
 /// The authority's own validity.
@@ -164,7 +170,7 @@ impl InitCommand {
         let authority = Authority::create(&ca, cluster)?;
         let mut issuer = Issuer::open(&ca, authority, self.days)?;
         for (role, id, name) in &holders {
-            issuer.issue(*role, *id, name, &Limits::NONE, &directory_of(name))?;
+            issuer.issue(*role, *id, name, (&Limits::NONE, &Scope::default()), &directory_of(name))?;
         }
         self.cluster_file(cluster.to_string()).save(&self.dir.join(CLUSTER_FILE))?;
         Ok(cluster)
@@ -192,6 +198,7 @@ impl CertCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             CertCommand::Issue(issue) => issue.run(),
+            CertCommand::Cluster(command) => command.run(),
         }
     }
 }
@@ -223,7 +230,16 @@ impl IssueCommand {
             );
         }
         let limits = Limits { read_only: self.read_only };
-        issuer.issue(self.role, id, &name, &limits, &out)?;
+        let scope = self.scope.scope()?;
+        if !self.force
+            && Identity::load(&out).is_ok_and(|old| old.scope().is_limited() && *old.scope() != scope)
+        {
+            bail!(
+                "the certificate in {} has other limits; repeat its --subtree and --root-squash, or change them with --force",
+                out.display()
+            );
+        }
+        issuer.issue(self.role, id, &name, (&limits, &scope), &out)?;
         println!("Issued the certificate of {name} ({} {id}) into {}.", self.role, escape_path(&out));
         Ok(ExitCode::SUCCESS)
     }
@@ -309,7 +325,14 @@ impl Issuer {
         highest.map_or(1, |id| id.saturating_add(1))
     }
 
-    fn issue(&mut self, role: Role, id: u32, name: &str, limits: &Limits, out: &Path) -> anyhow::Result<()> {
+    fn issue(
+        &mut self,
+        role: Role,
+        id: u32,
+        name: &str,
+        limits: (&Limits, &Scope),
+        out: &Path,
+    ) -> anyhow::Result<()> {
         // Two processes under one number would take each other's place.
         if let Some((_, _, holder)) = self
             .issued
@@ -318,7 +341,7 @@ impl Issuer {
         {
             bail!("{role} {id} is {holder} already; choose another --id, or renew it with --name {holder}");
         }
-        let issued = self.authority.issue(role, name, id, limits, self.validity)?;
+        let issued = self.authority.issue_scoped(role, name, id, limits, self.validity)?;
         if self.known_id(role, name) != Some(id) {
             writeln!(self.list, "{role} {id} {name}").context("write the list of issued certificates")?;
             self.list.sync_data().context("sync the list of issued certificates")?;
@@ -332,6 +355,12 @@ impl Issuer {
     }
 }
 
+/// The certificates that the authority in the cluster's directory has issued.
+pub(crate) fn issued(dir: &Path) -> anyhow::Result<Vec<(Role, u32, String)>> {
+    let ca = dir.join(CA_DIRECTORY);
+    Ok(Issuer::open(&ca, Authority::open(&ca)?, DAYS)?.issued)
+}
+
 fn parse_issued(line: &str) -> Option<(Role, u32, String)> {
     let mut words = line.split_whitespace();
     let (role, id, name) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?);
@@ -342,7 +371,6 @@ fn parse_issued(line: &str) -> Option<(Role, u32, String)> {
 mod tests {
     use super::*;
     use clap::Parser;
-    use protocol::identity::Identity;
 
     #[derive(Parser)]
     enum Cli {

@@ -1,5 +1,6 @@
 //! The `zabfs` command.
 
+mod access_command;
 mod address;
 mod admin;
 mod balance_command;
@@ -19,6 +20,7 @@ mod fsck_command;
 mod init_command;
 mod logging;
 mod lost_command;
+mod machine;
 #[cfg(test)]
 mod manual_tests;
 mod metadata_backup_command;
@@ -26,6 +28,7 @@ mod metadata_command;
 mod metadata_server_command;
 mod metadata_stat_command;
 mod mount_command;
+mod mount_helper;
 mod pool_command;
 mod progress;
 mod recovery_command;
@@ -91,12 +94,24 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Make a cluster on this machine, start its servers, and print a token with which other machines join
+    Bootstrap(machine::BootstrapCommand),
+    /// Add this machine to a cluster, as a server or a client
+    Join(machine::JoinCommand),
+    /// Run the servers of a machine that has joined, and renew its certificates, until SIGTERM or SIGINT
+    Serve(machine::ServeCommand),
+    /// Tokens with which machines join: create, list, delete
+    #[command(subcommand)]
+    Token(access_command::TokenCommand),
+    /// Sessions of clients: list, evict
+    #[command(subcommand)]
+    Session(access_command::SessionCommand),
     /// Placement maps: test and change them offline, get and set a cluster's
     #[command(subcommand)]
     Crush(CrushCommand),
     /// Make a new cluster's certificate authority and certificates
     Init(InitCommand),
-    /// Issue certificates
+    /// Certificates: issue, list, revoke
     #[command(subcommand)]
     Cert(CertCommand),
     /// Run a metadata server
@@ -166,7 +181,7 @@ impl Command {
         matches!(
             self,
             Command::MetadataServer(_) | Command::DataServer(_) | Command::Dev(_) | Command::Mount(_)
-        )
+        ) || matches!(self, Command::Bootstrap(_) | Command::Join(_) | Command::Serve(_))
     }
 }
 
@@ -178,6 +193,9 @@ fn end_quietly_when_nobody_reads() {
 }
 
 fn main() -> ExitCode {
+    if mount_helper::is_invoked() {
+        return exit_code(mount_helper::run());
+    }
     let cli = Cli::parse();
     if !cli.command.serves() {
         end_quietly_when_nobody_reads();
@@ -187,6 +205,11 @@ fn main() -> ExitCode {
         protocol::transport::let_processors_sleep();
     }
     let result = match cli.command {
+        Command::Bootstrap(command) => command.run(),
+        Command::Join(command) => command.run(),
+        Command::Serve(command) => command.run(),
+        Command::Token(command) => command.run(),
+        Command::Session(command) => command.run(),
         Command::Crush(command) => command.run(),
         Command::Init(command) => command.run(),
         Command::Cert(command) => command.run(),
@@ -213,6 +236,10 @@ fn main() -> ExitCode {
         Command::Txn(command) => command.run(),
         Command::Inotify(command) => command.run(),
     };
+    exit_code(result)
+}
+
+fn exit_code(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("zabfs: {}", escape_message(&format!("{error:#}")));
         ExitCode::FAILURE

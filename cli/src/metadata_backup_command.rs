@@ -15,8 +15,12 @@ use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId, Timestamp};
 use std::fs::{self, File};
 use std::io::BufWriter;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+
+/// A backup holds secrets, and may hold the authority's key.
+const MODE: u32 = 0o600;
 
 /// Write a backup of the whole metadata to a file, while the cluster works; or check one
 #[derive(Debug, Args)]
@@ -82,7 +86,8 @@ impl BackupCommand {
     async fn fetch(&self, partial: &Path) -> anyhow::Result<()> {
         let mut rows = Admin::new(&self.client)?.backup().await?;
         let failed = || format!("cannot write {}", partial.display());
-        let file = File::options().write(true).create_new(true).open(partial).with_context(failed)?;
+        let file =
+            File::options().write(true).create_new(true).mode(MODE).open(partial).with_context(failed)?;
         let mut writer = BackupWriter::new(BufWriter::new(file), rows.head.clone()).with_context(failed)?;
         while let Some(chunk) = rows.next().await.map_err(|why| anyhow!(why))? {
             writer.push(&chunk)?;
@@ -146,7 +151,7 @@ impl RestoreCommand {
 
 fn salvage_to(dir: &Path, partial: &Path) -> anyhow::Result<()> {
     let failed = || format!("cannot write {}", partial.display());
-    let file = File::options().write(true).create_new(true).open(partial).with_context(failed)?;
+    let file = File::options().write(true).create_new(true).mode(MODE).open(partial).with_context(failed)?;
     let scratch = partial.with_extension("state");
     let made = salvage(dir, &scratch, BufWriter::new(file), now());
     // It may not have been made at all.

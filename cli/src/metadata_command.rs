@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 /// Between two lines about what is waited for.
 const TELL_EVERY: Duration = Duration::from_secs(5);
+/// The default of `--timeout`.
+const TIMEOUT_S: u64 = 60;
 
 /// Metadata servers: list, add, promote, remove, replace
 #[derive(Debug, Subcommand)]
@@ -76,7 +78,7 @@ pub(crate) struct ServerCommand {
     /// Number of the metadata server
     id: u32,
     /// Seconds to wait at most until the change can be made, and again until it is on enough disks
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = units::seconds::<u64>)]
+    #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT_S, value_parser = units::seconds::<u64>)]
     timeout: u64,
 }
 
@@ -223,6 +225,27 @@ impl ListCommand {
         }
         Ok(())
     }
+}
+
+/// Makes `id` a member at `address`, or with `None` removes it, unless that is so already.
+pub(crate) async fn ensure_member(
+    client: &ClientArguments,
+    id: MetadataServerId,
+    address: Option<SocketAddr>,
+) -> anyhow::Result<()> {
+    let mut admin = Admin::new(client)?;
+    let is_done =
+        move |now: &MetadataServers| now.members.iter().any(|one| one.id == id) == address.is_some();
+    let settled = tokio::time::timeout(Duration::from_secs(TIMEOUT_S), admin.settled_after(0)).await;
+    let Ok(Some(now)) = settled else { bail!("no metadata leader has answered; see 'zabfs status'") };
+    if is_done(&now) {
+        return Ok(());
+    }
+    admin.learn(&now);
+    let change = address.map_or(MetadataChange::Remove { id }, |address| MetadataChange::Add { id, address });
+    ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S }
+        .change_through(&mut admin, change, is_done)
+        .await
 }
 
 async fn members(admin: &Admin) -> anyhow::Result<MetadataServers> {

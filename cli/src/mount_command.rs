@@ -1,7 +1,10 @@
 //! `zabfs mount`.
 
+use crate::address::Seeds;
 use crate::client_arguments::ClientArguments;
 use crate::daemon;
+use crate::machine::upkeep;
+use crate::mount_helper::Source;
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -40,6 +43,9 @@ pub(crate) struct MountCommand {
     /// Where the background process logs [default: /var/log/zabfs-mount-MOUNTPOINT.log]
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
+    /// Further metadata servers to try, and the directory to mount, as for 'mount -t zabfs'
+    #[arg(long, value_name = "HOST:/PATH")]
+    source: Option<Source>,
     /// Where to mount: a directory
     mountpoint: PathBuf,
 }
@@ -52,11 +58,20 @@ impl MountCommand {
             print_warnings(&remount::remount(&self.mountpoint, &options)?);
             return Ok(ExitCode::SUCCESS);
         }
-        let client = self.client.resolve(&["client", "admin"])?;
+        let mut client = self.client.resolve(&["client", "admin"])?;
+        if let Some(source) = &self.source {
+            let seeds = Seeds::resolve(&source.servers);
+            seeds.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            client.metadata.retain(|address| !seeds.addresses.contains(address));
+            client.metadata.extend(seeds.addresses);
+        }
         let mountpoint = std::path::absolute(&self.mountpoint)
             .with_context(|| format!("cannot resolve the mountpoint {}", self.mountpoint.display()))?;
         let mut config = MountConfig::new(client.metadata, client.identity, mountpoint.clone());
-        if let Some(dir) = &self.client.dir {
+        let dir = self.client.directory();
+        if let Some(source) = self.source {
+            (config.options.source, config.subtree) = (source.text, source.path);
+        } else if let Some(dir) = &dir {
             // By which mount(8) knows that a line of fstab is mounted.
             config.options.source = std::path::absolute(dir)?.display().to_string();
         }
@@ -67,6 +82,9 @@ impl MountCommand {
         let log_file = self.log_file.unwrap_or_else(|| default_log_file(&mountpoint));
         let mut run = RunOptions::default();
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
+        if let Some(dir) = dir.filter(|_| self.foreground || daemon::is_child()) {
+            upkeep::start(&dir, upkeep::MOUNT_INTERVAL);
+        }
         if self.foreground {
             return serve(config, run, remainder.flags, || Ok(()));
         }

@@ -9,7 +9,7 @@ use crate::fs::{FsConfig, PAGES_PATIENCE, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::map_holder::MapHolder;
-use crate::meta::{MetaClient, MetaConfig};
+use crate::meta::{MetaClient, MetaConfig, MetaFailure};
 use crate::mount_options::{CacheMode, CacheOptions, MountConfig, START_PATIENCE};
 use crate::os;
 use protocol::identity::{Identity, Role};
@@ -126,6 +126,14 @@ pub async fn run_with_options(
     let meta = MetaClient::start(endpoint.clone(), meta_config(&config), map.clone());
     meta.ready(START_PATIENCE).await.map_err(RunError::Cluster)?;
     let root = resolve(&meta, &config.subtree).await?;
+    if endpoint.identity().scope().subtree.is_some() {
+        // The directories above the subtree can be looked up, but not used.
+        let outside = |failure: MetaFailure| RunError::Subtree {
+            path: config.subtree.clone(),
+            why: failure.to_string(),
+        };
+        meta.read(ReadOp::Getattr(root)).await.map_err(outside)?;
+    }
     let (mode, chosen_by) = match cache.mode {
         Some(mode) => (mode, "mount options"),
         None => (default_cache_mode(&meta).await.map_err(RunError::Cluster)?, "cluster setting"),

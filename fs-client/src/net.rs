@@ -2,6 +2,7 @@
 
 use crate::simulation;
 use bytes::Bytes;
+use protocol::access::Scope;
 use protocol::frame::{FrameError, decode_header};
 use protocol::transport::rpc::{RpcClient, RpcError};
 use protocol::transport::{self, Endpoint, Expect, TransportError};
@@ -35,6 +36,14 @@ impl Network {
         match self {
             Self::Quic(endpoint) => endpoint.candidates(known),
             Self::Simulated(network) => [known, &network.resolved()].concat(),
+        }
+    }
+
+    /// What this process's certificate is confined to.
+    pub(crate) fn scope(&self) -> Option<&Scope> {
+        match self {
+            Self::Quic(endpoint) => Some(endpoint.identity().scope()),
+            Self::Simulated(_) => None,
         }
     }
 

@@ -53,7 +53,7 @@ impl ZabFs {
         if target.len() > SYMLINK_MAX {
             return Err(Errno::ENAMETOOLONG);
         }
-        let node = NewNode { target, ..new_node(request, FileKind::Symlink, 0o777) };
+        let node = NewNode { target, ..self.new_node(request, FileKind::Symlink, 0o777) };
         self.make(request.node, name, node).await
     }
 
@@ -69,12 +69,12 @@ impl ZabFs {
             None | Some(FileKind::Directory | FileKind::Symlink) => return Err(Errno::EINVAL),
             Some(kind) => kind,
         };
-        let node = NewNode { rdev, ..new_node(request, kind, mode) };
+        let node = NewNode { rdev, ..self.new_node(request, kind, mode) };
         self.make(request.node, name, node).await
     }
 
     pub(super) async fn mkdir(self: &Rc<Self>, request: RequestHeader, name: Vec<u8>, mode: u32) -> Answer {
-        self.make(request.node, name, new_node(request, FileKind::Directory, mode)).await
+        self.make(request.node, name, self.new_node(request, FileKind::Directory, mode)).await
     }
 
     async fn make(self: &Rc<Self>, parent: u64, name: Vec<u8>, node: NewNode) -> Answer {
@@ -157,9 +157,10 @@ impl ZabFs {
         }
         Ok(EntryName::new(name)?)
     }
-}
 
-/// A new inode that belongs to the caller.
-pub(super) fn new_node(request: RequestHeader, kind: FileKind, mode: u32) -> NewNode {
-    NewNode { kind, mode: mode & 0o7777, uid: request.uid, gid: request.gid, rdev: 0, target: vec![] }
+    /// A new inode that belongs to the caller.
+    pub(super) fn new_node(&self, request: RequestHeader, kind: FileKind, mode: u32) -> NewNode {
+        let (uid, gid) = (self.meta.map_id(request.uid), self.meta.map_id(request.gid));
+        NewNode { kind, mode: mode & 0o7777, uid, gid, rdev: 0, target: vec![] }
+    }
 }

@@ -2,7 +2,6 @@
 
 use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kept_locks::UnderWay;
-use super::names::new_node;
 use super::node::Node;
 use super::{Answer, ZabFs, expect_attr};
 use crate::fuse::abi::fopen;
@@ -48,6 +47,7 @@ impl ZabFs {
         let (inode, Opening { request, flags, kill, generation }) = (self.inode(node), opening);
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
+        self.meta.check_open(inode, flags as i32 & libc::O_ACCMODE != libc::O_RDONLY).await?;
         let number = self.handles.number();
         let view = match flags as i32 & libc::O_ACCMODE {
             _ if self.meta.open_leased(inode, number) => None,
@@ -85,7 +85,7 @@ impl ZabFs {
             let op = WriteOp::Create {
                 parent: self.inode(request.node),
                 name: name.clone(),
-                node: new_node(request, FileKind::File, mode),
+                node: self.new_node(request, FileKind::File, mode),
                 handle: Some(number),
             };
             let created = match self.meta.defer(Some(opening.generation), &op).await? {
@@ -139,7 +139,7 @@ impl ZabFs {
     pub(super) async fn tmpfile(self: &Rc<Self>, request: RequestHeader, flags: u32, mode: u32) -> Answer {
         self.check_writable()?;
         let number = self.handles.number();
-        let node = new_node(request, FileKind::File, mode);
+        let node = self.new_node(request, FileKind::File, mode);
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
         let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
         Ok(Reply::Created(

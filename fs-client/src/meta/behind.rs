@@ -186,6 +186,7 @@ impl MetaClient {
         generation: Option<u64>,
         op: &WriteOp,
     ) -> Result<Option<MetaReply>, MetaFailure> {
+        self.check_privilege(op)?;
         let is_open = |inode| self.state.borrow().handles.values().any(|open| *open == inode);
         let deferring =
             self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));

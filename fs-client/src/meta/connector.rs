@@ -8,6 +8,7 @@ use super::link::SessionLink;
 use super::{Attachment, MetaClient, MetaEvent, SUSPECT_AFTER, Session};
 use crate::os;
 use protocol::InodeId;
+use protocol::access::is_revoked_message;
 use protocol::call::{Reply, Request};
 use protocol::meta::{MetaError, MetaReply, MetaRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,8 @@ const HEARTBEAT_MAX: Duration = Duration::from_millis(750);
 const HEARTBEAT_WAITING: Duration = Duration::from_millis(500);
 /// Servers that do not lead are kept connected, so that the next leader is found without a handshake.
 const WARM_EVERY: Duration = Duration::from_secs(2);
+/// A revocation may be undone, but not soon.
+const REVOKED_RETRY: Duration = Duration::from_secs(2);
 
 /// A link whose server attached it to the session.
 struct Found {
@@ -311,7 +314,14 @@ async fn link_to(client: &Rc<MetaClient>, address: SocketAddr) -> Option<Rc<Sess
             Some(link)
         }
         Err(error) => {
-            client.state.borrow_mut().problems.insert(address, error.to_string());
+            let why = error.to_string();
+            let before = client.state.borrow_mut().problems.insert(address, why.clone());
+            if is_revoked_message(&why) {
+                if before.as_ref() != Some(&why) {
+                    tracing::error!("{why}");
+                }
+                sleep(REVOKED_RETRY).await;
+            }
             None
         }
     }

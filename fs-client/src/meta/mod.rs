@@ -21,6 +21,7 @@
 //! [`READS_MAX`] reads in flight, [`waits::EARLY_MAX`] grants that nobody waits for yet. Beyond them callers wait,
 //! and the oldest unclaimed grant is forgotten (its waiter asks for its state later).
 
+pub mod access;
 pub mod backup;
 mod behind;
 pub mod bench;

@@ -1,0 +1,134 @@
+//! `zabfs cert list|revoke|unrevoke|refusals|export-ca`.
+
+use super::{Listing, limits_text};
+use crate::admin::{Admin, WRONG_KIND};
+use crate::client_arguments::ClientArguments;
+use crate::{init_command, runtime};
+use anyhow::bail;
+use clap::Subcommand;
+use fs_client::meta::access::ask_server;
+use futures_util::future::join_all;
+use protocol::access::{AccessRefusals, Holder, Reply, Request};
+use protocol::identity::Authority;
+use protocol::text::{escape_path, escape_word};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCertCommand {
+    /// Show the certificates that the cluster has a record of
+    List(Listing),
+    /// Lock a certificate out, or all of a machine: its connections are closed and its sessions ended
+    Revoke {
+        #[command(flatten)]
+        client: ClientArguments,
+        /// The name of a certificate or a machine
+        name: String,
+        /// NAME is a certificate from 'zabfs cert issue' that the cluster has no record of
+        #[arg(long)]
+        unlisted: bool,
+    },
+    /// Accept a revoked certificate again
+    Unrevoke {
+        #[command(flatten)]
+        client: ClientArguments,
+        /// The name of the certificate
+        name: String,
+    },
+    /// Count the tokens, certificates and requests that the metadata servers have refused since they started
+    Refusals(Listing),
+    /// Copy the authority out of a cluster that machines join, to restore a backup after losing all metadata servers
+    ExportCa {
+        #[command(flatten)]
+        client: ClientArguments,
+        /// OUT/ca is written, for 'zabfs cert issue --dir OUT'
+        out: PathBuf,
+    },
+}
+
+impl ClusterCertCommand {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        runtime::block_on_local(async {
+            match self {
+                Self::List(listing) => list(&listing).await?,
+                Self::Revoke { client, name, unlisted } => revoke(&client, name.trim(), unlisted).await?,
+                Self::Unrevoke { client, name } => {
+                    Admin::new(&client)?.access(&Request::Unrevoke(name.trim().to_owned())).await?;
+                    println!("{} is accepted again", escape_word(name.trim()));
+                }
+                Self::Refusals(listing) => refusals(&listing).await?,
+                Self::ExportCa { client, out } => export(&client, &out).await?,
+            }
+            Ok(ExitCode::SUCCESS)
+        })
+    }
+}
+
+pub(crate) async fn certificates(admin: &Admin) -> anyhow::Result<Vec<Holder>> {
+    let mut all: Vec<Holder> = Vec::new();
+    loop {
+        match admin.access(&Request::ListCertificates(all.last().map(|last| last.name.clone()))).await? {
+            Reply::Certificates(page) if page.is_empty() => return Ok(all),
+            Reply::Certificates(page) => all.extend(page),
+            _ => bail!(WRONG_KIND),
+        }
+    }
+}
+
+async fn list(listing: &Listing) -> anyhow::Result<()> {
+    let all = certificates(&Admin::new(&listing.client)?).await?;
+    listing.print(&all, ["name", "role", "machine", "state", "limits"], |holder| {
+        let limits = holder.machine.as_ref().map(|_| limits_text(holder.read_only, &holder.scope));
+        [
+            escape_word(&holder.name).to_string(),
+            holder.role.map_or("?", |role| role.as_str()).to_owned(),
+            escape_word(holder.machine.as_deref().unwrap_or("-")).to_string(),
+            if holder.revoked { "revoked" } else { "accepted" }.to_owned(),
+            limits.unwrap_or_else(|| "?".to_owned()),
+        ]
+    })
+}
+
+async fn revoke(client: &ClientArguments, name: &str, unlisted: bool) -> anyhow::Result<()> {
+    let issued = client.directory().and_then(|dir| init_command::issued(&dir).ok()).unwrap_or_default();
+    let unlisted = unlisted || issued.iter().any(|(.., issued)| issued == name);
+    let request = Request::Revoke { name: name.to_owned(), unlisted };
+    let Reply::Names(names) = Admin::new(client)?.access(&request).await? else { bail!(WRONG_KIND) };
+    names.iter().for_each(|name| println!("{} is revoked", escape_word(name)));
+    Ok(())
+}
+
+async fn refusals(listing: &Listing) -> anyhow::Result<()> {
+    let admin = Admin::new(&listing.client)?;
+    let servers = admin.status().await?.metadata;
+    let asked = servers.iter().map(|server| ask_server(&admin.endpoint, server.address, &Request::Refusals));
+    let mut sum = AccessRefusals::default();
+    for (server, answer) in servers.iter().zip(join_all(asked).await) {
+        match answer {
+            Ok(Ok(Reply::Refusals(counts))) => sum = sum + counts,
+            _ => {
+                eprintln!("zabfs: warning: metadata server {} did not answer, and is not counted", server.id)
+            }
+        }
+    }
+    let counts = serde_json::to_value(sum)?;
+    if listing.json {
+        println!("{counts:#}");
+    } else {
+        counts.as_object().into_iter().flatten().for_each(|(name, count)| println!("{name:<21} {count}"));
+    }
+    Ok(())
+}
+
+async fn export(client: &ClientArguments, out: &Path) -> anyhow::Result<()> {
+    let admin = Admin::new(client)?;
+    let Reply::Authority(pem) = admin.access(&Request::ExportAuthority).await? else { bail!(WRONG_KIND) };
+    let all = certificates(&admin).await?;
+    let ca = out.join("ca");
+    Authority::import(&pem)?.write_to(&ca)?;
+    let issued =
+        all.iter().filter_map(|holder| Some(format!("{} {} {}\n", holder.role?, holder.id, holder.name)));
+    std::fs::write(ca.join(init_command::ISSUED_FILE), issued.collect::<String>())?;
+    println!("The authority is in {}. Keep it offline: its key can issue any identity.", escape_path(&ca));
+    Ok(())
+}

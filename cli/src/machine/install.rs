@@ -1,0 +1,81 @@
+//! What a machine gets outside its own directories: a systemd unit, and the helper of mount(8).
+
+use super::{DEFAULT_DIR, Machine};
+use crate::mount_helper;
+use anyhow::{Context as _, ensure};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const UNIT: &str = "/etc/systemd/system/zabfs.service";
+
+pub(super) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Writes, enables and starts the unit.
+pub(super) fn service(machine: &Machine) -> anyhow::Result<()> {
+    let unit = unit(&std::env::current_exe().context("cannot find this program's own file")?, machine)?;
+    if let Ok(old) = std::fs::read_to_string(UNIT) {
+        let dir = format!("--dir {}", quote(&machine.dir)?);
+        ensure!(
+            old.contains(&dir),
+            "{UNIT} exists and is not for this directory; remove it, or give --foreground"
+        );
+    }
+    std::fs::write(UNIT, unit)
+        .with_context(|| format!("cannot write {UNIT}; run as root, or give --foreground"))?;
+    for arguments in [&["daemon-reload"][..], &["enable", "--now", "zabfs.service"]] {
+        let status = Command::new("systemctl").args(arguments).status().context("cannot run systemctl")?;
+        ensure!(status.success(), "'systemctl {}' has failed ({status})", arguments.join(" "));
+    }
+    Ok(())
+}
+
+fn unit(program: &Path, machine: &Machine) -> anyhow::Result<String> {
+    let dirs = [&machine.metadata, &machine.data].into_iter().flatten().map(|server| quote(&server.dir));
+    Ok(format!(
+        "[Unit]\n\
+         Description=zabfs servers\n\
+         After=network-online.target\n\
+         Wants=network-online.target\n\
+         # Mounts of this machine are unmounted before its servers stop.\n\
+         Before=remote-fs-pre.target\n\
+         Wants=remote-fs-pre.target\n\
+         RequiresMountsFor={}\n\n\
+         [Service]\n\
+         # ZABFS_METADATA_OPTIONS and ZABFS_DATA_OPTIONS there add flags.\n\
+         EnvironmentFile=-/etc/default/zabfs\n\
+         ExecStart={} serve --dir {}\n\
+         KillMode=mixed\n\
+         Restart=always\n\
+         RestartSec=5\n\
+         LimitNOFILE=524288\n\n\
+         [Install]\n\
+         WantedBy=multi-user.target\n",
+        dirs.collect::<anyhow::Result<Vec<_>>>()?.join(" "),
+        quote(program)?,
+        quote(&machine.dir)?,
+    ))
+}
+
+/// A path as one word of a unit file.
+fn quote(path: &Path) -> anyhow::Result<String> {
+    let is_plain = |text: &&str| !text.contains(|c: char| c.is_control() || "\"\\$".contains(c));
+    let text = path.to_str().filter(is_plain).with_context(|| {
+        format!("a systemd unit cannot name {}; choose a plainer path, or give --foreground", path.display())
+    })?;
+    Ok(format!("\"{}\"", text.replace('%', "%%")))
+}
+
+/// Makes `mount -t zabfs` work, which reads the default directory. A package's helper is left alone.
+pub(super) fn mount_helper(machine: &Machine) {
+    let helper: PathBuf = Path::new("/sbin").join(mount_helper::NAME);
+    if machine.dir != Path::new(DEFAULT_DIR) || helper.symlink_metadata().is_ok() {
+        return;
+    }
+    if let Err(error) =
+        std::env::current_exe().and_then(|program| std::os::unix::fs::symlink(program, &helper))
+    {
+        tracing::warn!("cannot make {}: {error}; mount with 'zabfs mount'", helper.display());
+    }
+}

@@ -1,0 +1,180 @@
+//! `zabfs join`: a further machine.
+
+use super::flags::MachineFlags;
+use super::serve::{self, wait_until_serving};
+use super::{Machine, cluster_file, install, listed, replace};
+use crate::access_command::parse_token_role;
+use crate::{metadata_command, runtime};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use clap::Args;
+use protocol::MetadataServerId;
+use protocol::access::{JoinRequest, Joined, Token};
+use protocol::identity::{Identity, PeerIdentity, Role};
+use protocol::meta::MetaError;
+use protocol::transport::{HostPort, JoinError, join};
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// How long a leader is looked for.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Most bytes of a token on standard input.
+const TOKEN_BYTES_MAX: u64 = 16 << 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinCommand {
+    /// From 'zabfs bootstrap' or 'zabfs token create'; '-' reads it from standard input, which keeps it out of 'ps'
+    token: String,
+    /// metadata, data or client, separated by commas [default: the servers that the token allows, else client]
+    #[arg(long, value_delimiter = ',', value_parser = parse_token_role)]
+    role: Vec<Role>,
+    /// The name of a machine that is lost for good: its servers are removed and its certificates revoked
+    #[arg(long, value_name = "MACHINE")]
+    replace: Option<String>,
+    #[command(flatten)]
+    flags: MachineFlags,
+}
+
+/// A successful exchange.
+struct Admission {
+    server: SocketAddr,
+    ca: String,
+    joined: Joined,
+}
+
+impl JoinCommand {
+    /// It may be run again after a failure, with the same token, and goes on where that left off.
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let token = self.read_token()?;
+        let may_replace = self.role.is_empty() || self.role.contains(&Role::Metadata);
+        ensure!(self.replace.is_none() || may_replace, "--replace needs the role metadata");
+        let begun = self.flags.begin()?;
+        ensure!(
+            !self.flags.pending_dir().join("ca").exists(),
+            "this machine has begun a cluster of its own; run 'zabfs bootstrap' again, or choose another --dir"
+        );
+        let machine = begun.map_or_else(|| self.enroll(&token), Ok)?;
+        let identity =
+            Identity::load(machine.identity_dirs().first().context("this machine has no certificate")?)?;
+        ensure!(identity.authority() == token.authority, "this machine has begun to join another cluster");
+        let joined = format!("{} has joined cluster {}", machine.name, identity.me().cluster);
+        if !machine.has_servers() {
+            self.flags.finish()?;
+            install::mount_helper(&machine);
+            let path = identity.scope().subtree.as_deref().unwrap_or("/");
+            let source = format!("{}:{path}", token.servers[0]);
+            let source = shlex::try_quote(&source).unwrap_or_default();
+            println!("{joined} as a client. Mount it with:\n\n    mount -t zabfs {source} /mnt");
+            return Ok(ExitCode::SUCCESS);
+        }
+        let again = "this machine has its certificates, but has not finished joining; run this command again";
+        runtime::block_on_local(self.enter_quorum(&machine)).context(again)?;
+        serve::start(&machine, self.flags.foreground, || {
+            let status = wait_until_serving(&machine).context(again)?;
+            self.flags.finish()?;
+            let servers = [("metadata", &machine.metadata), ("data", &machine.data)];
+            let servers = servers
+                .iter()
+                .filter_map(|(role, server)| Some(format!("{role} server {}", server.as_ref()?.id)));
+            println!("{joined} as {}.", servers.collect::<Vec<_>>().join(" and "));
+            for away in status.away(|_| true) {
+                println!(
+                    "Note: {away}. If its machine is lost for good, see 'zabfs metadata remove' and 'zabfs data remove'."
+                );
+            }
+            Ok(())
+        })
+    }
+
+    fn read_token(&self) -> anyhow::Result<Token> {
+        let mut text = self.token.clone();
+        if text == "-" {
+            let mut bytes = Vec::new();
+            std::io::stdin()
+                .take(TOKEN_BYTES_MAX)
+                .read_to_end(&mut bytes)
+                .context("cannot read the token")?;
+            text = protocol::text::decode(&bytes).context("cannot read the token")?;
+        }
+        text.parse().map_err(|why: String| anyhow!(why))
+    }
+
+    /// Gets the certificates, and writes this machine's files.
+    fn enroll(&self, token: &Token) -> anyhow::Result<Machine> {
+        let mut request = JoinRequest::default();
+        (request.secret, request.machine, request.roles) =
+            (token.secret, self.flags.name()?, self.role.clone());
+        if self.replace.is_some() && request.roles.is_empty() {
+            request.roles = vec![Role::Metadata, Role::Data];
+        }
+        for role in Role::ALL {
+            request.keys[role as usize] = self.flags.key(role)?.public();
+        }
+        let Admission { server, ca, joined } =
+            runtime::block_on_local(admission(token, &request)).context("cannot join")?;
+        let (first, _) = joined.certificates.first().context("the cluster has issued no certificate")?;
+        let has_servers =
+            joined.certificates.iter().any(|(holder, _)| holder.role.is_some_and(Role::is_server));
+        let ip = has_servers.then(|| self.flags.own_address(Some(server))).transpose()?.map(|(ip, _)| ip);
+        let cluster =
+            cluster_file(PeerIdentity::from_pem(&ca)?.cluster.to_string(), listed(&joined.servers, &[]));
+        // A repeated request keeps the name of the first.
+        let name = first.machine.as_deref().unwrap_or(&request.machine);
+        self.flags.install((name, ip), &ca, &joined.certificates, &cluster)
+    }
+
+    async fn enter_quorum(&self, machine: &Machine) -> anyhow::Result<()> {
+        if let Some(lost) = &self.replace {
+            replace::retire(machine, lost).await?;
+        }
+        let Some(server) = &machine.metadata else { return Ok(()) };
+        metadata_command::ensure_member(&machine.client(), MetadataServerId(server.id), Some(server.listen))
+            .await
+            .context("cannot add the metadata server (--replace MACHINE takes the place of a lost one)")
+    }
+}
+
+/// Asks the token's servers, and the leader that they name, until one decides.
+async fn admission(token: &Token, request: &JoinRequest) -> anyhow::Result<Admission> {
+    let (deadline, mut servers) = (Instant::now() + TIMEOUT, token.servers.clone());
+    loop {
+        let (mut problems, mut mismatches, mut asked) = (BTreeMap::new(), 0, Vec::new());
+        for named in servers.clone() {
+            let found = named
+                .resolve()
+                .await
+                .inspect_err(|error| drop(problems.insert(named.to_string(), error.to_string())));
+            for server in found.unwrap_or_default() {
+                if asked.contains(&server) {
+                    continue;
+                }
+                asked.push(server);
+                let problem = match join(server, token.authority, request).await {
+                    Ok((ca, Ok(joined))) => return Ok(Admission { server, ca, joined }),
+                    Ok((_, Err(MetaError::Refused(why)))) => bail!("{why}"),
+                    Ok((_, Err(error))) => {
+                        if let MetaError::NotLeader { leader: Some((_, leader)) } = error {
+                            let leader =
+                                Some(HostPort::from(leader)).filter(|leader| !servers.contains(leader));
+                            servers.extend(leader);
+                        }
+                        error.to_string()
+                    }
+                    Err(error) => {
+                        mismatches += usize::from(matches!(error, JoinError::Mismatch(_)));
+                        error.to_string()
+                    }
+                };
+                problems.insert(server.to_string(), problem);
+            }
+        }
+        if (mismatches > 0 && mismatches == asked.len()) || Instant::now() >= deadline {
+            let problems: Vec<_> = problems.iter().map(|(server, why)| format!("{server}: {why}")).collect();
+            bail!("{}", problems.join("; "));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}

@@ -1,0 +1,79 @@
+//! `zabfs join --replace`: retires a machine that is lost for good.
+
+use super::Machine;
+use crate::access_command::certificates;
+use crate::admin::{Admin, LOOK_EVERY};
+use crate::metadata_command;
+use anyhow::{bail, ensure};
+use protocol::access::{Holder, Request};
+use protocol::identity::Role;
+use protocol::meta::{ClusterStatus, MetaRequest};
+use protocol::text::escape;
+use protocol::{DataServerId, MetadataServerId};
+use std::time::{Duration, Instant};
+
+/// A machine that has just died counts as up until its data server's session has expired.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Removes the servers of the machine named `lost` and revokes its certificates. It may be repeated.
+pub(super) async fn retire(machine: &Machine, lost: &str) -> anyhow::Result<()> {
+    let admin = Admin::new(&machine.client())?;
+    let holders = of_machine(certificates(&admin).await?, lost, &admin.endpoint.me().name)?;
+    let id_of = |role| holders.iter().find(|holder| holder.role == Some(role)).map(|holder| holder.id);
+    let (metadata, data) = (id_of(Role::Metadata).map(MetadataServerId), id_of(Role::Data).map(DataServerId));
+    let status = wait_until_down(&admin, lost, metadata, data).await?;
+    if let Some(id) = metadata {
+        metadata_command::ensure_member(&machine.client(), id, None).await?;
+    }
+    if let Some(server) = data.filter(|id| status.data.iter().any(|server| server.id == *id)) {
+        admin.ask(&MetaRequest::SetIn { server, in_cluster: false }).await?;
+        // The leader refuses while a placement group still counts on it.
+        if let Err(error) = admin.ask(&MetaRequest::RemoveDataServer { server }).await {
+            println!(
+                "Data server {server} is out. Run 'zabfs data remove {server}' after recovery ({error})."
+            );
+        }
+    }
+    for holder in holders {
+        admin.access(&Request::Revoke { name: holder.name, unlisted: false }).await?;
+    }
+    println!("The machine {lost} is retired, and its certificates are revoked.");
+    Ok(())
+}
+
+/// The certificates of the one machine of this name, other than the one that has the certificate `own`.
+fn of_machine(mut all: Vec<Holder>, name: &str, own: &str) -> anyhow::Result<Vec<Holder>> {
+    let own = all.iter().find(|holder| holder.name == own).map(|holder| holder.joined);
+    all.retain(|holder| holder.machine.as_deref() == Some(name) && Some(holder.joined) != own);
+    ensure!(!all.is_empty(), "no other machine has joined as '{}'; see 'zabfs cert list'", escape(name));
+    all.retain(|holder| !holder.revoked);
+    ensure!(
+        all.iter().all(|holder| holder.joined == all[0].joined),
+        "several machines have joined as '{name}'; join without --replace, and remove the lost servers by number"
+    );
+    Ok(all)
+}
+
+async fn wait_until_down(
+    admin: &Admin,
+    name: &str,
+    metadata: Option<MetadataServerId>,
+    data: Option<DataServerId>,
+) -> anyhow::Result<ClusterStatus> {
+    let deadline = Instant::now() + DOWN_TIMEOUT;
+    loop {
+        let status = admin.status().await?;
+        let is_up =
+            status.metadata.iter().any(|server| Some(server.id) == metadata && server.role != "unreachable")
+                || status.data.iter().any(|server| Some(server.id) == data && server.up);
+        let has_leader = status.leader == Some(status.answered_by);
+        match (has_leader, is_up) {
+            (true, false) => return Ok(status),
+            _ if Instant::now() < deadline => tokio::time::sleep(LOOK_EVERY * 5).await,
+            (true, true) => {
+                bail!("the machine {name} is still running; only one that is down can be replaced")
+            }
+            (false, _) => bail!("no metadata server leads; see 'zabfs status'"),
+        }
+    }
+}
