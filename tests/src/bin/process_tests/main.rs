@@ -20,7 +20,9 @@ mod disks;
 mod failover;
 mod first_day;
 mod fsck;
+mod hosts;
 mod install;
+mod joining;
 mod load;
 mod local;
 mod locks;
@@ -145,6 +147,7 @@ fn all() -> Vec<Test> {
         suites::TESTS,
         local::TESTS,
         install::TESTS,
+        joining::TESTS,
         mount_command::TESTS,
         first_day::TESTS,
         coherence::TESTS,
