@@ -9,6 +9,7 @@
 
 pub mod config;
 pub mod driver;
+mod metrics;
 pub mod pg;
 pub mod server;
 pub mod store;

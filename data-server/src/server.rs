@@ -4,10 +4,12 @@ use crate::config::DataServerConfig;
 use crate::driver::peers::{self, Peers};
 use crate::driver::session::{self, Session};
 use crate::driver::{Driver, Ending, WRITES_BYTES_MAX};
+use crate::metrics::{self, Requests};
 use crate::pg::{Me, Settings};
 use crate::store::{Op, Store, StoreConfig, StoreError};
 use crate::unread::{self, Unread};
 use crate::watchdog;
+use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
 use protocol::identity::{Identity, Role, Roles};
@@ -15,12 +17,13 @@ use protocol::transport::rpc::{ServeLimits, serve_rpc};
 use protocol::transport::{Connection, Endpoint, Resolver, TransportConfig, is_own_address};
 use protocol::{DataServerId, StoreUuid, channel_kind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -123,8 +126,10 @@ pub async fn run_with_resolver(
         // Nobody may wait for the address.
         let _ = ready.send(address);
     };
+    let requests = Rc::<RefCell<Requests>>::default();
     let tasks = [
-        spawn_local(accept(driver.clone(), endpoint.clone())),
+        spawn_local(accept(driver.clone(), endpoint.clone(), requests.clone())),
+        spawn_local(offer_metrics(driver.clone(), endpoint.clone(), requests)),
         spawn_local(driver.clone().follow_store()),
         spawn_local(driver.clone().tick()),
         spawn_local(driver.clone().recover()),
@@ -240,14 +245,18 @@ async fn note_registration(store: &Arc<Store>, boot_id: &[u8]) -> Result<(), Sto
     forgotten.map_err(|error| StoreError::Failed(error.to_string()))?
 }
 
-async fn accept(driver: Rc<Driver>, endpoint: Endpoint) {
+async fn offer_metrics(driver: Rc<Driver>, endpoint: Endpoint, requests: Rc<RefCell<Requests>>) {
+    protocol::metrics::offer(|| metrics::collect(&driver, &requests.borrow(), endpoint.stats())).await;
+}
+
+async fn accept(driver: Rc<Driver>, endpoint: Endpoint, requests: Rc<RefCell<Requests>>) {
     while let Some(connection) = endpoint.accept().await {
-        spawn_local(serve(driver.clone(), connection));
+        spawn_local(serve(driver.clone(), connection, requests.clone()));
     }
 }
 
 /// Serves one connection until it ends.
-async fn serve(driver: Rc<Driver>, connection: Connection) {
+async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<Requests>>) {
     let peer = connection.peer().clone();
     let is_here = is_own_address(connection.remote_address().ip());
     let unread = Unread::default();
@@ -256,18 +265,26 @@ async fn serve(driver: Rc<Driver>, connection: Connection) {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, peer.role) {
             (channel_kind::DATA | channel_kind::MASKED_DATA, Role::Client | Role::Admin | Role::Metadata) => {
-                let (driver, unread) = (driver.clone(), unread.clone());
-                let handler = move |peer: Arc<_>, mut request: DataRequest, payload| {
-                    let (driver, unread) = (driver.clone(), unread.clone());
+                let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
+                let handler = move |peer: Arc<_>, mut request: DataRequest, payload: Bytes| {
+                    let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
                     if let DataRequest::Read { near, .. } = &mut request {
                         *near &= is_here;
                     }
                     let room = unread::room_for(&request);
+                    let (name, started, received) = (metrics::name(&request), Instant::now(), payload.len());
                     let answer = async move {
-                        match kind {
+                        let (response, data) = match kind {
                             channel_kind::MASKED_DATA => driver.answer_masked(&peer, request, payload).await,
                             _ => driver.answer(&peer, request, payload).await,
-                        }
+                        };
+                        requests.borrow_mut().record(
+                            name,
+                            started.elapsed(),
+                            &response,
+                            received + data.len(),
+                        );
+                        (response, data)
                     };
                     async move { unread.answer(room, answer).await }
                 };

@@ -24,6 +24,7 @@ pub mod fs;
 pub mod fuse;
 pub mod map_holder;
 pub mod meta;
+mod metrics;
 pub mod mount;
 pub mod mount_flags;
 pub mod mount_options;

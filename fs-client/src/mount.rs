@@ -10,6 +10,7 @@ use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::map_holder::MapHolder;
 use crate::meta::{MetaClient, MetaConfig, MetaFailure};
+use crate::mount_flags::FlagChanges;
 use crate::mount_options::{CacheMode, CacheOptions, MountConfig, START_PATIENCE};
 use crate::os;
 use protocol::identity::{Identity, Role};
@@ -100,6 +101,8 @@ pub struct RunOptions {
     pub resolver: Resolver,
     /// What is cached.
     pub cache: CacheOptions,
+    /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead.
+    pub user_flags: FlagChanges,
 }
 
 /// As [`run`], with further settings.
@@ -108,7 +111,7 @@ pub struct RunOptions {
 /// As there.
 pub async fn run_with_options(
     config: MountConfig,
-    RunOptions { resolver, mut cache }: RunOptions,
+    RunOptions { resolver, mut cache, user_flags }: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
@@ -157,13 +160,21 @@ pub async fn run_with_options(
     tokio::task::spawn_local(fs.clone().keep_last_known());
     let mountpoint = config.mountpoint.clone();
     // On a thread of its own: looking at a mount that is there already may take seconds.
-    let mounting = tokio::task::spawn_blocking(move || Mount::establish(&mountpoint, &options));
+    let mounting = tokio::task::spawn_blocking(move || {
+        Mount::establish_with(&mountpoint, &options, &user_flags.options())
+    });
     let mount = mounting.await.map_err(std::io::Error::other)??;
     fs.set_mount(&mount)?;
     let dispatcher = Dispatcher::new(&mount, fs.clone(), waiting, timeout)?;
     // Nobody may wait for it.
     let _ = ready.send(());
+    let scraped = fs.clone();
+    let monitoring = [
+        tokio::task::spawn_local(fs.clone().report_activity()),
+        tokio::task::spawn_local(protocol::metrics::offer(move || scraped.metrics())),
+    ];
     let ended = serve(&mount, dispatcher, shutdown).await;
+    monitoring.iter().for_each(tokio::task::JoinHandle::abort);
     let settled = settle(&fs, &meta).await;
     drop(mount);
     endpoint.close("the mount ends");

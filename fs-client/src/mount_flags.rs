@@ -47,6 +47,11 @@ impl FlagChanges {
         flag_of(option).is_some_and(|(flag, _)| flag & IN_MOUNT_OPTIONS != 0)
     }
 
+    /// The options that set its flags, without `relatime`: that is the default, and older helpers refuse the word.
+    pub(crate) fn options(self) -> Vec<&'static str> {
+        FLAGS.iter().filter(|(flag, ..)| self.set & !MS_RELATIME & flag != 0).map(|(_, on, _)| *on).collect()
+    }
+
     /// The flags of a mount after these changes, given the options that the kernel lists for it.
     pub(crate) fn applied_to(self, current: &[String]) -> c_ulong {
         let listed = current.iter().filter_map(|option| flag_of(option)).filter(|(_, on)| *on);

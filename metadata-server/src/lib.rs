@@ -11,6 +11,7 @@
 //! | [`fsck`] | compares all rows of one revision and all objects; pure |
 //! | `gateway` | the ZooKeeper ports, and the link that forwards their writes to the leader |
 //! | `access` | signs certificates, and passes revocations to the endpoint and to data servers |
+//! | `metrics` | what the server, and on the leader the cluster, shows to Prometheus |
 //! | [`node`] | the core between the quorum and the connections |
 //! | [`trims`] | asks data servers to cut objects |
 //! | [`server`] | wires all of it |
@@ -23,6 +24,7 @@ mod damage;
 pub mod disk_layer;
 pub mod fsck;
 mod gateway;
+mod metrics;
 pub mod node;
 mod paced_file;
 pub mod quorum;

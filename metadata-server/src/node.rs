@@ -6,6 +6,7 @@ use crate::core::{
 };
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
 use crate::gateway::{Gateway, Route};
+use crate::metrics::{self, Counters, names};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
@@ -15,6 +16,7 @@ use protocol::access::{self, AccessRefusals};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
+use protocol::metrics::Metrics;
 use protocol::transport::rpc::Responder;
 use protocol::transport::{Connection, JoinCall};
 use protocol::znode::forward::Batch;
@@ -87,6 +89,9 @@ pub struct Node {
     last_join: u64,
     /// Present if this server listens for ZooKeeper clients.
     pub(crate) gateway: Option<Gateway>,
+    counters: Counters,
+    /// Free bytes on its disk, once they are known.
+    disk_free: Option<u64>,
     started: Instant,
     /// What [`Node::next_tick`] said last.
     timer: Option<u64>,
@@ -117,6 +122,8 @@ impl Node {
             joins: BTreeMap::new(),
             last_join: 0,
             gateway: None,
+            counters: Counters::default(),
+            disk_free: None,
             started: Instant::now(),
             timer: None,
             sooner: Rc::new(Notify::new()),
@@ -157,7 +164,36 @@ impl Node {
 
     /// So many bytes are free on the disk.
     pub fn disk(&mut self, free: u64) {
+        self.disk_free = Some(free);
         self.core.handle_disk(free);
+    }
+
+    /// This server's metrics, and the cluster's if it leads.
+    pub(crate) fn metrics(&mut self) -> Metrics {
+        let (quorum, now) = (self.quorum.status(), self.now());
+        let mut all = Metrics::labeled("server", &quorum.id.0.to_string());
+        self.counters.add_to(&mut all);
+        metrics::add_zab(&mut all, &quorum, &self.quorum.disk_latencies());
+        all.counter("zabfs_metadata_transactions_total", "Transactions applied since the cluster began.")
+            .set(self.core.machine().progress().revision);
+        all.counter(
+            "zabfs_metadata_refused_requests_total",
+            "Requests that their certificates did not allow.",
+        )
+        .set(self.core.refused_requests());
+        all.gauge("zabfs_metadata_read_leases", "Read leases of all mounts.")
+            .set(self.core.read_leases() as u64);
+        if let Some(free) = self.disk_free {
+            all.gauge("zabfs_metadata_disk_free_bytes", "Free space in the file system of its directory.")
+                .set(free);
+        }
+        if self.core.is_leader() {
+            let status = self.core.cluster_status(&mut self.quorum, now);
+            metrics::add_cluster(&mut all, &status, &self.core.servers_in_maintenance());
+        }
+        // A read may have found the state damaged.
+        self.carry_out();
+        all
     }
 
     /// A verified peer opened a connection; what it is told unasked goes to `pushes`.
@@ -176,6 +212,7 @@ impl Node {
 
     pub(crate) fn call(&mut self, client: ClientId, call: Call, responder: Responder<Response>) {
         let now = self.now();
+        let responder = responder.timed(&self.counters.requests, names::of_call(&call.request));
         self.core.handle_call(client, responder.cast(), call, &mut self.quorum, now);
         self.carry_out();
     }
@@ -235,6 +272,7 @@ impl Node {
     /// A client asks.
     pub fn request(&mut self, client: ClientId, request: MetaRequest, responder: Responder<MetaResponse>) {
         let now = self.now();
+        let responder = responder.timed(&self.counters.requests, names::of_request(&request));
         self.core.handle_request(client, responder, request, &mut self.quorum, now);
         self.carry_out();
     }
@@ -310,7 +348,8 @@ impl Node {
         }
     }
 
-    fn notify(&self, client: ClientId, notice: Notice) {
+    fn notify(&mut self, client: ClientId, notice: Notice) {
+        self.counters.count_notice(&notice);
         if let Some(Link { connection, notices: Some(notices), .. }) = self.links.get(&client)
             && notices.try_send(notice).is_err()
         {
@@ -338,7 +377,8 @@ impl Node {
         }
     }
 
-    fn push(&self, client: ClientId, push: Push) {
+    fn push(&mut self, client: ClientId, push: Push) {
+        self.counters.count_push(&push);
         if let Some(link) = self.links.get(&client)
             && link.pushes.try_send(push).is_err()
         {

@@ -166,6 +166,7 @@ pub async fn run_with_options(
         spawn_local(accept(node.clone(), quorum.clone(), endpoint.clone())),
         spawn_local(keep_time(node.clone())),
         spawn_local(check_setup(node.clone())),
+        spawn_local(offer_metrics(node.clone())),
         spawn_local(watch_disk(node.clone(), dir)),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
@@ -360,6 +361,10 @@ async fn bear_damage(node: &RefCell<Node>, quorum: &Quorum) {
             damage::Step::BeginAnew => return,
         }
     }
+}
+
+async fn offer_metrics(node: Rc<RefCell<Node>>) {
+    protocol::metrics::offer(|| node.borrow_mut().metrics()).await;
 }
 
 /// Logs each mistake in the cluster's setup when it appears.

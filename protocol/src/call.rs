@@ -112,6 +112,8 @@ pub enum Request {
     },
     /// → [`Reply::Coordination`]
     ReadCoordination(coordination::Read),
+    /// → [`Reply::Monitor`]
+    Monitor(crate::monitor::Request),
 }
 
 /// A successful answer to a [`Call`].
@@ -148,6 +150,8 @@ pub enum Reply {
     Coordination(coordination::Reading),
     /// The answer to an [`access::Request`](crate::access::Request).
     Access(crate::access::Reply),
+    /// The answer to a request of monitoring or maintenance.
+    Monitor(crate::monitor::Reply),
 }
 
 /// What travels back.

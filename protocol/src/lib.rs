@@ -17,6 +17,7 @@
 //! | [`identity`] | the certificate authority and who the certificates name |
 //! | [`access`] | join tokens, revocation, and the limits of clients |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
+//! | [`metrics`], [`monitor`] | Prometheus metrics; activity reports, overviews and maintenance |
 //! | [`settings`] | the cluster settings, and the values that they take |
 //! | [`split`] | which groups multiply into which |
 //! | [`text`], [`units`] | text that users supply: escaping, line ends, sizes and durations |
@@ -41,6 +42,8 @@ pub mod locks;
 pub mod map;
 pub mod mask;
 pub mod meta;
+pub mod metrics;
+pub mod monitor;
 // The same switch as in zab, which sees nothing of this crate: for those who see this one and not zab.
 // The file is a symbolic link, which `cargo package` follows.
 pub mod mutant;

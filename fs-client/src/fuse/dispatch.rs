@@ -288,7 +288,11 @@ impl<F: Filesystem> Shared<F> {
     }
 
     fn finished(self: &Rc<Self>, unique: u64, reply: Reply) {
-        match self.waiting.finish(unique) {
+        match self
+            .waiting
+            .finish(unique)
+            .inspect(|finished| self.waiting.count(finished, &reply, Instant::now()))
+        {
             Some(Finished::Unanswered(pending)) => self.answer(&pending, reply),
             Some(Finished::Abandoned(pending)) => self.undo(&pending, reply),
             None => {}
@@ -343,6 +347,7 @@ impl<F: Filesystem> Shared<F> {
     fn let_go(&self, unique: u64, errno: Errno) {
         if let Some(pending) = self.waiting.abandon(unique) {
             tracing::debug!(operation = pending.name, node = pending.header.node, %errno, "caller let go");
+            self.waiting.count_error(&pending, errno);
             self.fail(unique, pending.looked_up.as_deref(), errno);
         }
     }

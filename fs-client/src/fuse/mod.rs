@@ -13,6 +13,8 @@
 //! | [`interrupt`], [`fatal`] | who wants to stop waiting, and who must |
 //! | [`dispatch`], [`waiting`] | the loop: one thread, any number of requests in flight; which those are |
 //! | [`notify`] | invalidations; blocking, for threads that serve no requests |
+//! | `fusermount` | mounts and unmounts for ordinary users |
+//! | `stats` | counts completed requests |
 //! | `watchdog` | aborts the connection if the process is killed during an invalidation |
 //! | [`mount`], [`mountinfo`], [`init`] | mount(2), dead mounts, read-ahead, capabilities |
 //!
@@ -31,6 +33,7 @@ mod convoys;
 pub mod dispatch;
 pub mod encode;
 pub mod fatal;
+mod fusermount;
 pub mod init;
 pub mod interrupt;
 pub mod mount;
@@ -39,6 +42,7 @@ pub mod notify;
 pub mod operation;
 pub mod parse;
 pub mod reply;
+mod stats;
 mod submounts;
 pub mod waiting;
 pub(crate) mod watchdog;

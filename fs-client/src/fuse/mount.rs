@@ -1,6 +1,7 @@
 //! mount(2), dead mounts, read-ahead, abort.
 
 use super::abi::{IO_PAGES_MAX, IO_SIZE_MAX};
+use super::fusermount;
 use super::init::{Granted, negotiate};
 use super::mountinfo::{MountInfo, top_at};
 use super::notify::Notifier;
@@ -16,8 +17,10 @@ use std::time::Duration;
 
 /// File system type of our mounts: `findmnt -t fuse.zabfs`, `mount -t fuse.zabfs`.
 pub const FILE_SYSTEM_TYPE: &str = "fuse.zabfs";
+/// The helper through which ordinary users mount.
+pub const FUSERMOUNT: &str = "fusermount3";
 /// Where fusectl shows the connections.
-const CONNECTIONS: &str = "/sys/fs/fuse/connections";
+pub(super) const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// Most pages of one request of mounts made from now on.
 const PAGE_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
 /// How long a mount that is found on the mountpoint has to show that it is alive or dead.
@@ -137,6 +140,15 @@ impl Mount {
     ///
     /// Blocks for up to 2 s on a mountpoint that has a zabfs mount already.
     pub fn establish(mountpoint: &Path, options: &MountOptions) -> Result<Self, MountError> {
+        Self::establish_with(mountpoint, options, &[])
+    }
+
+    /// `user_flags` apply without [privilege](is_privileged), because no remount can set them then.
+    pub(crate) fn establish_with(
+        mountpoint: &Path,
+        options: &MountOptions,
+        user_flags: &[&str],
+    ) -> Result<Self, MountError> {
         let mountpoint = resolve(mountpoint)?;
         detach_dead(&mountpoint)?;
         match std::fs::metadata(&mountpoint) {
@@ -144,14 +156,12 @@ impl Mount {
             Ok(_) => return Err(unusable(&mountpoint, io::Error::from_raw_os_error(libc::ENOTDIR))),
             Err(cause) => return Err(unusable(&mountpoint, cause)),
         }
-        let device = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_CLOEXEC)
-            .open("/dev/fuse")
-            .map_err(failed(&mountpoint, "open /dev/fuse (is the fuse module loaded?)"))?;
-        raise_page_limit();
-        mount_device(&mountpoint, &device, options)?;
+        let device = if is_privileged() {
+            mount_directly(&mountpoint, options)?
+        } else {
+            fusermount::mount(&mountpoint, options, user_flags)
+                .map_err(failed(&mountpoint, "mount as an ordinary user"))?
+        };
         let detached = DetachUnlessDone { mountpoint: &mountpoint, done: false };
         let mount = Self::negotiated(&mountpoint, device, options)?;
         detached.done();
@@ -233,7 +243,8 @@ impl Mount {
     }
 
     fn raise_read_ahead(&self, kib: u32) {
-        if kib == 0 {
+        // Only root may write the setting.
+        if kib == 0 || !rustix::process::geteuid().is_root() {
             return;
         }
         let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", self.info.major, self.info.minor);
@@ -254,8 +265,20 @@ impl Drop for Mount {
     }
 }
 
+/// Whether this process may call mount(2). Otherwise it mounts and unmounts through [`FUSERMOUNT`].
+pub fn is_privileged() -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    effective.is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
+}
+
 /// Takes the topmost mount on `mountpoint` away, whatever it is. Works on dead mounts.
 pub fn unmount(mountpoint: &Path, how: Unmount) -> io::Result<()> {
+    if !is_privileged() {
+        return fusermount::unmount(mountpoint, how);
+    }
     let path = CString::new(mountpoint.as_os_str().as_bytes())?;
     let flags = match how {
         Unmount::IfIdle => libc::UMOUNT_NOFOLLOW,
@@ -334,6 +357,18 @@ pub(crate) fn resolve(mountpoint: &Path) -> Result<PathBuf, MountError> {
     Ok(resolved)
 }
 
+fn mount_directly(mountpoint: &Path, options: &MountOptions) -> Result<File, MountError> {
+    let device = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_CLOEXEC)
+        .open("/dev/fuse")
+        .map_err(failed(mountpoint, "open /dev/fuse (is the fuse module loaded?)"))?;
+    raise_page_limit();
+    mount_device(mountpoint, &device, options)?;
+    Ok(device)
+}
+
 fn mount_device(mountpoint: &Path, device: &File, options: &MountOptions) -> Result<(), MountError> {
     let nul = |option| move |_| MountError::Nul { option };
     let source = CString::new(options.source.as_str()).map_err(nul("source"))?;
@@ -341,7 +376,7 @@ fn mount_device(mountpoint: &Path, device: &File, options: &MountOptions) -> Res
     let kind = CString::new(FILE_SYSTEM_TYPE).map_err(nul("type"))?;
     let data = CString::new(data_of(device, options)).map_err(nul("data"))?;
     mount_syscall(&source, &target, &kind, flags_of(options), &data)
-        .map_err(failed(mountpoint, "call mount(2), which needs root"))
+        .map_err(failed(mountpoint, "call mount(2)"))
 }
 
 pub(crate) fn mount_syscall(

@@ -5,8 +5,10 @@ use super::abi::opcode;
 use super::convoys::Convoys;
 use super::interrupt::Interrupt;
 use super::operation::{Operation, RequestHeader};
-use protocol::InodeId;
-use std::cell::RefCell;
+use super::reply::Reply;
+use super::stats::RequestStats;
+use protocol::{Errno, InodeId};
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -52,6 +54,7 @@ struct Table {
     abandoned: BTreeMap<u64, Pending>,
     early: Early,
     convoys: Convoys,
+    stats: RequestStats,
     /// Where the last look at callers ended.
     cursor: u64,
 }
@@ -161,6 +164,25 @@ impl Waiting {
     /// Operations that go on although their request was answered.
     pub fn abandoned(&self) -> usize {
         self.0.borrow().abandoned.len()
+    }
+
+    /// What has been completed.
+    pub(crate) fn stats(&self) -> RefMut<'_, RequestStats> {
+        RefMut::map(self.0.borrow_mut(), |table| &mut table.stats)
+    }
+
+    /// Counts an operation that has ended, and its error if the caller gets that.
+    pub(super) fn count(&self, finished: &Finished, reply: &Reply, now: Instant) {
+        let (Finished::Unanswered(pending) | Finished::Abandoned(pending)) = finished;
+        let latency = now.saturating_duration_since(pending.started);
+        self.stats().record((pending.name, pending.opcode), pending.subject, latency, reply);
+        if let (Finished::Unanswered(_), Reply::Error(errno)) = (finished, reply) {
+            self.count_error(pending, *errno);
+        }
+    }
+
+    pub(super) fn count_error(&self, pending: &Pending, errno: Errno) {
+        self.stats().record_error(pending.subject, errno);
     }
 
     fn abandoned_bytes(&self) -> usize {

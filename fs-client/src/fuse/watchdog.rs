@@ -23,8 +23,10 @@ impl Watchdog {
     /// Aborts FUSE connection number `connection` when the calling thread ends.
     pub(crate) fn start(connection: u32) -> io::Result<Self> {
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-        let abort =
-            rustix::fs::openat(control_files()?, format!("{connection}/abort"), flags, Mode::empty())?;
+        // An ordinary user cannot mount fusectl, but owns the files of its connections in the system's mount of it.
+        let control =
+            control_files().or_else(|_| std::fs::File::open(super::mount::CONNECTIONS).map(OwnedFd::from))?;
+        let abort = rustix::fs::openat(control, format!("{connection}/abort"), flags, Mode::empty())?;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", SCRIPT, "fuse-watchdog"]).env_clear().current_dir("/").process_group(0);
         command.stdin(Stdio::piped()).stdout(abort).stderr(Stdio::piped());

@@ -1,6 +1,6 @@
 //! Reads that the cache answers if it can, and that take leases otherwise.
 
-use super::{MetaClient, MetaFailure};
+use super::{CacheKind, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use crate::core::behind::Found;
 use crate::core::cache::Listed;
@@ -21,6 +21,7 @@ fn only(fetched: Fetched) -> Result<Item, MetaFailure> {
 impl MetaClient {
     /// The answer shows the session's deferred changes. Only in a page of entries may attributes lack some, without a lease.
     async fn fetch(&self, subject: InodeId, fetch: Fetch) -> Result<Fetched, MetaFailure> {
+        self.counts.miss(&fetch);
         // A lookup has waited for what it needs.
         let mut batch =
             if let Fetch::Entry { .. } = fetch { 0 } else { self.behind.get().last_batch(subject) };
@@ -70,6 +71,7 @@ impl MetaClient {
     pub(crate) async fn attr_and_parent(&self, inode: InodeId) -> Result<(Attr, InodeId), MetaFailure> {
         let copy = self.copies().and_then(|copies| copies.attr(inode));
         if let Some(cached) = copy.or_else(|| self.cache.borrow_mut().attr(os::boottime(), inode)) {
+            self.counts.hit(CacheKind::Attributes);
             return Ok(cached);
         }
         let item = only(self.fetch(inode, Fetch::Attributes(inode)).await?)?;
@@ -82,6 +84,9 @@ impl MetaClient {
             return self.lookup_committed(parent, name).await;
         }
         let (now, found) = (os::boottime(), self.copies().map(|copies| copies.lookup(parent, &name)));
+        if matches!(found, Some(Found::Absent | Found::Present(..))) {
+            self.counts.hit(CacheKind::Name);
+        }
         let batch = match found {
             Some(Found::Absent) => return Err(Errno::ENOENT.into()),
             Some(Found::Present(attr, covers_name)) => {
@@ -97,7 +102,10 @@ impl MetaClient {
         let tenure = self.behind.get().tenure(parent);
         let target = self.cache.borrow().target(os::boottime(), parent, &name);
         let found = match target.and_then(|inode| self.copies()?.attr(inode)) {
-            Some((attr, _)) => Ok(attr),
+            Some((attr, _)) => {
+                self.counts.hit(CacheKind::Name);
+                Ok(attr)
+            }
             None => self.lookup_committed(parent, name.clone()).await,
         };
         if let (Some(tenure), Ok(_) | Err(MetaFailure::Errno(Errno::ENOENT))) = (tenure, &found) {
@@ -112,6 +120,7 @@ impl MetaClient {
         let cached = || self.cache.borrow_mut().lookup(os::boottime(), parent, &name);
         let mut found = cached();
         if found.is_some() {
+            self.counts.hit(CacheKind::Name);
             self.prefetch.borrow_mut().hit(parent, Wanted::Attributes);
         } else if self.prefetch(parent, Wanted::Attributes).await {
             found = cached();
@@ -171,6 +180,7 @@ impl MetaClient {
     ) -> Result<Vec<Listed>, MetaFailure> {
         let now = os::boottime();
         if let Some(page) = self.cache.borrow_mut().list(now, inode, cookie, limit as usize) {
+            self.counts.hit(CacheKind::Listing);
             return Ok(page);
         }
         let is_leased = self.cache.borrow().can_list_after(now, inode, cookie);
@@ -190,6 +200,7 @@ impl MetaClient {
         known: u64,
     ) -> Result<(Option<FileView>, MapEpoch), MetaFailure> {
         if let Some(cached) = self.cache.borrow().view(os::boottime(), inode, known) {
+            self.counts.hit(CacheKind::Layout);
             return Ok(cached);
         }
         let fetched = self.fetch(inode, Fetch::View { inode, known, pages: false }).await?;
@@ -318,6 +329,7 @@ impl MetaClient {
         // An attachment on its way would not name the handle.
         let view =
             self.is_reachable().then(|| self.cache.borrow_mut().open(os::boottime(), inode, handle))??;
+        self.counts.hit(CacheKind::Open);
         self.state.borrow_mut().handles.insert(handle, inode);
         Some(view)
     }

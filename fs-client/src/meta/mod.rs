@@ -28,11 +28,13 @@ pub mod bench;
 mod caching;
 mod connector;
 pub mod coordination;
+mod counts;
 mod error;
 mod fetching;
 pub mod leader;
 mod link;
 mod locks;
+pub mod monitor;
 mod ordered;
 mod queued;
 pub mod reader;
@@ -42,6 +44,7 @@ mod waits;
 pub mod znodes;
 
 pub(crate) use caching::Upstream;
+pub(crate) use counts::CacheKind;
 pub use error::MetaFailure;
 pub use locks::{LockAsk, LockWait};
 use queued::LeaseWait;
@@ -154,6 +157,7 @@ pub struct MetaClient {
     reads: Semaphore,
     events: OnceCell<Box<dyn Fn(MetaEvent)>>,
     closing: Cell<bool>,
+    pub(crate) counts: counts::Counts,
 }
 
 /// A link that is attached to the session.
@@ -248,6 +252,7 @@ impl MetaClient {
             reads: Semaphore::new(READS_MAX),
             events: OnceCell::new(),
             closing: Cell::new(false),
+            counts: counts::Counts::default(),
         });
         tokio::task::spawn_local(connector::run(client.clone()));
         tokio::task::spawn_local(caching::maintain(client.clone()));
@@ -753,6 +758,7 @@ impl MetaClient {
 
     /// The server at `address` sent something without being asked.
     fn noticed(self: &Rc<Self>, address: SocketAddr, notice: Notice) {
+        self.counts.notice(&notice);
         let is_attached = self.leader_address() == Some(address);
         match notice {
             Notice::Meta(push) => self.pushed(push),

@@ -9,6 +9,7 @@
 //! | `.zabfs/fenced/LOCK/TOKEN/` | the tree, while the token holds the lock (`fs::fenced`) |
 //! | `.zabfs/{health,map,sessions}` | parts of the cluster's state |
 //! | `.zabfs/status` | the cluster, as `zabfs status` prints it; the last known state when servers are gone |
+//! | `.zabfs/metrics` | this mount's metrics, for Prometheus |
 //! | `.zabfs/waiting` | requests of this mount that are not answered yet |
 //! | `.zabfs/sync` | reading it returns when everything that this mount wrote is on stable storage |
 //!
@@ -345,6 +346,7 @@ impl ZabFs {
                     let status = self.current_status().await.or_else(|| self.meta.last_status());
                     text::sessions(&status.map(|status| status.sessions).unwrap_or_default())
                 }
+                What::Report(Report::Metrics) => self.metrics().into_text(),
                 What::Report(Report::Waiting) => self.waiting_text(),
                 What::Report(Report::Sync) => {
                     self.syncfs().await?;

@@ -41,6 +41,7 @@ pub(crate) enum Report {
     Health,
     Map,
     Sessions,
+    Metrics,
 }
 
 /// A name below `watch/`.
@@ -87,7 +88,7 @@ impl Node {
 }
 
 /// The entries of `.zabfs`. Their node ids follow its own.
-pub(super) const FIXED: [(&[u8], Node); 14] = [
+pub(super) const FIXED: [(&[u8], Node); 15] = [
     (b"locks", Node::Family(Family::Locks)),
     (b"status", Node::Report(Report::Status)),
     (b"waiting", Node::Report(Report::Waiting)),
@@ -102,6 +103,7 @@ pub(super) const FIXED: [(&[u8], Node); 14] = [
     (b"services", Node::Family(Family::Services)),
     (b"fenced", Node::Family(Family::Fenced)),
     (b"watch", Node::WatchRoot),
+    (b"metrics", Node::Report(Report::Metrics)),
 ];
 
 /// Node ids with the kernel's references: as many as it has inodes.

@@ -127,7 +127,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn take_out(&mut self) {
         let core = &mut *self.core;
         let overdue = core.leader.overdue(self.now.ms, core.machine.map(), core.config.down_out_ms);
-        for server in overdue {
+        let spared = if overdue.is_empty() { Vec::new() } else { core.servers_in_maintenance() };
+        for server in overdue.into_iter().filter(|server| !spared.contains(server)) {
             tracing::warn!("data server {server} stays away: its groups are copied to others");
             if let (_, Err(error)) = self.propose(|prep| prep.set_in(server, false, true)) {
                 tracing::warn!("data server {server} cannot be taken out now: {error}; trying again");

@@ -40,6 +40,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Meta(request) if !matches!(request, MetaRequest::Write { .. }) => {
                 return self.begin(client, request);
             }
+            Request::Monitor(protocol::monitor::Request::Clock) => return self.tell_time(),
             request => request,
         };
         if let Request::Meta(write) = &request {
@@ -84,6 +85,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),
             Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
             Request::Export(step) => self.export(client, &step, ticket),
+            Request::Monitor(request) => self.monitor(client, request),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

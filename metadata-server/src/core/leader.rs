@@ -96,6 +96,7 @@ pub struct LeaderMemory {
     /// What clients may cache.
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
+    pub(super) activities: super::monitor::Activities,
     pub(super) znodes: Znodes,
     /// Connections that have read the change log to its end.
     pub(super) watchers: BTreeSet<super::ClientId>,

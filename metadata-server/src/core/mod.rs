@@ -27,6 +27,7 @@
 //! | `proposal` | transactions made and proposed |
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `membership` | who the metadata servers are, and changes of that |
+//! | `monitor` | activity reports, overviews, hosts in maintenance |
 //! | `read_at` | reads at a revision, which any server answers |
 //! | `background` | what a leader does without being asked: expiry, placement |
 //! | `balance` | overrides of placement that spread groups more evenly |
@@ -60,6 +61,7 @@ mod inquiries;
 pub mod leader;
 mod lease;
 mod membership;
+mod monitor;
 mod proposal;
 mod purge;
 mod read_at;

@@ -117,6 +117,7 @@ impl<D: Disk, T> Core<D, T> {
                 Some(_) => {}
                 None => {
                     self.leader.clocks.remove(id);
+                    self.leader.activities.forget(*id);
                     self.machine.open.forget(*id);
                 }
             }

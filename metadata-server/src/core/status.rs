@@ -80,6 +80,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.group_warnings(),
                 self.vote_warnings(),
                 self.setup_warnings(&crush),
+                self.maintenance_warnings(),
             ]
             .concat(),
             balance: self.balance_status(),

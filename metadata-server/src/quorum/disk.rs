@@ -6,8 +6,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use protocol::metrics::Operations;
 use tokio::sync::Notify;
 
 use super::error::StorageError;
@@ -40,6 +41,7 @@ struct Shared {
     has_failed: AtomicBool,
     stops_cleanly: AtomicBool,
     changed: Notify,
+    latencies: Arc<Mutex<Operations>>,
 }
 
 impl Disk {
@@ -90,6 +92,11 @@ impl Disk {
     pub(super) async fn changed(&self) -> Result<(), StorageError> {
         self.shared.changed.notified().await;
         if self.shared.has_failed.load(Ordering::Acquire) { Err(self.failure()) } else { Ok(()) }
+    }
+
+    /// How long each group took to be written and synced.
+    pub(super) fn latencies(&self) -> Arc<Mutex<Operations>> {
+        self.shared.latencies.clone()
     }
 
     /// The highest token that is durable; 0 at first.
@@ -163,7 +170,7 @@ impl Writer {
         first: DiskOperation,
         operations: &Receiver<DiskOperation>,
     ) -> Result<(), StorageError> {
-        let mut group = Group::default();
+        let (mut group, started) = (Group::default(), Instant::now());
         let mut next = Some(first);
         while let Some(operation) = next {
             self.stream.stage(operation, &mut group)?;
@@ -173,6 +180,9 @@ impl Writer {
         self.stream.commit(&group)?;
         self.shared.backlog_bytes.fetch_sub(group.bytes(), Ordering::Relaxed);
         self.report(group.token());
+        let mut latencies = self.shared.latencies.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        latencies.record("commit", started.elapsed(), group.bytes());
+        drop(latencies);
         self.stream.purge(&group)?;
         self.spare.make_if_due(self.stream.log());
         Ok(())

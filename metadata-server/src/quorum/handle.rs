@@ -4,9 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use protocol::metrics::Operations;
 use protocol::transport::{Channel, Connection, Endpoint, EndpointStats};
 use tokio::sync::Notify;
 use zab::{
@@ -152,6 +154,7 @@ pub(super) struct Inner {
     /// The driver is to look for outputs.
     pub(super) wake: Notify,
     pub(super) stop: Cell<bool>,
+    disk_latencies: Arc<Mutex<Operations>>,
 }
 
 impl Quorum {
@@ -188,6 +191,7 @@ impl Quorum {
             started: since_boot(),
             wake: Notify::new(),
             stop: Cell::new(false),
+            disk_latencies: disk.latencies(),
         };
         let quorum = Quorum { inner: Rc::new(inner) };
         let files = Files { path, directory, state_id };
@@ -242,6 +246,11 @@ impl Quorum {
     /// Leader: a client of `follower` waits for what has just been proposed.
     pub(crate) fn expedite(&self, follower: PeerId) {
         self.inner.peer.borrow_mut().expedite(follower);
+    }
+
+    /// How long the log's group commits took.
+    pub(crate) fn disk_latencies(&self) -> Operations {
+        self.inner.disk_latencies.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The epoch of the current role.

@@ -303,16 +303,21 @@ pub fn states(map: &ClusterMap) -> BTreeMap<String, u32> {
 /// Number of a pool's groups by state.
 pub fn states_of(map: &ClusterMap, id: PoolId) -> BTreeMap<String, u32> {
     let mut states = BTreeMap::new();
-    let Some(pool) = map.pools.get(&id) else { return states };
-    for seed in 0..pool.pg_num {
-        let config = map.pgs.get(&PgId { pool: id, seed });
-        if config.is_none() && map.holder(id, seed).is_some() {
-            // Does not exist before the group that holds its objects is split.
-            continue;
-        }
-        *states.entry(state(map, pool, config)).or_insert(0) += 1;
+    for (_, state) in group_states(map, id) {
+        *states.entry(state).or_insert(0) += 1;
     }
     states
+}
+
+/// The state of each of a pool's groups, by its number.
+pub fn group_states(map: &ClusterMap, id: PoolId) -> impl Iterator<Item = (u32, String)> {
+    let groups =
+        map.pools.get(&id).into_iter().flat_map(|pool| (0..pool.pg_num).map(move |seed| (pool, seed)));
+    groups.filter_map(move |(pool, seed)| {
+        let config = map.pgs.get(&PgId { pool: id, seed });
+        // A group does not exist before the one that holds its objects is split.
+        (config.is_some() || map.holder(id, seed).is_none()).then(|| (seed, state(map, pool, config)))
+    })
 }
 
 fn state(map: &ClusterMap, pool: &Pool, config: Option<&PgConfig>) -> String {

@@ -3,10 +3,14 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::TransportError;
+
+/// Small socket buffers are reported once per process.
+static HAS_WARNED: AtomicBool = AtomicBool::new(false);
 
 /// A bound, non-blocking UDP socket with large buffers.
 pub(super) fn bind(address: SocketAddr, buffer_bytes: usize) -> Result<UdpSocket, TransportError> {
@@ -14,7 +18,17 @@ pub(super) fn bind(address: SocketAddr, buffer_bytes: usize) -> Result<UdpSocket
     let socket =
         Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP)).map_err(failed)?;
     socket.set_nonblocking(true).map_err(failed)?;
-    enlarge(&socket, buffer_bytes).map_err(failed)?;
+    let limits = enlarge(&socket, buffer_bytes).map_err(failed)?;
+    if let Some((_, granted)) = limits.first()
+        && !HAS_WARNED.swap(true, Ordering::Relaxed)
+    {
+        let settings: Vec<_> = limits.iter().map(|(limit, _)| format!("{limit}={buffer_bytes}")).collect();
+        tracing::warn!(
+            "The kernel grants socket buffers of {granted} bytes instead of {buffer_bytes}, which costs throughput. Raise \
+             it with `sysctl -w {}`.",
+            settings.join(" ")
+        );
+    }
     socket.bind(&address.into()).map_err(failed)?;
     Ok(socket.into())
 }
@@ -32,7 +46,7 @@ pub(super) fn connected(remote: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// The MTU of the route to `remote`, as far as this machine knows it.
-pub(super) fn route_mtu(remote: SocketAddr) -> Option<u16> {
+pub fn route_mtu(remote: SocketAddr) -> Option<u16> {
     let socket = connected(remote).ok()?;
     let (level, name) = match remote {
         SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
@@ -43,7 +57,14 @@ pub(super) fn route_mtu(remote: SocketAddr) -> Option<u16> {
     Some(u16::try_from(mtu.clamp(0, 65_535)).expect("clamped to the type's range"))
 }
 
-fn enlarge(socket: &Socket, bytes: usize) -> io::Result<()> {
+/// The sysctls that keep this process from getting socket buffers of `bytes`, each with the size that it gets instead.
+pub fn socket_buffer_limits(bytes: usize) -> io::Result<Vec<(&'static str, usize)>> {
+    enlarge(&Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?, bytes)
+}
+
+/// Returns what [`socket_buffer_limits`] does.
+fn enlarge(socket: &Socket, bytes: usize) -> io::Result<Vec<(&'static str, usize)>> {
+    let mut limits = Vec::new();
     let set_and_get = [
         (
             Socket::set_recv_buffer_size as fn(&Socket, usize) -> io::Result<()>,
@@ -59,13 +80,9 @@ fn enlarge(socket: &Socket, bytes: usize) -> io::Result<()> {
         if get(socket)? / 2 >= bytes || set_integer_option(socket, libc::SOL_SOCKET, force, bytes).is_ok() {
             continue;
         }
-        tracing::warn!(
-            "The kernel grants socket buffers of {} bytes instead of {bytes}, which costs throughput. Raise it with \
-             `sysctl -w {limit}={bytes}`.",
-            get(socket)? / 2,
-        );
+        limits.push((limit, get(socket)? / 2));
     }
-    Ok(())
+    Ok(limits)
 }
 
 #[allow(unsafe_code, reason = "no safe wrapper exposes IP_MTU")]

@@ -43,6 +43,7 @@ pub use channel::{Channel, FrameReceiver, FrameSender};
 pub use connection::Connection;
 pub use endpoint::{Endpoint, EndpointStats, Expect};
 pub use join::{JoinCall, JoinError, join};
+pub use link::{route_mtu, socket_buffer_limits};
 pub use reachability::address_warnings;
 pub use resolver::Resolver;
 pub use settings::TransportConfig;

@@ -76,6 +76,11 @@ impl Leases {
         self.timed.are_in_the_way(now, session, changed)
     }
 
+    /// The read leases of a session.
+    pub(super) fn count(&self, session: SessionId) -> usize {
+        self.table.count(session)
+    }
+
     /// When something ends by itself.
     pub(super) fn next_deadline(&self) -> Option<u64> {
         self.table.next_deadline().into_iter().chain(self.queues.next_deadline()).min()

@@ -12,6 +12,7 @@ mod deferral;
 pub(crate) mod lease;
 pub(crate) mod lock;
 mod lost;
+pub(crate) mod maintenance;
 mod map;
 pub mod mend;
 mod name;

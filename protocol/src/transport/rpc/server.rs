@@ -1,6 +1,6 @@
 //! The serving side.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use tokio::task::spawn_local;
 use super::lane::{AbortOnDrop, Held, Lanes};
 use super::{take_body, take_id};
 use crate::identity::PeerIdentity;
+use crate::metrics::Operations;
 use crate::transport::{Channel, Connection, FrameReceiver, TransportError};
 
 /// What one channel may occupy at once. Beyond it no more requests are read, and the peer's next ones wait.
@@ -135,15 +136,23 @@ pub struct Responder<Resp> {
     held: Held,
     /// Not held until the answer is written: who does not read its answers must not keep others out.
     passed: Option<OwnedSemaphorePermit>,
+    /// Where its latency is recorded, under which name, and when it began.
+    timer: Option<(Rc<RefCell<Operations>>, &'static str, Instant)>,
     response: PhantomData<fn(Resp)>,
 }
 
 impl<Resp> Responder<Resp> {
+    /// Records the time from now until the answer in `operations`.
+    #[must_use]
+    pub fn timed(self, operations: &Rc<RefCell<Operations>>, name: &'static str) -> Self {
+        Self { timer: Some((operations.clone(), name, Instant::now())), ..self }
+    }
+
     /// The same call as one that is answered with another type, for a server that keeps the calls of several kinds of
     /// channel together.
     pub fn cast<Other>(self) -> Responder<Other> {
-        let Self { id, lanes, connection, held, passed, .. } = self;
-        Responder { id, lanes, connection, held, passed, response: PhantomData }
+        let Self { id, lanes, connection, held, passed, timer, .. } = self;
+        Responder { id, lanes, connection, held, passed, timer, response: PhantomData }
     }
 }
 
@@ -151,6 +160,9 @@ impl<Resp: Serialize> Responder<Resp> {
     /// Queues the answer. It goes nowhere if the channel has ended.
     pub fn send(self, response: &Resp, payload: Bytes) {
         drop(self.passed);
+        if let Some((operations, name, started)) = self.timer {
+            operations.borrow_mut().record(name, started.elapsed(), 0);
+        }
         if let Err(error) = self.lanes.push(self.id, response, payload, self.held) {
             self.connection.close_malformed(&format!("a reply to it cannot be sent: {error}"));
         }
@@ -217,7 +229,7 @@ impl<H> Server<H> {
             (self.handler)(
                 request,
                 frame.payload,
-                Responder { id, lanes, connection, held, passed, response: PhantomData },
+                Responder { id, lanes, connection, held, passed, timer: None, response: PhantomData },
             );
             // A handler takes its time here; everybody else on this thread has to have a turn as well.
             if turn.elapsed() < TURN.min(ALL_TURNS / (BUSY.get() + 1)) {

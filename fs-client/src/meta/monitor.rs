@@ -1,0 +1,151 @@
+//! [Monitoring and maintenance](protocol::monitor) over one connection to the leader, without a session.
+
+use super::MetaClient;
+use super::link::SessionLink;
+use super::status::ask_cluster;
+use protocol::Timestamp;
+use protocol::call::{self, Call, Response};
+use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
+use protocol::monitor::{Activity, Overview, Query, Reply, Request};
+use protocol::transport::Endpoint;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// For one request to one server.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Between two rounds through all servers.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const WRONG_KIND: &str = "the server's answer is of the wrong kind; compare the versions of both sides";
+
+/// Finds the leader, and keeps the connection to it. Must be used within a `LocalSet`. Errors are messages for people.
+pub struct Monitor {
+    endpoint: Endpoint,
+    /// Those that it was given.
+    seeds: Vec<SocketAddr>,
+    /// Those of the last status.
+    members: Vec<SocketAddr>,
+    leader: Option<Rc<SessionLink>>,
+}
+
+impl Monitor {
+    /// For the cluster with a metadata server at one of `addresses`.
+    pub fn new(endpoint: Endpoint, addresses: Vec<SocketAddr>) -> Self {
+        Self { endpoint, seeds: addresses, members: Vec::new(), leader: None }
+    }
+
+    /// The leader's status, or else any server's, as [`ask_cluster`] gives it.
+    pub async fn status(&mut self, limit: Duration) -> Result<ClusterStatus, String> {
+        let answer = match &self.leader {
+            Some(link) => ask(link, &MetaRequest::Status.into()).await.ok(),
+            None => None,
+        };
+        let status = match answer {
+            Some(Ok(call::Reply::Meta(MetaReply::Status(status))))
+                if status.leader == Some(status.answered_by) =>
+            {
+                status
+            }
+            _ => {
+                self.leader = None;
+                ask_cluster(&self.endpoint, &self.addresses(), limit).await?
+            }
+        };
+        let mut members: Vec<_> =
+            status.metadata.iter().filter(|one| !one.address.ip().is_unspecified()).collect();
+        members.sort_by_key(|member| Some(member.id) != status.leader);
+        self.members = members.iter().map(|member| member.address).collect();
+        Ok(status)
+    }
+
+    /// The leader's overview. No further server is tried after `limit`.
+    pub async fn overview(&mut self, query: Query, limit: Duration) -> Result<Overview, String> {
+        match self.ask_leader(Request::Overview(query), limit).await? {
+            Reply::Overview(overview) => Ok(*overview),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
+    /// Starts or ends the maintenance of a host. Needs an administrator's certificate.
+    pub async fn maintain(&mut self, host: &str, on: bool, limit: Duration) -> Result<(), String> {
+        self.ask_leader(Request::Maintain { host: host.to_owned(), on }, limit).await.map(drop)
+    }
+
+    /// The wall clock of the metadata server at `address`, and the round-trip time. It was read within that time before
+    /// this returns.
+    pub async fn clock(&self, address: SocketAddr) -> Result<(Timestamp, Duration), String> {
+        let link = self.open(address).await?;
+        let sent = Instant::now();
+        match ask(&link, &call::Request::Monitor(Request::Clock).into()).await? {
+            Ok(call::Reply::Monitor(Reply::Clock(time))) => Ok((time, sent.elapsed())),
+            Ok(_) => Err(WRONG_KIND.to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn addresses(&self) -> Vec<SocketAddr> {
+        let seeds = self.endpoint.candidates(&self.seeds).into_iter();
+        self.members.iter().copied().chain(seeds.filter(|seed| !self.members.contains(seed))).collect()
+    }
+
+    async fn open(&self, address: SocketAddr) -> Result<Rc<SessionLink>, String> {
+        SessionLink::open(&self.endpoint, address, drop).await.map_err(|error| error.to_string())
+    }
+
+    async fn ask_leader(&mut self, request: Request, limit: Duration) -> Result<Reply, String> {
+        let (call, started) = (Call::from(call::Request::Monitor(request)), Instant::now());
+        let (mut untried, mut problem) = (VecDeque::from(self.addresses()), "no address is known".to_owned());
+        while started.elapsed() < limit {
+            let link = match self.leader.take() {
+                Some(link) => Ok(link),
+                None if let Some(address) = untried.pop_front() => self.open(address).await,
+                None => {
+                    sleep(RETRY_INTERVAL).await;
+                    untried = self.addresses().into();
+                    continue;
+                }
+            };
+            let answer = match link {
+                Ok(link) => ask(&link, &call).await.map(|response| (link, response)),
+                Err(why) => Err(why),
+            };
+            match answer {
+                Ok((link, Ok(call::Reply::Monitor(reply)))) => {
+                    self.leader = Some(link);
+                    return Ok(reply);
+                }
+                Ok((_, Ok(_))) => return Err(WRONG_KIND.to_owned()),
+                Ok((link, Err(MetaError::NotLeader { leader }))) => {
+                    problem = format!("{} does not lead", link.address);
+                    let hint =
+                        leader.map(|(_, address)| address).filter(|hint| !self.addresses().contains(hint));
+                    self.members.extend(hint);
+                    untried.extend(hint);
+                }
+                Ok((_, Err(error @ MetaError::Overloaded))) => problem = error.to_string(),
+                Ok((_, Err(error))) => return Err(error.to_string()),
+                Err(why) => problem = why,
+            }
+        }
+        Err(format!("no metadata leader answered within {} s ({problem})", limit.as_secs()))
+    }
+}
+
+async fn ask(link: &SessionLink, call: &Call) -> Result<Response, String> {
+    match timeout(CALL_TIMEOUT, link.call(call)).await {
+        Ok(answer) => answer.map_err(|error| format!("{}: {error}", link.address)),
+        Err(_) => Err(format!("{} does not answer", link.address)),
+    }
+}
+
+impl MetaClient {
+    /// Sends the leader a report, once. The next one replaces it anyway.
+    pub(crate) async fn report(&self, activity: Activity) {
+        let Some(link) = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone()) else {
+            return;
+        };
+        let _ = link.call(&call::Request::Monitor(Request::Report(activity)).into()).await;
+    }
+}

@@ -1,0 +1,107 @@
+//! The leader's status as metrics.
+
+use protocol::DataServerId;
+use protocol::meta::{ClusterStatus, DataServerStatus, FullRatios, PoolStatus, RecoveryStatus};
+use protocol::metrics::Metrics;
+
+/// The words that states consist of. Each has a series even while no group has it, so that alerts see zeros.
+const STATES: [&str; 10] = [
+    "active",
+    "clean",
+    "creating",
+    "degraded",
+    "down",
+    "peering",
+    "recovering",
+    "splitting",
+    "uncertain",
+    "undersized",
+];
+
+pub(crate) fn add_cluster(metrics: &mut Metrics, status: &ClusterStatus, in_maintenance: &[DataServerId]) {
+    metrics
+        .gauge("zabfs_cluster_problems", "Problems that 'zabfs status --check' would name; 0 if healthy.")
+        .set(status.problems().len() as u64);
+    metrics
+        .gauge("zabfs_cluster_sessions", "Sessions of mounts and commands.")
+        .set(status.sessions.len() as u64);
+    metrics.gauge("zabfs_cluster_inodes", "Files and directories.").set(status.space.inodes);
+    let mut up =
+        metrics.gauge("zabfs_cluster_metadata_server_up", "1 if a metadata server leads or is in sync.");
+    for server in &status.metadata {
+        let is_up = ["leader", "follower", "observer"].contains(&server.role.as_str());
+        up.add(&[("metadata_server", &server.id.to_string())], is_up);
+    }
+    let mut ratios =
+        metrics.gauge("zabfs_cluster_full_ratio", "Usage at which a data server is nearly full or full.");
+    for (level, ratio) in [("nearfull", status.full_ratios.nearfull), ("full", status.full_ratios.full)] {
+        ratios.add_float(&[("level", level)], f64::from(ratio) / f64::from(FullRatios::ONE));
+    }
+    metrics
+        .gauge(
+            "zabfs_cluster_inconsistent_objects",
+            "Objects whose replicas differ, with none known to be right.",
+        )
+        .set(status.scrub.undecided);
+    metrics
+        .gauge("zabfs_cluster_scrubbing_groups", "Placement groups being scrubbed.")
+        .set(status.scrub.running);
+    for server in &status.data {
+        add_data_server(metrics, server, in_maintenance.contains(&server.id));
+    }
+    status.pools.iter().for_each(|pool| add_pool(metrics, pool));
+    add_recovery(metrics, &status.recovery);
+}
+
+fn add_data_server(metrics: &mut Metrics, server: &DataServerStatus, in_maintenance: bool) {
+    let id = server.id.to_string();
+    let mut gauge =
+        |name, help, value: u64| _ = metrics.gauge(name, help).add(&[("data_server", &id)], value);
+    gauge("zabfs_cluster_data_server_up", "1 if a data server's session is alive.", server.up.into());
+    gauge(
+        "zabfs_cluster_data_server_in",
+        "1 if a data server takes part in placement.",
+        server.in_cluster.into(),
+    );
+    gauge("zabfs_cluster_data_server_maintenance", "1 if its host is in maintenance.", in_maintenance.into());
+    gauge("zabfs_cluster_data_server_groups", "Placement groups on a data server.", server.groups.into());
+    // A new leader knows neither before the server's first report.
+    if server.capacity > 0 {
+        gauge("zabfs_cluster_data_server_capacity_bytes", "What a data server can hold.", server.capacity);
+        gauge("zabfs_cluster_data_server_used_bytes", "What a data server holds.", server.used);
+    }
+}
+
+fn add_pool(metrics: &mut Metrics, pool: &PoolStatus) {
+    let label = ("pool", pool.name.as_str());
+    let mut gauge = |name, help, value: u64| _ = metrics.gauge(name, help).add(&[label], value);
+    let total = pool.groups.iter().map(|(_, count)| u64::from(*count)).sum();
+    gauge("zabfs_cluster_pool_groups", "Placement groups of a pool.", total);
+    gauge("zabfs_cluster_pool_objects", "Chunks in a pool.", pool.objects);
+    gauge("zabfs_cluster_pool_stored_bytes", "Data in a pool, replicas counted once.", pool.bytes);
+    if let Some(available) = pool.available {
+        gauge(
+            "zabfs_cluster_pool_available_bytes",
+            "What a pool can take until a server is full.",
+            available,
+        );
+    }
+    let mut groups =
+        metrics.gauge("zabfs_cluster_groups", "Placement groups in a state; a group can be in several.");
+    for word in STATES {
+        let having = pool.groups.iter().filter(|(state, _)| state.split('+').any(|part| part == word));
+        groups.add(&[label, ("state", word)], having.map(|(_, count)| count).sum::<u32>());
+    }
+}
+
+fn add_recovery(metrics: &mut Metrics, recovery: &[RecoveryStatus]) {
+    let sum = |of: fn(&RecoveryStatus) -> u64| recovery.iter().map(of).sum::<u64>();
+    metrics.gauge("zabfs_cluster_recovery_objects", "Objects left to copy.").set(sum(|part| part.objects));
+    metrics.gauge("zabfs_cluster_recovery_bytes", "Data left to copy.").set(sum(|part| part.bytes));
+    // The primaries copy in parallel.
+    if let Some(seconds) = recovery.iter().try_fold(0, |most: u64, part| Some(most.max(part.seconds_left?))) {
+        metrics
+            .gauge("zabfs_cluster_recovery_eta_seconds", "Time left; absent while recovery stalls.")
+            .set(seconds);
+    }
+}
