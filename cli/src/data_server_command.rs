@@ -2,6 +2,7 @@
 
 use crate::address::{self, Seeds};
 use crate::cluster_file::ClusterFile;
+use crate::metrics_flags::MetricsFlags;
 use crate::{file_system, runtime};
 use anyhow::Context as _;
 use clap::Args;
@@ -51,6 +52,8 @@ pub(crate) struct DataServerCommand {
     /// Read every block of every copy this often; 0 for never by itself
     #[arg(long, default_value_t = ScrubIntervals::default().deep_s, value_name = "SECONDS", value_parser = units::seconds::<u64>)]
     deep_scrub_interval: u64,
+    #[command(flatten)]
+    metrics: MetricsFlags,
 }
 
 impl DataServerCommand {
@@ -82,6 +85,7 @@ impl DataServerCommand {
         std::fs::create_dir_all(&config.dir)
             .with_context(|| format!("cannot make the store's directory {}", config.dir.display()))?;
         file_system::warn_if_unsupported(&config.dir);
+        self.metrics.serve()?;
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         runtime::block_on_local(async {

@@ -3,19 +3,23 @@
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
 use crate::init_command::InitCommand;
+use crate::metrics_flags::MetricsFlags;
+use crate::znode_session::with_session;
 use crate::zookeeper_command::export;
 use crate::{config_command, file_system, mount_command, runtime};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
+use fs_client::fuse::mount::is_privileged;
 use fs_client::mount::RunOptions;
 use fs_client::mount_options::{CacheMode, MountConfig, OptionList, Remainder};
 use metadata_server::MetadataServerConfig;
 use metadata_server::server::{ServerOptions, ZooKeeperOptions};
+use protocol::meta::{SetAttr, WriteOp};
 use protocol::settings::{CACHE, Setting};
 use protocol::text::escape_path;
-use protocol::{DataServerId, MetadataServerId};
+use protocol::{DataServerId, InodeId, MetadataServerId};
 use std::fs::{File, TryLockError};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -49,6 +53,8 @@ pub(crate) struct DevCommand {
     /// Serve ZooKeeper clients on 127.0.0.1, at this TCP port and the next two; they see the mount's directory zk
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     zookeeper_port: Option<u16>,
+    #[command(flatten)]
+    metrics: MetricsFlags,
 }
 
 impl DevCommand {
@@ -75,10 +81,16 @@ impl DevCommand {
         let cluster = ClusterFile::load(&dir.join("cluster.json"))?;
         let mut config =
             MountConfig::new(cluster.metadata_addresses(), dir.join("client/tls"), mountpoint.clone());
+        config.options.allow_other = is_privileged();
         let options =
             OptionList::new(self.options.iter().map(String::as_str), false).for_mount(&mut config)?;
         mount_command::print_warnings(&options.warnings);
-        let mount = || set_cache(&dir, self.cache).and_then(|()| serve(config, &options, &dir, started));
+        self.metrics.or_option(options.metrics_listen.as_deref())?.serve()?;
+        let mount = || {
+            set_cache(&dir, self.cache)?;
+            take_root_directory(&dir)?;
+            serve(config, &options, &dir, started)
+        };
         if lock.is_none() {
             tracing::warn!(
                 "another 'zabfs dev' is already running the cluster in {}: this one starts no servers, and its mount \
@@ -142,6 +154,22 @@ fn client_of(dir: &Path) -> ClientArguments {
 fn set_cache(dir: &Path, mode: Option<CacheMode>) -> anyhow::Result<()> {
     let Some(mode) = mode else { return Ok(()) };
     config_command::configure(&client_of(dir), Setting::named(CACHE)?, Some(mode.name()))
+}
+
+/// A new tree belongs to root. This gives it to the ordinary user who runs the cluster.
+fn take_root_directory(dir: &Path) -> anyhow::Result<()> {
+    let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
+    if uid.is_root() {
+        return Ok(());
+    }
+    with_session(client_of(dir).resolve(&["admin"])?, async |znodes, _| {
+        if znodes.session().attr(InodeId::ROOT).await?.uid == 0 {
+            let change = SetAttr { uid: Some(uid.as_raw()), gid: Some(gid.as_raw()), ..SetAttr::default() };
+            znodes.session().write(WriteOp::Setattr { inode: InodeId::ROOT, change }).await?;
+        }
+        Ok(())
+    })
+    .context("cannot give the root directory to this user")
 }
 
 fn serve(config: MountConfig, options: &Remainder, dir: &Path, started: Instant) -> anyhow::Result<ExitCode> {

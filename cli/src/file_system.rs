@@ -13,12 +13,16 @@ const UNTESTED: &str = "preallocation and fsync may not keep their guarantees th
 
 /// Logs a warning unless `dir`, or the directory that it will be created in, is on a supported file system.
 pub(crate) fn warn_if_unsupported(dir: &Path) {
-    let Ok(dir) = std::path::absolute(dir) else { return };
-    let Some(stat) = dir.ancestors().find_map(|path| rustix::fs::statfs(path).ok()) else { return };
-    // The magic numbers have 32 bits; the field's type depends on the architecture.
-    if let Some(why) = unsupported(stat.f_type as u32) {
+    if let (Some(why), Ok(dir)) = (unsupported_at(dir), std::path::absolute(dir)) {
         tracing::warn!("{} is on {why}. The supported file systems are ext4 and XFS", escape_path(&dir));
     }
+}
+
+/// Names the file system that `dir` is in, or will be, and its risk; `None` if it is supported.
+pub(crate) fn unsupported_at(dir: &Path) -> Option<String> {
+    let stat = std::path::absolute(dir).ok()?.ancestors().find_map(|path| rustix::fs::statfs(path).ok())?;
+    // The magic numbers have 32 bits; the field's type depends on the architecture.
+    unsupported(stat.f_type as u32)
 }
 
 /// Names the file system with this statfs(2) magic number and its risk; `None` if it is supported.

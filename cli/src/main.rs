@@ -11,31 +11,39 @@ mod config_command;
 mod coordination_command;
 mod crush_command;
 mod daemon;
+mod dashboard_command;
 mod data_command;
 mod data_server_command;
 mod dev_command;
+mod doctor_command;
 mod file_system;
 mod flag_values;
 mod fsck_command;
+mod http;
 mod init_command;
 mod logging;
 mod lost_command;
 mod machine;
+mod maintenance_command;
+mod manual_command;
 #[cfg(test)]
 mod manual_tests;
 mod metadata_backup_command;
 mod metadata_command;
 mod metadata_server_command;
 mod metadata_stat_command;
+mod metrics_flags;
 mod mount_command;
 mod mount_helper;
 mod pool_command;
 mod progress;
 mod recovery_command;
 mod runtime;
+mod sampler;
 mod scrub_command;
 mod status_command;
 mod status_probe;
+mod top_command;
 mod umount_command;
 mod znode_command;
 mod znode_session;
@@ -126,6 +134,15 @@ enum Command {
     Umount(UmountCommand),
     /// Show servers, roles, revision, placement groups and space
     Status(StatusCommand),
+    /// Serve a read-only web page that shows the cluster
+    Dashboard(dashboard_command::DashboardCommand),
+    /// Show the busiest clients, operations and files
+    Top(top_command::TopCommand),
+    /// Check this host and its way to the cluster, and name the cure for each finding
+    Doctor(doctor_command::DoctorCommand),
+    /// Hosts that may be down without their data being copied elsewhere: on, off, list
+    #[command(subcommand)]
+    Maintenance(maintenance_command::MaintenanceCommand),
     /// Cluster settings: list, get, set, reset
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -173,6 +190,10 @@ enum Command {
     Txn(TxnCommand),
     /// Make inotify on this machine report what other machines change below a directory, until it is stopped
     Inotify(InotifyCommand),
+    /// Print the completion script for a shell
+    Completions(manual_command::CompletionsCommand),
+    /// Write the man pages into a directory
+    ManPages(manual_command::ManPagesCommand),
 }
 
 impl Command {
@@ -181,7 +202,10 @@ impl Command {
         matches!(
             self,
             Command::MetadataServer(_) | Command::DataServer(_) | Command::Dev(_) | Command::Mount(_)
-        ) || matches!(self, Command::Bootstrap(_) | Command::Join(_) | Command::Serve(_))
+        ) || matches!(
+            self,
+            Command::Bootstrap(_) | Command::Join(_) | Command::Serve(_) | Command::Dashboard(_)
+        )
     }
 }
 
@@ -219,6 +243,10 @@ fn main() -> ExitCode {
         Command::Mount(command) => command.run(),
         Command::Umount(command) => command.run(),
         Command::Status(command) => command.run(),
+        Command::Dashboard(command) => command.run(),
+        Command::Top(command) => command.run(),
+        Command::Doctor(command) => command.run(),
+        Command::Maintenance(command) => command.run(),
         Command::Config(command) => command.run(),
         Command::Fsck(command) => command.run(),
         Command::Metadata(command) => command.run(),
@@ -235,6 +263,8 @@ fn main() -> ExitCode {
         Command::Watch(command) => command.run(),
         Command::Txn(command) => command.run(),
         Command::Inotify(command) => command.run(),
+        Command::Completions(command) => command.run(),
+        Command::ManPages(command) => command.run(),
     };
     exit_code(result)
 }

@@ -1,6 +1,7 @@
 //! `zabfs metadata-server`.
 
 use crate::cluster_file::ClusterFile;
+use crate::metrics_flags::MetricsFlags;
 use crate::zookeeper_flags::ZooKeeperFlags;
 use crate::{address, file_system, runtime};
 use anyhow::Context as _;
@@ -69,6 +70,8 @@ pub(crate) struct MetadataServerCommand {
     max_leases: usize,
     #[command(flatten)]
     zookeeper: ZooKeeperFlags,
+    #[command(flatten)]
+    metrics: MetricsFlags,
 }
 
 fn on_or_off(text: &str) -> Result<bool, String> {
@@ -113,6 +116,7 @@ impl MetadataServerCommand {
             state_is_damaged: STATE_KEPT.count() > 0,
         };
         file_system::warn_if_unsupported(&config.dir);
+        self.metrics.serve()?;
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         let mut options = server::ServerOptions::default();

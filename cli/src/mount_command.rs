@@ -4,10 +4,12 @@ use crate::address::Seeds;
 use crate::client_arguments::ClientArguments;
 use crate::daemon;
 use crate::machine::upkeep;
+use crate::metrics_flags::MetricsFlags;
 use crate::mount_helper::Source;
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail};
 use clap::Args;
+use fs_client::fuse::mount::is_privileged;
 use fs_client::mount::RunOptions;
 use fs_client::mount_flags::FlagChanges;
 use fs_client::mount_options::{MountConfig, OptionList};
@@ -31,6 +33,7 @@ pub(crate) struct MountCommand {
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
     /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
     /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, noallow_other,
+    /// allow_other, metrics_listen=ADDRESS,
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
@@ -40,12 +43,15 @@ pub(crate) struct MountCommand {
     /// Stay in the foreground until the mount is taken away, or SIGTERM, SIGINT or SIGHUP
     #[arg(long, short)]
     foreground: bool,
-    /// Where the background process logs [default: /var/log/zabfs-mount-MOUNTPOINT.log]
+    /// Where the background process logs [default: /var/log/zabfs-mount-MOUNTPOINT.log, or in ~/.local/state for
+    /// users other than root]
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     /// Further metadata servers to try, and the directory to mount, as for 'mount -t zabfs'
     #[arg(long, value_name = "HOST:/PATH")]
     source: Option<Source>,
+    #[command(flatten)]
+    metrics: MetricsFlags,
     /// Where to mount: a directory
     mountpoint: PathBuf,
 }
@@ -68,6 +74,7 @@ impl MountCommand {
         let mountpoint = std::path::absolute(&self.mountpoint)
             .with_context(|| format!("cannot resolve the mountpoint {}", self.mountpoint.display()))?;
         let mut config = MountConfig::new(client.metadata, client.identity, mountpoint.clone());
+        config.options.allow_other = is_privileged();
         let dir = self.client.directory();
         if let Some(source) = self.source {
             (config.options.source, config.subtree) = (source.text, source.path);
@@ -79,11 +86,15 @@ impl MountCommand {
         if !daemon::is_child() {
             print_warnings(&remainder.warnings);
         }
-        let log_file = self.log_file.unwrap_or_else(|| default_log_file(&mountpoint));
+        let log_file = self.log_file.unwrap_or_else(|| default_log_file(&log_directory(), &mountpoint));
         let mut run = RunOptions::default();
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
         if let Some(dir) = dir.filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(&dir, upkeep::MOUNT_INTERVAL);
+        }
+        let metrics = self.metrics.or_option(remainder.metrics_listen.as_deref())?;
+        if self.foreground || daemon::is_child() {
+            metrics.serve()?;
         }
         if self.foreground {
             return serve(config, run, remainder.flags, || Ok(()));
@@ -104,7 +115,7 @@ pub(crate) fn print_warnings(warnings: &[String]) {
 /// Mounts, calls `is_ready`, and serves until an unmount or a signal.
 pub(crate) fn serve(
     config: MountConfig,
-    run: RunOptions,
+    mut run: RunOptions,
     flags: FlagChanges,
     is_ready: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
@@ -113,6 +124,7 @@ pub(crate) fn serve(
         tracing::debug!(%error, "not marked as a process that writes file systems back");
     }
     let mountpoint = config.mountpoint.clone();
+    run.user_flags = flags;
     runtime::block_on_local(async {
         // Before mount(2): a signal's default action would leave a dead mount.
         let mut termination = Termination::catch();
@@ -148,15 +160,24 @@ pub(crate) fn serve(
 
 /// Sets the flags that a [`MountConfig`] cannot carry on the new mount.
 async fn set_flags(mountpoint: PathBuf, flags: FlagChanges) -> anyhow::Result<()> {
-    if flags != FlagChanges::default() {
+    if flags != FlagChanges::default() && is_privileged() {
         tokio::task::spawn_blocking(move || remount::set_flags(&mountpoint, flags)).await??;
     }
     Ok(())
 }
 
-fn default_log_file(mountpoint: &Path) -> PathBuf {
+/// `/var/log`, or an ordinary user's XDG state directory.
+fn log_directory() -> PathBuf {
+    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
+    let state =
+        state.filter(|dir| !rustix::process::geteuid().is_root() && std::fs::create_dir_all(dir).is_ok());
+    state.unwrap_or_else(|| "/var/log".into())
+}
+
+fn default_log_file(directory: &Path, mountpoint: &Path) -> PathBuf {
     let name = mountpoint.to_string_lossy().trim_matches('/').replace('/', "-");
-    PathBuf::from(format!("/var/log/zabfs-mount-{name}.log"))
+    directory.join(format!("zabfs-mount-{name}.log"))
 }
 
 #[cfg(test)]
@@ -166,7 +187,7 @@ mod tests {
     #[test]
     fn each_mountpoint_has_a_log_of_its_own() {
         assert_eq!(
-            default_log_file(Path::new("/mnt/a b/c")),
+            default_log_file(Path::new("/var/log"), Path::new("/mnt/a b/c")),
             Path::new("/var/log/zabfs-mount-mnt-a b-c.log")
         );
     }

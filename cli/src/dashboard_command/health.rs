@@ -1,0 +1,119 @@
+//! The problems of `zabfs status --check`, each with its severity and its cause or consequence.
+
+use protocol::map::ClusterMap;
+use protocol::meta::{ClusterStatus, DataServerStatus};
+use protocol::monitor::Maintenance;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Severity {
+    /// Some calls wait or fail.
+    Error,
+    Warning,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Problem {
+    severity: Severity,
+    text: String,
+    detail: String,
+}
+
+impl Problem {
+    /// Nothing is known of the cluster.
+    pub(super) fn unreachable(why: &str) -> Self {
+        Self {
+            severity: Severity::Error,
+            text: "no metadata server answers".to_owned(),
+            detail: why.to_owned(),
+        }
+    }
+}
+
+/// Errors first.
+pub(super) fn problems(status: &ClusterStatus, map: &ClusterMap, maintenance: &Maintenance) -> Vec<Problem> {
+    let mut known = explanations(status, map, maintenance);
+    let explain = |text: String| {
+        let (severity, detail) = known.remove(&text).unwrap_or((Severity::Warning, String::new()));
+        Problem {
+            severity: if text.contains(" is full (") { Severity::Error } else { severity },
+            text,
+            detail,
+        }
+    };
+    let mut problems: Vec<Problem> = status.problems().into_iter().map(explain).collect();
+    problems.sort_by_key(|problem| problem.severity);
+    problems
+}
+
+/// By the text of [`ClusterStatus::problems`].
+fn explanations(
+    status: &ClusterStatus,
+    map: &ClusterMap,
+    maintenance: &Maintenance,
+) -> BTreeMap<String, (Severity, String)> {
+    let voters = status.metadata.iter().filter(|server| server.votes);
+    let (present, all) =
+        (voters.clone().filter(|server| server.role != "unreachable").count(), voters.count());
+    let quorum = format!("{present} of {all} voters are reachable; a quorum needs {}.", all / 2 + 1);
+    let mut known = BTreeMap::new();
+    let no_leader = match status.leader {
+        None => "no metadata server leads".to_owned(),
+        Some(leader) => format!("metadata server {leader} leads and does not answer"),
+    };
+    known.insert(no_leader, (Severity::Error, format!("Calls wait until there is a leader. {quorum}")));
+    known.extend(status.away(|_| false).into_iter().map(|text| (text, (Severity::Warning, quorum.clone()))));
+    for server in status.data.iter().filter(|server| !server.up) {
+        let detail = absence(server, map, maintenance);
+        known.insert(format!("data server {} is down", server.id), (Severity::Warning, detail));
+    }
+    for (state, count) in &status.groups {
+        known.insert(format!("{count} placement groups are {state}"), group_state(state, status));
+    }
+    known.insert(
+        format!("{} objects have no copy that is known to be right", status.scrub.undecided),
+        (Severity::Error, "'zabfs scrub status' names their groups.".to_owned()),
+    );
+    known
+}
+
+fn absence(server: &DataServerStatus, map: &ClusterMap, maintenance: &Maintenance) -> String {
+    let host = map.data_servers.get(&server.id).map_or("unknown", |info| &info.host);
+    let cause = match &server.failure {
+        Some(failure) => format!("It failed on host {host}: {failure}."),
+        None => format!("It was stopped on host {host}, or fell silent."),
+    };
+    let outlook = match server.in_cluster {
+        false => "It is out, so other servers take its data.",
+        true if maintenance.contains_key(host) => "The host is in maintenance, so its data stays.",
+        true => "Unless it returns soon, it is marked out and its data is copied.",
+    };
+    format!("{cause} {outlook}")
+}
+
+fn group_state(state: &str, status: &ClusterStatus) -> (Severity, String) {
+    let has = |word| state.split('+').any(|part| part == word);
+    let (severity, meaning) = match state.split('+').next().unwrap_or_default() {
+        "active" if has("recovering") => (Severity::Warning, "They serve while missing replicas are copied."),
+        "active" if has("degraded") => {
+            (Severity::Warning, "They serve with fewer replicas than their pool's size.")
+        }
+        "active" => (Severity::Warning, "They serve while they are split."),
+        "peering" => (Severity::Warning, "A new primary is taking over."),
+        "creating" => (Severity::Warning, "They wait for enough data servers."),
+        "undersized" => (Severity::Error, "Writes wait: fewer than min_size replicas are in sync."),
+        "unknown" => return (Severity::Warning, "Only a leader knows their state.".to_owned()),
+        _ => (Severity::Error, "Reads and writes wait: no replica that is known to be current is up."),
+    };
+    let down: Vec<_> =
+        status.data.iter().filter(|server| !server.up).map(|server| server.id.to_string()).collect();
+    let cause = match &down[..] {
+        _ if !has("degraded") => String::new(),
+        [] => String::new(),
+        [one] => format!(" Cause: data server {one} is down."),
+        several => format!(" Cause: data servers {} are down.", several.join(", ")),
+    };
+    (severity, format!("{meaning}{cause}"))
+}

@@ -1,0 +1,112 @@
+//! `zabfs doctor`: checks this host and its way to the cluster. It changes nothing.
+
+mod certificates;
+mod host;
+mod network;
+
+use crate::client_arguments::ClientArguments;
+use clap::Args;
+use protocol::text::escape_message;
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// Where the supplied systemd units keep the servers' directories.
+const SERVER_ROOT: &str = "/var/lib/zabfs";
+
+#[derive(Debug, Args)]
+pub(crate) struct DoctorCommand {
+    #[command(flatten)]
+    client: ClientArguments,
+    /// A server's directory to check, present or planned; may be repeated [default: those in /var/lib/zabfs and
+    /// CLUSTERDIR]
+    #[arg(long, value_name = "DIR")]
+    disk: Vec<PathBuf>,
+    /// As JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    Ok,
+    /// zabfs works, but slower or with less safety.
+    Warning,
+    /// Something cannot work. The exit code is 1.
+    Error,
+}
+
+#[derive(Debug, Serialize)]
+struct Finding {
+    check: &'static str,
+    level: Level,
+    message: String,
+    /// Every warning and error has one.
+    cure: Option<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, level: Level::Ok, message: message.into(), cure: None }
+    }
+
+    fn warning(check: &'static str, message: impl Into<String>, cure: impl Into<String>) -> Self {
+        Self { check, level: Level::Warning, message: message.into(), cure: Some(cure.into()) }
+    }
+
+    fn error(check: &'static str, message: impl Into<String>, cure: impl Into<String>) -> Self {
+        Self { level: Level::Error, ..Self::warning(check, message, cure) }
+    }
+}
+
+impl DoctorCommand {
+    /// Runs it.
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let homes: Vec<PathBuf> = self
+            .client
+            .dir
+            .as_deref()
+            .into_iter()
+            .chain([Path::new(SERVER_ROOT)])
+            .flat_map(homes_in)
+            .collect();
+        let disks = match &self.disk[..] {
+            [] => homes.iter().filter(|home| certificates::is_server(&home.join("tls"))).cloned().collect(),
+            given => given.to_vec(),
+        };
+        let identities =
+            homes.iter().chain(&self.disk).map(|home| home.join("tls")).filter(|tls| tls.exists());
+        let identities = identities.chain(self.client.identity.clone()).collect();
+        let mut findings = host::check(&disks);
+        findings.extend(certificates::check(&identities));
+        findings.extend(network::check(&self.client)?);
+        if self.json {
+            println!("{}", serde_json::to_string_pretty(&findings)?);
+        } else {
+            print(&findings);
+        }
+        let has_error = findings.iter().any(|finding| finding.level == Level::Error);
+        Ok(if has_error { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    }
+}
+
+/// The subdirectories that have a `tls` directory.
+fn homes_in(root: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
+    let mut homes: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| path.join("tls").is_dir()).collect();
+    homes.sort();
+    homes
+}
+
+fn print(findings: &[Finding]) {
+    for Finding { check, level, message, cure } in findings {
+        println!("{:8} {check:13} {}", format!("{level:?}").to_lowercase(), escape_message(message));
+        if let Some(cure) = cure {
+            println!("{:22} cure: {}", "", escape_message(cure));
+        }
+    }
+    let count = |level| findings.iter().filter(|finding| finding.level == level).count();
+    println!("\nerrors: {}, warnings: {}", count(Level::Error), count(Level::Warning));
+}
