@@ -57,6 +57,8 @@ pub struct Settings {
     pub down_out: Option<u64>,
     /// Metadata server N serves ZooKeeper clients on this TCP port + N - 1, and `/zk` is exported.
     pub zookeeper_port: Option<u16>,
+    /// Metadata server N serves metrics on this TCP port + N, and data server N on that + 100.
+    pub metrics_port: Option<u16>,
     /// Mounts get these values of `-o cache` in turn, unless their own options name one.
     #[serde(default)]
     pub mount_caches: Vec<String>,
@@ -583,6 +585,10 @@ impl Cluster {
             TcpListener::bind(address)
                 .with_context(|| format!("TCP port {address} of {server} is not free"))?;
             command.args(["--zookeeper-listen", &address.to_string()]);
+        }
+        if let Some(base) = settings.metrics_port {
+            let offset = if server.role == ServerRole::Data { 100 } else { 0 };
+            command.args(["--metrics-listen", &(u32::from(base) + offset + server.id).to_string()]);
         }
         let boot_id = self.boot_id();
         if boot_id.exists() {

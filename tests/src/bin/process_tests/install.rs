@@ -1,4 +1,4 @@
-//! What `contrib/` has for installations.
+//! What `contrib/` and `scripts/package` have for installations.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -6,13 +6,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{is_mounted, wait_until};
+use cluster_tests::harness::{Options, is_mounted, wait_until};
 use cluster_tests::programs;
 
 use crate::Row;
 use crate::scene::Scene;
 
-pub(crate) const TESTS: &[Row] = &[("install::the_helper_of_mount_mounts", (60, 60), mount_helper)];
+pub(crate) const TESTS: &[Row] = &[
+    ("install::the_helper_of_mount_mounts", (60, 60), mount_helper),
+    ("install::the_packages_work_for_root_and_an_ordinary_user", (120, 120), packages),
+];
 
 /// Called as mount(8) does it for a line of fstab.
 fn mount_helper(scene: &Scene) -> anyhow::Result<()> {
@@ -39,4 +42,16 @@ fn mount_helper(scene: &Scene) -> anyhow::Result<()> {
     })?;
     let name = mnt.display().to_string().trim_matches('/').replace('/', "-");
     fs::remove_file(format!("/var/log/zabfs-mount-{name}.log")).context("remove the mount's log")
+}
+
+fn packages(scene: &Scene) -> anyhow::Result<()> {
+    let _cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
+    let (binary, workspace) = (std::path::absolute(programs::zabfs_binary()?)?, programs::workspace());
+    let script = format!(
+        "ZABFS_BIN='{}' DPKG_DEB_COMPRESSOR_TYPE=none '{workspace}/scripts/package' .
+        unshare --mount --pid --fork --kill-child --mount-proc '{workspace}/tests/scenarios/packages.sh'",
+        binary.display(),
+        workspace = workspace.display()
+    );
+    scene.bash(100, &script).map(drop)
 }

@@ -29,6 +29,7 @@ mod locks;
 mod maintenance;
 mod membership;
 mod modes;
+mod monitoring;
 mod mount_command;
 mod onlooker;
 mod pools;
@@ -165,6 +166,7 @@ fn all() -> Vec<Test> {
         crash::TESTS,
         disks::TESTS,
         maintenance::TESTS,
+        monitoring::TESTS,
         pools::TESTS,
         balance::TESTS,
         recovery::TESTS,

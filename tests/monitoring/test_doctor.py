@@ -1,0 +1,51 @@
+"""zabfs doctor."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+from steps import cluster, eventually
+from support import run, zabfs
+
+
+def doctor(*flags):
+    """Its findings. The exit code says whether one is an error, and all but the good ones have a cure."""
+    result = run("doctor", "--json", *flags)
+    findings = json.loads(result.stdout)
+    assert result.returncode == any(finding["level"] == "error" for finding in findings)
+    assert all(bool(finding["cure"]) == (finding["level"] != "ok") for finding in findings)
+    return findings
+
+
+def said(findings, check, level):
+    return [f"{one['message']} {one['cure']}" for one in findings if (one["check"], one["level"]) == (check, level)]
+
+
+def test_a_sound_cluster_passes():
+    findings = eventually(doctor, lambda findings: len(said(findings, "reachability", "ok")) == 7)
+    checks = {"kernel", "fuse", "file system", "buffers", "clock", "certificate", "reachability", "mtu", "cluster"}
+    assert {finding["check"] for finding in findings} == checks
+    assert len(said(findings, "mtu", "ok")) == 7
+    assert sum("metadata server" in message for message in said(findings, "clock", "ok")) == 3
+
+
+def test_faults_on_this_host_are_named(a, tmp_path):
+    for name in ["damaged", "exposed"]:
+        shutil.copytree(Path(os.environ["ZABFS_DIR"]) / "client", tmp_path / name)
+    (tmp_path / "damaged/tls/cert.pem").write_text("rubbish")
+    (tmp_path / "exposed/tls/key.pem").chmod(0o644)
+    zabfs("cert", "issue", "--role", "client", "--name", "brief", "--days", "5", "--dir", os.environ["ZABFS_DIR"])
+    findings = doctor("--disk", tmp_path / "damaged", "--disk", tmp_path / "exposed", "--disk", a / "planned")
+    assert "damaged/tls is not usable" in said(findings, "certificate", "error")[0]
+    warnings = "\n".join(said(findings, "certificate", "warning"))
+    assert "chmod 600" in warnings and "brief/tls (client) expires in" in warnings
+    assert any("planned is on FUSE" in message for message in said(findings, "file system", "warning"))
+    assert "cure: Issue it again" in run("doctor").stdout.decode()
+
+
+def test_a_stopped_server_is_unreachable():
+    cluster("kill", "metadata", "3", "TERM")
+    errors = eventually(lambda: said(doctor(), "reachability", "error"), lambda errors: len(errors) == 1)
+    assert errors[0].startswith("metadata server 3") and "UDP port" in errors[0]
+    cluster("start", "metadata", "3")

@@ -1,0 +1,58 @@
+"""zabfs top."""
+
+import json
+import os
+import pty
+import select
+import subprocess
+import termios
+
+from steps import CLIENT, eventually, writing
+from support import TIMEOUT, zabfs
+
+NAME, SHOWN = "hot\x1b[2J\nfile", r"/hot\x1b[2J\nfile"
+
+
+def sample(*flags):
+    return json.loads(zabfs("top", "--json", *flags))
+
+
+def test_the_busiest_client_operation_and_file_come_first(a):
+    def is_written(top):
+        return top["files"] and top["files"][0]["name"] == SHOWN and top["files"][0]["written_bytes"] > 0
+
+    with writing(a / NAME):
+        top = eventually(lambda: sample("--sort", "written"), is_written)
+        assert top["clients"][0]["name"].endswith(f":{a}") and top["operations"][0]["name"] == "write"
+        assert top["total"]["written_bytes"] == top["files"][0]["written_bytes"]
+        assert top["operations"][0]["mean_seconds"] > 0
+        text = eventually(lambda: zabfs("top"), lambda text: SHOWN in text)
+        assert "\x1b" not in text and "REQUESTS/s" in text
+        assert eventually(lambda: sample(CLIENT), lambda top: top["clients"])["files"] is None
+    eventually(sample, lambda top: top["clients"] == [] and top["files"] == [])
+
+
+def test_it_fills_a_terminal_and_restores_it():
+    ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (24, 100))
+    before = termios.tcgetattr(theirs)
+
+    def expect(text):
+        seen = b""
+        while text not in seen:
+            assert select.select([ours], [], [], TIMEOUT)[0], seen
+            seen += os.read(ours, 65536)
+
+    top = subprocess.Popen([os.environ["ZABFS_BIN"], "top"], stdin=theirs, stdout=theirs, start_new_session=True)
+    try:
+        expect(b"OPERATION")
+        os.write(ours, b"w")
+        expect(b"sorted by written")
+        os.write(ours, b"q")
+        expect(b"\x1b[?1049l")
+        assert top.wait(TIMEOUT) == 0
+        assert termios.tcgetattr(theirs) == before
+    finally:
+        top.kill()
+        os.close(ours)
+        os.close(theirs)
