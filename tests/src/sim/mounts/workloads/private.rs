@@ -155,7 +155,8 @@ impl Owner {
             self.step(&path, tree).await?;
             match env.below(100) {
                 0..3 => self.fsync_directory(&Path::new(&path).directory).await?,
-                3..10 => drop(
+                3..6 => self.fsync_unchanged(&self.any_path()).await?,
+                6..13 => drop(
                     inspect(&self.process, &self.journal, &path, env.chance(300).then_some(SMALL_WORDS))
                         .await?,
                 ),
@@ -316,11 +317,25 @@ impl Owner {
         Ok(())
     }
 
+    /// The `fsync` of any file commits the changes of all others.
+    async fn fsync_unchanged(&self, path: &str) -> Result<(), Errno> {
+        let Process { kernel, caller, status, .. } = &self.process;
+        let Some(setbacks) = self.tag_at(path).map(|_| status.setbacks()) else { return Ok(()) };
+        let file = kernel.open(*caller, &Path::new(path), libc::O_RDONLY).await?;
+        let result = self.note_report(kernel.fsync(*caller, &file).await);
+        kernel.close(*caller, file).await;
+        self.finish_fsync(path, setbacks, result)
+    }
+
     async fn fsync_directory(&self, path: &str) -> Result<(), Errno> {
         let Process { kernel, caller, status, .. } = &self.process;
         let Some(setbacks) = self.tag_at(path).map(|_| status.setbacks()) else { return Ok(()) };
         let result = self.note_report(kernel.fsync_directory(*caller, path).await);
-        if status.note_fsync(path, setbacks, result) {
+        self.finish_fsync(path, setbacks, result)
+    }
+
+    fn finish_fsync(&self, path: &str, setbacks: usize, result: Result<(), Errno>) -> Result<(), Errno> {
+        if self.process.status.note_fsync(path, setbacks, result) {
             return Ok(());
         }
         result?;
