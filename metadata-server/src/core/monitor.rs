@@ -1,6 +1,7 @@
 //! The leader keeps the mounts' activity reports, and answers monitoring and maintenance requests.
 
 use super::flow::{Flow, Next, Step};
+use super::scope::Basis;
 use super::{ClientId, Core, Turn};
 use crate::state::coordination;
 use crate::state::layers::{Disk, View};
@@ -80,6 +81,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Report(_) => Err(MetaError::Refused("the activity report exceeds its limits".into())),
             Request::Overview(mut query) => {
+                self.guard(client, Basis::Committed, |guard| guard.global())?;
                 query.files &= is_admin;
                 let overview = self.overview(query).map_err(|error| self.refuse_read(error))?;
                 answer(Reply::Overview(Box::new(overview)))

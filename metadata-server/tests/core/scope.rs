@@ -7,7 +7,7 @@ use protocol::batch::{Batch, Deferred};
 use protocol::call::{Reply, Request};
 use protocol::coordination::transaction::{Failure, Step};
 use protocol::coordination::watch::Cursor;
-use protocol::coordination::{Op, Permissions, Read};
+use protocol::coordination::{Kind, Op, Permissions, Read};
 use protocol::lease::{Fetch, LeaseChange, Parts, Release, WriteMode};
 use protocol::meta::{LockResource, RenameMode, SetAttr};
 use protocol::ticket::TicketKey;
@@ -226,6 +226,23 @@ fn a_rename_takes_effect_at_once_and_a_held_lease_can_be_returned() {
     assert_outside(rig.lease(guest, deep, WriteMode::Exclusive));
     rig.lease(guest, deep, WriteMode::None).expect("it is returned");
     assert_eq!(rig.rows(key::HOLD), 0);
+}
+
+#[test]
+fn a_squashed_client_cannot_use_a_queue_that_only_root_may() {
+    let mut rig = Rig::with([].into());
+    let admin = rig.mount(1);
+    let connection = rig.connect_within(&Scope::new(None, true).expect("a valid scope"));
+    let Ok(MetaReply::Session { session, .. }) = rig.answer(connection, opens(2)) else {
+        panic!("no session")
+    };
+    let guest = Owner { connection, session };
+    rig.call(guest, Request::Reassert(Vec::new()), None).expect("it is attached");
+    rig.apply(admin, [Op::SetPermissions((Kind::Queue, Some(name("roots"))), Some(PERMISSIONS))]);
+    let enqueue = |queue| Op::Enqueue(name(queue), "job".into());
+    assert_eq!(rig.coordinate(guest, enqueue("roots")), Err(Errno::EACCES.into()));
+    rig.apply(guest, [enqueue("anyones")]);
+    rig.apply(admin, [enqueue("roots")]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! What each request needs of a [`Guard`]. Requests that only give up what the session holds need nothing.
 
 use super::{Denial, Guard, READ, SEARCH, SETGID, STICKY, Verdict, WRITE, descend, is_allowed};
+use crate::state::coordination::rows;
 use crate::state::key;
 use crate::state::layers::StoreError;
 use crate::state::prep::lease::write_mode;
@@ -9,9 +10,9 @@ use crate::state::record::{Dentry, Inode};
 use protocol::batch::Batch;
 use protocol::coordination::transaction::Step;
 use protocol::coordination::watch::normalize;
-use protocol::coordination::{Op, Read};
+use protocol::coordination::{Kind, Op, Permissions, Read, Target};
 use protocol::lease::{Fetch, LeaseChange, WriteMode};
-use protocol::meta::{LockResource, NewNode, ReadOp, SetAttr, SetTime, WriteOp};
+use protocol::meta::{LockRequest, LockResource, NewNode, ReadOp, SetAttr, SetTime, WriteOp};
 use protocol::{EntryName, Errno, FileKind, InodeId};
 
 const NEEDS_ROOT: Verdict = Err(Denial::Squashed(Errno::EPERM));
@@ -30,6 +31,29 @@ impl Guard<'_> {
     pub(crate) fn superuser(&self) -> Verdict {
         self.global()?;
         if self.scope.root_squash { NEEDS_ROOT } else { Ok(()) }
+    }
+
+    /// For a named lock, queue, barrier or service. Their default modes allow everything to every user.
+    fn named(&self, kind: Kind, name: &EntryName, wanted: u32) -> Verdict {
+        self.global()?;
+        for (name, wanted) in [(None, SEARCH), (Some(name.clone()), wanted)] {
+            let Some(row) = rows::permissions(&(kind, name)).filter(|_| self.scope.root_squash) else {
+                continue;
+            };
+            let granted = match load(self.state, &row)? {
+                Some(Permissions { uid: 0, gid: 0, mode }) => mode,
+                Some(Permissions { uid: 0, mode, .. }) => mode | mode >> 3,
+                _ => wanted,
+            };
+            if granted & wanted != wanted {
+                return Err(Denial::Squashed(Errno::EACCES));
+            }
+        }
+        Ok(())
+    }
+
+    fn named_lock(&self, name: &EntryName, request: &LockRequest) -> Verdict {
+        self.named(Kind::Lock, name, if request.exclusive { WRITE } else { READ })
     }
 
     pub(crate) fn lookup(&self, parent: InodeId, name: &EntryName) -> Verdict {
@@ -111,6 +135,9 @@ impl Guard<'_> {
             | WriteOp::Defer(inode)
             | WriteOp::Seal(inode) => self.check(*inode, READ | WRITE),
             WriteOp::Hold(inode) => self.check(*inode, READ),
+            WriteOp::Lock { resource: LockResource::Named(name), request, .. } => {
+                self.named_lock(name, request)
+            }
             WriteOp::Lock { resource, .. } | WriteOp::KeepLocks(resource) => self.resource(resource),
             WriteOp::BreakLock { .. } => self.global(),
             WriteOp::ReleaseHold { .. }
@@ -204,6 +231,11 @@ impl Guard<'_> {
             Op::Transact(steps) => steps.iter().try_for_each(|step| self.step(step)),
             Op::Release { .. } => Ok(()),
             Op::SetPermissions(..) => self.superuser(),
+            Op::Lock { name, request, .. } => self.named_lock(name, request),
+            Op::Enqueue(name, _) => self.named(Kind::Queue, name, WRITE),
+            Op::Claim { target: Target::Record(name), .. } => self.named(Kind::Queue, name, READ),
+            Op::Claim { target: Target::Barrier(name), .. } => self.named(Kind::Barrier, name, READ),
+            Op::Claim { target: Target::Instance(name, ..), .. } => self.named(Kind::Service, name, WRITE),
             _ => self.global(),
         }
     }
