@@ -177,7 +177,10 @@ fn find_host(given: &str, map: &ClusterMap, maintenance: &Maintenance) -> anyhow
 
 /// How many groups with a replica on `host` fall below `min_size` if it and the hosts in maintenance are down.
 fn groups_blocked_without(host: &str, map: &ClusterMap, maintenance: &Maintenance) -> usize {
-    let server = |member: &Member| map.data_servers.get(&member.server).filter(|info| info.up);
+    // A server with a new disk has nothing of what its old store held.
+    let server = |member: &Member| {
+        map.data_servers.get(&member.server).filter(|info| info.up && info.store == member.store)
+    };
     let remains = |member: &&Member| {
         server(member).is_some_and(|info| info.host != host && !maintenance.contains_key(&info.host))
     };

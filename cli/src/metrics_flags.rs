@@ -9,9 +9,13 @@ use protocol::metrics::{self, Metrics};
 use protocol::transport::PROTOCOL_VERSION;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 /// A server whose thread does not answer for so long fails the scrape.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Between two scrapes, which take time on the server's thread. Further ones wait.
+const SCRAPE_PAUSE: Duration = Duration::from_millis(50);
 const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 #[derive(Clone, Copy, Debug, Default, Args)]
@@ -35,7 +39,8 @@ impl MetricsFlags {
         let (listener, started) = (http::bind(address, "metrics")?, SystemTime::now());
         tracing::info!("metrics are at http://{}/metrics", listener.local_addr()?);
         let run = move || {
-            let serving = http::serve(listener, async move |request| answer(&request, started).await);
+            let next = Mutex::new(Instant::now());
+            let serving = http::serve(listener, async move |request| answer(&request, started, &next).await);
             if let Err(error) = runtime::block_on_local(serving) {
                 tracing::error!("metrics are not served: {error:#}");
             }
@@ -45,11 +50,19 @@ impl MetricsFlags {
     }
 }
 
-async fn answer(request: &Request, started: SystemTime) -> Response {
+/// `next` is when the next scrape may begin.
+async fn answer(request: &Request, started: SystemTime, next: &Mutex<Instant>) -> Response {
     if request.uri().path() != "/metrics" {
         return http::respond(StatusCode::NOT_FOUND, PLAIN_TEXT, "the metrics are at /metrics\n");
     }
-    let Ok(mut all) = tokio::time::timeout(GATHER_TIMEOUT, metrics::gather()).await else {
+    let gathering = async {
+        let mut next = next.lock().await;
+        tokio::time::sleep_until(*next).await;
+        let all = metrics::gather().await;
+        *next = Instant::now() + SCRAPE_PAUSE;
+        all
+    };
+    let Ok(mut all) = tokio::time::timeout(GATHER_TIMEOUT, gathering).await else {
         return http::respond(StatusCode::SERVICE_UNAVAILABLE, PLAIN_TEXT, "the server is stalled\n");
     };
     add_process(&mut all, started);

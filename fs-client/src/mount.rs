@@ -128,15 +128,14 @@ pub async fn run_with_options(
     let map = Rc::new(MapHolder::default());
     let meta = MetaClient::start(endpoint.clone(), meta_config(&config), map.clone());
     meta.ready(START_PATIENCE).await.map_err(RunError::Cluster)?;
-    let root = resolve(&meta, &config.subtree).await?;
-    if endpoint.identity().scope().subtree.is_some() {
-        // The directories above the subtree can be looked up, but not used.
-        let outside = |failure: MetaFailure| RunError::Subtree {
-            path: config.subtree.clone(),
-            why: failure.to_string(),
-        };
-        meta.read(ReadOp::Getattr(root)).await.map_err(outside)?;
-    }
+    let root = match usable_root(&meta, &config.subtree, endpoint.identity().scope().subtree.is_some()).await
+    {
+        Ok(root) => root,
+        Err(error) => {
+            meta.close(CLOSE_PATIENCE).await;
+            return Err(error);
+        }
+    };
     let (mode, chosen_by) = match cache.mode {
         Some(mode) => (mode, "mount options"),
         None => (default_cache_mode(&meta).await.map_err(RunError::Cluster)?, "cluster setting"),
@@ -210,6 +209,17 @@ async fn default_cache_mode(meta: &MetaClient) -> Result<CacheMode, String> {
     let values = meta.settings().await.map_err(|failure| format!("cannot read its settings: {failure}"))?;
     let setting = Setting::named(CACHE).expect("it is in the table");
     values.get(setting).parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
+}
+
+/// As [`resolve`]. A certificate with a subtree can look up the directories above it, but not use them.
+async fn usable_root(meta: &MetaClient, path: &str, is_limited: bool) -> Result<InodeId, RunError> {
+    let root = resolve(meta, path).await?;
+    if is_limited {
+        let outside =
+            |failure: MetaFailure| RunError::Subtree { path: path.to_owned(), why: failure.to_string() };
+        meta.read(ReadOp::Getattr(root)).await.map_err(outside)?;
+    }
+    Ok(root)
 }
 
 /// The inode of the directory that is to be the root.

@@ -21,7 +21,9 @@ def page(tmp_path_factory):
             assert URL in next_line()
             browser.call("/url", url=URL)
             yield browser
-            assert browser.call("/se/log", type="browser") == [], "a script failed, or something was blocked"
+            # Chromium's start page logs too.
+            logged = [entry for entry in browser.call("/se/log", type="browser") if "chrome://" not in entry["message"]]
+            assert logged == [], "a script failed, or something was blocked"
         shows(browser, "verdict", "Disconnected")
 
 

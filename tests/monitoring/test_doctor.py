@@ -23,11 +23,20 @@ def said(findings, check, level):
 
 
 def test_a_sound_cluster_passes():
-    findings = eventually(doctor, lambda findings: len(said(findings, "reachability", "ok")) == 7)
+    def is_complete(findings):
+        clocks = sum("metadata server" in message for message in said(findings, "clock", "ok"))
+        return (len(said(findings, "reachability", "ok")), len(said(findings, "mtu", "ok")), clocks) == (7, 7, 3)
+
+    findings = eventually(doctor, is_complete)
     checks = {"kernel", "fuse", "file system", "buffers", "clock", "certificate", "reachability", "mtu", "cluster"}
     assert {finding["check"] for finding in findings} == checks
-    assert len(said(findings, "mtu", "ok")) == 7
-    assert sum("metadata server" in message for message in said(findings, "clock", "ok")) == 3
+
+
+def test_a_server_without_a_client_certificate_gets_a_warning(tmp_path):
+    shutil.copy(Path(os.environ["ZABFS_DIR"]) / "cluster.json", tmp_path)
+    findings = doctor("--dir", tmp_path)
+    assert "--identity" in said(findings, "reachability", "warning")[0]
+    assert not said(findings, "reachability", "error")
 
 
 def test_faults_on_this_host_are_named(a, tmp_path):
@@ -45,7 +54,7 @@ def test_faults_on_this_host_are_named(a, tmp_path):
 
 
 def test_a_stopped_server_is_unreachable():
-    cluster("kill", "metadata", "3", "TERM")
+    cluster("kill", "metadata", "3")
     errors = eventually(lambda: said(doctor(), "reachability", "error"), lambda errors: len(errors) == 1)
     assert errors[0].startswith("metadata server 3") and "UDP port" in errors[0]
     cluster("start", "metadata", "3")

@@ -14,6 +14,8 @@ fails() {
     [[ $said = *"$1"* ]] || { echo "$said" >&2; return 1; }
 }
 
+# A copy of another test's mount would keep that alive.
+awk '/ - fuse[. ]/ { print $5 }' /proc/self/mountinfo | xargs -r umount -l -i -c || true
 here=$PWD
 mkdir layers
 mount -t tmpfs layers layers
@@ -25,6 +27,7 @@ done
 mknod -m 666 layers/fuse c 10 229
 mount --bind layers/fuse /dev/fuse
 : > /etc/fuse.conf
+ln -sfn /proc/self/mounts /etc/mtab
 
 # The Debian package, as root. Minimal images tell dpkg to leave out man pages.
 dpkg --no-triggers --path-include='/usr/share/*' --install zabfs_*.deb > dpkg.log
@@ -65,4 +68,4 @@ fails 'is in use' as_user sh -c 'exec 3< home/second/data; zabfs umount home/sec
 as_user zabfs umount home/second
 kill -TERM $dev
 wait $dev
-[ -z "$(findmnt -rno TARGET -t fuse.zabfs | grep -F "$here/")" ]
+[[ $(findmnt -rno TARGET -t fuse.zabfs || true) != *"$here/"* ]]

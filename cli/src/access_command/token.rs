@@ -98,8 +98,13 @@ impl CreateCommand {
         };
         terms.roles = Role::ALL.into_iter().filter(is_allowed).collect();
         terms.validate().map_err(|why| anyhow!(why))?;
-        let warning =
-            if terms.roles.contains(&Role::Metadata) { " It gives full control of the cluster." } else { "" };
+        let warning = match (terms.roles.contains(&Role::Metadata), terms.roles.contains(&Role::Data)) {
+            (true, _) => " It gives full control of the cluster.",
+            (false, true) => {
+                " A data server can read all names and small files, and the chunks that it stores."
+            }
+            (false, false) => "",
+        };
         let ttl = humantime::format_duration(Duration::from_secs(terms.ttl_s));
         let note =
             format!("Roles: {}. Machines: {}. Valid for {ttl}.{warning}", roles_text(&terms), terms.uses);

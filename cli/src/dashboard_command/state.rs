@@ -30,7 +30,8 @@ pub(super) fn build(
 }
 
 fn cluster(Sample { status, overview }: &Sample, map: &ClusterMap) -> Value {
-    let (none, is_stale) = (Overview::default(), status.leader != Some(status.answered_by));
+    let (none, is_stale) =
+        (Overview::default(), overview.is_err() || status.leader != Some(status.answered_by));
     let overview = overview.as_ref().unwrap_or(&none);
     let clients = overview.clients.iter().map(|(session, (load, _))| (session.to_string(), json!(load)));
     json!({

@@ -65,7 +65,7 @@ impl DoctorCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let homes: Vec<PathBuf> = self
             .client
-            .dir
+            .directory()
             .as_deref()
             .into_iter()
             .chain([Path::new(SERVER_ROOT)])

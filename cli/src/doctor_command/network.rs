@@ -2,6 +2,7 @@
 
 use super::Finding;
 use crate::client_arguments::{ClientArguments, ClientOf};
+use crate::machine::CLUSTER_FILE;
 use crate::runtime;
 use fs_client::meta::monitor::Monitor;
 use fs_client::mount;
@@ -10,6 +11,7 @@ use protocol::identity::{Identity, Role};
 use protocol::meta::ClusterStatus;
 use protocol::transport::{Connection, Endpoint, Expect, TransportError, route_mtu};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep};
 
@@ -31,6 +33,9 @@ const NETWORK_MTU_MAX: u16 = 16 << 10;
 const OFFSET_WARNING: f64 = 1.0;
 const OFFSET_ERROR: f64 = 60.0;
 
+/// The certificates that can probe, in order of preference.
+const ROLES: [&str; 2] = ["admin", "client"];
+
 struct Server {
     name: String,
     address: SocketAddr,
@@ -39,9 +44,16 @@ struct Server {
 }
 
 pub(super) fn check(arguments: &ClientArguments) -> anyhow::Result<Vec<Finding>> {
-    if arguments.dir.is_none() && arguments.metadata.is_empty() {
-        let cure = "Name a cluster with --dir or ZABFS_DIR.";
-        return Ok(vec![Finding::warning(REACHABILITY, "no server was checked", cure)]);
+    let unchecked = |cure| Ok(vec![Finding::warning(REACHABILITY, "no server was checked", cure)]);
+    let lacks_certificate = |dir: &Path| ROLES.iter().all(|role| !dir.join(role).join("tls").exists());
+    match arguments.directory() {
+        None if arguments.metadata.is_empty() => return unchecked("Name a cluster with --dir or ZABFS_DIR."),
+        Some(dir)
+            if arguments.identity.is_none() && dir.join(CLUSTER_FILE).exists() && lacks_certificate(&dir) =>
+        {
+            return unchecked("Copy a client's certificate to this host, and name it with --identity.");
+        }
+        _ => {}
     }
     let cure = "Correct cluster.json, the host names in it, or the certificate.";
     runtime::block_on_local(async {
@@ -57,7 +69,7 @@ pub(super) fn check(arguments: &ClientArguments) -> anyhow::Result<Vec<Finding>>
 }
 
 fn connect(arguments: &ClientArguments) -> anyhow::Result<(Endpoint, ClientOf, Vec<String>)> {
-    let (client, warnings) = arguments.resolve_with_warnings(&["admin", "client"])?;
+    let (client, warnings) = arguments.resolve_with_warnings(&ROLES)?;
     Ok((mount::bind(&client.metadata, Identity::load(&client.identity)?)?, client, warnings))
 }
 

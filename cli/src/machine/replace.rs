@@ -46,7 +46,12 @@ fn of_machine(mut all: Vec<Holder>, name: &str, own: &str) -> anyhow::Result<Vec
     let own = all.iter().find(|holder| holder.name == own).map(|holder| holder.joined);
     all.retain(|holder| holder.machine.as_deref() == Some(name) && Some(holder.joined) != own);
     ensure!(!all.is_empty(), "no other machine has joined as '{}'; see 'zabfs cert list'", escape(name));
-    all.retain(|holder| !holder.revoked);
+    // Revoked machines count only if there is no other: then the newest is meant.
+    let (newest, has_valid) =
+        (all.iter().map(|holder| holder.joined).max(), all.iter().any(|holder| !holder.revoked));
+    let is_meant = |holder: &Holder| if has_valid { !holder.revoked } else { Some(holder.joined) == newest };
+    let joins: Vec<_> = all.iter().filter(|holder| is_meant(holder)).map(|holder| holder.joined).collect();
+    all.retain(|holder| joins.contains(&holder.joined));
     ensure!(
         all.iter().all(|holder| holder.joined == all[0].joined),
         "several machines have joined as '{name}'; join without --replace, and remove the lost servers by number"

@@ -13,9 +13,10 @@ use protocol::access::{Reply, Request};
 use protocol::identity::Identity;
 use protocol::meta::{MetaReply, MetaRequest};
 use protocol::text::escape_path;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// Between two rounds in `zabfs serve`.
@@ -38,24 +39,28 @@ pub(crate) fn start(dir: &Path, interval: Duration) {
 }
 
 async fn run(machine: &Machine, interval: Duration) -> anyhow::Result<()> {
-    let mut failing = Vec::new();
+    // The delay before the next attempt, for each certificate whose renewal has failed.
+    let mut retries: BTreeMap<PathBuf, Duration> = BTreeMap::new();
     loop {
         let mut pause = interval;
         for dir in machine.identity_dirs() {
-            match renew_if_due(machine, &dir).await {
+            let next = match renew_if_due(machine, &dir).await {
                 Ok(next) => {
-                    failing.retain(|other| *other != dir);
-                    pause = pause.min(next.unwrap_or(interval)).max(INTERVAL_MIN);
+                    retries.remove(&dir);
+                    next.unwrap_or(interval)
                 }
-                Err(_) if failing.contains(&dir) => {}
-                Err(error) => {
-                    tracing::warn!(
-                        "cannot renew the certificate in {}, trying on: {error:#}",
-                        escape_path(&dir)
-                    );
-                    failing.push(dir);
-                }
-            }
+                Err(error) => *retries
+                    .entry(dir)
+                    .and_modify(|delay| *delay = interval.min(*delay * 2))
+                    .or_insert_with_key(|dir| {
+                        tracing::warn!(
+                            "cannot renew the certificate in {}, retrying: {error:#}",
+                            escape_path(dir)
+                        );
+                        INTERVAL_MIN
+                    }),
+            };
+            pause = pause.min(next).max(INTERVAL_MIN);
         }
         if let Err(error) = refresh_cluster_file(machine).await {
             tracing::debug!("{CLUSTER_FILE} is not refreshed: {error:#}");

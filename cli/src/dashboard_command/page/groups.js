@@ -3,15 +3,15 @@
 import { bytes, count, el, muted, name, show } from "./text.js";
 
 /** The side of a square with its gap, in pixels. */
-const [PITCH_MIN, PITCH_MAX] = [4, 26];
+const [PITCH_MIN, PITCH_MAX] = [4, 20];
 /** What all maps together should fit into. */
-const HEIGHT = 260;
+const HEIGHT = 150;
 
 export function tone(state) {
   if (state === "active+clean") return "ok";
   if (state === "unknown" || state === "creating") return "idle";
   if (!state.startsWith("active") && !state.startsWith("peering")) return "error";
-  return /recovering|splitting|peering/.test(state) ? "busy" : "warning";
+  return /recovering|splitting|peering/.test(state) && !state.includes("degraded") ? "busy" : "warning";
 }
 
 function describe(pool, [seed, state, primary, inSync, learners]) {

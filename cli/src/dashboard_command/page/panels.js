@@ -71,7 +71,7 @@ export function recovery({ status, stale }) {
 
 export function tree({ status, stale, tree: roots }) {
   const byId = new Map(status.data.map((server) => [server.id, server]));
-  const below = (node) => (node.children ? node.children.flatMap(below) : (byId.get(node.server) ?? []));
+  const below = (node) => (node.children ? node.children.flatMap(below) : [byId.get(node.server) ?? []].flat());
   const { nearfull, full } = status.full_ratios;
   const label = (node, [server]) => {
     if (node.children) return [muted(`${node.type} `), el("b", name(node.name))];

@@ -96,6 +96,7 @@ fn refusals(scene: &Scene) -> anyhow::Result<()> {
         refuse_tokens(&site, &server, &guest)?;
         confine(&server, &guest)?;
         lock_out(&server, &guest)?;
+        renew(&server, &guest)?;
         let counts: Value = serde_json::from_str(&server.run("zabfs cert refusals --json")?)?;
         for name in ["expired_tokens", "reused_tokens", "foreign_tokens"] {
             ensure!(counts[name] == 1, "{name}: {counts}");
@@ -115,9 +116,9 @@ fn refuse_tokens(site: &Site<'_>, server: &Host, guest: &Host) -> anyhow::Result
     guest.refuses(&format!("zabfs join {foreign}@server:7101"), "the token is for another cluster")?;
     server.wait("zabfs token list | grep expired")?;
     guest.refuses(&format!("zabfs join {expired}"), "the token has expired")?;
-    let token = server.run("zabfs token create --subtree /shared --root-squash --lifetime 10s")?;
+    let token = server.run("zabfs token create --subtree /shared --root-squash")?;
     guest.refuses(&format!("zabfs join {token} --role data"), "does not allow the role data")?;
-    guest.run(&format!("zabfs join {token}; cp /etc/zabfs/client/tls/cert.pem first.pem"))?;
+    guest.run(&format!("zabfs join {token}"))?;
     guest.refuses(&format!("zabfs join {token}"), "has joined a cluster already")?;
     guest.refuses(&format!("zabfs join {token} --dir second"), "the token has been used already")
 }
@@ -131,10 +132,21 @@ fn confine(server: &Host, guest: &Host) -> anyhow::Result<()> {
     guest.refuses("dd if=/dev/zero of=/mnt/roots count=1 conv=notrunc,fsync", "Permission denied")?;
     guest.run("mkdir /mnt/d; for n in $(seq 20); do cp copy /mnt/d/$n; done; exec 3</mnt/d/1; rm /mnt/d/1; cmp copy - <&3")?;
     guest.refuses("chown 0 /mnt/d/2", "Operation not permitted")?;
-    guest.wait("! cmp -s first.pem /etc/zabfs/client/tls/cert.pem")?;
-    guest.run("cp copy /mnt/d/renewed; sync /mnt/d/renewed; zabfs status")?;
-    server.run("cd /mnt/shared; cmp roots d/renewed; [ $(stat -c %u:%g d/2) = 65534:65534 ]")?;
+    guest.refuses("chmod 600 /mnt/roots", "Operation not permitted")?;
+    guest.refuses("zabfs top -n 1", "outside the subtree /shared")?;
+    server.run("cd /mnt/shared; cmp roots d/2; [ $(stat -c %u:%g d/2) = 65534:65534 ]")?;
     Ok(())
+}
+
+fn renew(server: &Host, guest: &Host) -> anyhow::Result<()> {
+    let token = server.run("zabfs token create --role client --lifetime 30s")?;
+    guest.run(&format!(
+        "zabfs join {token} --dir brief --name brief; cp brief/client/tls/cert.pem first.pem
+         mkdir brief-mount; zabfs mount --dir brief brief-mount"
+    ))?;
+    guest.wait("! cmp -s first.pem brief/client/tls/cert.pem")?;
+    guest.run("cp copy brief-mount/renewed; zabfs status --dir brief; zabfs umount brief-mount")?;
+    server.run("cmp /mnt/renewed /mnt/shared/roots").map(drop)
 }
 
 fn lock_out(server: &Host, guest: &Host) -> anyhow::Result<()> {
@@ -173,7 +185,8 @@ fn after_init(scene: &Scene) -> anyhow::Result<()> {
         zabfs cert export-ca safe
         cmp safe/ca/ca.key "$ZABFS_DIR/ca/ca.key"
         zabfs cert issue --dir safe --role admin --name rescue
-        zabfs token list --identity safe/rescue/tls | grep 1/1"#,
+        zabfs token list --identity safe/rescue/tls | grep 1/1
+        zabfs cert issue --dir safe --role metadata --id 2 --name metadata-2 --out restore/metadata-2/tls"#,
         zabfs.display()
     );
     scene.bash(50, &script).map(drop).map_err(|error| cluster.with_logs(error))
