@@ -13,10 +13,13 @@ use std::io::{Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Set in the environment of the child.
 const CHILD: &str = "ZABFS_BACKGROUND_CHILD";
 const READY: &[u8] = b"ready\n";
+
+static IS_DETACHED: AtomicBool = AtomicBool::new(false);
 
 /// Which of the two this process is.
 pub(crate) enum Process {
@@ -32,6 +35,11 @@ pub(crate) struct Child(());
 /// Whether this process was started by [`start`].
 pub(crate) fn is_child() -> bool {
     std::env::var_os(CHILD).is_some()
+}
+
+/// Whether this is the child, and its standard error is still the caller's.
+pub(crate) fn is_starting() -> bool {
+    !IS_DETACHED.load(Ordering::Relaxed) && is_child()
 }
 
 /// Splits in two.
@@ -76,6 +84,7 @@ impl Child {
         };
         std::env::set_current_dir("/").context("cannot leave the working directory")?;
         redirect(&log, libc::STDERR_FILENO).context("cannot redirect standard error")?;
+        IS_DETACHED.store(true, Ordering::Relaxed);
         let mut output = std::io::stdout();
         output.write_all(READY).and_then(|()| output.flush()).context("the parent is gone")?;
         redirect(&null, libc::STDOUT_FILENO).context("cannot redirect standard output")

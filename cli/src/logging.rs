@@ -8,7 +8,9 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
+const DEFAULT_FILTER: &str = "info";
 /// The crates that log. A bare word in a filter is a level, or a prefix of a module path in one of these.
 const TARGETS: [&str; 13] = [
     "checked_file",
@@ -30,7 +32,7 @@ const TARGETS: [&str; 13] = [
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// What to log: a level (off, error, warn, info, debug, trace), or directives such as 'info,data_server=debug'
-    #[arg(long, global = true, env = "ZABFS_LOG", default_value = "info", value_name = "FILTER")]
+    #[arg(long, global = true, env = "ZABFS_LOG", default_value = DEFAULT_FILTER, value_name = "FILTER")]
     log: String,
     /// How to write logs
     #[arg(long, global = true, value_enum, default_value_t = Format::Human)]
@@ -59,9 +61,14 @@ impl Options {
                 eprintln!("zabfs: warning: --log {}: {}", escape(&self.log), escape_message(&warning));
             }
         }
+        // A mount that succeeds prints nothing, unless it is asked to.
+        let is_quiet = self.log == DEFAULT_FILTER && crate::daemon::is_child();
+        let is_shown = move |event: &tracing::Metadata<'_>| {
+            !is_quiet || *event.level() <= tracing::Level::WARN || !crate::daemon::is_starting()
+        };
         let builder = tracing_subscriber::fmt()
             .with_env_filter(filter)
-            .with_writer(std::io::stderr)
+            .with_writer(std::io::stderr.with_filter(is_shown))
             // Reporting a failed write to standard error on standard error panics, as after a terminal's hangup.
             .log_internal_errors(false);
         match self.log_format {

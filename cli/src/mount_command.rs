@@ -67,7 +67,9 @@ impl MountCommand {
         let mut client = self.client.resolve(&["client", "admin"])?;
         if let Some(source) = &self.source {
             let seeds = Seeds::resolve(&source.servers);
-            seeds.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+            if !daemon::is_child() {
+                print_warnings(&seeds.warnings());
+            }
             client.metadata.retain(|address| !seeds.addresses.contains(address));
             client.metadata.extend(seeds.addresses);
         }

@@ -110,7 +110,7 @@ impl BootstrapCommand {
     fn report(&self, authority: &Authority, token: &Token) {
         let ttl = humantime::format_duration(Duration::from_secs(self.ttl.into()));
         println!(
-            "Cluster {} is running. It keeps one copy of your data until more servers join, and three from three on.\n\
+            "Cluster {} is running. It keeps only one copy of your data until more servers join, then up to three.\n\
              Mounts use cache=full: as on a local disk, a change is durable after fsync. 'zabfs config set cache strict' \
              changes that.\n\n\
              Run this on each further server, and with '--role client' on each client:\n\n    zabfs join {token}\n\n\

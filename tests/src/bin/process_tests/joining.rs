@@ -58,7 +58,9 @@ fn grow_and_replace(site: &Site<'_>) -> anyhow::Result<()> {
              cp -r data/{name} /mnt/; sync /mnt/{name}/* /mnt/{name} /mnt"
         ))
     };
-    client1.run(&format!("zabfs join {token} --role client; mount -t zabfs node1:/ /mnt"))?;
+    client1.run(&format!("zabfs join {token} --role client"))?;
+    let said = client1.run("mount -t zabfs node1:/ /mnt 2>&1")?;
+    ensure!(!said.contains("INFO"), "{said}");
     write("one-copy")?;
 
     node2.serve(&format!("zabfs join {token}"))?;
