@@ -19,7 +19,7 @@ use std::sync::Arc;
 use zab::mutant;
 
 /// Seconds that one leader's clock may be ahead of the next one's before the first is taken for wrong.
-const AHEAD_MAX_S: i64 = 24 * 3600;
+pub(super) const AHEAD_MAX_S: i64 = 24 * 3600;
 /// A clock that shows an earlier second since 1970 was never set: there was no zabfs before November 2025.
 const RIGHT_CLOCKS_FROM_S: i64 = 1_761_955_200;
 

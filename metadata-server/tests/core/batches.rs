@@ -125,7 +125,7 @@ fn the_leases_end_with_their_session() {
 
 #[test]
 fn a_later_change_has_a_later_time_unless_the_mounts_clock_is_far_ahead() {
-    for (ahead, is_later) in [(10, true), (3_600, false)] {
+    for (ahead, is_later) in [(10, true), (3_600, true), (2 * 86_400, false)] {
         let mut rig = Rig::new();
         let one = rig.mount(1);
         let number = rig.lease_root(one);

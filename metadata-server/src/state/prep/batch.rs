@@ -8,15 +8,13 @@
 use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
+use crate::state::machine::AHEAD_MAX_S;
 use crate::state::record::encode;
 use protocol::batch::{self, Batch, Deferred};
 use protocol::meta::{MetaError, WriteOp};
 use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-
-/// A deferred change that is dated further ahead than this many seconds does not move the cluster's time.
-const AHEAD_MAX_S: i64 = 60;
 
 /// The value of [`key::RESERVED`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -45,6 +43,7 @@ pub(crate) struct Outcome {
 
 /// The time of a batch's transaction. Later changes must get later times than the deferred ones, and those can be ahead: a
 /// mount's clock goes on while the cluster's time stands still, after a failover to a server whose clock is behind.
+/// The limit is that of a leader's clock, because mounts follow a leader even if it commits nothing.
 fn time_after(now: Timestamp, deferred: impl Iterator<Item = Timestamp>) -> Timestamp {
     deferred.filter(|time| time.seconds <= now.seconds.saturating_add(AHEAD_MAX_S)).fold(now, Timestamp::max)
 }
