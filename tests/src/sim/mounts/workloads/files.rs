@@ -109,8 +109,11 @@ fn saw_stat(call: &Syscall<'_>, index: usize, Stat { size, mode, mtime, .. }: St
 /// the size that the mount gave it: `docs/SEMANTICS.md` states that limit.
 fn saw_cached(call: &Syscall<'_>, file: &File, offset: u64, words: u64, found: &[u64]) {
     let since = call.attributes_since;
+    let length = found.len() as u64;
+    // A truncation between two pages ends the read there, as on a local disk.
+    let done = if length < words && (offset + length).is_multiple_of(PAGE / WORD) { length } else { 0 };
     if !file.ignored_size.get() {
-        call.saw(Op::Length { offset, words, found: found.len() as u64 }, since);
+        call.saw(Op::Length { offset: offset + done, words: words - done, found: length - done }, since);
     }
     let (first, second) = found.split_at(found.len().min((PAGE / WORD - offset % (PAGE / WORD)) as usize));
     for (offset, found) in [(offset, first), (offset + first.len() as u64, second)] {
