@@ -301,7 +301,9 @@ fn salvaged(scene: &Scene) -> anyhow::Result<()> {
     cluster.umount(&mnt)?;
     let lost = [Server::data(1), Server::data(2)];
     lost.iter().try_for_each(|server| kill(&cluster, *server))?;
-    cluster.start(Server::data(3))?;
+    wait_until("data server 3 to end and start", HEAL_LIMIT, || {
+        cluster.start(Server::data(3)).map_err(|error| format!("{error:#}"))
+    })?;
     ensure!(run("data salvage --yes-i-accept-data-loss").is_err(), "nobody was declared lost");
     for server in lost {
         fs::remove_dir_all(cluster.layout().server(&server.name()).join("store"))?;
