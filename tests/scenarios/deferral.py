@@ -1,7 +1,6 @@
 """Deferred work and the page cache. The first mount has cache=full, the second cache=strict."""
 
 import contextlib
-import itertools
 import os
 import subprocess
 import threading
@@ -135,10 +134,10 @@ def a_backup_holds_what_was_acknowledged(a, _, mount, zabfs, cluster, backup):
 
 
 def creates_return_for_a_second_without_servers(a, b, servers):
-    attempts = itertools.count()
+    created: dict[str, int] = {}
 
     def some_creates_return():
-        name = str(next(attempts))
+        name = str(len(created))
         (a / name).mkdir()
         (a / name / "first").touch()
         sync(a)
@@ -158,13 +157,15 @@ def creates_return_for_a_second_without_servers(a, b, servers):
             deferred = list(calls)
         is_over.set()
         creator.join()
-        expect(len(os.listdir(b / name)), len(calls) + 1, "files on the other mount")
+        created[name] = len(calls) + 1
         if deferred:
             span = deferred[-1][0] - deferred[0][1]
             expect(span <= WINDOW, True, f"creates were acknowledged for {span:.2f} s, which is within the window")
         return len(deferred) > 1
 
     wait_until("creates return while the servers are stopped", some_creates_return)
+    # Only now: its lookups recall the parent's lease, which the next attempt would then lack.
+    expect({name: len(os.listdir(b / name)) for name in created}, created, "files on the other mount")
 
 
 def a_refused_write_is_reported(a, b):
