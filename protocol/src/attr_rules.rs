@@ -67,3 +67,9 @@ pub fn has_legal_times(change: &SetAttr) -> bool {
         Some(SetTime::Now) | None => true,
     })
 }
+
+/// The rule of `relatime`: a read updates an access time that is not after the last change, or is a day old.
+pub fn is_atime_due(attr: &Attr, now: Timestamp) -> bool {
+    const DAY_S: i64 = 24 * 60 * 60;
+    attr.atime <= attr.mtime.max(attr.ctime) || now.seconds.saturating_sub(attr.atime.seconds) >= DAY_S
+}

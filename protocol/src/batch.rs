@@ -91,6 +91,8 @@ pub struct Grant {
     pub covers_names: bool,
     /// It has no extended attributes.
     pub lacks_xattrs: bool,
+    /// It has a default ACL or flags, whose rules only the leader applies.
+    pub has_rules: bool,
     /// The inline limit of its pool.
     pub inline_limit: u32,
     /// One of its names.
@@ -105,7 +107,17 @@ impl Grant {
     /// A grant without names and contents.
     pub fn new(attr: Attr, parent: InodeId, inline_limit: u32) -> Self {
         let (name, inline, entries) = (None, None, None);
-        Self { attr, parent, covers_names: false, lacks_xattrs: false, inline_limit, name, inline, entries }
+        Self {
+            attr,
+            parent,
+            covers_names: false,
+            lacks_xattrs: false,
+            has_rules: false,
+            inline_limit,
+            name,
+            inline,
+            entries,
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
+use crate::qualifier::Qualifier;
 use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +20,20 @@ pub struct Call {
     pub request: Request,
     /// From [`Reply::Queued`].
     pub ticket: Option<QueueTicket>,
+    /// Refines the operation of a [`MetaRequest::Write`].
+    pub qualifier: Option<Qualifier>,
 }
 
 impl Call {
     /// A call with these fields.
     pub fn new(request: Request, ticket: Option<QueueTicket>) -> Self {
-        Self { request, ticket }
+        Self { request, ticket, qualifier: None }
+    }
+
+    /// The same call with a qualifier.
+    #[must_use]
+    pub fn qualified(self, qualifier: Option<Qualifier>) -> Self {
+        Self { qualifier, ..self }
     }
 }
 

@@ -97,6 +97,8 @@ table! {
     EMSGSIZE,
     /// A mount has too many watches.
     EMFILE,
+    /// Another mount executes the file.
+    ETXTBSY,
 }
 
 impl fmt::Debug for Errno {

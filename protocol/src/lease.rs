@@ -5,6 +5,7 @@
 
 use crate::attr::{Attr, FileKind, FileView};
 use crate::id::{InodeId, MapEpoch};
+use crate::inode_flags::Flags;
 use crate::meta::MetaReply;
 use crate::name::EntryName;
 use serde::{Deserialize, Serialize};
@@ -132,12 +133,27 @@ pub struct Item {
     pub entry: Option<(EntryName, u64)>,
     /// Where a file's bytes are.
     pub view: Option<Box<FileView>>,
+    /// Its flags. Said only to [`Fetch::Open`].
+    pub flags: Flags,
+    /// Another session executes it. Likewise.
+    pub is_running: bool,
 }
 
 impl Item {
     /// An item without entry and view.
     pub fn new(attr: Attr, parts: Parts, data_revision: u64, parent: InodeId) -> Self {
-        Self { attr, parts, data_revision, parent, lacks_xattrs: false, entry: None, view: None }
+        let (entry, view, flags) = (None, None, Flags::NONE);
+        Self {
+            attr,
+            parts,
+            data_revision,
+            parent,
+            lacks_xattrs: false,
+            entry,
+            view,
+            flags,
+            is_running: false,
+        }
     }
 }
 
@@ -232,6 +248,8 @@ pub struct Release {
     pub leases: Vec<Recall>,
     /// Inodes of an earlier release that met overload: their pins may be left.
     pub unpin: Vec<InodeId>,
+    /// Handles that are closed. A file that they kept is unpinned.
+    pub closed: Vec<(InodeId, u64)>,
 }
 
 /// What a session may do to a file's chunks. Each mode includes those before it.

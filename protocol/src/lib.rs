@@ -6,10 +6,13 @@
 //! | [`id`], [`name`], [`attr`], [`errno`] | the vocabulary |
 //! | [`meta`] | client and data server → metadata cluster |
 //! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
+//! | [`qualifier`], [`handle`] | what refines a change; what a handle is for |
+//! | [`posix_acl`], [`inode_flags`] | access control lists; the flags of chattr(1) |
 //! | [`znode`] | the exported directory as znodes |
 //! | [`coordination`] | queues, barriers, services, watches and transactions |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
+//! | [`ranges`] | finding holes and copying, on the data servers |
 //! | [`ends`] | what a client remembers of groups' orders |
 //! | [`replication`] | data server ↔ data server |
 //! | [`channel_kind`] | what the channels of a connection are for |
@@ -35,8 +38,10 @@ pub mod data;
 pub mod ends;
 pub mod errno;
 pub mod frame;
+pub mod handle;
 pub mod id;
 pub mod identity;
+pub mod inode_flags;
 pub mod lease;
 pub mod locks;
 pub mod map;
@@ -48,6 +53,9 @@ pub mod monitor;
 // The file is a symbolic link, which `cargo package` follows.
 pub mod mutant;
 pub mod name;
+pub mod posix_acl;
+pub mod qualifier;
+pub mod ranges;
 pub mod replication;
 pub mod settings;
 pub mod split;
@@ -79,6 +87,8 @@ pub mod channel_kind {
     pub const NOTICES: u8 = 8;
     /// Frames of [`Batch`](crate::znode::forward::Batch) from a metadata server to the leader.
     pub const FORWARD: u8 = 9;
+    /// Calls to a data server as on [`DATA`], all of them about [ranges of files](crate::ranges).
+    pub const RANGES: u8 = 10;
     /// Calls to a metadata server: [`access::Request`](crate::access::Request) → [`Response`](crate::call::Response).
     pub const ACCESS: u8 = 16;
     /// Frames of [`Revocations`](crate::access::Revocations), opened by a metadata server on a data server's connection.

@@ -1,7 +1,9 @@
 //! The limits of a client's certificate beyond read-only.
 
 use crate::coordination::watch::{is_within, normalize};
+use crate::inode_flags::FLAGS_XATTR;
 use crate::meta::WriteOp;
+use crate::posix_acl::Acl;
 use crate::text::escape;
 use crate::{Attr, Errno, FileKind};
 use serde::{Deserialize, Serialize};
@@ -65,15 +67,26 @@ impl Scope {
     /// Whether root squashing leaves the client these permissions (4 read, 2 write, 1 search): some user other than root,
     /// in any groups but root's, must have them. A program that runs as root cannot be written.
     pub fn permits(&self, attr: &Attr, wanted: u32) -> bool {
+        self.permits_with(attr, None, wanted)
+    }
+
+    /// Whether [`Self::permits_with`] depends on this inode's access ACL.
+    pub fn needs_acl(&self, attr: &Attr) -> bool {
+        self.root_squash && attr.uid == 0 && attr.mode & 0o070 != 0
+    }
+
+    /// As [`Self::permits`], for an inode that may have an access ACL.
+    pub fn permits_with(&self, attr: &Attr, acl: Option<&Acl>, wanted: u32) -> bool {
         let runs_as_root = attr.kind != FileKind::Directory
             && ((attr.uid == 0 && attr.mode & libc::S_ISUID != 0)
                 || (attr.gid == 0 && attr.mode & libc::S_ISGID != 0));
-        let granted = match (attr.uid, attr.gid) {
-            (0, 0) => attr.mode,
-            (0, _) => attr.mode | attr.mode >> 3,
-            _ => 0o7,
+        let is_granted = match (attr.uid, attr.gid, acl) {
+            (0, gid, Some(acl)) => acl.grants_without_root(gid, wanted),
+            (0, 0, None) => attr.mode & wanted == wanted,
+            (0, _, None) => (attr.mode | attr.mode >> 3) & wanted == wanted,
+            _ => true,
         };
-        !self.root_squash || (granted & wanted == wanted && !(runs_as_root && wanted & 0o2 != 0))
+        !self.root_squash || (is_granted && !(runs_as_root && wanted & 0o2 != 0))
     }
 
     /// The rules of root squashing that need no state. A mount applies them before it defers a change, so that no server
@@ -85,13 +98,14 @@ impl Scope {
         let needs_root = match op {
             _ if !self.root_squash => false,
             WriteOp::Create { node, .. } | WriteOp::Tmpfile { node, .. } => {
-                node.uid == 0
-                    || node.gid == 0
-                    || matches!(node.kind, FileKind::CharDevice | FileKind::BlockDevice)
+                // Character device 0:0 is a whiteout, which any user may make.
+                let is_device = node.kind == FileKind::BlockDevice
+                    || (node.kind == FileKind::CharDevice && node.rdev != 0);
+                node.uid == 0 || node.gid == 0 || is_device
             }
             WriteOp::Setattr { change, .. } => change.uid == Some(0) || change.gid == Some(0),
             WriteOp::Setxattr { name, .. } | WriteOp::Removexattr { name, .. } => {
-                name.starts_with(b"trusted.") || name.starts_with(b"security.")
+                name.starts_with(b"trusted.") || name.starts_with(b"security.") || name == FLAGS_XATTR
             }
             WriteOp::BreakLock { .. } => true,
             _ => false,
