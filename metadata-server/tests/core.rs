@@ -35,6 +35,8 @@ mod deferral;
 mod leases;
 #[path = "core/locks.rs"]
 mod locks;
+#[path = "core/posix.rs"]
+mod posix;
 #[path = "core/scope.rs"]
 mod scope;
 #[path = "core/znodes/mod.rs"]

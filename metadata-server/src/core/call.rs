@@ -32,7 +32,7 @@ pub(super) struct Changed {
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin_call(&mut self, client: ClientId, call: Call) -> Flow {
-        let Call { request, ticket, .. } = call;
+        let Call { request, ticket, qualifier, .. } = call;
         let request = match request {
             Request::Meta(MetaRequest::ReadAt { .. } | MetaRequest::Backup | MetaRequest::BackupNext) => {
                 return Err(MetaError::Refused("backups and reads at a revision are not calls".into()));
@@ -56,7 +56,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         match request {
             Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {
-                self.write(client, (sequence, low_water), Change::Called(&op, ticket))
+                self.write(client, (sequence, low_water), Change::Called(&op, ticket, qualifier))
             }
             Request::ChangeLease { sequence, low_water, change } => {
                 self.write(client, (sequence, low_water), Change::Lease(&change, ticket))

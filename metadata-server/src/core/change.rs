@@ -21,6 +21,7 @@ use protocol::locks::LockTable;
 use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
+use protocol::qualifier::Qualifier;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
 use protocol::{Errno, FileView, InodeId, SessionId};
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ const FORGET_MAX: usize = 256;
 pub(super) enum Change<'a> {
     /// A plain request: it is told *busy* while a lease is in its way.
     Plain(&'a WriteOp),
-    Called(&'a WriteOp, Option<QueueTicket>),
+    Called(&'a WriteOp, Option<QueueTicket>, Option<Qualifier>),
     Lease(&'a LeaseChange, Option<QueueTicket>),
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
@@ -47,14 +48,14 @@ pub(super) enum Change<'a> {
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
-            Self::Plain(op) | Self::Called(op, _) => Some(op),
+            Self::Plain(op) | Self::Called(op, ..) => Some(op),
             Self::Lease(..) | Self::Znodes(..) | Self::Batch(..) | Self::Coordination(..) => None,
         }
     }
 
     fn subjects(self) -> Subjects<'a> {
         match self {
-            Self::Plain(op) | Self::Called(op, _) => Subjects::of_change(op),
+            Self::Plain(op) | Self::Called(op, ..) => Subjects::of_change(op),
             Self::Lease(change, _) if change.mode != WriteMode::None => Subjects::inode(change.inode),
             _ => Subjects::default(),
         }
@@ -70,7 +71,7 @@ impl<'a> Change<'a> {
             (Self::Batch(..), reply) => return with_outcome(reply, Step::Batched),
             (Self::Lease(change, _), _) => (Some(change.inode), None),
             (
-                Self::Called(WriteOp::Create { .. }, _),
+                Self::Called(WriteOp::Create { .. }, ..),
                 MetaReply::Entry(attr) | MetaReply::Opened(FileView { attr, .. }),
             ) => (None, Some(attr.inode)),
             (Self::Called(..), _) => (None, None),
@@ -103,7 +104,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket)
+        if let Change::Called(_, ticket, _)
         | Change::Lease(_, ticket)
         | Change::Znodes(_, ticket)
         | Change::Batch(_, ticket)
@@ -205,7 +206,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let scope = matches!(change, Change::Coordination(..)).then(|| self.core.scope(client)).flatten();
         let (zxid, result) = self.propose_for(asking, |prep| {
             let reply = match change {
-                Change::Plain(op) | Change::Called(op, _) => prep.execute(session, op)?,
+                Change::Plain(op) | Change::Called(op, _, None) => prep.execute(session, op)?,
+                Change::Called(op, _, Some(qualifier)) => prep.execute_qualified(session, op, qualifier)?,
                 Change::Lease(change, _) => {
                     prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?
                 }

@@ -118,7 +118,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let check = |guard: &Guard<'_>| {
             match change {
                 Change::Lease(change, _) => return guard.lease(change),
-                Change::Plain(op) | Change::Called(op, _) => guard.change(op)?,
+                Change::Plain(op) | Change::Called(op, _, None) => guard.change(op)?,
+                Change::Called(op, _, Some(qualifier)) => guard.qualified_change(op, qualifier)?,
                 Change::Znodes(..) => guard.superuser()?,
                 Change::Batch(batch, _) => guard.batch(batch)?,
                 Change::Coordination(op, _) => guard.coordinate(op)?,

@@ -18,6 +18,7 @@ pub mod machine;
 pub mod open;
 pub mod planner;
 pub mod prep;
+pub(crate) mod protection;
 pub mod read;
 pub mod record;
 mod row_cache;

@@ -5,6 +5,7 @@
 //! superfluous pins go when they attach. A reply that opened a file and that its session may not have seen counts as
 //! a handle too: the retry will find it, and the file must still be there.
 
+use protocol::handle::Purpose;
 use protocol::{InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,6 +109,12 @@ impl OpenTable {
                 .unseen
                 .get(&session)
                 .is_some_and(|replies| replies.values().any(|opened| *opened == inode))
+    }
+
+    /// Whether a session other than this one executes the file.
+    pub(crate) fn is_running_elsewhere(&self, session: SessionId, inode: InodeId) -> bool {
+        let others = self.by_inode.get(&inode).into_iter().flatten().filter(|(other, _)| **other != session);
+        others.flat_map(|(_, handles)| handles).any(|handle| Purpose::of(*handle) == Purpose::Execution)
     }
 
     /// Sessions that must be assumed to have `inode` open.

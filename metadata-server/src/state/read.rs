@@ -5,12 +5,15 @@ use super::layers::{StoreError, View};
 use super::prep::data;
 use super::prep::load;
 use super::prep::lock::is_broken;
+use super::protection::access_acl;
 use super::record::{Counters, Dentry, Inode};
+use protocol::inode_flags::FLAGS_XATTR;
 use protocol::locks::{LockTable, conflict};
 use protocol::map::Pool;
 use protocol::meta::{
     DirEntry, LockEntry, LockHolderInfo, LockResource, MetaReply, POOL_XATTR, ReadOp, Space,
 };
+use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId, MapEpoch, SessionId, Timestamp};
 use zab::mutant;
 
@@ -93,13 +96,17 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
             if name == POOL_XATTR {
                 return pool_name(state, &inode);
             }
+            if name == ACCESS_XATTR {
+                return Ok(MetaReply::Bytes(access_acl(state, &inode.attr)?.ok_or(Errno::ENODATA)?.encode()));
+            }
             Ok(MetaReply::Bytes(state.get(&key::xattr(*id, name))?.ok_or(Errno::ENODATA)?.to_vec()))
         }
         ReadOp::Listxattr(id) => {
             inode(state, *id)?;
             let prefix = key::prefix1(key::XATTR, id.0);
             let keys = state.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
-            Ok(MetaReply::Names(keys.into_iter().map(|(k, _)| k[prefix.len()..].to_vec()).collect()))
+            let names = keys.into_iter().map(|(k, _)| k[prefix.len()..].to_vec());
+            Ok(MetaReply::Names(names.filter(|name| name != FLAGS_XATTR).collect()))
         }
         ReadOp::Statfs | ReadOp::StatfsAt(_) => {
             let counters: Counters = load(state, &key::system("counters"))?.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Certificates that are limited to a subtree, or have root squashed.
 
 use super::leases::chmod;
+use super::posix::{acl, set};
 use super::*;
 use protocol::access::Scope;
 use protocol::batch::{Batch, Deferred};
@@ -8,8 +9,11 @@ use protocol::call::{Reply, Request};
 use protocol::coordination::transaction::{Failure, Step};
 use protocol::coordination::watch::Cursor;
 use protocol::coordination::{Op, Permissions, Read};
+use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::lease::{Fetch, LeaseChange, Parts, Release, WriteMode};
 use protocol::meta::{LockResource, RenameMode, SetAttr};
+use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
+use protocol::qualifier::Qualifier;
 use protocol::ticket::TicketKey;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -107,6 +111,26 @@ fn tree(root_squash: bool) -> Tree {
     let guest = Owner { connection, session };
     rig.call(guest, Request::Reassert(Vec::new()), None).expect("it is attached");
     Tree { rig, admin, guest, a, top, file, secret }
+}
+
+#[test]
+fn acls_flags_whiteouts_and_access_times_keep_to_the_scope() {
+    let Tree { mut rig, admin, guest, a, top, file, secret } = tree(true);
+    let whiteout = |id| Qualifier::Whiteout { uid: id, gid: id };
+    assert_outside(rig.write(guest, 0, set(secret, ACCESS_XATTR, acl(0o777))));
+    assert_outside(rig.qualified(guest, chmod(secret), Qualifier::Access));
+    assert_outside(rig.qualified(guest, rename(a, "secret", top), whiteout(1)));
+
+    let refused = Err(Errno::EPERM.into());
+    let roots = rig.make(admin, node(top, "roots", FileKind::Directory, 0, 0o700));
+    assert_eq!(rig.write(guest, 0, set(roots, DEFAULT_XATTR, acl(0o777))), refused);
+    assert_eq!(rig.write(guest, 0, set(file, FLAGS_XATTR, Flags::IMMUTABLE.encode())), refused);
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(1)), Err(Errno::EACCES.into()));
+    // An ACL of root's directory lets a user in.
+    rig.write(admin, 0, set(roots, ACCESS_XATTR, acl(0o770))).expect("an ACL");
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(0)), refused);
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(1)), Ok(MetaReply::Done));
+    assert_eq!(rig.write(guest, 0, set(file, ACCESS_XATTR, acl(0o600))), Ok(MetaReply::Done));
 }
 
 #[test]

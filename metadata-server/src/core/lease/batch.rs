@@ -10,10 +10,12 @@ use crate::state::prep::batch::{Granted, Outcome, holder};
 use crate::state::prep::coordination::has_watcher;
 use crate::state::prep::lease::writers;
 use crate::state::prep::load;
+use crate::state::protection::{default_acl, flags};
 use crate::state::record::{Dentry, Inode};
 use crate::state::znode::{Tree, export};
 use protocol::batch::{Batch, Batched, GRANTS_MAX, Grant};
 use protocol::call::Reply;
+use protocol::inode_flags::Flags;
 use protocol::lease::Parts;
 use protocol::map::{INLINE_LIMIT_DEFAULT, Pool};
 use protocol::{EntryName, FileKind, InodeId, SessionId};
@@ -113,6 +115,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && !leases.contention.is_used_in_turn(now, id)
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
+            && !self.core.machine.open.is_running_elsewhere(session, id)
             && !is_exported(state, &inode)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
@@ -161,6 +164,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let mut grant = Grant::new(inode.attr, inode.parent, limit);
             let xattrs = key::prefix1(key::XATTR, id.0);
             grant.lacks_xattrs = state.scan(&xattrs, &key::prefix_end(&xattrs), 1)?.is_empty();
+            grant.has_rules = !grant.lacks_xattrs
+                && (flags(&state, id)? != Flags::NONE || default_acl(&state, id)?.is_some());
             (grant.covers_names, grant.name) = (covers_names, first_name(&state, id)?);
             if is_named && bytes < CONTENTS_BYTES_MAX {
                 bytes += add_contents(&state, &inode, &mut grant)?;

@@ -10,6 +10,7 @@ use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::lease::writers;
 use crate::state::prep::{data, load};
+use crate::state::protection::flags;
 use crate::state::read::{self, ReadError};
 use crate::state::record::{Dentry, Inode};
 use protocol::call::{QueueTicket, Reply};
@@ -77,11 +78,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     pub(crate) fn release_leases(&mut self, client: ClientId, release: &Release) -> Flow {
         let session = self.session(client)?;
-        if release.open.len() > OPEN_MAX {
-            return Err(MetaError::Refused(format!("a release registers at most {OPEN_MAX} handles")));
+        if release.open.len().max(release.closed.len()) > OPEN_MAX {
+            return Err(MetaError::Refused(format!(
+                "a release registers or closes at most {OPEN_MAX} handles"
+            )));
         }
         for (inode, handle) in &release.open {
             self.core.machine.open.open(session, *inode, *handle);
+        }
+        for (inode, handle) in &release.closed {
+            self.core.machine.open.close(session, *inode, *handle);
         }
         let (mut completed, mut unpinned) = (Vec::new(), Vec::new());
         for lease in &release.leases {
@@ -93,7 +99,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let named =
             release.leases.iter().filter(|lease| lease.parts.has(Parts::NAME)).map(|lease| lease.inode);
-        for inode in named.chain(release.unpin.iter().copied()) {
+        let closed = release.closed.iter().map(|(inode, _)| *inode);
+        for inode in named.chain(closed).chain(release.unpin.iter().copied()) {
             if !self.core.machine.open.is_open(session, inode) {
                 let pin = self.core.machine.proposed().get(&key::pin(inode, session));
                 unpinned.extend(self.core.stored(pin)?.map(|_| inode));
@@ -237,6 +244,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
                 let found = inode(self, *id)?;
                 let mut item = self.item(to, &found, Parts::BODY, None)?;
+                item.flags = flags(&self.core.machine.committed(), *id)?;
+                item.is_running = self.core.machine.open.is_running_elsewhere(session, *id);
                 self.add_view(&mut item, &found)?;
                 fetched.items.push(item);
             }

@@ -9,9 +9,10 @@ mod requests;
 use super::key;
 use super::layers::{StoreError, View};
 use super::prep::load;
+use super::protection::access_acl;
 use super::record::{Dentry, Inode};
 use protocol::access::Scope;
-use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
+use protocol::{Attr, EntryName, Errno, FileKind, InodeId, SessionId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -122,7 +123,12 @@ impl<'a> Guard<'a> {
         } else if self.top != Some(id) {
             self.best_place(&inode)?.verdict()?;
         }
-        if self.scope.permits(&inode.attr, wanted) { Ok(inode) } else { Err(Denial::Squashed(Errno::EACCES)) }
+        if self.permits(&inode.attr, wanted)? { Ok(inode) } else { Err(Denial::Squashed(Errno::EACCES)) }
+    }
+
+    fn permits(&self, attr: &Attr, wanted: u32) -> Result<bool, StoreError> {
+        let acl = if self.scope.needs_acl(attr) { access_acl(self.state, attr)? } else { None };
+        Ok(self.scope.permits_with(attr, acl.as_ref(), wanted))
     }
 
     /// The best place among those of the inode's names.
@@ -147,7 +153,7 @@ impl<'a> Guard<'a> {
             }
             let found = load::<Inode>(self.state, &key::inode(directory))?;
             let Some(inode) = found.filter(|_| below.len() < DEPTH_MAX) else { return Ok(Place::Outside) };
-            below.push((directory, self.scope.permits(&inode.attr, SEARCH)));
+            below.push((directory, self.permits(&inode.attr, SEARCH)?));
             match directory {
                 _ if self.top == Some(directory) => break Place::Inside,
                 InodeId::ROOT => break Place::Outside,

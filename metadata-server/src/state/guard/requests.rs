@@ -12,6 +12,8 @@ use protocol::coordination::watch::normalize;
 use protocol::coordination::{Op, Read};
 use protocol::lease::{Fetch, LeaseChange, WriteMode};
 use protocol::meta::{LockResource, NewNode, ReadOp, SetAttr, SetTime, WriteOp};
+use protocol::posix_acl::is_acl;
+use protocol::qualifier::Qualifier;
 use protocol::{EntryName, Errno, FileKind, InodeId};
 
 const NEEDS_ROOT: Verdict = Err(Denial::Squashed(Errno::EPERM));
@@ -97,6 +99,10 @@ impl Guard<'_> {
                 self.remove(*parent, name).and_then(|()| self.remove(*new_parent, new_name))
             }
             WriteOp::Setattr { inode, change } => self.setattr(*inode, change),
+            WriteOp::Setxattr { inode, name, .. } | WriteOp::Removexattr { inode, name } if is_acl(name) => {
+                let mode = self.inode(*inode, 0)?.attr.mode;
+                self.setattr(*inode, &SetAttr { mode: Some(mode), ..SetAttr::default() })
+            }
             // A writer can finish what it began while the file was inside.
             WriteOp::CommitWrite { inode, .. }
                 if self.held(*inode)? != WriteMode::None && !self.scope.root_squash =>
@@ -119,6 +125,13 @@ impl Guard<'_> {
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
             | WriteOp::ReturnLocks { .. } => Ok(()),
+        }
+    }
+
+    pub(crate) fn qualified_change(&self, op: &WriteOp, qualifier: Qualifier) -> Verdict {
+        match op {
+            WriteOp::Setattr { inode, .. } if qualifier == Qualifier::Access => self.check(*inode, READ),
+            _ => [op].into_iter().chain(&qualifier.whiteout(op)).try_for_each(|op| self.change(op)),
         }
     }
 
@@ -153,7 +166,7 @@ impl Guard<'_> {
             return NEEDS_ROOT;
         }
         let needs_write = attr.uid == 0 || change.size.is_some();
-        if needs_write && !self.scope.permits(&attr, WRITE) {
+        if needs_write && !self.permits(&attr, WRITE)? {
             Err(Denial::Squashed(Errno::EACCES))
         } else {
             Ok(())

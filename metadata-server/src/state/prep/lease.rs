@@ -9,6 +9,7 @@
 //! Data servers check only session fences, so none of them lapses by time. The [`WriteOp`](protocol::meta::WriteOp)s that
 //! take and return a hold work on the same rows.
 
+use super::batch::holder;
 use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
@@ -58,6 +59,10 @@ impl Prep<'_> {
             self.commit_deferred(session, change, mode)?;
         }
         if mode > held {
+            // Writes that were buffered under a write-behind lease have been acknowledged.
+            if allowed.write && holder(&self.draft, id)? != Some(session) {
+                self.check_write(session, id, true)?;
+            }
             self.acquire(session, &inode, held, mode)?;
         }
         if mode == WriteMode::Exclusive {

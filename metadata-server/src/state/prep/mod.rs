@@ -4,6 +4,7 @@
 //! leaves its changes in the draft; the first error abandons the draft, so no operation happens by half.
 
 pub(crate) mod access;
+mod acl;
 pub(crate) mod balance;
 pub(crate) mod batch;
 pub(crate) mod coordination;
@@ -19,6 +20,8 @@ mod name;
 mod node;
 mod placement;
 pub(crate) mod pool;
+mod protect;
+mod qualified;
 mod restore;
 mod session;
 pub(crate) mod settings;
@@ -36,6 +39,7 @@ use super::txn::Txn;
 use super::znode::ExportRow;
 use protocol::access::Scope;
 use protocol::meta::{MetaError, MetaReply, Push, WriteOp};
+use protocol::qualifier::Qualifier;
 use protocol::{EntryName, Errno, InodeId, MapEpoch, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::cell::Cell;
@@ -84,6 +88,8 @@ pub struct Prep<'a> {
     is_deferred: bool,
     /// The number that the next new inode gets, if not the counter's.
     reserved_number: Option<InodeId>,
+    /// Of the change that is being executed.
+    qualifier: Option<Qualifier>,
     noted: coordination::Noted,
     /// The session whose mount makes the change, and so knows of it.
     pub(crate) origin: Option<SessionId>,
@@ -109,6 +115,7 @@ impl<'a> Prep<'a> {
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
+            qualifier: None,
             noted: coordination::Noted::default(),
             origin: None,
             arrival: None,
@@ -132,6 +139,7 @@ impl<'a> Prep<'a> {
 
     /// Executes a change without regard to znodes.
     fn execute_plain(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
+        self.check_protection(session, op)?;
         match op {
             WriteOp::Create { parent, name, node, handle } => {
                 self.create(*parent, name, node, handle.is_some())

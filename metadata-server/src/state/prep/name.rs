@@ -253,7 +253,8 @@ impl Prep<'_> {
         if !node.target.is_empty() {
             self.draft.put(key::inline(number), node.target.clone().into());
         }
-        let attr = attr_rules::created(&directory.attr, node, number, self.time);
+        let mut attr = attr_rules::created(&directory.attr, node, number, self.time);
+        self.inherit_acl(directory.attr.inode, &mut attr)?;
         let mut inode = self.inode_record(attr, directory.attr.inode);
         if matches!(node.kind, FileKind::File | FileKind::Directory) {
             inode.pool = directory.pool;

@@ -4,7 +4,9 @@ use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::Inode;
+use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::{MetaReply, POOL_XATTR, SetAttr, XATTR_VALUE_MAX, XattrMode};
+use protocol::posix_acl::is_acl;
 use protocol::{Errno, FileKind, InodeId, SessionId, attr_rules};
 
 /// Most bytes of all names of one inode's extended attributes: what listxattr(2) can return.
@@ -49,6 +51,12 @@ impl Prep<'_> {
                 XattrMode::Either | XattrMode::Replace => self.choose_pool(inode, Some(value)),
             };
         }
+        if is_acl(name) {
+            return self.set_posix_acl(inode, name, Some(value));
+        }
+        if name == FLAGS_XATTR {
+            return self.set_flags(inode, value);
+        }
         check_xattr_name(name)?;
         if value.len() > XATTR_VALUE_MAX {
             return Err(Errno::E2BIG.into());
@@ -65,23 +73,32 @@ impl Prep<'_> {
             XattrMode::Replace if !exists => return Err(Errno::ENODATA.into()),
             _ => {}
         }
-        let prefix = key::prefix1(key::XATTR, inode.attr.inode.0);
-        let mut others = self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
-        others.retain(|(other, _)| *other != key);
-        let names: usize = others.iter().map(|(other, _)| other.len() - prefix.len() + 1).sum();
-        let values: usize = others.iter().map(|(_, value)| value.len()).sum();
-        if names + name.len() + 1 > XATTR_NAMES_MAX || values + value.len() > XATTR_VALUES_MAX {
-            return Err(Errno::ENOSPC.into());
-        }
+        self.check_xattr_room(inode.attr.inode, name, value.len())?;
         self.draft.put(key, value.to_vec().into());
         inode.attr.ctime = self.time;
         self.put_inode(&inode);
         Ok(MetaReply::Done)
     }
 
+    /// Refuses a value of `bytes` that does not fit beside the inode's other extended attributes.
+    pub(super) fn check_xattr_room(&self, id: InodeId, name: &[u8], bytes: usize) -> Result<()> {
+        let prefix = key::prefix1(key::XATTR, id.0);
+        let mut others = self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
+        others.retain(|(other, _)| other[prefix.len()..] != *name);
+        let names: usize = others.iter().map(|(other, _)| other.len() - prefix.len() + 1).sum();
+        let values: usize = others.iter().map(|(_, value)| value.len()).sum();
+        if names + name.len() + 1 > XATTR_NAMES_MAX || values + bytes > XATTR_VALUES_MAX {
+            return Err(Errno::ENOSPC.into());
+        }
+        Ok(())
+    }
+
     pub(super) fn removexattr(&mut self, inode: InodeId, name: &[u8]) -> Result<MetaReply> {
         if name == POOL_XATTR {
             return self.choose_pool(inode, None);
+        }
+        if is_acl(name) {
+            return self.set_posix_acl(inode, name, None);
         }
         check_xattr_name(name)?;
         let mut inode = self.inode(inode)?;

@@ -99,6 +99,7 @@ impl Prep<'_> {
             Some(inode) if contents.len() > self.inline_limit(&inode)? as usize => Err(Errno::EFBIG.into()),
             Some(mut inode) => {
                 self.check_scope(session, |guard| guard.check(inode.attr.inode, READ | WRITE))?;
+                self.check_write(session, inode.attr.inode, false)?;
                 self.replace_contents(&mut inode, contents.clone())
             }
         }
