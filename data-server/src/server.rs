@@ -264,7 +264,8 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, peer.role) {
-            (channel_kind::DATA | channel_kind::MASKED_DATA, Role::Client | Role::Admin | Role::Metadata) => {
+            (channel_kind::DATA | channel_kind::MASKED_DATA, Role::Client | Role::Admin | Role::Metadata)
+            | (channel_kind::RANGES, Role::Client | Role::Admin | Role::Data) => {
                 let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
                 let handler = move |peer: Arc<_>, mut request: DataRequest, payload: Bytes| {
                     let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
@@ -276,6 +277,7 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
                     let answer = async move {
                         let (response, data) = match kind {
                             channel_kind::MASKED_DATA => driver.answer_masked(&peer, request, payload).await,
+                            channel_kind::RANGES => driver.answer_ranges(&peer, request, payload).await,
                             _ => driver.answer(&peer, request, payload).await,
                         };
                         requests.borrow_mut().record(

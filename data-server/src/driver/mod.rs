@@ -16,6 +16,7 @@ mod cold;
 mod disk_watch;
 mod outage;
 pub mod peers;
+mod ranges;
 mod recovery;
 pub mod requests;
 mod room;
@@ -119,6 +120,8 @@ pub struct Driver {
     write_room: WriteRoom,
     /// For reads that wait for the disk.
     cold_reads: Arc<Semaphore>,
+    /// For copies that read their sources.
+    copies: Semaphore,
     /// See [`DiskRoom::file_system`].
     pub file_system: Cell<u64>,
     /// Requests refused since the start, as their maps were outdated.
@@ -173,6 +176,7 @@ impl Driver {
             ratios: Cell::default(),
             write_room: WriteRoom::default(),
             cold_reads: Arc::new(Semaphore::new(cold::READS_MAX)),
+            copies: Semaphore::new(ranges::COPIES_MAX),
             file_system: Cell::default(),
             outdated: Cell::default(),
             ending: RefCell::default(),

@@ -6,9 +6,11 @@
 
 use super::Driver;
 use bytes::Bytes;
+use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::replication::{PeerFrame, PeerMessage};
+use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Channel, Endpoint, Expect, FrameReceiver, FrameSender};
 use protocol::{DataServerId, PgId, channel_kind};
 use std::cell::{Cell, RefCell};
@@ -16,7 +18,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::{AbortHandle, spawn_local};
 
 /// Frames that wait for a slow link; beyond it the link is ended and starts over.
@@ -82,6 +84,8 @@ struct Link {
     /// There is a channel: frames go here.
     queue: Queue,
     task: AbortHandle,
+    /// A connection of its own for the reads of copies, opened for the first.
+    calls: Rc<Mutex<Option<RpcClient<DataRequest, DataResponse>>>>,
 }
 
 impl Drop for Link {
@@ -115,6 +119,27 @@ impl Peers {
         }
     }
 
+    /// Sends a request about [ranges](protocol::ranges), once. `Err` says why there is no answer.
+    pub(super) async fn call(
+        &self,
+        to: DataServerId,
+        request: &DataRequest,
+    ) -> Result<(DataResponse, Bytes), String> {
+        let link = self.links.borrow().get(&to).map(|link| (link.address, link.calls.clone()));
+        let (address, calls) = link.ok_or_else(|| format!("data server {to} is down"))?;
+        let mut calls = calls.lock().await;
+        let rpc = match calls.take().filter(|rpc| !rpc.connection().is_closed()) {
+            Some(rpc) => rpc,
+            None => {
+                let connection = self.endpoint.connect(address, Expect::server(Role::Data, to.0)).await;
+                RpcClient::new(&connection.map_err(|error| error.to_string())?, channel_kind::RANGES)
+            }
+        };
+        *calls = Some(rpc.clone());
+        drop(calls);
+        rpc.call(request, Bytes::new()).await.map_err(|error| error.to_string())
+    }
+
     /// Keeps a link to every other server that is up.
     pub fn adopt(&self, map: &ClusterMap, me: DataServerId, driver: &Rc<Driver>) {
         let mut links = self.links.borrow_mut();
@@ -132,6 +157,7 @@ impl Peers {
                     incarnation: server.incarnation,
                     queue,
                     task: spawn_local(task).abort_handle(),
+                    calls: Rc::default(),
                 }
             });
         }

@@ -67,7 +67,7 @@ impl Driver {
         (response.inspect_err(|error| self.admission.note(peer, error)), bytes)
     }
 
-    async fn serve(
+    pub(super) async fn serve(
         self: &Rc<Self>,
         request: DataRequest,
         payload: Bytes,
@@ -199,7 +199,7 @@ impl Driver {
         Ok((DataReply::Objects { crc: crc32c(&encoded), end }, encoded))
     }
 
-    fn not_primary(&self, pg: PgId) -> DataError {
+    pub(super) fn not_primary(&self, pg: PgId) -> DataError {
         let map = self.map.borrow();
         let config = map.as_ref().and_then(|map| map.pgs.get(&pg));
         DataError::NotPrimary { version: config.map_or(0, |config| config.version) }

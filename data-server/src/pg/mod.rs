@@ -13,6 +13,7 @@
 //! | `primary/split` | gives half of the objects to another group |
 //! | `member` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
+//! | `survey` | where a file has data |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
 //!
 //! Invariants (DESIGN 7):
@@ -31,6 +32,7 @@ mod read;
 #[cfg(test)]
 mod simulation;
 mod stats;
+mod survey;
 mod table;
 mod truncation;
 mod types;

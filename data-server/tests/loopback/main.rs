@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "what a test asserts it may unwrap")]
 
 mod masks;
+mod ranges;
 mod stub;
 
 use protocol::crc32c::crc32c;

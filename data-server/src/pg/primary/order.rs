@@ -138,6 +138,11 @@ impl Primary {
         }
     }
 
+    /// Whether it serves, and its index has every acknowledged change of the inode's objects.
+    pub(in crate::pg) fn has_every_object(&self, g: &Group, cx: &Context<'_>, inode: InodeId) -> bool {
+        self.serves(g, cx) && !g.is_undivided() && !self.is_pulling(Unit::Inode(inode))
+    }
+
     fn why_not_serving(&self, g: &Group, cx: &Context<'_>) -> DataError {
         DataError::Unavailable(if !cx.leased() {
             "this server has lost contact with the metadata cluster".to_owned()

@@ -1,0 +1,68 @@
+//! Where a group has data of a range of a file, for `SEEK_DATA`, `SEEK_HOLE` and operations that skip holes.
+//!
+//! The primary answers from its index. The answer includes every acknowledged operation, and may include those in flight.
+
+use protocol::data::DataError;
+use protocol::ranges::{FileRange, Stored};
+use protocol::replication::GroupObject;
+
+use super::group::Group;
+use super::read::check_fresh;
+use super::types::Context;
+use super::{Replica, Role, truncation};
+use crate::store::StoreError;
+
+/// An answer ends after this many objects, or after the object with which it has this many spans.
+const OBJECTS_MAX: usize = 16;
+const SPANS_MAX: usize = 1024;
+
+impl Replica {
+    /// The data that this group has of `range`, if it is divided as `pg_num` says.
+    pub(crate) fn survey(
+        &self,
+        cx: &mut Context<'_>,
+        pg_num: u32,
+        range: &FileRange,
+    ) -> Result<Stored, DataError> {
+        let g = &self.group;
+        match &self.role {
+            Role::Primary(primary) if self.holds_under(pg_num) => {
+                if !primary.has_every_object(g, cx, range.inode) || g.view.epoch < range.fence {
+                    return Err(DataError::Unavailable("its primary is not up to date".to_owned()));
+                }
+                survey(g, cx, range)
+            }
+            _ => Err(DataError::NotPrimary { version: g.version() }),
+        }
+    }
+}
+
+fn survey(g: &Group, cx: &mut Context<'_>, range: &FileRange) -> Result<Stored, DataError> {
+    let unavailable = |error: StoreError| DataError::Unavailable(error.to_string());
+    let (inode, chunks) = (range.inode, range.chunks());
+    // The garbage collector may have deleted every object that would show a newer truncation.
+    check_fresh(g, &range.truncations, GroupObject { inode, chunk: *chunks.start() }, None)?;
+    let after = match chunks.start().checked_sub(1) {
+        Some(chunk) => Some((inode.0, chunk)),
+        None => inode.0.checked_sub(1).map(|before| (before, u32::MAX)),
+    };
+    let listed = cx.store.list(g.copy.pg.to_u64(), after, OBJECTS_MAX + 1).map_err(unavailable)?;
+    let objects =
+        listed.into_iter().take_while(|(key, _)| key.inode == inode.0 && chunks.contains(&key.chunk));
+    let mut spans = Vec::new();
+    for (count, (key, info)) in objects.enumerate() {
+        let start = range.start_of(key.chunk);
+        if count == OBJECTS_MAX || spans.len() >= SPANS_MAX {
+            return Ok(Stored::new(spans, start));
+        }
+        check_fresh(g, &range.truncations, GroupObject { inode, chunk: key.chunk }, Some(info))?;
+        let cut = truncation::cut(&range.truncations, info.truncate_seq, key.chunk, range.chunk_size);
+        let mut bytes = range.within(key.chunk);
+        bytes.end = bytes.end.min(cut.unwrap_or(u32::MAX));
+        if !bytes.is_empty() {
+            let parts = cx.store.stored(key, bytes).map_err(unavailable)?;
+            spans.extend(parts.iter().map(|part| start + u64::from(part.start)..start + u64::from(part.end)));
+        }
+    }
+    Ok(Stored::new(spans, range.bytes.end))
+}
