@@ -5,7 +5,7 @@
 //! is still on its way is committed and the session closed.
 
 use crate::data::DataClient;
-use crate::fs::{FsConfig, PAGES_PATIENCE, ZabFs};
+use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::map_holder::MapHolder;
@@ -101,7 +101,8 @@ pub struct RunOptions {
     pub resolver: Resolver,
     /// What is cached.
     pub cache: CacheOptions,
-    /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead.
+    /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead. `relatime`
+    /// counts here for every user.
     pub user_flags: FlagChanges,
 }
 
@@ -157,6 +158,7 @@ pub async fn run_with_options(
     let fs = ZabFs::new(meta.clone(), data, fs_config, waiting.clone());
     fs.set_cache_options(&cache);
     let timeout = options.request_timeout;
+    fs.set_behavior(Behavior { relatime: user_flags.has_relatime(), timeout });
     tokio::task::spawn_local(fs.clone().keep_last_known());
     let mountpoint = config.mountpoint.clone();
     // On a thread of its own: looking at a mount that is there already may take seconds.
@@ -171,6 +173,7 @@ pub async fn run_with_options(
     let scraped = fs.clone();
     let monitoring = [
         tokio::task::spawn_local(fs.clone().report_activity()),
+        tokio::task::spawn_local(fs.clone().take_censuses()),
         tokio::task::spawn_local(protocol::metrics::offer(move || scraped.metrics())),
     ];
     let ended = serve(&mount, dispatcher, shutdown).await;

@@ -52,6 +52,11 @@ impl FlagChanges {
         FLAGS.iter().filter(|(flag, ..)| self.set & !MS_RELATIME & flag != 0).map(|(_, on, _)| *on).collect()
     }
 
+    /// Whether `relatime` was asked for. The kernel lists it by default, but leaves access times to the mount.
+    pub(crate) fn has_relatime(self) -> bool {
+        self.set & MS_RELATIME != 0
+    }
+
     /// The flags of a mount after these changes, given the options that the kernel lists for it.
     pub(crate) fn applied_to(self, current: &[String]) -> c_ulong {
         let listed = current.iter().filter_map(|option| flag_of(option)).filter(|(_, on)| *on);

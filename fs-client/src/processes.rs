@@ -3,13 +3,15 @@
 //! Reading descriptors and mappings can block on a process that waits for the mount, so it is done on threads that serve no
 //! requests. A process in another pid namespace has the pid 0 and cannot be seen.
 
+use crate::fuse::mountinfo;
 use protocol::InodeId;
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, openat, statx};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::path::Path;
 
 /// Major and minor number of a mount.
 pub(crate) type Device = (u32, u32);
@@ -25,8 +27,78 @@ pub(crate) fn all() -> Vec<u32> {
 /// The process's descriptors of files on `device`.
 pub(crate) fn descriptors(pid: u32, device: Device) -> Vec<(u32, InodeId)> {
     let directory = format!("/proc/{pid}/fd");
-    let with_inode = |fd: u32| Some((fd, inode_on(device, CWD, &format!("{directory}/{fd}"))?));
+    let with_inode = |fd: u32| Some((fd, inode_on(device, CWD, format!("{directory}/{fd}"))?));
     numbered_entries(&directory).into_iter().filter_map(with_inode).collect()
+}
+
+/// The inodes on `device` that any process has a descriptor of, works in, or sees as a bind mount.
+pub(crate) fn inodes_in_use(device: Device) -> BTreeSet<InodeId> {
+    let (mut inodes, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
+    for pid in all() {
+        inodes.extend(descriptors(pid, device).into_iter().map(|(_, inode)| inode));
+        inodes.extend(inode_on(device, CWD, format!("/proc/{pid}/cwd")));
+        let link = |name: &str| std::fs::read_link(format!("/proc/{pid}/{name}")).ok();
+        // A process sees only the mounts below its root.
+        if link("ns/mnt").is_some_and(|namespace| namespaces.insert((namespace, link("root")))) {
+            for mountpoint in mountinfo::bind_mounts(pid, device) {
+                let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
+                path.push(mountpoint);
+                inodes.extend(inode_on(device, CWD, path));
+            }
+        }
+    }
+    inodes
+}
+
+/// Has the kernel look up each directory of `path` below the mount on `device`. It follows no link and enters no other mount.
+pub(crate) fn look_up(mountpoint: &Path, device: Device, path: &[u8]) -> Option<()> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut directory = openat(CWD, mountpoint, flags, Mode::empty()).ok()?;
+    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        inode_on(device, &directory, "")?;
+        directory = openat(&directory, name, flags, Mode::empty()).ok()?;
+    }
+    Some(())
+}
+
+/// What a system call does with the name that it looks up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// It keeps the inode without opening it: `O_PATH`, or a bind mount.
+    Refer,
+    Rename,
+    Other,
+}
+
+/// The intent of a thread that waits for a LOOKUP. This does not block as long as that is unanswered.
+pub(crate) fn intent(thread: u32) -> Intent {
+    // For other users the kernel would log a refused attempt to trace.
+    let is_root = rustix::process::geteuid().is_root();
+    let call = is_root.then(|| std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()).flatten();
+    call.and_then(|call| parse_intent(&call)).unwrap_or(Intent::Other)
+}
+
+/// proc_pid_syscall(5): the call's number, then its arguments in hexadecimal.
+fn parse_intent(call: &str) -> Option<Intent> {
+    let mut fields = call.split_whitespace();
+    let number: libc::c_long = fields.next()?.parse().ok()?;
+    let mut has_path_flag = |index: usize| {
+        let flags = u64::from_str_radix(fields.nth(index)?.strip_prefix("0x")?, 16).ok()?;
+        (flags & libc::O_PATH as u64 != 0).then_some(Intent::Refer)
+    };
+    match number {
+        libc::SYS_openat => has_path_flag(2),
+        libc::SYS_openat2 | libc::SYS_open_tree | libc::SYS_mount => Some(Intent::Refer),
+        libc::SYS_renameat2 => Some(Intent::Rename),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_open => has_path_flag(1),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rename | libc::SYS_renameat => Some(Intent::Rename),
+        // `renameat`, which the libc crate does not name there.
+        #[cfg(target_arch = "aarch64")]
+        38 => Some(Intent::Rename),
+        _ => None,
+    }
 }
 
 /// Asks the mount on `device` which handle a descriptor of another process is. `None` without the right to trace the process.
@@ -71,7 +143,7 @@ fn numbered_entries(directory: &str) -> Vec<u32> {
 }
 
 /// From the kernel's memory: no file system is asked.
-fn inode_on(device: Device, directory: impl AsFd, path: &str) -> Option<InodeId> {
+fn inode_on(device: Device, directory: impl AsFd, path: impl rustix::path::Arg) -> Option<InodeId> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH;
     let found = statx(directory, path, flags, StatxFlags::INO).ok()?;
     ((found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
@@ -91,6 +163,15 @@ fn parse_shared_mappings(maps: &str, (major, minor): Device) -> BTreeSet<InodeId
 mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn only_an_open_with_o_path_refers() {
+        let open =
+            |flags: i32| parse_intent(&format!("{} 0xffffff9c 0x7ffc10 {flags:#x} 0x0", libc::SYS_openat));
+        assert_eq!(open(libc::O_PATH | libc::O_CLOEXEC), Some(Intent::Refer));
+        assert_eq!(open(libc::O_RDWR), None);
+        assert_eq!(parse_intent("running"), None);
+    }
 
     #[test]
     fn only_shared_mappings_of_the_device_count() {

@@ -128,7 +128,7 @@ impl DataClient {
     ) -> Result<(Verdict, Bytes), String> {
         let trying = async {
             let rpc = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
-            let rpc = if payload.is_masked { self.servers.masked(route.key.id, &rpc) } else { rpc };
+            let rpc = self.servers.channel(route.key.id, rpc, payload.channel);
             let answer = rpc.call(request, payload.bytes).await;
             if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
                 self.servers.discard(route.key).await;

@@ -16,6 +16,7 @@ mod error;
 mod near;
 pub mod plan;
 pub mod policy;
+mod ranges;
 mod reading;
 mod servers;
 mod window;
@@ -24,7 +25,7 @@ mod write_data;
 pub use error::DataFailure;
 pub use plan::{ChunkedFile, Piece, Shape};
 pub use reading::{ReadBytes, ReadCounts, Source, Stamp};
-pub(crate) use write_data::WriteData;
+pub(crate) use write_data::{CopySource, WriteData};
 
 use crate::map_holder::MapHolder;
 use crate::meta::MetaClient;
@@ -228,6 +229,9 @@ impl DataClient {
         data: WriteData,
     ) -> Result<i64, DataFailure> {
         let room = room(&self.writing_kib, piece.length).await;
+        if let Some(source) = data.source() {
+            return within(room, self.copy(basis, piece, source)).await;
+        }
         let data = Payload::from(data);
         let crc = crc32c(&data.bytes);
         let writing = self.change(basis, piece, data, |request, context| DataRequest::Write {

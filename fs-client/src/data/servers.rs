@@ -32,8 +32,8 @@ pub(super) struct Servers {
     slots: RefCell<BTreeMap<DataServerId, Rc<Slot>>>,
     /// Servers whose outage is in the log.
     unreachable: RefCell<BTreeSet<DataServerId>>,
-    /// Second channels on those connections, opened for the first masked write.
-    masked: RefCell<BTreeMap<DataServerId, DataRpc>>,
+    /// Channels of other kinds on those connections, opened for their first request.
+    others: RefCell<BTreeMap<(DataServerId, u8), DataRpc>>,
 }
 
 /// The lock makes callers share one handshake.
@@ -46,7 +46,7 @@ impl Servers {
             network,
             slots: RefCell::default(),
             unreachable: RefCell::default(),
-            masked: RefCell::default(),
+            others: RefCell::default(),
         }
     }
 
@@ -77,14 +77,14 @@ impl Servers {
         Ok(rpc)
     }
 
-    /// The channel for masked writes on the connection of `plain`. A connection is closed before it is replaced.
-    pub(super) fn masked(&self, id: DataServerId, plain: &DataRpc) -> DataRpc {
-        let mut masked = self.masked.borrow_mut();
-        masked.retain(|_, rpc| !rpc.connection().is_closed());
-        masked
-            .entry(id)
-            .or_insert_with(|| DataRpc::new(&plain.connection(), channel_kind::MASKED_DATA))
-            .clone()
+    /// The channel of this kind on the connection of `plain`. A connection is closed before it is replaced.
+    pub(super) fn channel(&self, id: DataServerId, plain: DataRpc, kind: u8) -> DataRpc {
+        if kind == channel_kind::DATA {
+            return plain;
+        }
+        let mut others = self.others.borrow_mut();
+        others.retain(|_, rpc| !rpc.connection().is_closed());
+        others.entry((id, kind)).or_insert_with(|| DataRpc::new(&plain.connection(), kind)).clone()
     }
 
     /// The connection to a server, if there is one.

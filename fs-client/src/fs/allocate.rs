@@ -1,5 +1,6 @@
 //! FALLOCATE: sizes without writing, holes, zeros.
 
+use super::holes::Contents;
 use super::node::Node;
 use super::write::{Job, Round, pieces_of};
 use super::write_plan::Range;
@@ -8,7 +9,10 @@ use crate::core::write_lease::Need;
 use crate::data::{Basis, DataFailure, WriteData};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use protocol::meta::{self, MetaReply, WriteOp};
+use protocol::ranges::Stored;
 use protocol::{Attr, Errno, FileView, Layout};
+use std::collections::VecDeque;
+use std::ops;
 use std::rc::Rc;
 use tokio::task::JoinSet;
 
@@ -16,8 +20,11 @@ use tokio::task::JoinSet;
 const ROUNDS_MAX: u32 = 1000;
 /// Pieces zeroed at once.
 const ZEROING_MAX: usize = 64;
-/// Bytes of a hole that are made at a time: who waits for the file gets it in between.
+/// Bytes of data that are zeroed at a time: who waits for the file gets it in between.
 const WINDOW_BYTES: u64 = 1 << 30;
+/// Up to this length a range is zeroed without asking where it has data. Holes below the second are not skipped.
+const UNASKED_BYTES_MAX: u64 = 16 << 20;
+const HOLE_BYTES_MIN: u64 = 1 << 20;
 
 /// What a call asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +72,7 @@ impl ZabFs {
         self.drain_inode(self.inode(id)).await;
         let file = self.handles.file(handle)?;
         file.check_change()?;
+        self.check_flags(&file.node, false).await?;
         let wish = Wish::of(mode)?;
         let end = offset.checked_add(length).filter(|end| *end <= i64::MAX as u64).ok_or(Errno::EFBIG)?;
         if !wish.zero {
@@ -73,20 +81,8 @@ impl ZabFs {
         }
         file.dirty.set(true);
         let node = self.nodes.get(self.inode(id));
-        let mut position = offset;
-        while wish.zero && position < end {
-            if self.waiting.goes_on(&[request.unique]) {
-                // It was killed.
-                return Err(Errno::EINTR);
-            }
-            let window_end = end.min((position / WINDOW_BYTES + 1) * WINDOW_BYTES);
-            position = if self.zero_range(&node, position, window_end, generation).await? {
-                window_end
-            } else {
-                end
-            };
-        }
         if wish.zero {
+            self.zero(request.unique, &node, offset..end, generation).await?;
             // The kernel zeroes parts of pages in place, and their baselines would not know.
             self.refresh_pages(&node, offset..end, caller).await;
         }
@@ -96,8 +92,26 @@ impl ZabFs {
         Ok(Reply::Done)
     }
 
+    /// Makes the part of `bytes` below the size zero, unless the caller of the request `unique` is gone first.
+    pub(super) async fn zero(
+        self: &Rc<Self>,
+        unique: u64,
+        node: &Node,
+        mut bytes: ops::Range<u64>,
+        generation: u64,
+    ) -> Result<(), Errno> {
+        while !bytes.is_empty() {
+            if self.waiting.goes_on(&[unique]) {
+                // It was killed.
+                return Err(Errno::EINTR);
+            }
+            bytes.start = self.zero_range(node, bytes.start, bytes.end, generation).await?;
+        }
+        Ok(())
+    }
+
     /// Raises the size to `end` at least, and never lowers it.
-    async fn extend(self: &Rc<Self>, node: &Node, end: u64, generation: u64) -> Result<(), Errno> {
+    pub(super) async fn extend(self: &Rc<Self>, node: &Node, end: u64, generation: u64) -> Result<(), Errno> {
         let _gate = node.gate.write().await;
         // Under the lease nobody raises it further in between.
         let (_using, view) = self.use_size(node, Need::Extend, generation).await?;
@@ -112,22 +126,21 @@ impl ZabFs {
         Ok(())
     }
 
-    /// Makes the part of the range below the size zero. Whether the file goes on behind it.
+    /// Zeroes a first part of the range. Returns where to go on.
     async fn zero_range(
         self: &Rc<Self>,
         node: &Node,
         offset: u64,
-        end: u64,
+        range_end: u64,
         generation: u64,
-    ) -> Result<bool, Errno> {
+    ) -> Result<u64, Errno> {
         let mut allocated = 0;
         for _ in 0..ROUNDS_MAX {
             let gate = node.gate.read().await;
             let view = self.fetch_view(node, 0).await?;
-            let goes_on = end < view.attr.size;
-            let end = end.min(view.attr.size);
+            let mut end = range_end.min(view.attr.size);
             if offset >= end {
-                return Ok(false);
+                return Ok(range_end);
             }
             let mut job = Job {
                 range: Range { offset, length: end - offset, append: false },
@@ -145,12 +158,13 @@ impl ZabFs {
                 }
                 Layout::Chunks => {
                     let _using = self.use_lease(node, Need::Overwrite, generation).await?;
-                    let zeroed = self.zero_chunks(&view, &mut job).await;
+                    let zeroed = self.zero_chunks(&view, &mut job).await.map(|until| end = until);
                     self.commit(node, &view, end, zeroed, &job).await?
                 }
             };
             match round {
-                Round::Done => return Ok(goes_on),
+                Round::Done if end == view.attr.size => return Ok(range_end),
+                Round::Done => return Ok(end),
                 Round::Again => node.forget_view(),
             }
             allocated = job.allocated;
@@ -186,22 +200,27 @@ impl ZabFs {
         }
     }
 
-    async fn zero_chunks(self: &Rc<Self>, view: &FileView, job: &mut Job) -> Result<(), DataFailure> {
+    /// Zeroes the data in a first part of the job's range. Returns where that ends.
+    async fn zero_chunks(self: &Rc<Self>, view: &Rc<FileView>, job: &mut Job) -> Result<u64, DataFailure> {
+        let bytes = job.range.offset..job.range.offset + job.range.length;
+        let stored = match job.range.length {
+            ..=UNASKED_BYTES_MAX => Stored::new(vec![bytes.clone()], bytes.end),
+            _ => self.stored(&Contents::Chunks(view.clone()), bytes).await?,
+        };
+        let Stored { spans, until, .. } = stored.bridged(HOLE_BYTES_MIN - 1).limited(WINDOW_BYTES);
         self.note_unsynced(view.attr.inode);
         let basis = Basis::new(job.generation, view);
         let file = self.data.chunked(view).await;
-        let (mut position, end) = (job.range.offset, job.range.offset + job.range.length);
+        let mut pieces = VecDeque::new();
+        for span in spans {
+            pieces.extend(pieces_of(&file, span.start, span.end - span.start)?);
+        }
         let mut zeroing = JoinSet::new();
-        let mut result = Ok(());
-        // A hole can be as long as a file: its pieces are made as they are needed.
-        while (position < end && result.is_ok()) || !zeroing.is_empty() {
-            while position < end && result.is_ok() && zeroing.len() < ZEROING_MAX {
-                let stripe = (end - position).min(u64::from(file.chunk_size));
-                for piece in pieces_of(&file, position, stripe)? {
-                    let (client, basis) = (self.data.clone(), basis.clone());
-                    zeroing.spawn_local(async move { client.zero(&basis, piece).await });
-                }
-                position += stripe;
+        let mut result = Ok(until);
+        while (!pieces.is_empty() && result.is_ok()) || !zeroing.is_empty() {
+            while let Some(piece) = pieces.pop_front_if(|_| result.is_ok() && zeroing.len() < ZEROING_MAX) {
+                let (client, basis) = (self.data.clone(), basis.clone());
+                zeroing.spawn_local(async move { client.zero(&basis, piece).await });
             }
             match zeroing.join_next().await {
                 Some(Ok(Ok(allocated))) => job.allocated += allocated,

@@ -1,5 +1,6 @@
 //! Attributes of inodes and of the whole file system.
 
+use super::flags::after_exits;
 use super::mappings::WHOLE_FILE;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs, expect_attr};
 use crate::core::write_lease::Need;
@@ -9,7 +10,9 @@ use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use protocol::meta::{self, MetaReply, ReadOp, SetTime, Space, WriteOp};
 use protocol::name::NAME_MAX;
+use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{Attr, Errno, InodeId};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -28,6 +31,8 @@ const BLOCK_SIZE: u32 = 4096;
 impl ZabFs {
     /// Attributes at a moment when the kernel [believes the size](super::truncations).
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
+        self.await_moves(request).await;
+        self.lending.note_acl_copy(request.node, false);
         let attr = self.attr(request.node).await?;
         self.truncations.wait(request.node, request.pid).await;
         if let Some(node) = self.nodes.find(attr.inode) {
@@ -49,23 +54,31 @@ impl ZabFs {
         }
     }
 
-    /// The kernel asks for the root's attributes before anything below `.zabfs`, which must be readable when
-    /// servers are gone: then, and for this one directory only, they are those that were seen last.
     async fn root_attr(&self) -> Result<Attr, Errno> {
-        let asking = self.meta.attr(self.config.root);
+        self.or_last_seen(&self.root_seen, self.meta.attr(self.config.root)).await
+    }
+
+    pub(super) async fn root_acl(&self) -> Result<Option<Vec<u8>>, Errno> {
+        self.or_last_seen(&self.root_acl_seen, self.meta.protecting_xattr(self.config.root, ACCESS_XATTR))
+            .await
+    }
+
+    /// The kernel asks for the root's attributes and ACL before anything below `.zabfs`, which must be readable when
+    /// servers are gone: then, and for this one directory only, they are those that were seen last.
+    async fn or_last_seen<T: Clone>(
+        &self,
+        seen: &RefCell<Option<T>>,
+        asking: impl Future<Output = Result<T, MetaFailure>>,
+    ) -> Result<T, Errno> {
         tokio::pin!(asking);
         loop {
             let patience = if self.meta.is_reachable() { ROOT_PATIENCE } else { ROOT_PATIENCE / 4 };
             match tokio::time::timeout(patience, &mut asking).await {
-                Ok(answer) => {
-                    let attr = answer?;
-                    self.root_seen.set(Some(attr));
-                    return Ok(attr);
-                }
+                Ok(answer) => return Ok(seen.borrow_mut().insert(answer?).clone()),
                 Err(_) if self.meta.is_reachable() => {}
                 Err(_) => {
-                    if let Some(attr) = self.root_seen.get() {
-                        return Ok(attr);
+                    if let Some(last) = seen.borrow().clone() {
+                        return Ok(last);
                     }
                 }
             }
@@ -98,7 +111,10 @@ impl ZabFs {
         self.settle_inode(self.inode(node)).await;
         let gives_mode = change.mode.is_some();
         let attr = match size {
-            Some(_) => self.resize(request.unique, node, change, generation).await?,
+            Some(_) => {
+                after_exits(async || self.resize(request.unique, node, change.clone(), generation).await)
+                    .await?
+            }
             None => {
                 let op = WriteOp::Setattr { inode: self.inode(node), change };
                 // What is asked of an open file ends with the session that it was asked in.
@@ -151,7 +167,7 @@ impl ZabFs {
             return Err(Errno::EINTR);
         }
         let op = WriteOp::Setattr { inode: node.inode, change };
-        let answer = self.meta.write_unless(Some(generation), op, is_abandoned).await;
+        let answer = self.meta.write_unless(Some(generation), op.into(), is_abandoned).await;
         node.forget_view();
         expect_attr(answer?.ok_or(Errno::EINTR)?, "a setattr")
     }

@@ -9,6 +9,7 @@
 //!
 //! Nothing is read from `/proc` while no lock is lost.
 
+use super::flags::sets_flags;
 use super::mappings::WHOLE_FILE;
 use super::{Handle, ZabFs};
 use crate::backoff::Backoff;
@@ -77,6 +78,7 @@ impl Effect {
             Operation::Write(write) if write.from_cache => Self::Harmless,
             Operation::Open { flags, .. } if *flags as i32 & libc::O_TRUNC != 0 => Self::Changes,
             Operation::Open { flags, .. } if *flags as i32 & libc::O_ACCMODE == libc::O_RDWR => Self::MayMap,
+            Operation::Ioctl { command, .. } if sets_flags(*command) => Self::Changes,
             Operation::Write(_)
             | Operation::SetAttr(_)
             | Operation::Symlink { .. }

@@ -163,6 +163,8 @@ impl ZabFs {
                     _ => return Err(Errno::EXDEV),
                 };
             }
+            // The kernel then reads and writes, through the gate of each file.
+            Operation::CopyFileRange { .. } => return Err(Errno::EOPNOTSUPP),
             // The view's pages are its own. They are read and written back whole, like any other data.
             Operation::Read { lock_owner, .. } => *lock_owner = lock_owner.or(Some(0)),
             Operation::Write(write) if write.from_cache => (write.from_cache, write.flags) = (false, 0),

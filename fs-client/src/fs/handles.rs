@@ -8,6 +8,7 @@ use protocol::{Errno, InodeId, mutant};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 /// Shorter READs of a file that this mount may write to gain nothing by it that their bytes are here: asking whether those
 /// are right takes as long.
@@ -64,6 +65,8 @@ pub(crate) struct FileHandle {
     /// Owners of byte-range locks that were taken through it and that no FLUSH has named since. Those that are left
     /// when it is released own open-file-description locks: of those the kernel says nothing at their end.
     pub(crate) lock_owners: RefCell<BTreeSet<u64>>,
+    /// When a READ last checked the access time.
+    pub(super) accessed_at: Cell<Option<Duration>>,
     /// Where READs that followed each other began, and where the last one ended.
     sequence: Cell<(u64, u64)>,
 }
@@ -86,6 +89,7 @@ impl FileHandle {
             dropped_pages: Cell::new(false),
             tainted_by: RefCell::default(),
             lock_owners: RefCell::default(),
+            accessed_at: Cell::default(),
             sequence: Cell::default(),
         };
         handle.node.opened.set(handle.node.opened.get() + 1);
@@ -165,6 +169,8 @@ pub(crate) struct DirectoryHandle {
     pub(crate) inode: InodeId,
     /// Deferred changes of it were dropped, and no fsync through this handle has said so.
     pub(crate) has_lost: Cell<bool>,
+    /// It was opened with `O_NOATIME`.
+    pub(crate) keeps_atime: bool,
     /// Entries that were fetched and did not fit into the last answer.
     pub(crate) ahead: RefCell<Option<Ahead>>,
 }

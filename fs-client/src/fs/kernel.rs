@@ -4,12 +4,15 @@ use crate::backoff::Backoff;
 use crate::fuse::init::Limitations;
 use crate::fuse::notify::Known;
 use crate::fuse::watchdog::Watchdog;
-use crate::fuse::{Mount, Notifier, fatal};
-use crate::processes::Device;
+use crate::fuse::{Mount, Notifier, fatal, mountinfo};
+use crate::processes::{self, Device};
 use crate::simulation;
+use protocol::InodeId;
 use std::cell::{Cell, OnceCell};
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -25,6 +28,7 @@ pub(crate) struct Kernel {
     /// Stands for the notifier in a simulation.
     model: OnceCell<Rc<dyn simulation::Kernel>>,
     device: Cell<Option<Device>>,
+    mountpoint: OnceCell<PathBuf>,
     sees_processes: Cell<bool>,
     limitations: Cell<Limitations>,
     watchdog: OnceCell<Option<Watchdog>>,
@@ -43,6 +47,7 @@ impl Kernel {
     pub(super) fn set_mount(&self, mount: &Mount) -> io::Result<()> {
         self.set_notifier(mount.notifier()?);
         self.device.set(Some(mount.device_number()));
+        let _ = self.mountpoint.set(mount.mountpoint().to_owned());
         self.sees_processes.set(fatal::proc_is_ours());
         self.limitations.set(Limitations::of(&mount.granted()));
         Ok(())
@@ -102,6 +107,30 @@ impl Kernel {
         }
         let name = name.to_vec();
         self.notify_blocking(move |notifier| notifier.expire_entry(parent, &name)).await
+    }
+
+    /// The options that the kernel lists for the mount now.
+    pub(super) fn options(&self) -> Vec<String> {
+        self.mountpoint
+            .get()
+            .and_then(|mountpoint| mountinfo::options_at(mountpoint).ok())
+            .unwrap_or_default()
+    }
+
+    /// Has the kernel look up a directory by its path in the mount, as far as that succeeds.
+    pub(super) async fn look_up(&self, path: Vec<u8>) {
+        let Some((device, mountpoint)) = self.device.get().zip(self.mountpoint.get().cloned()) else {
+            return;
+        };
+        self.start_watchdog();
+        let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path)).await;
+    }
+
+    /// As [`processes::inodes_in_use`]; `None` if the mount's users cannot be seen.
+    pub(super) async fn inodes_in_use(&self) -> Option<BTreeSet<InodeId>> {
+        let device = self.device()?;
+        self.start_watchdog();
+        spawn_blocking(move || processes::inodes_in_use(device)).await.ok()
     }
 
     /// Says that a polled file may be ready; never blocks.

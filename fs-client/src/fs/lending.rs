@@ -9,9 +9,9 @@ use crate::fuse::notify::Known;
 use crate::meta::Upstream;
 use crate::os;
 use fuser::InitFlags;
-use protocol::{Attr, EntryName, InodeId};
+use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,6 +24,9 @@ pub(super) struct Lending {
     is_off: Cell<bool>,
     /// Lookups by node that the kernel has not forgotten: as many as it has inodes.
     lookups: RefCell<BTreeMap<u64, u64>>,
+    /// Nodes whose ACL the kernel has read since their last GETATTR. It drops its copy before a GETATTR, but not before
+    /// every LOOKUP, so a LOOKUP must not extend the time in which it uses that copy.
+    acl_copies: RefCell<BTreeSet<u64>>,
     /// Inodes with timeouts in the reply that is being made, and when the first was computed.
     unwritten: RefCell<Vec<InodeId>>,
     since: Cell<Duration>,
@@ -36,6 +39,18 @@ impl Lending {
 
     pub(super) fn is_off(&self) -> bool {
         self.is_off.get()
+    }
+
+    pub(super) fn is_known(&self, node: u64) -> bool {
+        self.lookups.borrow().contains_key(&node)
+    }
+
+    pub(super) fn note_acl_copy(&self, node: u64, has_copy: bool) {
+        if has_copy {
+            self.acl_copies.borrow_mut().insert(node);
+        } else {
+            self.acl_copies.borrow_mut().remove(&node);
+        }
     }
 
     /// The time from which a timeout for `inode` in the next reply counts.
@@ -60,6 +75,7 @@ impl Lending {
             }
             _ => {
                 all.remove(&node);
+                self.note_acl_copy(node, false);
                 true
             }
         }
@@ -70,6 +86,9 @@ impl ZabFs {
     /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
     pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         let entry = self.made(attr, name);
+        if self.lending.acl_copies.borrow().contains(&entry.node) {
+            return entry;
+        }
         Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
     }
 
@@ -82,8 +101,11 @@ impl ZabFs {
         self.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
         *self.lending.lookups.borrow_mut().entry(node).or_default() += 1;
-        if let Some((_, name)) = name {
+        if let Some((parent, name)) = name {
             self.usages.note_name(attr.inode, name.as_bytes());
+            if attr.kind == FileKind::Directory && self.kernel.device().is_some() {
+                self.moves.place(attr.inode, parent, name);
+            }
         }
         let entry_valid = match name.filter(|_| !self.lending.is_off.get()) {
             Some((parent, name)) => {
@@ -151,6 +173,14 @@ impl Upstream for ZabFs {
                 }
             }
         });
+    }
+
+    fn name_recalled(self: Rc<Self>, inode: InodeId) {
+        if self.moves.is_directory(inode) {
+            self.suspect_move(inode, false);
+        } else if self.kernel.device().is_some() {
+            self.keep_referenced(inode);
+        }
     }
 
     fn may_have_dirty_pages(&self, inode: InodeId) -> bool {

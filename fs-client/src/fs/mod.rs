@@ -7,6 +7,9 @@
 //! | [`xattrs`] | SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR |
 //! | [`open`] | OPEN, CREATE, TMPFILE, RELEASE, FLUSH, OPENDIR, RELEASEDIR |
 //! | [`read`], [`write`], [`write_back`], [`allocate`], [`sync`] | READ, WRITE, FALLOCATE, FSYNC |
+//! | `holes`, `copy` | LSEEK, COPY_FILE_RANGE |
+//! | `flags`, `atime` | IOCTL for chattr(1), and ETXTBSY; `relatime` |
+//! | `references`, `moves`, `census` | `O_PATH` and bind mounts; directories that other mounts move; finding their users |
 //! | `buffering`, `removals` | `cache=full`: writes that return before they are sent; removals after a loss |
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
@@ -26,19 +29,25 @@
 //! Bounds: the dispatcher's on requests, [`meta`](crate::meta)'s and [`data`](crate::data)'s on what is in flight.
 
 mod allocate;
+mod atime;
 mod attributes;
 mod buffering;
+mod census;
 mod commits;
+mod copy;
 mod directory;
 mod fence;
 mod fenced;
+mod flags;
 mod handles;
+mod holes;
 mod kept_locks;
 mod kernel;
 mod leasing;
 mod lending;
 mod locking;
 mod mappings;
+mod moves;
 mod names;
 mod node;
 mod open;
@@ -46,6 +55,7 @@ mod posix_owners;
 mod privileges;
 mod ranges;
 mod read;
+mod references;
 mod removals;
 mod session;
 mod sharing;
@@ -73,11 +83,13 @@ use crate::processes::HANDLE_IOCTL;
 use crate::special::Special;
 use buffering::Buffers;
 use bytes::Bytes;
+use copy::Cursor;
 use fence::{Effect, Fence};
 use handles::Handles;
 use kernel::Kernel;
 use lending::Lending;
 use mappings::Mappings;
+use names::NewMode;
 use node::Nodes;
 use protocol::meta::{MetaReply, Space};
 use protocol::{Attr, Errno, InodeId};
@@ -123,6 +135,15 @@ pub struct FsConfig {
     pub mountpoint: String,
 }
 
+/// Mount options that [`FsConfig`] has no field for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Behavior {
+    /// Reads update access times.
+    pub(crate) relatime: bool,
+    /// Requests fail after this time.
+    pub(crate) timeout: Option<Duration>,
+}
+
 /// One mount's file system.
 pub struct ZabFs {
     pub(crate) meta: Rc<MetaClient>,
@@ -132,6 +153,10 @@ pub struct ZabFs {
     pub(crate) waiting: Waiting,
     pub(crate) special: Special,
     vanished: Vanished,
+    behavior: Cell<Behavior>,
+    references: references::References,
+    moves: moves::Moves,
+    census: census::Census,
     page_room: PageRoom,
     buffers: Buffers,
     pub(crate) kernel: Kernel,
@@ -153,8 +178,9 @@ pub struct ZabFs {
     told_losses: Cell<u64>,
     nodes: Nodes,
     space: RefCell<BTreeMap<InodeId, Space>>,
-    /// The root's attributes as they were seen last.
-    root_seen: Cell<Option<Attr>>,
+    /// The root's attributes and access ACL as they were seen last.
+    root_seen: RefCell<Option<Attr>>,
+    root_acl_seen: RefCell<Option<Option<Vec<u8>>>>,
     /// Closings of handles that the metadata cluster has not acknowledged.
     closings: Cell<usize>,
     closed: Notify,
@@ -172,6 +198,10 @@ impl ZabFs {
             waiting,
             special: Special::default(),
             vanished: Vanished::default(),
+            behavior: Cell::default(),
+            references: references::References::default(),
+            moves: moves::Moves::default(),
+            census: census::Census::default(),
             page_room: PageRoom::default(),
             buffers: Buffers::default(),
             kernel: Kernel::default(),
@@ -189,7 +219,8 @@ impl ZabFs {
             told_losses: Cell::default(),
             nodes: Nodes::default(),
             space: RefCell::default(),
-            root_seen: Cell::new(None),
+            root_seen: RefCell::default(),
+            root_acl_seen: RefCell::default(),
             closings: Cell::new(0),
             closed: Notify::new(),
             destroyed: Notify::new(),
@@ -216,6 +247,10 @@ impl ZabFs {
         }
     }
 
+    pub(crate) fn set_behavior(&self, behavior: Behavior) {
+        self.behavior.set(behavior);
+    }
+
     /// Bytes of writes that have returned and are only in this process.
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.buffers.bytes()
@@ -239,6 +274,7 @@ impl ZabFs {
     pub async fn keep_last_known(self: Rc<Self>) {
         loop {
             let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
+            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.root_acl()).await;
             let _ = tokio::time::timeout(REFRESH_PATIENCE, self.meta.refresh_permissions()).await;
             self.meta.cluster_status(REFRESH_PATIENCE).await;
             tokio::time::sleep(REFRESH_EVERY).await;
@@ -342,8 +378,14 @@ impl ZabFs {
     ) -> Answer {
         self.removals.check(request.pid, &operation)?;
         let node = request.node;
+        if self.behavior.get().relatime {
+            Box::pin(self.note_access(node, &operation)).await;
+        }
+        if let Operation::CopyFileRange { target_node, .. } = operation {
+            self.waiting.retarget(request.unique, target_node, &operation);
+        }
         match operation {
-            Operation::Lookup { name } => self.lookup(request, name).await,
+            Operation::Lookup { name } => self.lookup(request, name, &interrupt).await,
             Operation::GetAttr { .. } => {
                 self.stat(request).await.map(|attr| Reply::Attributes(attr, self.attr_timeout(&attr)))
             }
@@ -354,9 +396,11 @@ impl ZabFs {
             Operation::ReadLink => self.readlink(node).await,
             Operation::Symlink { name, target } => self.symlink(request, name, target).await,
             Operation::MkNod { name, mode, rdev, umask } => {
-                self.mknod(request, name, mode & !umask, rdev).await
+                self.mknod(request, name, NewMode { mode, umask }, rdev).await
             }
-            Operation::MkDir { name, mode, umask } => self.mkdir(request, name, mode & !umask).await,
+            Operation::MkDir { name, mode, umask } => {
+                self.mkdir(request, name, NewMode { mode, umask }).await
+            }
             Operation::Unlink { name } => self.unlink(request, name, &interrupt).await,
             Operation::RmDir { name } => self.rmdir(request, name, &interrupt).await,
             Operation::Rename { name, new_parent, new_name, flags } => {
@@ -365,9 +409,11 @@ impl ZabFs {
             Operation::Link { source, name } => self.link(source, node, name).await,
             Operation::Open { flags, kill_suid_gid } => self.open(request, flags, kill_suid_gid).await,
             Operation::Create { name, flags, mode, umask, kill_suid_gid } => {
-                self.create(request, name, flags, mode & !umask, kill_suid_gid).await
+                self.create(request, name, flags, NewMode { mode, umask }, kill_suid_gid).await
             }
-            Operation::TmpFile { flags, mode, umask } => self.tmpfile(request, flags, mode & !umask).await,
+            Operation::TmpFile { flags, mode, umask } => {
+                self.tmpfile(request, flags, NewMode { mode, umask }).await
+            }
             Operation::Read { handle, offset, size, lock_owner, .. } => {
                 match lock_owner {
                     Some(_) => self.read(node, handle, offset, size).await.map(Reply::DataParts),
@@ -382,13 +428,13 @@ impl ZabFs {
             }
             Operation::Flush { handle, lock_owner } => self.flush(node, handle, lock_owner).await,
             Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
-            Operation::SetXattr { name, value, flags, .. } => {
-                self.setxattr(node, name, &value, flags, &interrupt).await
+            Operation::SetXattr { name, value, flags, kill_sgid } => {
+                self.setxattr(node, name, &value, (flags, kill_sgid), &interrupt).await
             }
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(request, size).await,
             Operation::RemoveXattr { name } => self.removexattr(node, name).await,
-            Operation::OpenDir { .. } => self.opendir(node),
+            Operation::OpenDir { flags } => self.opendir(node, flags),
             Operation::ReadDir { handle, offset, size, plus } => {
                 self.readdir(node, handle, offset, size, plus).await
             }
@@ -403,14 +449,29 @@ impl ZabFs {
                 self.fallocate(request, handle, offset, length, mode, &interrupt).await
             }
             Operation::SyncFs => self.syncfs().await,
-            Operation::Ioctl { .. } => Err(Errno::ENOTTY),
+            Operation::Ioctl { command, input, output_size, .. } => {
+                Box::pin(self.ioctl(node, command, (&input, output_size), &interrupt)).await
+            }
+            Operation::Seek { handle, offset, whence } => {
+                Box::pin(self.seek(node, handle, (offset, whence), &interrupt)).await
+            }
+            Operation::CopyFileRange {
+                handle,
+                offset,
+                target_node,
+                target_handle,
+                target_offset,
+                length,
+                ..
+            } => {
+                let to = Cursor { node: target_node, handle: target_handle, offset: target_offset };
+                Box::pin(self.copy_range(request, (Cursor { node, handle, offset }, to), length, &interrupt))
+                    .await
+            }
             // ENOSYS would switch polling off for queues and watches too.
             Operation::Poll { .. } => Ok(Reply::Poll(ALWAYS_READY)),
-            // The kernel then does these by itself: it checks permissions, finds no holes, and copies by reading and
-            // writing.
-            Operation::Access { .. } | Operation::Seek { .. } | Operation::CopyFileRange { .. } => {
-                Err(Errno::ENOSYS)
-            }
+            // The kernel then checks permissions by itself.
+            Operation::Access { .. } => Err(Errno::ENOSYS),
         }
     }
 }
@@ -430,6 +491,10 @@ impl Filesystem for ZabFs {
             self.special.forget(node, lookups);
         } else if self.lending.forget(node, lookups) {
             self.vanished.forget(InodeId(node));
+            self.moves.forget(InodeId(node));
+            if self.stop_referring(InodeId(node)) {
+                self.meta.forget_nameless(InodeId(node));
+            }
         }
     }
 

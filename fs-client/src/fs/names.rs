@@ -2,21 +2,52 @@
 
 use super::{Answer, ZabFs, expect_attr};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::meta::MetaFailure;
+use crate::meta::{MetaFailure, Qualified};
 use crate::special;
 use bytes::Bytes;
 use protocol::meta::{MetaReply, NewNode, ReadOp, RenameMode, SYMLINK_MAX, WriteOp};
+use protocol::qualifier::Qualifier;
 use protocol::{Attr, EntryName, Errno, FileKind};
 use std::rc::Rc;
 
+/// The mode that a caller asks for, and its umask.
+#[derive(Clone, Copy)]
+pub(super) struct NewMode {
+    pub(super) mode: u32,
+    pub(super) umask: u32,
+}
+
+impl NewMode {
+    pub(super) fn masked(self) -> u32 {
+        self.mode & !self.umask
+    }
+
+    /// Adds to a creation with the masked mode what the leader needs below a default ACL.
+    pub(super) fn qualify(self, op: WriteOp) -> Qualified {
+        Qualified {
+            op,
+            qualifier: (self.masked() != self.mode).then_some(Qualifier::Unmasked(self.mode & 0o777)),
+        }
+    }
+}
+
 impl ZabFs {
-    pub(super) async fn lookup(self: &Rc<Self>, request: RequestHeader, name: Vec<u8>) -> Answer {
+    pub(super) async fn lookup(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        caller: &Interrupt,
+    ) -> Answer {
         if self.is_special(request.node, &name) {
             return Ok(Reply::Entry(self.special_root()));
         }
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
-        let name = EntryName::new(name).ok();
-        Ok(Reply::Entry(self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)))))
+        let (name, known_parent) = (EntryName::new(name).ok(), self.moves.parent(attr.inode));
+        let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
+        if let Some(name) = name {
+            self.note_lookup((request, caller), (name, &attr), known_parent);
+        }
+        Ok(Reply::Entry(entry))
     }
 
     async fn look(self: &Rc<Self>, parent: u64, name: &[u8]) -> Result<Attr, Errno> {
@@ -54,34 +85,40 @@ impl ZabFs {
             return Err(Errno::ENAMETOOLONG);
         }
         let node = NewNode { target, ..self.new_node(request, FileKind::Symlink, 0o777) };
-        self.make(request.node, name, node).await
+        self.make(request.node, name, node, NewMode { mode: 0o777, umask: 0 }).await
     }
 
     pub(super) async fn mknod(
         self: &Rc<Self>,
         request: RequestHeader,
         name: Vec<u8>,
-        mode: u32,
+        mode: NewMode,
         rdev: u32,
     ) -> Answer {
-        let kind = match FileKind::from_mode(mode) {
-            None if mode & libc::S_IFMT == 0 => FileKind::File,
+        let kind = match FileKind::from_mode(mode.mode) {
+            None if mode.mode & libc::S_IFMT == 0 => FileKind::File,
             None | Some(FileKind::Directory | FileKind::Symlink) => return Err(Errno::EINVAL),
             Some(kind) => kind,
         };
-        let node = NewNode { rdev, ..self.new_node(request, kind, mode) };
-        self.make(request.node, name, node).await
+        let node = NewNode { rdev, ..self.new_node(request, kind, mode.masked()) };
+        self.make(request.node, name, node, mode).await
     }
 
-    pub(super) async fn mkdir(self: &Rc<Self>, request: RequestHeader, name: Vec<u8>, mode: u32) -> Answer {
-        self.make(request.node, name, self.new_node(request, FileKind::Directory, mode)).await
+    pub(super) async fn mkdir(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        mode: NewMode,
+    ) -> Answer {
+        self.make(request.node, name, self.new_node(request, FileKind::Directory, mode.masked()), mode).await
     }
 
-    async fn make(self: &Rc<Self>, parent: u64, name: Vec<u8>, node: NewNode) -> Answer {
+    async fn make(self: &Rc<Self>, parent: u64, name: Vec<u8>, node: NewNode, mode: NewMode) -> Answer {
         let name = self.new_name(parent, name)?;
         let parent = self.inode(parent);
         let op = WriteOp::Create { parent, name: name.clone(), node, handle: None };
-        let attr = expect_attr(self.change(op).await?, "a creation")?;
+        let attr =
+            expect_attr(self.meta.write_qualified(self.binding(), mode.qualify(op)).await?, "a creation")?;
         Ok(Reply::Entry(self.made(attr, Some((parent, &name)))))
     }
 
@@ -104,8 +141,9 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Answer {
         let name = self.new_name(request.node, name)?;
-        self.change_names(request, WriteOp::Unlink { parent: self.inode(request.node), name }, caller)
-            .await?;
+        let parent = self.inode(request.node);
+        self.keep_target(parent, &name);
+        self.change_names(request, WriteOp::Unlink { parent, name }.into(), caller).await?;
         Ok(Reply::Done)
     }
 
@@ -116,7 +154,8 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Answer {
         let name = self.new_name(request.node, name)?;
-        self.change_names(request, WriteOp::Rmdir { parent: self.inode(request.node), name }, caller).await?;
+        self.change_names(request, WriteOp::Rmdir { parent: self.inode(request.node), name }.into(), caller)
+            .await?;
         Ok(Reply::Done)
     }
 
@@ -129,7 +168,9 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Answer {
         let parent = request.node;
-        let mode = match flags {
+        let (uid, gid) = (self.meta.map_id(request.uid), self.meta.map_id(request.gid));
+        let qualifier = (flags & libc::RENAME_WHITEOUT != 0).then_some(Qualifier::Whiteout { uid, gid });
+        let mode = match flags & !libc::RENAME_WHITEOUT {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
@@ -140,12 +181,19 @@ impl ZabFs {
         }
         let (name, new_name) = (self.new_name(parent, name)?, self.new_name(new_parent, new_name)?);
         let (parent, new_parent) = (self.inode(parent), self.inode(new_parent));
+        let moved = [self.kernel_target(parent, &name), self.kernel_target(new_parent, &new_name)];
+        let places = [(new_parent, new_name.clone()), (parent, name.clone())];
+        if mode == RenameMode::Replace {
+            self.keep_target(new_parent, &new_name);
+        }
         self.drain_before_moving(parent, &name).await?;
         if mode == RenameMode::Exchange {
             self.drain_before_moving(new_parent, &new_name).await?;
         }
         let op = WriteOp::Rename { parent, name, new_parent, new_name, mode };
-        self.change_names(request, op, caller).await?;
+        self.change_names(request, Qualified { op, qualifier }, caller).await?;
+        let count = if mode == RenameMode::Exchange { 2 } else { 1 };
+        moved.into_iter().zip(places).take(count).for_each(|(inode, place)| self.moves.rename(inode, place));
         Ok(Reply::Done)
     }
 

@@ -10,6 +10,7 @@ use super::privileges::Privileges;
 use super::sharing::Sharing;
 use super::sync::SyncHabit;
 use super::write_back::WriteBacks;
+use protocol::inode_flags::Flags;
 use protocol::{Attr, FileView, InodeId, Layout, PoolId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ pub(crate) struct Node {
     inline: Cell<Option<(PoolId, u64)>>,
     /// Its inline limit, once a write lease has shown that it is not that of its pool.
     pub(super) inline_limit: Cell<Option<u32>>,
+    /// As of the last open for writing, or this mount's last change of them.
+    pub(super) flags: Cell<Flags>,
     /// What this session may do to its chunks.
     pub(crate) lease: Lease,
     /// Members answered the last READ in a primary's place: that is right only if the metadata leader is asked, too.
@@ -64,6 +67,7 @@ impl Node {
             newest: Cell::new(0),
             inline: Cell::new(None),
             inline_limit: Cell::new(None),
+            flags: Cell::default(),
             lease: Lease::new(inode),
             members_answer: Cell::new(false),
             writers: Cell::new(0),

@@ -1,12 +1,15 @@
 //! Opening, creating and closing.
 
+use super::flags::after_exits;
 use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kept_locks::UnderWay;
+use super::names::NewMode;
 use super::node::Node;
 use super::{Answer, ZabFs, expect_attr};
 use crate::fuse::abi::fopen;
 use crate::fuse::{Opened, Reply, RequestHeader};
 use crate::meta::MetaFailure;
+use protocol::handle::Purpose;
 use protocol::meta::{self, LockRequest, SetTime, WriteOp};
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId};
 use std::cell::{Cell, RefCell};
@@ -16,6 +19,8 @@ use tokio::task::JoinHandle;
 
 /// Regular files bypass the page cache: another mount may change it at any time.
 pub(super) const FILE_FLAGS: u32 = fopen::DIRECT_IO | fopen::PARALLEL_DIRECT_WRITES;
+/// The kernel's `__FMODE_EXEC` among the flags of an OPEN: it is for execve(2).
+const OPEN_TO_EXECUTE: u32 = 0x20;
 /// How often in a row others may make and remove the name that a call creates.
 const RACES_MAX: u32 = 100;
 /// close(2) waits this long for its locks to be released; then that goes on by itself.
@@ -39,7 +44,7 @@ impl ZabFs {
             self.check_writable()?;
         }
         let opening = Opening { request, flags, kill, generation: self.meta.generation() };
-        Ok(Reply::Opened(self.open_inode(request.node, opening).await?))
+        Ok(Reply::Opened(after_exits(async || self.open_inode(request.node, opening).await).await?))
     }
 
     /// Opens an existing file; the handle is in the table afterwards.
@@ -48,13 +53,26 @@ impl ZabFs {
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         self.meta.check_open(inode, flags as i32 & libc::O_ACCMODE != libc::O_RDONLY).await?;
-        let number = self.handles.number();
-        let view = match flags as i32 & libc::O_ACCMODE {
-            _ if self.meta.open_leased(inode, number) => None,
-            libc::O_RDONLY => Some(self.meta.open_to_read(inode, number).await?),
-            _ => Some(self.meta.open_file(inode, number).await?),
+        let purpose = if flags & OPEN_TO_EXECUTE != 0 { Purpose::Execution } else { Purpose::Access };
+        let number = purpose.handle(self.handles.number());
+        let (view, inode_flags) = match flags as i32 & libc::O_ACCMODE {
+            libc::O_RDONLY if self.meta.open_leased(inode, number) => (None, None),
+            libc::O_RDONLY => (Some(self.meta.open_to_read(inode, number).await?), None),
+            _ => self
+                .open_to_write(inode, number, flags as i32)
+                .await
+                .map(|(view, flags)| (view, Some(flags)))?,
         };
-        let opened = self.register(request, number, flags, inode, view);
+        if purpose == Purpose::Execution {
+            // It arrives before this mount gives up the lease under which it was opened, and so before any change.
+            self.meta.announce(inode);
+        }
+        let mut opened = self.register(request, number, flags, inode, view);
+        let file = self.handles.file(number)?;
+        file.node.flags.set(inode_flags.unwrap_or(file.node.flags.get()));
+        if opened.flags & fopen::KEEP_CACHE != 0 && self.must_see_read(&file).await {
+            opened.flags &= !fopen::KEEP_CACHE;
+        }
         if flags as i32 & libc::O_TRUNC != 0 {
             let change = meta::SetAttr {
                 size: Some(0),
@@ -75,7 +93,7 @@ impl ZabFs {
         request: RequestHeader,
         name: Vec<u8>,
         flags: u32,
-        mode: u32,
+        mode: NewMode,
         kill: bool,
     ) -> Answer {
         let name = self.new_name(request.node, name)?;
@@ -85,14 +103,14 @@ impl ZabFs {
             let op = WriteOp::Create {
                 parent: self.inode(request.node),
                 name: name.clone(),
-                node: self.new_node(request, FileKind::File, mode),
+                node: self.new_node(request, FileKind::File, mode.masked()),
                 handle: Some(number),
             };
             let created = match self.meta.defer(Some(opening.generation), &op).await? {
                 Some(reply) => Ok((expect_attr(reply, "a creation")?, None)),
                 None => self
                     .meta
-                    .write_opening(opening.generation, number, op)
+                    .create_open(opening.generation, number, mode.qualify(op))
                     .await
                     .map(|view| (view.attr, Some(view))),
             };
@@ -125,6 +143,9 @@ impl ZabFs {
         if attr.kind != FileKind::File || !is_plainly_allowed(&attr, request, flags) {
             return Err(Errno::ESTALE);
         }
+        if ![0, attr.uid].contains(&request.uid) && self.meta.access_acl(attr.inode).await?.is_some() {
+            return Err(Errno::ESTALE);
+        }
         // And to truncate better in an OPEN of the file: of that others wait for the end, if its program is killed. But it looks
         // again only once.
         let truncate = flags as i32 & libc::O_TRUNC != 0;
@@ -136,12 +157,17 @@ impl ZabFs {
         Ok(Reply::Created(self.made(attr, None), opened))
     }
 
-    pub(super) async fn tmpfile(self: &Rc<Self>, request: RequestHeader, flags: u32, mode: u32) -> Answer {
+    pub(super) async fn tmpfile(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        flags: u32,
+        mode: NewMode,
+    ) -> Answer {
         self.check_writable()?;
         let number = self.handles.number();
-        let node = self.new_node(request, FileKind::File, mode);
+        let node = self.new_node(request, FileKind::File, mode.masked());
         let op = WriteOp::Tmpfile { parent: self.inode(request.node), node, handle: number };
-        let view = self.meta.write_opening(self.meta.generation(), number, op).await?;
+        let view = self.meta.create_open(self.meta.generation(), number, mode.qualify(op)).await?;
         Ok(Reply::Created(
             self.made(view.attr, None),
             self.register(request, number, flags, view.attr.inode, Some(view)),
@@ -194,11 +220,12 @@ impl ZabFs {
         Some(if keeps { fopen::KEEP_CACHE } else { 0 })
     }
 
-    pub(super) fn opendir(&self, node: u64) -> Answer {
+    pub(super) fn opendir(&self, node: u64, flags: u32) -> Answer {
         let number = self.handles.number();
         let directory = DirectoryHandle {
             inode: self.inode(node),
             has_lost: Cell::new(false),
+            keeps_atime: flags as i32 & libc::O_NOATIME != 0,
             ahead: RefCell::new(None),
         };
         self.handles.insert(number, Handle::Directory(Rc::new(directory)));
@@ -249,6 +276,7 @@ impl ZabFs {
             file.node.mappers.set(file.node.mappers.get() - 1);
         }
         self.release_pages(&file.node);
+        self.references.check_soon(file.node.inode);
         self.lift_fence(number);
         self.closings.set(self.closings.get() + 1);
         let fs = self.clone();

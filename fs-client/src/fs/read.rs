@@ -18,7 +18,7 @@ use super::write_plan::shows_several;
 use super::{Answer, ZabFs};
 use crate::backoff::Backoff;
 use crate::core::write_lease::Need;
-use crate::data::{Basis, DataFailure, Piece, ReadBytes, Source};
+use crate::data::{Basis, CopySource, DataFailure, Piece, ReadBytes, Source};
 use crate::fuse::{Interrupt, Reply};
 use crate::os;
 use bytes::Bytes;
@@ -302,6 +302,13 @@ impl ZabFs {
                 self.fetch_pieces(self.basis(view), pieces, source).await
             }
         }
+    }
+
+    /// The bytes of a copy into an inline file.
+    pub(super) async fn read_source(self: &Rc<Self>, source: &CopySource) -> Result<Bytes, DataFailure> {
+        let length = (source.bytes.end - source.bytes.start) as u32;
+        let fetched = self.fetch(&source.view, source.bytes.start, length, Source::Primary).await;
+        Ok(fetched.map_err(|failure| source.fail(failure))?.parts.concat().into())
     }
 
     /// Has the data servers send what somebody who reads in sequence will ask for next.

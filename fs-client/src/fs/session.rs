@@ -38,6 +38,7 @@ impl ZabFs {
             node.sharing.lose();
         }
         self.special.lose_session();
+        self.references.lose();
         self.register_instances_again();
     }
 

@@ -144,7 +144,11 @@ impl Named {
             {
                 Self::Inode
             }
-            Operation::Read { .. } | Operation::Write(_) | Operation::Fallocate { .. } => Self::Open,
+            Operation::Read { .. }
+            | Operation::Write(_)
+            | Operation::Fallocate { .. }
+            | Operation::Seek { .. }
+            | Operation::CopyFileRange { .. } => Self::Open,
             _ => Self::Other,
         }
     }

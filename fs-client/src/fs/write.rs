@@ -70,6 +70,7 @@ impl ZabFs {
         self.check_writable()?;
         if write.from_cache {
             // It may carry any opener's handle: pages are the inode's.
+            self.check_flags(&self.nodes.get(self.inode(node)), false).await?;
             return self.write_back(node, write).await;
         }
         let file = self.handles.file(write.handle)?;
@@ -78,6 +79,7 @@ impl ZabFs {
         // Those of this write: fcntl(2) may have changed the file's since it was opened.
         let has = |flag: i32| write.flags as i32 & flag == flag;
         let (append, synchronous) = (has(libc::O_APPEND), has(libc::O_DSYNC));
+        self.check_flags(&file.node, append).await?;
         if file.is_cached.get() {
             self.note_write_through(&file.node, write.offset, &write.data);
         }
@@ -182,9 +184,10 @@ impl ZabFs {
     }
 
     async fn write_inline(self: &Rc<Self>, node: &Node, job: &Job) -> Result<Round, Errno> {
-        let data = match job.data.mask() {
-            None => job.data.bytes.clone(),
-            Some(mask) => {
+        let data = match (job.data.mask(), job.data.source()) {
+            (None, None) => job.data.bytes.clone(),
+            (_, Some(source)) => self.read_source(source).await?,
+            (Some(mask), _) => {
                 // Only write-backs have masks, and they have the exclusive gate and the extending lease: nobody else writes meanwhile.
                 let view = self.fetch_view(node, 0).await?;
                 let Layout::Inline(bytes) = &view.layout else { return Ok(Round::Again) };

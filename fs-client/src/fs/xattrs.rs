@@ -1,13 +1,16 @@
 //! Extended attributes.
 
-use super::{Answer, ZabFs};
+use super::{Answer, ROOT_NODE, ZabFs};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::meta::MetaFailure;
+use crate::meta::{MetaFailure, Qualified};
 use crate::processes;
 use bytes::Bytes;
 use protocol::Errno;
+use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::{MetaReply, POOL_XATTR, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
+use protocol::posix_acl::{ACCESS_XATTR, is_acl};
+use protocol::qualifier::Qualifier;
 use std::rc::Rc;
 
 impl ZabFs {
@@ -16,7 +19,7 @@ impl ZabFs {
         node: u64,
         name: Vec<u8>,
         value: &[u8],
-        flags: u32,
+        (flags, clears_setgid): (u32, bool),
         caller: &Interrupt,
     ) -> Answer {
         self.check_writable()?;
@@ -38,19 +41,37 @@ impl ZabFs {
             self.settle_inode(self.inode(node)).await;
         }
         let op = WriteOp::Setxattr { inode: self.inode(node), name, value: value.to_vec(), mode };
-        self.meta.write_in(binding, op).await?;
+        let qualifier = clears_setgid.then_some(Qualifier::ClearSetgid);
+        self.meta.write_qualified(binding, Qualified { op, qualifier }).await?;
         self.nodes.get(self.inode(node)).privileges.given();
         Ok(Reply::Done)
     }
 
     pub(super) async fn getxattr(&self, node: u64, name: Vec<u8>, size: u32) -> Answer {
         check_name(&name)?;
+        if is_acl(&name) {
+            return sized(self.acl(node, &name).await?.ok_or(Errno::ENODATA)?, size);
+        }
         if name != POOL_XATTR && self.meta.lacks_xattrs(self.inode(node)) {
             return Err(Errno::ENODATA);
         }
         match self.meta.read(ReadOp::Getxattr { inode: self.inode(node), name }).await? {
             MetaReply::Bytes(value) => sized(value, size),
             _ => Err(MetaFailure::Unexpected("a getxattr").into()),
+        }
+    }
+
+    /// The kernel reads the access ACL to check the permissions of anybody but the owner.
+    async fn acl(&self, node: u64, name: &[u8]) -> Result<Option<Vec<u8>>, Errno> {
+        let acl = match node == ROOT_NODE && name == ACCESS_XATTR {
+            true => self.root_acl().await,
+            false => self.meta.protecting_xattr(self.inode(node), name).await.map_err(Errno::from),
+        };
+        self.lending.note_acl_copy(node, true);
+        match acl {
+            // A removed directory may still be a working directory.
+            Err(Errno::ENOENT) if self.vanished.attr(self.inode(node)).is_some() => Ok(None),
+            acl => acl,
         }
     }
 
@@ -84,13 +105,13 @@ impl ZabFs {
     }
 }
 
-/// Access control lists and SELinux labels are not enforced, so they are not stored either. Saying so lets `ls -l` ask
-/// once per file system instead of once per file.
+/// SELinux labels are not enforced, so they are not stored either. Saying so lets `ls -l` ask once per file system instead
+/// of once per file. Flags are changed only by the ioctl, for which the kernel checks privileges.
 fn check_name(name: &[u8]) -> Result<(), Errno> {
     if name.len() > NAME_MAX {
         return Err(Errno::ERANGE);
     }
-    if name.starts_with(b"system.posix_acl_") || name == b"security.selinux" {
+    if name == FLAGS_XATTR || name == b"security.selinux" {
         return Err(Errno::EOPNOTSUPP);
     }
     Ok(())

@@ -6,6 +6,7 @@
 
 use super::ZabFs;
 use crate::fuse::{Interrupt, RequestHeader};
+use crate::meta::Qualified;
 use protocol::meta::{MetaReply, WriteOp};
 use protocol::{Errno, InodeId};
 use std::cell::RefCell;
@@ -42,10 +43,10 @@ impl ZabFs {
     pub(super) async fn change_names(
         self: &Rc<Self>,
         request: RequestHeader,
-        op: WriteOp,
+        change: Qualified,
         caller: &Interrupt,
     ) -> Result<MetaReply, Errno> {
-        let names = match &op {
+        let names = match &change.op {
             WriteOp::Unlink { parent, name } | WriteOp::Rmdir { parent, name } => {
                 vec![(*parent, name.clone())]
             }
@@ -60,7 +61,7 @@ impl ZabFs {
                 && !self.vanished.is_retrying(request.pid)
                 && self.yielded.begin(request.pid)
         };
-        let reply = self.meta.write_unless(self.binding(), op, must_yield).await;
+        let reply = self.meta.write_unless(self.binding(), change, must_yield).await;
         if !matches!(reply, Ok(None)) {
             self.yielded.0.borrow_mut().remove(&request.pid);
         }

@@ -21,9 +21,8 @@ pub const BACKGROUND_MAX: u16 = 8192;
 
 /// What we ask for, and why.
 ///
-/// Not asked for: WRITEBACK_CACHE (cannot be revoked safely), POSIX_ACL (ACLs are not enforced), passthrough,
-/// io_uring, SECURITY_CTX, idmapped mounts.
-const WANTED: [InitFlags; 18] = [
+/// Not asked for: WRITEBACK_CACHE (cannot be revoked safely), passthrough, io_uring, SECURITY_CTX, idmapped mounts.
+const WANTED: [InitFlags; 19] = [
     // Pages of one file are read in parallel.
     InitFlags::FUSE_ASYNC_READ,
     // fcntl and flock locks are the cluster's.
@@ -36,6 +35,8 @@ const WANTED: [InitFlags; 18] = [
     InitFlags::FUSE_BIG_WRITES,
     // Default ACLs and the umask are applied where the inode is made.
     InitFlags::FUSE_DONT_MASK,
+    // The kernel enforces ACLs. This implies `default_permissions`, so a mount without that does not ask.
+    InitFlags::FUSE_POSIX_ACL,
     // A changed mtime or size drops pages.
     InitFlags::FUSE_AUTO_INVAL_DATA,
     InitFlags::FUSE_DO_READDIRPLUS,
@@ -82,7 +83,7 @@ impl Granted {
 
     /// Wanted but not offered: an older kernel.
     pub fn missing(&self) -> InitFlags {
-        wanted() & !self.granted
+        wanted() & !self.granted & !(self.offered & InitFlags::FUSE_POSIX_ACL)
     }
 }
 
@@ -147,7 +148,7 @@ fn masked() -> io::Result<InitFlags> {
 const MAX_PAGES_AT: usize = 16 + 28;
 
 /// Answers the kernel's INIT, which mount(2) queued on `device` (blocking).
-pub(super) fn negotiate(mut device: &File) -> io::Result<Granted> {
+pub(super) fn negotiate(mut device: &File, checks_permissions: bool) -> io::Result<Granted> {
     let (ours, theirs) = UnixDatagram::pair()?;
     let mut message = vec![0; BUFFER_BYTES];
     let length = device.read(&mut message)?;
@@ -155,7 +156,7 @@ pub(super) fn negotiate(mut device: &File) -> io::Result<Granted> {
     // Whatever else `fuser` might want to read ends in an error instead of waiting for ever.
     ours.shutdown(Shutdown::Write)?;
     let granted = Arc::new(Mutex::new(None));
-    let negotiator = Negotiator(granted.clone());
+    let negotiator = Negotiator { granted: granted.clone(), checks_permissions };
     // The session owns no mount, so dropping it closes its descriptor and nothing else.
     drop(Session::from_fd(negotiator, OwnedFd::from(theirs), SessionACL::All, Config::default())?);
     let granted = granted.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -180,7 +181,10 @@ fn wanted() -> InitFlags {
 }
 
 /// Answers INIT and nothing else: its other methods are never called.
-struct Negotiator(Arc<Mutex<Option<Granted>>>);
+struct Negotiator {
+    granted: Arc<Mutex<Option<Granted>>>,
+    checks_permissions: bool,
+}
 
 impl fuser::Filesystem for Negotiator {
     fn init(&mut self, _: &fuser::Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -192,12 +196,16 @@ impl fuser::Filesystem for Negotiator {
             .set_max_background(BACKGROUND_MAX)
             .map_err(|nearest| refused("the number of background requests", nearest.into()))?;
         let offered = config.capabilities() - masked()?;
-        let granted = wanted() & offered;
+        let mut granted = wanted() & offered;
+        if !self.checks_permissions {
+            granted -= InitFlags::FUSE_POSIX_ACL;
+        }
         config
             .add_capabilities(granted)
             .map_err(|bits| io::Error::other(format!("the kernel offered {bits:?} and took it back")))?;
         let version = (config.kernel_abi().0, config.kernel_abi().1);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Granted { version, offered, granted });
+        *self.granted.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Granted { version, offered, granted });
         Ok(())
     }
 }

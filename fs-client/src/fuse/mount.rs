@@ -169,7 +169,8 @@ impl Mount {
     }
 
     fn negotiated(mountpoint: &Path, device: File, options: &MountOptions) -> Result<Self, MountError> {
-        let granted = negotiate(&device).map_err(failed(mountpoint, "negotiate INIT"))?;
+        let granted =
+            negotiate(&device, options.default_permissions).map_err(failed(mountpoint, "negotiate INIT"))?;
         set_nonblocking(&device).map_err(failed(mountpoint, "make its device non-blocking"))?;
         let info = top_at(mountpoint)
             .map_err(failed(mountpoint, "read /proc/self/mountinfo"))?

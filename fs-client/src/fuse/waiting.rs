@@ -26,10 +26,12 @@ pub const ABANDONED_BYTES_MAX: usize = 256 << 20;
 pub const WATCH_AFTER: Duration = Duration::from_millis(500);
 
 /// Requests that change the tree, beside an OPEN that truncates.
-const CHANGING: [u32; 15] = [
+const CHANGING: [u32; 17] = [
     opcode::WRITE,
     opcode::SETATTR,
     opcode::FALLOCATE,
+    opcode::COPY_FILE_RANGE,
+    opcode::COPY_FILE_RANGE_64,
     opcode::SETXATTR,
     opcode::REMOVEXATTR,
     opcode::CREATE,
@@ -200,7 +202,14 @@ impl Waiting {
     }
 
     fn abandoned_changes(&self, is_meant: impl Fn(&Pending) -> bool) -> Vec<u64> {
-        const CHANGES: [u32; 4] = [opcode::WRITE, opcode::SETATTR, opcode::OPEN, opcode::FALLOCATE];
+        const CHANGES: [u32; 6] = [
+            opcode::WRITE,
+            opcode::SETATTR,
+            opcode::OPEN,
+            opcode::FALLOCATE,
+            opcode::COPY_FILE_RANGE,
+            opcode::COPY_FILE_RANGE_64,
+        ];
         let table = self.0.borrow();
         let changes = table.abandoned.iter().filter(|(_, pending)| CHANGES.contains(&pending.opcode));
         changes.filter(|(_, pending)| is_meant(pending)).map(|(unique, _)| *unique).collect()

@@ -88,7 +88,9 @@ impl MetaClient {
     ) -> Result<(), MetaFailure> {
         let Some(scope) = self.network.scope().filter(|scope| scope.root_squash) else { return Ok(()) };
         let wanted = if is_for_writing { 0o6 } else { 0o4 };
-        if scope.permits(&self.attr(inode).await?, wanted) { Ok(()) } else { Err(Errno::EACCES.into()) }
+        let attr = self.attr(inode).await?;
+        let acl = if scope.needs_acl(&attr) { self.access_acl(inode).await? } else { None };
+        if scope.permits_with(&attr, acl.as_ref(), wanted) { Ok(()) } else { Err(Errno::EACCES.into()) }
     }
 
     /// Refuses what the leader would refuse in a batch.

@@ -8,6 +8,7 @@ use crate::{os, simulation};
 use bytes::Bytes;
 use protocol::batch::{Batch, Batched};
 use protocol::call::{Call, Reply, Request};
+use protocol::handle::Purpose;
 use protocol::meta::{MetaReply, ReadOp, WriteOp};
 use protocol::{Attr, InodeId};
 use std::cell::{Cell, Ref, RefCell};
@@ -187,7 +188,11 @@ impl MetaClient {
         op: &WriteOp,
     ) -> Result<Option<MetaReply>, MetaFailure> {
         self.check_privilege(op)?;
-        let is_open = |inode| self.state.borrow().handles.values().any(|open| *open == inode);
+        // A reference is announced with the batch, if the kernel has not dropped it by then.
+        let is_open = |inode| {
+            let handles = &self.state.borrow().handles;
+            handles.iter().any(|(handle, open)| *open == inode && Purpose::of(*handle) != Purpose::Reference)
+        };
         let deferring =
             self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));
         let Some(prediction) = deferring.await? else { return Ok(None) };
@@ -207,7 +212,7 @@ impl MetaClient {
         self.drop_attributes(lent);
     }
 
-    fn cover_handle(&self, inode: InodeId, handle: u64) {
+    pub(super) fn cover_handle(&self, inode: InodeId, handle: u64) {
         self.cache.borrow_mut().cover_handle(inode, handle);
         self.state.borrow_mut().handles.insert(handle, inode);
     }

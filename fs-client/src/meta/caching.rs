@@ -8,7 +8,7 @@ use crate::core::cache::{Name, Recalled, Stale, Targets, Usage};
 use crate::os;
 use protocol::InodeId;
 use protocol::call::{Call, Reply, Request, Response};
-use protocol::lease::{Recall, WriteMode};
+use protocol::lease::{Parts, Recall, WriteMode};
 use protocol::meta::{MetaError, MetaReply};
 use protocol::{Attr, EntryName};
 use std::pin::Pin;
@@ -35,6 +35,8 @@ pub(crate) trait Upstream {
     /// Has names looked up again, in the background.
     fn expire_names(self: Rc<Self>, names: Vec<Name>);
 
+    /// Another session is about to remove or move a name of the inode. The recall is acknowledged after this.
+    fn name_recalled(self: Rc<Self>, inode: InodeId);
     /// Drops a file's pages, in the background.
     fn drop_pages(self: Rc<Self>, inode: InodeId);
 
@@ -191,7 +193,10 @@ impl MetaClient {
         let (client, attachment) = (self.clone(), self.attachments());
         start_in_order(async move {
             if let Some(upstream) = client.upstream() {
-                client.clear_upstream(upstream, recall.inode, recalled).await;
+                client.clear_upstream(upstream.clone(), recall.inode, recalled).await;
+                if recall.parts.has(Parts::NAME) {
+                    upstream.name_recalled(recall.inode);
+                }
             }
             let is_current = client.attachments() == attachment;
             client.cache.borrow_mut().end_recall(os::boottime(), recall, is_current);

@@ -1,6 +1,6 @@
 //! Reads that the cache answers if it can, and that take leases otherwise.
 
-use super::{CacheKind, MetaClient, MetaFailure};
+use super::{CacheKind, MetaClient, MetaFailure, Protection};
 use crate::backoff::Backoff;
 use crate::core::behind::Found;
 use crate::core::cache::Listed;
@@ -292,18 +292,25 @@ impl MetaClient {
     pub async fn open_file(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
         match self.open_cached(inode, handle) {
             Some(view) => Ok(view),
-            None => self.open_at_leader(inode, handle).await,
+            None => Ok(self.open_at_leader(inode, handle).await?.0),
         }
     }
 
-    pub(super) async fn open_at_leader(&self, inode: InodeId, handle: u64) -> Result<FileView, MetaFailure> {
+    pub(super) async fn open_at_leader(
+        &self,
+        inode: InodeId,
+        handle: u64,
+    ) -> Result<(FileView, Protection), MetaFailure> {
         self.state.borrow_mut().handles.insert(handle, inode);
         let opened = self.fetch(inode, Fetch::Open { inode, handle }).await.and_then(only);
-        match opened.and_then(|item| item.view.ok_or(MetaFailure::Unexpected("an open"))) {
-            Ok(view) => {
+        let split = |Item { view, flags, is_running, .. }| {
+            Ok((*view.ok_or(MetaFailure::Unexpected("an open"))?, Protection { flags, is_running }))
+        };
+        match opened.and_then(split) {
+            Ok(opened) => {
                 // Again: a session lost meanwhile took its handles with it, and this one is of the next.
                 self.state.borrow_mut().handles.insert(handle, inode);
-                Ok(*view)
+                Ok(opened)
             }
             Err(failure) => {
                 self.state.borrow_mut().handles.remove(&handle);
@@ -325,7 +332,7 @@ impl MetaClient {
         self.open_file(inode, handle).await
     }
 
-    fn open_cached(&self, inode: InodeId, handle: u64) -> Option<FileView> {
+    pub(super) fn open_cached(&self, inode: InodeId, handle: u64) -> Option<FileView> {
         // An attachment on its way would not name the handle.
         let view =
             self.is_reachable().then(|| self.cache.borrow_mut().open(os::boottime(), inode, handle))??;

@@ -233,7 +233,7 @@ async fn request(
     loop {
         let attempt = match named_op(ask, uid, true) {
             Some(op) => client.coordinate_once(ask.generation, &op, None).await?,
-            None => client.write_once(ask.generation, &plain_op(ask, true), None).await?,
+            None => client.write_once(ask.generation, &plain_op(ask, true).into(), None).await?,
         };
         match attempt {
             Attempt::Done(MetaReply::Granted { token, fence }) => {

@@ -36,8 +36,11 @@ mod link;
 mod locks;
 pub mod monitor;
 mod ordered;
+mod protection;
+mod qualified;
 mod queued;
 pub mod reader;
+mod references;
 mod settings;
 pub mod status;
 mod waits;
@@ -47,6 +50,8 @@ pub(crate) use caching::Upstream;
 pub(crate) use counts::CacheKind;
 pub use error::MetaFailure;
 pub use locks::{LockAsk, LockWait};
+pub(crate) use protection::Protection;
+pub(crate) use qualified::Qualified;
 use queued::LeaseWait;
 pub(crate) use queued::Wait;
 
@@ -339,7 +344,15 @@ impl MetaClient {
         generation: Option<u64>,
         op: WriteOp,
     ) -> Result<MetaReply, MetaFailure> {
-        let reply = self.write_unless(generation, op, || false).await?;
+        self.write_qualified(generation, op.into()).await
+    }
+
+    pub(crate) async fn write_qualified(
+        self: &Rc<Self>,
+        generation: Option<u64>,
+        change: Qualified,
+    ) -> Result<MetaReply, MetaFailure> {
+        let reply = self.write_unless(generation, change, || false).await?;
         Ok(reply.expect("it is never given up"))
     }
 
@@ -347,19 +360,18 @@ impl MetaClient {
     pub(crate) async fn write_unless(
         self: &Rc<Self>,
         generation: Option<u64>,
-        op: WriteOp,
+        change: Qualified,
         give_up: impl Fn() -> bool,
     ) -> Result<Option<MetaReply>, MetaFailure> {
-        // The caller of a creation that opens expects a view.
         if self.writes_behind()
-            && !matches!(op, WriteOp::Create { handle: Some(_), .. })
-            && let Some(reply) = self.defer(generation, &op).await?
+            && change.is_deferrable()
+            && let Some(reply) = self.defer(generation, &change.op).await?
         {
             return Ok(Some(reply));
         }
         let (mut backoff, mut ticket) = (Backoff::short(), None);
         loop {
-            match self.write_once(generation, &op, ticket.take()).await? {
+            match self.write_once(generation, &change, ticket.take()).await? {
                 Attempt::Done(reply) => return Ok(Some(reply)),
                 Attempt::Busy => backoff.wait().await,
                 Attempt::Queued(wait) => {
@@ -383,7 +395,7 @@ impl MetaClient {
         generation: u64,
         op: WriteOp,
     ) -> Result<Option<MetaReply>, MetaFailure> {
-        match self.write_once(Some(generation), &op, None).await? {
+        match self.write_once(Some(generation), &op.into(), None).await? {
             Attempt::Done(reply) => Ok(Some(reply)),
             Attempt::Queued(_) | Attempt::Busy => Ok(None),
         }
@@ -410,8 +422,17 @@ impl MetaClient {
         handle: u64,
         op: WriteOp,
     ) -> Result<FileView, MetaFailure> {
+        self.create_open(generation, handle, op.into()).await
+    }
+
+    pub(crate) async fn create_open(
+        self: &Rc<Self>,
+        generation: u64,
+        handle: u64,
+        change: Qualified,
+    ) -> Result<FileView, MetaFailure> {
         let attachments = self.attachments();
-        let view = match self.write_in(Some(generation), op).await? {
+        let view = match self.write_qualified(Some(generation), change).await? {
             MetaReply::Opened(view) => view,
             _ => return Err(MetaFailure::Unexpected("a creation")),
         };
@@ -420,7 +441,7 @@ impl MetaClient {
             return Ok(view);
         }
         // Another leader may have answered from what its predecessor executed.
-        self.open_at_leader(view.attr.inode, handle).await
+        Ok(self.open_at_leader(view.attr.inode, handle).await?.0)
     }
 
     /// Closes a handle; returns when that is acknowledged or the session is lost.
@@ -598,11 +619,13 @@ impl MetaClient {
     async fn write_once(
         self: &Rc<Self>,
         generation: Option<u64>,
-        op: &WriteOp,
+        Qualified { op, qualifier }: &Qualified,
         ticket: Option<QueueTicket>,
     ) -> Result<Attempt<MetaReply>, MetaFailure> {
         let write = |sequence, low_water| MetaRequest::Write { sequence, low_water, op: op.clone() };
-        let call = |sequence, low_water| Call::new(Request::Meta(write(sequence, low_water)), ticket);
+        let call = |sequence, low_water| {
+            Call::new(Request::Meta(write(sequence, low_water)), ticket).qualified(*qualifier)
+        };
         let done = |reply| {
             if let Reply::Changed(reply, _) | Reply::Meta(reply) = reply { Some(reply) } else { None }
         };

@@ -203,12 +203,11 @@ impl ZabFs {
             Operation::GetLock(_)
             | Operation::SetLock { .. }
             | Operation::SetXattr { .. }
+            | Operation::CopyFileRange { .. }
             | Operation::Fallocate { .. } => Err(Errno::EOPNOTSUPP),
             // Answering ENOSYS once would switch the operation off for the whole mount, where that is meant too.
-            Operation::Access { .. }
-            | Operation::Seek { .. }
-            | Operation::CopyFileRange { .. }
-            | Operation::SyncFs => Err(Errno::ENOSYS),
+            Operation::Access { .. } | Operation::SyncFs => Err(Errno::ENOSYS),
+            Operation::Seek { .. } => Err(Errno::EINVAL),
             _ => Err(Errno::EPERM),
         }
     }

@@ -44,6 +44,7 @@ impl Lease {
             parent: grant.parent,
             covers_names: grant.covers_names,
             lacks_xattrs: grant.lacks_xattrs,
+            has_rules: grant.has_rules,
             inline_limit: grant.inline_limit,
             inline: grant.inline.map(Vec::from),
             names: grant.name.into_iter().collect(),
@@ -250,6 +251,7 @@ impl Behind {
                     lease.inline = None;
                 }
                 lease.lacks_xattrs &= !targets.sets_xattr();
+                lease.has_rules |= targets.sets_rules();
             });
         }
         for (parent, name, target) in &update.entries {

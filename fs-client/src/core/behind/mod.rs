@@ -72,6 +72,8 @@ struct Lease {
     parent: InodeId,
     covers_names: bool,
     lacks_xattrs: bool,
+    /// It may have a default ACL or flags, which are not predicted.
+    has_rules: bool,
     inline_limit: u32,
     inline: Option<Vec<u8>>,
     /// Those of its names that are known.
@@ -210,6 +212,10 @@ impl Behind {
 
     pub(crate) fn lacks_xattrs(&self, inode: InodeId) -> bool {
         self.served(inode).is_some_and(|lease| lease.lacks_xattrs)
+    }
+
+    pub(crate) fn has_rules(&self, inode: InodeId) -> bool {
+        self.served(inode).is_some_and(|lease| lease.has_rules)
     }
 
     /// Whether a handle that the leader does not know keeps the file.

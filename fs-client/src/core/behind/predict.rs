@@ -144,7 +144,7 @@ impl Behind {
     /// A lease under which changes may be deferred now.
     fn usable(&self, inode: InodeId) -> Checked<&Lease> {
         let lease = self.served(inode).filter(|lease| lease.state == State::Held && lease.attr.nlink > 0);
-        let lease = lease.ok_or(Verdict::Synchronous)?;
+        let lease = lease.filter(|lease| !lease.has_rules).ok_or(Verdict::Synchronous)?;
         if self.is_changing(lease) { Err(Verdict::Changing) } else { Ok(lease) }
     }
 

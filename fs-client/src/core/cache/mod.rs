@@ -10,12 +10,14 @@
 //! | `grant` | grants and the session's own changes |
 //! | `revoke` | recalls, eviction, attachments |
 //! | `cover` | what the kernel caches under write-behind leases |
+//! | `references` | handles that the leader hears of without a call of their own |
 //! | `targets` | what a change may affect |
 
 mod cover;
 mod entry;
 mod grant;
 mod listing;
+mod references;
 mod revoke;
 mod serve;
 mod targets;
@@ -63,6 +65,9 @@ pub(crate) struct Cache {
     /// What the leader is to be told next.
     releases: Vec<Recall>,
     announcements: Vec<InodeId>,
+    closed: Vec<(InodeId, u64)>,
+    /// Counts the leases that were given up to make room.
+    evictions: u64,
     bytes: usize,
     bytes_max: usize,
     leases_max: usize,
@@ -104,6 +109,8 @@ impl Default for Cache {
             clocks: None,
             releases: Vec::new(),
             announcements: Vec::new(),
+            closed: Vec::new(),
+            evictions: 0,
             bytes: 0,
             bytes_max: BYTES_MAX_DEFAULT,
             leases_max: SESSION_LEASES_MAX,

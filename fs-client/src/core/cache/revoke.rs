@@ -156,6 +156,7 @@ impl Cache {
                 !entry.is_in_kernel(now) && !entry.has_pages && entry.recalls == 0 && !is_changing
             });
             if is_free == Some(true) {
+                self.evictions += 1;
                 self.release(inode);
             }
         }
@@ -170,7 +171,8 @@ impl Cache {
         for inode in named.chain(self.announcements.drain(..)) {
             release.open.extend(self.local_handles.extract_if((inode, 0)..=(inode, u64::MAX), |_| true));
         }
-        (!release.leases.is_empty() || !release.open.is_empty()).then_some(release)
+        release.closed = self.closed.drain(..self.closed.len().min(RELEASE_MAX)).collect();
+        (release != Release::default()).then_some(release)
     }
 
     /// The session has attached, naming all its handles. Returns the leases to reassert: only those that the kernel

@@ -1,7 +1,9 @@
 //! What a change of this session may affect, as far as it can tell beforehand.
 
 use super::Name;
+use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::WriteOp;
+use protocol::posix_acl::DEFAULT_XATTR;
 use protocol::{EntryName, InodeId};
 
 /// The deferred work that has to be committed before a change is sent.
@@ -25,6 +27,7 @@ pub(crate) struct Targets {
     pub(super) names: Vec<Name>,
     order: Order,
     sets_xattr: bool,
+    sets_rules: bool,
 }
 
 impl Targets {
@@ -57,7 +60,10 @@ impl Targets {
             WriteOp::Setattr { inode, .. } | WriteOp::Removexattr { inode, .. } => {
                 Self { inodes: vec![*inode], ..ordered }
             }
-            WriteOp::Setxattr { inode, .. } => Self { inodes: vec![*inode], sets_xattr: true, ..ordered },
+            WriteOp::Setxattr { inode, name, .. } => {
+                let sets_rules = name == DEFAULT_XATTR || name == FLAGS_XATTR;
+                Self { inodes: vec![*inode], sets_xattr: true, sets_rules, ..ordered }
+            }
             WriteOp::WriteInline { inode, .. }
             | WriteOp::Hold(inode)
             | WriteOp::ReleaseHold { inode, .. }
@@ -96,5 +102,10 @@ impl Targets {
 
     pub(crate) fn sets_xattr(&self) -> bool {
         self.sets_xattr
+    }
+
+    /// Whether it sets a default ACL or flags.
+    pub(crate) fn sets_rules(&self) -> bool {
+        self.sets_rules
     }
 }
