@@ -24,6 +24,9 @@ pub(crate) const TESTS: &[Row] = &[
     ("scenarios::an_old_kernel_runs_databases_and_keeps_submounts", (120, 120), old_kernel),
     ("scenarios::the_kernel_caches_and_sees_every_change", (120, 120), caching),
     ("scenarios::a_silent_mount_delays_writers_until_its_horizon", (120, 120), horizons),
+    ("scenarios::linux_acls_flags_and_access_times", (120, 120), protection),
+    ("scenarios::linux_holes_and_copies", (180, 180), holes),
+    ("scenarios::linux_containers_moves_and_running_programs", (180, 180), containers),
 ];
 
 const TIMEOUT_SECONDS: &str = "3";
@@ -123,6 +126,30 @@ fn horizons(scene: &Scene) -> anyhow::Result<()> {
     stage.play("caching", "a_warm_tree_is_read_without_the_servers", &[&stage.servers(Server::metadata)?])?;
     stage.play("caching", "a_frozen_reader_delays_a_writer_once", &[&stage.first_mount()?])?;
     stage.play("caching", "a_killed_reader_delays_a_writer_once", &[&stage.first_mount()?])
+}
+
+fn protection(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, Some("relatime"))?;
+    stage.play("protection", "acls_are_enforced_on_every_mount", &[])?;
+    stage.play("protection", "default_acls_are_inherited_instead_of_the_umask", &[])?;
+    stage.play("protection", "flags_are_enforced_on_every_mount", &[])?;
+    stage.play("protection", "only_the_first_mount_updates_access_times", &[])
+}
+
+fn holes(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("sparse", "seeks_find_data_and_holes", &[])?;
+    stage.play("sparse", "a_terabyte_is_punched_and_copied", &[])?;
+    stage.play("sparse", "copies_equal_a_model", &[])?;
+    stage.play("sparse", "a_copy_bypasses_the_mount", &[&stage.first_mount()?])
+}
+
+fn containers(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("containers", "an_overlay_keeps_its_changes", &[])?;
+    stage.play("containers", "references_outlive_the_name", &[])?;
+    stage.play("containers", "getcwd_and_rename_follow_a_move", &[])?;
+    stage.play("containers", "a_running_program_is_not_overwritten", &[])
 }
 
 /// A cluster with two mounts.
