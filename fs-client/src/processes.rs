@@ -37,9 +37,10 @@ pub(crate) fn inodes_in_use(device: Device) -> BTreeSet<InodeId> {
     for pid in all() {
         inodes.extend(descriptors(pid, device).into_iter().map(|(_, inode)| inode));
         inodes.extend(inode_on(device, CWD, format!("/proc/{pid}/cwd")));
-        let link = |name: &str| std::fs::read_link(format!("/proc/{pid}/{name}")).ok();
-        // A process sees only the mounts below its root.
-        if link("ns/mnt").is_some_and(|namespace| namespaces.insert((namespace, link("root")))) {
+        // A process sees only the mounts below its root, and a kernel thread none.
+        let root = statx(CWD, format!("/proc/{pid}/root"), AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok();
+        let root = root.map(|root| (root.stx_dev_major, root.stx_dev_minor, root.stx_ino));
+        if root.is_some() && namespaces.insert((std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok(), root)) {
             for mountpoint in mountinfo::bind_mounts(pid, device) {
                 let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
                 path.push(mountpoint);

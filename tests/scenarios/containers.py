@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from contextlib import contextmanager
@@ -78,6 +79,23 @@ def references_outlive_the_name(a, b):
     expect((os.fstat(fd).st_nlink, os.readlink("", dir_fd=fd)), (0, "target"), "a removed symbolic link")
     os.close(fd)
     wait_until("the files are freed", lambda: inodes(a) <= before)
+
+
+def references_are_found_in_proc(a, b):
+    for name in ("path", "bound", "hidden"):
+        (a / name).write_text(name)
+    before, fd, sockets = inodes(a), os.open(a / "path", os.O_PATH), socket.socketpair()
+    hidden = os.open(a / "hidden", os.O_PATH)
+    socket.send_fds(sockets[0], [b"x"], [hidden])
+    os.close(hidden)
+    with tempfile.NamedTemporaryFile() as mountpoint, mounted("--bind", a / "bound", mountpoint.name):
+        for name in ("path", "bound", "hidden"):
+            os.unlink(b / name)
+        wait_until("a search has freed the file that no process has", lambda: inodes(a) < before)
+        found = [Path(path).read_text() for path in (f"/proc/self/fd/{fd}", mountpoint.name)]
+        expect(found, ["path", "bound"], "the files that it has found")
+    os.close(fd)
+    wait_until("the files are freed", lambda: inodes(a) <= before - 3)
 
 
 def getcwd_and_rename_follow_a_move(a, b):

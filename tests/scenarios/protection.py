@@ -108,7 +108,7 @@ def flags_are_enforced_on_every_mount(a, b):
         for fd in earlier:
             os.write(fd, b"x" * size)
         flags(a / "file", IMMUTABLE)
-        expect([outcome(os.pwrite, fd, b"y", 0) for fd in earlier], ["EPERM"] * 2, "writes through earlier descriptors")
+        expect({outcome(os.pwrite, fd, b"y", 0) for fd in earlier * 4}, {"EPERM"}, "writes through earlier descriptors")
         for side in (a, b):
             expect(flags(side / "file"), IMMUTABLE, "the flags")
             expect_unchangeable(side / "file")

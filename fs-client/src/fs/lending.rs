@@ -86,7 +86,8 @@ impl ZabFs {
     /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
     pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         let entry = self.made(attr, name);
-        if self.lending.acl_copies.borrow().contains(&entry.node) {
+        let needs_getattr = attr.kind == FileKind::Directory && self.moves.has_suspects();
+        if needs_getattr || self.lending.acl_copies.borrow().contains(&entry.node) {
             return entry;
         }
         Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }

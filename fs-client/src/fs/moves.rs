@@ -52,6 +52,11 @@ impl Moves {
         self.places.borrow().contains_key(&inode)
     }
 
+    /// While this holds, lookups give directories no attribute timeout, so that using one needs a GETATTR.
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects.borrow().is_empty()
+    }
+
     pub(super) fn parent(&self, directory: InodeId) -> Option<InodeId> {
         self.places.borrow().get(&directory).map(|(parent, _)| *parent)
     }
@@ -88,7 +93,7 @@ impl ZabFs {
 
     async fn poll_suspects(self: Rc<Self>) {
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
-        while !self.moves.suspects.borrow().is_empty() {
+        while self.moves.has_suspects() {
             backoff.wait().await;
             let _round = self.moves.round.lock().await;
             self.follow_suspects().await;
@@ -113,7 +118,7 @@ impl ZabFs {
 
     /// Before a GETATTR: lets the kernel learn of the moves that have returned on other mounts.
     pub(super) async fn await_moves(self: &Rc<Self>, request: RequestHeader) {
-        if self.moves.suspects.borrow().is_empty()
+        if !self.moves.has_suspects()
             || (request.node != ROOT_NODE && !self.moves.is_directory(InodeId(request.node)))
             || os::process_of(request.pid) == std::process::id()
         {

@@ -116,6 +116,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
             && !self.core.machine.open.is_running_elsewhere(session, id)
+            && flags(state, id)? == Flags::NONE
             && !is_exported(state, &inode)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
@@ -164,8 +165,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let mut grant = Grant::new(inode.attr, inode.parent, limit);
             let xattrs = key::prefix1(key::XATTR, id.0);
             grant.lacks_xattrs = state.scan(&xattrs, &key::prefix_end(&xattrs), 1)?.is_empty();
-            grant.has_rules = !grant.lacks_xattrs
-                && (flags(&state, id)? != Flags::NONE || default_acl(&state, id)?.is_some());
+            grant.has_rules = !grant.lacks_xattrs && default_acl(&state, id)?.is_some();
             (grant.covers_names, grant.name) = (covers_names, first_name(&state, id)?);
             if is_named && bytes < CONTENTS_BYTES_MAX {
                 bytes += add_contents(&state, &inode, &mut grant)?;

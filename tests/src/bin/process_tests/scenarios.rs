@@ -146,6 +146,7 @@ fn holes(scene: &Scene) -> anyhow::Result<()> {
 
 fn containers(scene: &Scene) -> anyhow::Result<()> {
     let stage = Stage::new(scene, None)?;
+    stage.play("containers", "references_are_found_in_proc", &[])?;
     stage.play("containers", "an_overlay_keeps_its_changes", &[])?;
     stage.play("containers", "references_outlive_the_name", &[])?;
     stage.play("containers", "getcwd_and_rename_follow_a_move", &[])?;
