@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -31,8 +32,8 @@ struct Verdicts {
 
 fn pjdfstest(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
-    let local = run_pjdfstest(scene, &scene.scratch("local")?).context("on the local disk")?;
-    let ours = run_pjdfstest(scene, &mnt).context("on the mount")?;
+    let local = run_pjdfstest(scene, &scene.scratch("local")?, false).context("on the local disk")?;
+    let ours = run_pjdfstest(scene, &mnt, true).context("on the mount")?;
     println!(
         "pjdfstest: {} passed, {} failed, {} skipped",
         ours.passed,
@@ -52,11 +53,19 @@ fn pjdfstest(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run_pjdfstest(scene: &Scene, path: &Path) -> anyhow::Result<Verdicts> {
+fn run_pjdfstest(scene: &Scene, path: &Path, may_remount: bool) -> anyhow::Result<Verdicts> {
     let config = scene.dir().join("pjdfstest.toml");
-    fs::write(&config, PJDFSTEST_CONFIG).context("write the configuration of pjdfstest")?;
+    fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {may_remount}\n")).context("write the configuration of pjdfstest")?;
     let mut command = Command::new(tool("pjdfstest")?);
     command.arg("-c").arg(&config).arg("-p").arg(path).args(["-s", "/dev/shm"]);
+    if may_remount {
+        // pjdfstest runs mount(8), which would need the installed helper.
+        let bin = scene.scratch("bin")?;
+        fs::write(bin.join("mount"), "#!/bin/sh\nexec \"$ZABFS_BIN\" mount \"$@\"\n")?;
+        fs::set_permissions(bin.join("mount"), fs::Permissions::from_mode(0o755))?;
+        command.env("ZABFS_BIN", programs::zabfs_binary()?);
+        command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH")?));
+    }
     // Its exit status says whether anything failed; which cases is in what it prints.
     let output = programs::run(&mut command, Duration::from_secs(240))?;
     let text = format!("{}{}", output.stdout, output.stderr);
@@ -87,12 +96,11 @@ rename_ctime = {}
 utime_now = {}
 utimensat = {}
 stat_st_birthtime = {}
-[settings]
-naptime = 0.01
-allow_remount = false
-expected_failures = []
 [dummy_auth]
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
+[settings]
+naptime = 0.01
+expected_failures = []
 "#;
 
 /// The cases that `docs/SEMANTICS.md` explains.
@@ -139,4 +147,6 @@ posix_fallocate = 0.5
 punch_hole = 0.5
 sendfile = 0.5
 copy_file_range = 0.5
+invalidate = 0.3
+posix_fadvise = 0.3
 "#;
