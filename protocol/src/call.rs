@@ -114,6 +114,10 @@ pub enum Request {
     ReadCoordination(coordination::Read),
     /// → [`Reply::Monitor`]
     Monitor(crate::monitor::Request),
+    /// → [`Reply::Quota`]
+    Quota(crate::quota::Request),
+    /// → [`Reply::Trash`] or [`Reply::Queued`]
+    Trash(crate::trash::Request),
 }
 
 /// A successful answer to a [`Call`].
@@ -152,6 +156,10 @@ pub enum Reply {
     Access(crate::access::Reply),
     /// The answer to a request of monitoring or maintenance.
     Monitor(crate::monitor::Reply),
+    /// The answer to a request about totals or quotas.
+    Quota(crate::quota::Reply),
+    /// The answer to a request about the trash.
+    Trash(crate::trash::Reply),
 }
 
 /// What travels back.

@@ -8,6 +8,7 @@
 //! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
 //! | [`znode`] | the exported directory as znodes |
 //! | [`coordination`] | queues, barriers, services, watches and transactions |
+//! | [`quota`], [`trash`] | totals and limits of directory trees; removed names |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ends`] | what a client remembers of groups' orders |
@@ -48,12 +49,14 @@ pub mod monitor;
 // The file is a symbolic link, which `cargo package` follows.
 pub mod mutant;
 pub mod name;
+pub mod quota;
 pub mod replication;
 pub mod settings;
 pub mod split;
 pub mod text;
 pub mod ticket;
 pub mod transport;
+pub mod trash;
 pub mod units;
 pub mod znode;
 

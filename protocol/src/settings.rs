@@ -3,20 +3,36 @@
 //! A new setting is one more row of [`SETTINGS`]. Values travel and are stored as text, in canonical form.
 
 use crate::text::escape;
+use crate::units;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The cache mode of mounts that do not choose one.
 pub const CACHE: &str = "cache";
 
+/// For how long removed and replaced files stay in the [trash](crate::trash).
+pub const TRASH: &str = "trash";
+/// The longest value of [`TRASH`].
+const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
+
 /// Every setting, by name.
-pub const SETTINGS: &[Setting] = &[Setting {
-    name: CACHE,
-    default: "strict",
-    accepted: "strict or full",
-    description: "cache mode of new mounts without '-o cache'",
-    parse: |text| one_of(&["strict", "full"], text),
-}];
+pub const SETTINGS: &[Setting] = &[
+    Setting {
+        name: CACHE,
+        default: "strict",
+        accepted: "strict or full",
+        description: "cache mode of new mounts without '-o cache'",
+        parse: |text| one_of(&["strict", "full"], text),
+    },
+    Setting {
+        name: TRASH,
+        default: "off",
+        accepted: "off, or a duration from 1s to 3650d, such as 12h or 7d",
+        description: "how long deleted and replaced files can be restored",
+        parse: canonical_retention,
+    },
+];
 
 /// The definition of a setting.
 #[derive(Debug)]
@@ -100,6 +116,27 @@ impl FromIterator<(&'static Setting, String)> for Values {
     }
 }
 
+/// A value of [`TRASH`] in seconds; `None` if the trash is off.
+pub fn retention_seconds(value: &str) -> Option<u64> {
+    units::duration(value, units::DAY).ok().map(|duration| duration.as_secs()).filter(|seconds| *seconds > 0)
+}
+
+/// A bare number counts days. The result has the largest unit that divides it.
+fn canonical_retention(text: &str) -> Option<String> {
+    let duration = if text.eq_ignore_ascii_case("off") {
+        Duration::ZERO
+    } else {
+        units::duration(text, units::DAY).ok()?
+    };
+    if duration.is_zero() {
+        return Some("off".to_owned());
+    }
+    let seconds = (units::SECOND..=TRASH_MAX).contains(&duration).then_some(duration.as_secs())?;
+    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm'), (1, 's')];
+    let (unit, suffix) = units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit))?;
+    Some(format!("{}{suffix}", seconds / unit))
+}
+
 fn one_of(words: &[&str], text: &str) -> Option<String> {
     words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|word| (*word).to_owned())
 }
@@ -119,6 +156,20 @@ mod tests {
             assert_eq!(Setting::named(setting.name).map(|found| found.name), Ok(setting.name));
             assert_eq!(setting.canonical(setting.default).as_deref(), Ok(setting.default));
         }
+    }
+
+    #[test]
+    fn the_trash_takes_durations_as_typed() {
+        let trash = Setting::named(TRASH).expect("a setting");
+        for (typed, stored) in
+            [("7", "7d"), ("1 week", "7d"), ("1h30m", "90m"), ("0", "off"), ("OFF\r", "off")]
+        {
+            assert_eq!(trash.canonical(typed).as_deref(), Ok(stored));
+        }
+        for wrong in ["", "on", "-1d", "5ms", "11y"] {
+            assert!(trash.canonical(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!((retention_seconds("90m"), retention_seconds("off")), (Some(5400), None));
     }
 
     #[test]

@@ -53,7 +53,7 @@ use crate::identity::IdentityError;
 
 /// The version of everything above TLS. Peers of another version are refused. Raised by every change after which one
 /// side would misread what the other says; `docs/FORMATS.md` has the rule and the history.
-pub const PROTOCOL_VERSION: u16 = 21;
+pub const PROTOCOL_VERSION: u16 = 22;
 
 /// The name that TLS negotiates: of the frames, the welcome and a channel's first frame, which all versions share, so that
 /// a peer of another [`PROTOCOL_VERSION`] is told so in a sentence.

@@ -211,7 +211,7 @@ pub enum Error {
     SpecialFile,
     #[error("the data, the transaction or the listing is too large")]
     TooLarge,
-    #[error("the metadata leader's disk is nearly full")]
+    #[error("the metadata leader's disk is nearly full, or a directory's quota is reached")]
     NoSpace,
     #[error("no directory is exported; run `zabfs zookeeper export DIR`")]
     NotExported,

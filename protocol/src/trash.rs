@@ -1,0 +1,100 @@
+//! The trash: names that were removed or replaced while the [setting](crate::settings::TRASH) was on.
+
+use crate::attr::{FileKind, Timestamp};
+use crate::coordination::watch::User;
+use crate::id::InodeId;
+use crate::name::EntryName;
+use serde::{Deserialize, Serialize};
+
+/// Most entries in one [`Action::Purge`].
+pub const PURGE_MAX: usize = 256;
+/// Most groups of the user of a request.
+pub const GROUPS_MAX: usize = 1024;
+
+/// A removed name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Entry {
+    /// Rises in the order of removal.
+    pub id: u64,
+    /// The path that it had, from the root of the file system.
+    pub path: Vec<u8>,
+    /// What it named.
+    pub inode: InodeId,
+    /// The kind of that.
+    pub kind: FileKind,
+    /// The size of that when the name was removed.
+    pub size: u64,
+    /// When it was removed.
+    pub deleted: Timestamp,
+    /// When it leaves the trash, in seconds since 1970.
+    pub expires: i64,
+}
+
+impl Entry {
+    /// The entry of a name that is removed at `deleted` and kept for `seconds`.
+    pub fn new(id: u64, path: Vec<u8>, attr: &crate::Attr, deleted: Timestamp, seconds: u64) -> Self {
+        let expires = deleted.seconds.saturating_add_unsigned(seconds).saturating_add(1);
+        Self { id, path, inode: attr.inode, kind: attr.kind, size: attr.size, deleted, expires }
+    }
+}
+
+/// An action on behalf of a user. As with mounts, the client vouches for the user. Every request may be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Request {
+    /// Entries that this user could not read do not exist for the request.
+    pub user: User,
+    /// What to do.
+    pub action: Action,
+}
+
+impl Request {
+    /// A request with these fields.
+    pub fn new(user: User, action: Action) -> Self {
+        Self { user, action }
+    }
+}
+
+/// What a [`Request`] does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Action {
+    /// The entries at and below a path → [`Reply::Entries`]
+    List {
+        /// From the root of the file system.
+        path: Vec<u8>,
+        /// 0, or from the previous page.
+        after: u64,
+    },
+    /// Gives an entry's inode a name, which must be free, and removes the entry → [`Reply::Done`]
+    Restore {
+        /// The entry.
+        id: u64,
+        /// Its inode, by which a repetition is recognized.
+        inode: InodeId,
+        /// The directory.
+        parent: InodeId,
+        /// The name in it.
+        name: EntryName,
+    },
+    /// Removes entries for good → [`Reply::Purged`]
+    Purge(Vec<u64>),
+}
+
+/// The answer to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Reply {
+    /// The change is committed.
+    Done,
+    /// A page of entries, oldest first, and where the next page starts if there is one. It may be empty.
+    Entries(Vec<Entry>, Option<u64>),
+    /// What is left of the entries to purge.
+    Purged {
+        /// The user may not remove these.
+        denied: Vec<u64>,
+        /// These did not fit into the transaction.
+        postponed: Vec<u64>,
+    },
+}
