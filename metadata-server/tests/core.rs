@@ -35,8 +35,14 @@ mod deferral;
 mod leases;
 #[path = "core/locks.rs"]
 mod locks;
+#[path = "core/quotas.rs"]
+mod quotas;
 #[path = "core/scope.rs"]
 mod scope;
+#[path = "core/totals.rs"]
+mod totals;
+#[path = "core/trash.rs"]
+mod trash;
 #[path = "core/znodes/mod.rs"]
 mod znodes;
 

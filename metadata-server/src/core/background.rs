@@ -92,6 +92,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.release();
             self.tend_znodes();
             self.tend_change_log();
+            self.tend_totals();
+            self.tend_trash();
             self.grow();
             self.take_out();
         }

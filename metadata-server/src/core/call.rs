@@ -86,6 +86,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
             Request::Export(step) => self.export(client, &step, ticket),
             Request::Monitor(request) => self.monitor(client, request),
+            Request::Quota(request) => self.quota(client, request),
+            Request::Trash(request) => self.trash(client, request, ticket),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

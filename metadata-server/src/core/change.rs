@@ -157,10 +157,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let (is_read_only, write) = (!write, self.guard_change(client, change)? && write);
         self.check_change(session, change.subjects())?;
+        change.op().map_or(Ok(()), |op| self.check_entering_quota(op))?;
         if let Change::Coordination(coordination::Op::Transact(steps), _) = change {
             self.check_steps(session, steps)?;
         }
-        let Change::Lease(change, ticket) = change else { return Ok(Allowed { upgrade: false, write }) };
+        let Change::Lease(change, ticket) = change else {
+            return Ok(Allowed { upgrade: false, write, reserve: false });
+        };
         if is_read_only && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
             return Err(Errno::EROFS.into());
         }
@@ -171,7 +174,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.stored(held)?.is_some_and(|held| held < change.mode) {
             self.check_turn(session, change.inode, ticket)?;
         }
-        Ok(Allowed { upgrade: self.may_upgrade(change.inode, ticket), write })
+        let reserve = change.reserve && self.may_reserve(change.inode)?;
+        Ok(Allowed { upgrade: self.may_upgrade(change.inode, ticket), write, reserve })
     }
 
     fn execute(

@@ -97,6 +97,9 @@ pub(super) enum Step {
     ZnodeEvents(Option<u64>),
     ShowExport,
     ShowSettings,
+    ReadQuota(protocol::quota::Request),
+    /// For this user, at and below this path, after this entry.
+    ListTrash(protocol::coordination::watch::User, Vec<u8>, u64),
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
     Join(Box<protocol::access::JoinRequest>),
@@ -336,6 +339,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
+            Step::ReadQuota(request) => self.read_quota(client, &request),
+            Step::ListTrash(user, path, after) => self.list_trash(client, &user, &path, after),
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::ReadAccess(request) => self.read_access(&request),
             Step::Join(request) => self.join(&request),

@@ -64,6 +64,7 @@ mod membership;
 mod monitor;
 mod proposal;
 mod purge;
+mod quota;
 mod read_at;
 mod role;
 mod room;
@@ -72,6 +73,7 @@ mod session;
 mod settings;
 mod setup;
 mod status;
+mod trash;
 mod znode;
 
 pub(crate) use broadcast::refusals;

@@ -26,7 +26,7 @@ impl Part {
     /// Every inode.
     pub const ALL: Part = Part { number: 0, of: 1 };
 
-    fn has(self, inode: u64) -> bool {
+    pub(super) fn has(self, inode: u64) -> bool {
         // Numbers are given out in rising order: neighbours go to different parts.
         inode % self.of.max(1) == self.number
     }
@@ -134,6 +134,7 @@ impl Checker {
     pub fn needs_row(key: &[u8]) -> bool {
         match key.first() {
             Some(&(key::INODE..=key::SESSION | key::PURGE | key::SYSTEM | key::ENDING)) => true,
+            Some(&(key::TOTALS..=key::QUOTA | key::TRASHED)) => true,
             Some(&key::MAP) => key.get(1) == Some(&key::MAP_POOL),
             _ => false,
         }
@@ -178,6 +179,11 @@ impl Checker {
                 if let Some(facts) = self.of(id) {
                     facts.pins += 1;
                     self.owners.insert((id, key::number_at(row, 9).unwrap_or_default()));
+                }
+            }
+            Some(&key::TRASHED) => {
+                if let Some(facts) = self.of(id) {
+                    facts.pins += 1;
                 }
             }
             Some(&key::SESSION | &key::ENDING) => {

@@ -7,7 +7,7 @@
 //! | 01 | inodes | inode | [`super::record::Inode`] |
 //! | 02 | dentries | parent, name | [`super::record::Dentry`] |
 //! | 03 | directory order | parent, cookie | name |
-//! | 04 | links | inode, parent, name | – |
+//! | 04 | links | inode, parent, name | nothing, or the age |
 //! | 05 | xattrs | inode, name | value |
 //! | 06 | inline bytes, symlink targets | inode | bytes |
 //! | 07 | holds | inode | session |
@@ -46,6 +46,13 @@
 //! | 32 | certificates | name | `Holder` |
 //! | 33 | revoked certificates | name | – |
 //! | 34 | scopes of sessions | session | `Scope` |
+//! | 40 | recursive totals | directory | `Usage` |
+//! | 41 | pending changes of totals | directory | `Usage` |
+//! | 42 | where a file counts, if not in its `parent` | inode | directory |
+//! | 43 | quotas | directory | `Quota` |
+//! | 44 | the trash | id | `Trashed` |
+//! | 45 | inodes that the trash keeps | inode | number of entries |
+//! | 46 | when entries of the trash expire | seconds, id | – |
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -144,6 +151,20 @@ tables! {
     REVOKED = 0x33,
     /// session → Scope
     SCOPE = 0x34,
+    /// directory → Usage
+    TOTALS = 0x40,
+    /// directory → Usage
+    PENDING = 0x41,
+    /// inode → InodeId
+    HOME = 0x42,
+    /// directory → Quota
+    QUOTA = 0x43,
+    /// id → Trashed
+    TRASH = 0x44,
+    /// inode → number of entries
+    TRASHED = 0x45,
+    /// seconds, id
+    TRASH_DUE = 0x46,
 }
 
 /// Kinds of [`MAP`] keys.
@@ -302,6 +323,46 @@ pub(crate) fn sweep(ms: u64, inode: InodeId) -> Key {
 /// Key of a transaction's events.
 pub(crate) fn event(revision: u64) -> Key {
     table1(EVENT, revision)
+}
+
+/// Key of the state of the totals and the number of quotas.
+pub(crate) fn ledger() -> Key {
+    system("totals")
+}
+
+/// Key of a directory's totals.
+pub(crate) fn totals(directory: InodeId) -> Key {
+    table1(TOTALS, directory.0)
+}
+
+/// Key of what is yet to be added to the totals of a directory and of those above it.
+pub(crate) fn pending(directory: InodeId) -> Key {
+    table1(PENDING, directory.0)
+}
+
+/// Key of the directory that a file counts in.
+pub(crate) fn home(inode: InodeId) -> Key {
+    table1(HOME, inode.0)
+}
+
+/// Key of a directory's quota.
+pub(crate) fn quota(directory: InodeId) -> Key {
+    table1(QUOTA, directory.0)
+}
+
+/// Key of an entry of the trash.
+pub(crate) fn trash(id: u64) -> Key {
+    table1(TRASH, id)
+}
+
+/// Key that says that the trash keeps an inode.
+pub(crate) fn trashed(inode: InodeId) -> Key {
+    table1(TRASHED, inode.0)
+}
+
+/// Key of an entry of the trash that expires at `seconds` since 1970.
+pub(crate) fn trash_due(seconds: i64, id: u64) -> Key {
+    table2(TRASH_DUE, seconds.try_into().unwrap_or(0), id)
 }
 
 /// Key of a session's pin on an unlinked inode.

@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 /// Number of rows by table.
 #[derive(Clone, Copy, Debug)]
-struct Tables([usize; 64]);
+struct Tables([usize; 128]);
 
 impl Tables {
-    /// Tables beyond 64 share a number: an answer is then "perhaps" more often.
+    /// Tables beyond 128 share a number: an answer is then "perhaps" more often.
     fn of(&mut self, key: &[u8]) -> &mut usize {
-        &mut self.0[usize::from(key.first().copied().unwrap_or_default()) % 64]
+        &mut self.0[usize::from(key.first().copied().unwrap_or_default()) % 128]
     }
 
     fn may_have(&self, key: &[u8]) -> bool {
-        self.0[usize::from(key.first().copied().unwrap_or_default()) % 64] > 0
+        self.0[usize::from(key.first().copied().unwrap_or_default()) % 128] > 0
     }
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Rows<V> {
 
 impl<V> Default for Rows<V> {
     fn default() -> Self {
-        Self { rows: Arc::default(), tables: Tables([0; 64]) }
+        Self { rows: Arc::default(), tables: Tables([0; 128]) }
     }
 }
 

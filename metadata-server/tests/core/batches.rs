@@ -11,13 +11,13 @@ use protocol::lease::{Fetch, Parts};
 const TIME: Timestamp = Timestamp { seconds: 1_700_000_000, nanoseconds: 7 };
 
 impl Rig {
-    fn try_batch(&mut self, owner: Owner, batch: Batch) -> Response {
+    pub(super) fn try_batch(&mut self, owner: Owner, batch: Batch) -> Response {
         self.sequence += 1;
         let (sequence, low_water) = (self.sequence, self.sequence);
         self.call(owner, Request::Batch { sequence, low_water, batch }, None)
     }
 
-    fn batch(&mut self, owner: Owner, fill: impl FnOnce(&mut Batch)) -> Batched {
+    pub(super) fn batch(&mut self, owner: Owner, fill: impl FnOnce(&mut Batch)) -> Batched {
         let mut batch = Batch::default();
         fill(&mut batch);
         match self.try_batch(owner, batch) {
@@ -34,7 +34,7 @@ impl Rig {
         InodeId(batched.numbers.expect("they were asked for").start)
     }
 
-    fn leased(&mut self, owner: Owner, inode: InodeId, siblings: u32) -> Vec<(InodeId, bool)> {
+    pub(super) fn leased(&mut self, owner: Owner, inode: InodeId, siblings: u32) -> Vec<(InodeId, bool)> {
         let grants = self.batch(owner, |batch| batch.wanted = vec![(inode, siblings)]).grants;
         grants.iter().map(|grant| (grant.attr.inode, grant.covers_names)).collect()
     }

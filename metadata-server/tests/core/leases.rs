@@ -39,7 +39,12 @@ impl Rig {
         self.call(owner, Request::Meta(write), ticket)
     }
 
-    fn change_lease(&mut self, owner: Owner, change: LeaseChange, ticket: Option<QueueTicket>) -> Response {
+    pub(super) fn change_lease(
+        &mut self,
+        owner: Owner,
+        change: LeaseChange,
+        ticket: Option<QueueTicket>,
+    ) -> Response {
         self.sequence += 1;
         let (sequence, low_water) = (self.sequence, self.sequence);
         self.call(owner, Request::ChangeLease { sequence, low_water, change }, ticket)

@@ -15,16 +15,16 @@ use protocol::ticket::TicketKey;
 const ROOT: InodeId = InodeId::ROOT;
 const PERMISSIONS: Permissions = Permissions { uid: 0, gid: 0, mode: 0o644 };
 
-fn node(parent: InodeId, text: &str, kind: FileKind, uid: u32, mode: u32) -> WriteOp {
+pub(super) fn node(parent: InodeId, text: &str, kind: FileKind, uid: u32, mode: u32) -> WriteOp {
     let node = NewNode { kind, mode, uid, gid: uid, rdev: 0, target: Vec::new() };
     WriteOp::Create { parent, name: name(text), node, handle: None }
 }
 
-fn rename(parent: InodeId, text: &str, new_parent: InodeId) -> WriteOp {
+pub(super) fn rename(parent: InodeId, text: &str, new_parent: InodeId) -> WriteOp {
     WriteOp::Rename { parent, name: name(text), new_parent, new_name: name(text), mode: RenameMode::Replace }
 }
 
-fn remove(parent: InodeId, text: &str) -> WriteOp {
+pub(super) fn remove(parent: InodeId, text: &str) -> WriteOp {
     WriteOp::Unlink { parent, name: name(text) }
 }
 
@@ -56,7 +56,7 @@ struct Tree {
 }
 
 impl Rig {
-    fn connect_within(&mut self, scope: &Scope) -> u64 {
+    pub(super) fn connect_within(&mut self, scope: &Scope) -> u64 {
         self.asked += 1;
         let (cluster, fingerprint, role) = (ClusterId([7; 16]), Fingerprint([0; 32]), Certificate::Client);
         let peer =
@@ -65,7 +65,7 @@ impl Rig {
         self.asked
     }
 
-    fn make(&mut self, owner: Owner, op: WriteOp) -> InodeId {
+    pub(super) fn make(&mut self, owner: Owner, op: WriteOp) -> InodeId {
         match self.write(owner, 0, op) {
             Ok(MetaReply::Entry(attr)) => attr.inode,
             other => panic!("a creation was answered by {other:?}"),

@@ -4,6 +4,7 @@ use super::model::{Model, Node};
 use super::runs::Runs;
 use super::world::{Disk, rows};
 use metadata_server::fsck::check::cycles;
+use metadata_server::fsck::totals::TotalsChecker;
 use metadata_server::fsck::{Checker, Part, Suspicion};
 use metadata_server::state::key;
 use metadata_server::state::layers::View;
@@ -84,6 +85,10 @@ fn check_fsck(tables: &Tables) {
     }
     assert_eq!(check.system.compare(&check.counts), [], "fsck counts");
     assert_eq!(cycles(check.directories), [], "fsck finds cycles");
+    let mut totals = TotalsChecker::default();
+    tables.rows.iter().for_each(|(row, value)| totals.row(Part::ALL, row, value));
+    totals.end_part();
+    assert_eq!(totals.finish(), Some(Vec::new()), "directories whose totals fsck finds wrong");
 }
 
 /// Every pool but the default one knows how many files and directories name it.

@@ -114,6 +114,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
             && !is_exported(state, &inode)?
+            && !self.is_restricted(state, &inode, true)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
     }

@@ -169,7 +169,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .map_or(Ok(()), |(inode, holder)| Err(self.recall_write_behind(inode, holder)))
     }
 
-    fn recall_write_behind(&mut self, inode: InodeId, session: SessionId) -> MetaError {
+    pub(super) fn recall_write_behind(&mut self, inode: InodeId, session: SessionId) -> MetaError {
         self.core.leader.leases.contention.note_turn(self.now.ms, inode);
         self.blocked = Some(Blocked { inode, session, obstacle: Obstacle::Writer });
         self.notify(session, Notice::ReturnWriteBehind(Some(inode)));

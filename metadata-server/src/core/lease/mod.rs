@@ -9,6 +9,7 @@
 //! | `recall` | holding a transaction back, and waking its caller |
 //! | `grant` | fetches, updates, renewals and releases |
 //! | `batch`, `behind` | granting write-behind leases; keeping others away from them |
+//! | `subtree` | recalling what is deferred below a directory |
 //! | `timed` | the leases of 0.1.0, for library users only |
 //!
 //! Invariant: no transaction is proposed that invalidates another session's read lease, unless that lease was released
@@ -21,6 +22,7 @@ mod effects;
 mod grant;
 mod queue;
 mod recall;
+mod subtree;
 mod table;
 mod timed;
 
@@ -29,6 +31,7 @@ pub(super) use effects::Effects;
 pub(super) use grant::Fetching;
 use queue::Obstacle;
 pub(super) use recall::Blocked;
+pub(super) use subtree::Deferrals;
 
 use contention::Contention;
 use protocol::{InodeId, SessionId};
@@ -54,6 +57,7 @@ pub struct Leases {
     unblocking: VecDeque<(Zxid, InodeId)>,
     /// No write-behind lease is granted before.
     write_behind_from: u64,
+    paused: subtree::Paused,
     timed: Timed,
 }
 

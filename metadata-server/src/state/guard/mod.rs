@@ -5,6 +5,7 @@
 //! Nothing is remembered between requests, so a rename takes effect at once.
 
 mod requests;
+mod trash;
 
 use super::key;
 use super::layers::{StoreError, View};
@@ -101,6 +102,12 @@ fn descend(state: &dyn View, path: &[u8]) -> Result<(Steps, Option<InodeId>), St
         }
     }
     Ok((steps, Some(directory)))
+}
+
+/// The directory at a normalized path, or else the last one on the way there.
+pub(crate) fn nearest_directory(state: &dyn View, path: &[u8]) -> Result<InodeId, StoreError> {
+    let (steps, found) = descend(state, path)?;
+    Ok(found.or(steps.last().map(|(directory, _)| *directory)).unwrap_or(InodeId::ROOT))
 }
 
 impl<'a> Guard<'a> {

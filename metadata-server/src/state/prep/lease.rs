@@ -25,6 +25,8 @@ pub(crate) struct Allowed {
     pub(crate) upgrade: bool,
     /// Writing. Without it the session only keeps others from changing the size while it reads.
     pub(crate) write: bool,
+    /// A new or longer append reservation.
+    pub(crate) reserve: bool,
 }
 
 impl Prep<'_> {
@@ -62,7 +64,14 @@ impl Prep<'_> {
         }
         if mode == WriteMode::Exclusive {
             let mut inode = self.file(id)?;
-            let reach = if change.reserve && inode.chunked { inode.attr.size + RESERVATION_BYTES } else { 0 };
+            let reach = match change.reserve && inode.chunked {
+                true if allowed.reserve && self.fits_reservation(&inode)? => {
+                    inode.attr.size + RESERVATION_BYTES
+                }
+                // The holder goes on appending within its reservation while it asks for more.
+                true => inode.open_end().map_or(0, |_| inode.reach),
+                false => 0,
+            };
             (inode.deferred_by, inode.reach) = (Some(session), reach);
             self.put_inode(&inode);
         } else if change.discard {

@@ -47,6 +47,10 @@ impl Prep<'_> {
             }
         }
         mended.also.remove(&id);
+        if mended.found != mended.left {
+            // Totals follow changes correctly only in a sound tree.
+            self.restart_count()?;
+        }
         Ok(mended)
     }
 
@@ -336,7 +340,8 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// Corrects counts that were found wrong at `seen`, once: whoever counted before that repair counts again.
+    /// Corrects counts that were found wrong at `seen`, once: whoever counted before that repair counts again. The
+    /// recursive totals are computed anew.
     pub fn mend_counts(
         &mut self,
         seen: Revision,
@@ -358,7 +363,7 @@ impl Prep<'_> {
             let count: u64 = self.load(&row)?.unwrap_or(0);
             self.draft.put(row, encode(&count.saturating_add_signed(*delta)));
         }
-        Ok(())
+        self.restart_count()
     }
 }
 

@@ -23,6 +23,8 @@ mod restore;
 mod session;
 pub(crate) mod settings;
 mod system;
+mod trash;
+mod usage;
 pub(crate) mod znode;
 
 pub use map::{PgUpdate, Registration};
@@ -39,6 +41,7 @@ use protocol::meta::{MetaError, MetaReply, Push, WriteOp};
 use protocol::{EntryName, Errno, InodeId, MapEpoch, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The pool that new files go to.
@@ -73,6 +76,8 @@ pub struct Prep<'a> {
     revision: u64,
     /// Time that it will have.
     time: Timestamp,
+    /// The same, also while a deferred change is executed at its mount's time.
+    leader_time: Timestamp,
     pushes: Vec<(SessionId, Push)>,
     /// How many it has handed out, and the last.
     cookies: u64,
@@ -84,6 +89,8 @@ pub struct Prep<'a> {
     is_deferred: bool,
     /// The number that the next new inode gets, if not the counter's.
     reserved_number: Option<InodeId>,
+    /// The new inodes, which need not be looked for in the state below the draft.
+    created: BTreeSet<InodeId>,
     noted: coordination::Noted,
     /// The session whose mount makes the change, and so knows of it.
     pub(crate) origin: Option<SessionId>,
@@ -102,6 +109,7 @@ impl<'a> Prep<'a> {
             open,
             revision,
             time,
+            leader_time: time,
             pushes: Vec::new(),
             cookies: 0,
             last_cookie: 0,
@@ -109,6 +117,7 @@ impl<'a> Prep<'a> {
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
+            created: BTreeSet::new(),
             noted: coordination::Noted::default(),
             origin: None,
             arrival: None,
@@ -127,7 +136,12 @@ impl<'a> Prep<'a> {
     /// left in `self`: see [`Self::into_pushes`].
     pub fn execute(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
         self.check_open(session)?;
-        self.execute_mounted(session, op)
+        let reply = self.execute_mounted(session, op)?;
+        // Removing a hard link may move the file's charge to another quota, and is allowed all the same.
+        if !matches!(op, WriteOp::Unlink { .. }) {
+            self.check_quotas()?;
+        }
+        Ok(reply)
     }
 
     /// Executes a change without regard to znodes.
@@ -205,6 +219,7 @@ impl<'a> Prep<'a> {
     pub fn finish(mut self) -> Result<Txn> {
         self.log_events()?;
         self.finish_coordination()?;
+        self.account()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;

@@ -56,8 +56,8 @@ impl Prep<'_> {
 
     pub(super) fn link(&mut self, inode: InodeId, parent: InodeId, name: &EntryName) -> Result<MetaReply> {
         self.check_name(parent, name)?;
-        let mut directory = self.directory(parent)?;
-        let mut inode = self.inode(inode)?;
+        let directory = self.directory(parent)?;
+        let inode = self.inode(inode)?;
         if inode.is_directory() {
             return Err(Errno::EPERM.into());
         }
@@ -68,14 +68,39 @@ impl Prep<'_> {
         if inode.attr.nlink == 0 && !inode.linkable {
             return Err(Errno::ENOENT.into());
         }
+        self.add_name_to(directory, name, inode)
+    }
+
+    /// Names an inode from the trash, which may be a directory.
+    pub(super) fn relink(&mut self, mut inode: Inode, parent: InodeId, name: &EntryName) -> Result<()> {
+        self.check_name(parent, name)?;
+        let mut directory = self.directory(parent)?;
+        if self.dentry(parent, name)?.is_some() || (inode.is_directory() && inode.attr.nlink > 0) {
+            return Err(Errno::EEXIST.into());
+        }
+        if inode.attr.nlink == 0 {
+            inode.parent = parent;
+        }
+        if inode.is_directory() {
+            add_link(&mut directory)?;
+            // Its own `.`.
+            inode.attr.nlink = 1;
+        }
+        self.add_name_to(directory, name, inode).map(drop)
+    }
+
+    fn add_name_to(&mut self, mut directory: Inode, name: &EntryName, mut inode: Inode) -> Result<MetaReply> {
+        let parent = directory.attr.inode;
         if inode.attr.nlink >= LINKS_MAX {
             return Err(Errno::EMLINK.into());
         }
+        self.check_link_quota(&inode, parent)?;
         inode.attr.nlink += 1;
         inode.attr.ctime = self.time;
         inode.linkable = false;
         let cookie = self.next_cookie()?;
         self.add_entry(&mut directory, name, &inode, cookie);
+        self.set_link_age(&inode, parent, name, cookie);
         self.put_inode(&directory);
         self.put_inode(&inode);
         Ok(MetaReply::Entry(inode.attr))
@@ -88,6 +113,7 @@ impl Prep<'_> {
         if dentry.kind == FileKind::Directory {
             return Err(Errno::EISDIR.into());
         }
+        self.keep_in_trash(parent, name, dentry.inode)?;
         self.remove_entry(&mut directory, name, dentry);
         self.put_inode(&directory);
         self.drop_link(dentry.inode)?;
@@ -102,6 +128,7 @@ impl Prep<'_> {
             return Err(Errno::ENOTDIR.into());
         }
         self.check_empty(dentry.inode)?;
+        self.keep_in_trash(parent, name, dentry.inode)?;
         self.remove_entry(&mut directory, name, dentry);
         directory.attr.nlink -= 1;
         self.put_inode(&directory);
@@ -152,6 +179,7 @@ impl Prep<'_> {
         target: Dentry,
     ) -> Result<()> {
         let mut directory = self.directory(parent)?;
+        self.keep_in_trash(parent, name, target.inode)?;
         match (source.kind == FileKind::Directory, target.kind == FileKind::Directory) {
             (true, false) => Err(Errno::ENOTDIR.into()),
             (false, true) => Err(Errno::EISDIR.into()),
@@ -177,6 +205,8 @@ impl Prep<'_> {
         (new_parent, new_name, cookie): (InodeId, &EntryName, u64),
     ) -> Result<()> {
         let mut inode = self.inode(dentry.inode)?;
+        self.check_move_quota(&inode, parent, new_parent)?;
+        let age = self.link_age(&inode, parent, name)?;
         let mut from = self.directory(parent)?;
         self.remove_entry(&mut from, name, dentry);
         if inode.is_directory() && parent != new_parent {
@@ -192,6 +222,7 @@ impl Prep<'_> {
             inode.parent = new_parent;
         }
         self.add_entry(&mut to, new_name, &inode, cookie);
+        self.set_link_age(&inode, new_parent, new_name, age);
         self.put_inode(&to);
         self.put_inode(&inode);
         Ok(())
@@ -211,12 +242,14 @@ impl Prep<'_> {
         if target.kind == FileKind::Directory {
             self.check_not_below(parent, target.inode)?;
         }
+        let mut moved = self.inode(target.inode)?;
+        self.check_move_quota(&moved, new_parent, parent)?;
+        let age = self.link_age(&moved, new_parent, new_name)?;
         // Take the target out of the way without dropping its link, move the source, put the target back.
         let mut to = self.directory(new_parent)?;
         self.remove_entry(&mut to, new_name, target);
         self.put_inode(&to);
         self.move_entry((parent, name, source), (new_parent, new_name, target.cookie))?;
-        let mut moved = self.inode(target.inode)?;
         moved.attr.ctime = self.time;
         let is_directory = moved.is_directory();
         if is_directory && parent != new_parent {
@@ -232,6 +265,7 @@ impl Prep<'_> {
             }
         }
         self.add_entry(&mut from, name, &moved, source.cookie);
+        self.set_link_age(&moved, parent, name, age);
         self.put_inode(&from);
         self.put_inode(&moved);
         Ok(MetaReply::Done)
@@ -248,6 +282,7 @@ impl Prep<'_> {
             counters.next_inode += 1;
             InodeId(counters.next_inode - 1)
         });
+        self.created.insert(number);
         counters.inodes += 1;
         self.put_counters(&counters);
         if !node.target.is_empty() {
@@ -393,13 +428,21 @@ impl Prep<'_> {
     pub(super) fn unpin(&mut self, session: SessionId, inode: InodeId) -> Result<()> {
         self.draft.delete(key::pin(inode, session));
         self.draft.delete(key::owned_pin(session, inode));
+        self.destroy_if_unused(inode)
+    }
+
+    pub(super) fn destroy_if_unused(&mut self, inode: InodeId) -> Result<()> {
         match self.find_inode(inode)? {
             Some(found) if found.attr.nlink == 0 && !self.is_pinned(inode)? => self.destroy(found),
             _ => Ok(()),
         }
     }
 
+    /// By a session or by the trash.
     fn is_pinned(&self, inode: InodeId) -> Result<bool> {
+        if self.draft.get(&key::trashed(inode))?.is_some() {
+            return Ok(true);
+        }
         let prefix = key::prefix1(key::PIN, inode.0);
         Ok(!self.draft.scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty())
     }

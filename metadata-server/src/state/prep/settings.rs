@@ -5,15 +5,22 @@ use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
 use crate::state::record::encode;
 use protocol::meta::MetaError;
-use protocol::settings::{SETTINGS, Setting, SettingError, Values};
+use protocol::settings::{SETTINGS, Setting, SettingError, TRASH, Values, retention_seconds};
 
-fn row(setting: &Setting) -> Key {
-    key::system(&format!("setting_{}", setting.name))
+fn row(name: &str) -> Key {
+    key::system(&format!("setting_{name}"))
+}
+
+/// For how long removed names are kept; `None` if the trash is off.
+pub(super) fn trash_seconds(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
+    Ok(load::<String>(view, &row(TRASH))?.and_then(|value| retention_seconds(&value)))
 }
 
 /// The settings that are set in `view`.
 pub(crate) fn values(view: &dyn View) -> std::result::Result<Values, StoreError> {
-    let stored = |setting| Some(load(view, &row(setting)).transpose()?.map(|value| (setting, value)));
+    let stored = |setting: &'static Setting| {
+        Some(load(view, &row(setting.name)).transpose()?.map(|value| (setting, value)))
+    };
     SETTINGS.iter().filter_map(stored).collect()
 }
 
@@ -24,10 +31,10 @@ impl Prep<'_> {
         let setting = Setting::named(name).map_err(refused)?;
         match value {
             Some(value) => {
-                self.draft.put(row(setting), encode(&setting.canonical(value).map_err(refused)?));
+                self.draft.put(row(setting.name), encode(&setting.canonical(value).map_err(refused)?));
                 self.raise_format();
             }
-            None => self.draft.delete(row(setting)),
+            None => self.draft.delete(row(setting.name)),
         }
         Ok(())
     }

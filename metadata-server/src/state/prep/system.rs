@@ -4,6 +4,7 @@ use super::pool::PG_NUM_DEFAULT;
 use super::{DEFAULT_POOL, Prep, Result};
 use crate::state::key;
 use crate::state::record::{Counters, FORMAT_VERSION, encode};
+use crate::state::usage::{Ledger, Phase};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT, Pool};
 use protocol::{Attr, FileKind, InodeId};
 
@@ -39,7 +40,7 @@ impl Prep<'_> {
             first_chunk_size: None,
         };
         self.draft.put(key::map_pool(DEFAULT_POOL), encode(&pool));
-        self.raise_format();
+        self.put_ledger(Ledger { phase: Phase::Complete, quotas: 0 });
         Ok(())
     }
 

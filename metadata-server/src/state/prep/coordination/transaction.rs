@@ -18,7 +18,9 @@ impl Prep<'_> {
             return Err(Errno::E2BIG.into());
         }
         for (index, step) in steps.iter().enumerate() {
-            match self.apply_step(session, step) {
+            // Quotas limit the net effect.
+            let check = |prep: &mut Self| if index + 1 == steps.len() { prep.check_quotas() } else { Ok(()) };
+            match self.apply_step(session, step).and_then(|()| check(self)) {
                 Err(PrepError::Refused(MetaError::Errno(errno))) => {
                     self.undo();
                     return Ok(MetaReply::Bytes(encode(&Failure { index: index as u32, errno }).into()));

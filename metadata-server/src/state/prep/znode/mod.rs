@@ -74,6 +74,9 @@ impl Prep<'_> {
                     return Err(Error::TooLarge.into());
                 }
                 growth_max.filter(|_| index + 1 == ops.len()).map_or(Ok(()), |most| self.check_room(most))?;
+                if index + 1 == ops.len() {
+                    self.check_quotas()?;
+                }
                 Ok(outcome)
             });
             let error = match outcome {
@@ -82,7 +85,9 @@ impl Prep<'_> {
                     continue;
                 }
                 Err(Fault::Znode(error)) => error,
-                Err(Fault::Prep(PrepError::Refused(MetaError::Errno(Errno::ENOSPC)))) => Error::NoSpace,
+                Err(Fault::Prep(PrepError::Refused(MetaError::Errno(Errno::ENOSPC | Errno::EDQUOT)))) => {
+                    Error::NoSpace
+                }
                 Err(Fault::Prep(PrepError::Refused(MetaError::Errno(_)))) => Error::Damaged,
                 Err(Fault::Prep(error)) => return Err(error),
             };

@@ -1,0 +1,137 @@
+//! Has mounts commit what they defer below a directory, and keeps them from deferring below a quota.
+
+use crate::core::Turn;
+use crate::state::key;
+use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::batch::holder;
+use crate::state::record::{Dentry, Inode};
+use crate::state::usage::read::{deferring_sessions, reservations};
+use crate::state::usage::{Ancestors, Ledger, is_within, row};
+use protocol::call::Notice;
+use protocol::meta::{MetaError, Push, RenameMode, WriteOp};
+use protocol::{InodeId, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// After a recall nothing below the directory is deferred anew for this many milliseconds, or until the caller is served.
+const PAUSE_MS: u64 = 1_000;
+/// Most directories that are paused. Callers beyond it may have to try more often.
+const PAUSED_MAX: usize = 1024;
+
+/// Directories below which no write-behind lease or append reservation is granted, and until when.
+#[derive(Debug, Default)]
+pub(super) struct Paused(BTreeMap<InodeId, u64>);
+
+impl Paused {
+    fn add(&mut self, now: u64, directory: InodeId) {
+        self.0.retain(|other, until| now < *until && *other != directory);
+        if self.0.len() < PAUSED_MAX {
+            self.0.insert(directory, now + PAUSE_MS);
+        }
+    }
+
+    fn has(&self, now: u64, directory: InodeId) -> bool {
+        self.0.get(&directory).is_some_and(|until| now < *until)
+    }
+
+    fn is_empty(&self, now: u64) -> bool {
+        self.0.values().all(|until| now >= *until)
+    }
+}
+
+/// The leases that a request cannot do with.
+#[derive(Clone, Copy)]
+pub(crate) enum Deferrals {
+    /// Write-behind leases in committed state.
+    Names,
+    /// Those and append reservations in committed state, except the session's own.
+    OfOthers(SessionId),
+    /// Both kinds, once every proposal is committed.
+    All,
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    /// *Busy*, with recalls, while such leases exist at or below `top`.
+    pub(crate) fn recall_below(&mut self, top: InodeId, which: Deferrals) -> Result<(), MetaError> {
+        let machine = &self.core.machine;
+        let find = |state: &dyn View| {
+            let except = if let Deferrals::OfOthers(session) = which { Some(session) } else { None };
+            let sessions = if machine.has_write_behind() {
+                deferring_sessions(state, top, except)?
+            } else {
+                BTreeSet::new()
+            };
+            let mut files = if let Deferrals::Names = which { Vec::new() } else { reservations(state, top)? };
+            files.retain(|(session, _)| Some(*session) != except);
+            Ok((sessions, files))
+        };
+        let found =
+            if let Deferrals::All = which { find(&machine.proposed()) } else { find(&machine.committed()) };
+        let (sessions, files) = self.core.stored(found)?;
+        if sessions.is_empty() && files.is_empty() {
+            self.core.leader.leases.paused.0.remove(&top);
+            return Ok(());
+        }
+        self.core.leader.leases.paused.add(self.now.ms, top);
+        sessions.into_iter().for_each(|session| self.notify(session, Notice::ReturnWriteBehind(None)));
+        self.send_pushes(files.into_iter().map(|(session, file)| (session, Push::Settle(file))));
+        Err(MetaError::Busy)
+    }
+
+    /// Whether a file may get an append reservation, as far as recalls are concerned.
+    pub(crate) fn may_reserve(&mut self, id: InodeId) -> Result<bool, MetaError> {
+        if self.core.leader.leases.paused.is_empty(self.now.ms) {
+            return Ok(true);
+        }
+        let check = |state: &dyn View| match row::<Inode>(state, &key::inode(id))? {
+            Some(file) => self.is_restricted(state, &file, false).map(|is_paused| !is_paused),
+            None => Ok(true),
+        };
+        let checked = check(&self.core.machine.proposed());
+        self.core.stored(checked)
+    }
+
+    /// Whether an inode is below a directory that is paused or, if `by_quotas`, has a quota.
+    pub(super) fn is_restricted(
+        &self,
+        state: &dyn View,
+        inode: &Inode,
+        by_quotas: bool,
+    ) -> Result<bool, StoreError> {
+        let (ledger, paused, now) = (Ledger::load(state)?, &self.core.leader.leases.paused, self.now.ms);
+        let by_quotas = by_quotas && ledger.quotas > 0;
+        if !by_quotas && paused.is_empty(now) {
+            return Ok(false);
+        }
+        let is_marked = |directory| {
+            Ok(paused.has(now, directory) || (by_quotas && state.get(&key::quota(directory))?.is_some()))
+        };
+        is_within(&mut Ancestors::new(state, is_marked), ledger, inode)
+    }
+
+    /// *Busy*, with a recall, if a rename would take a file below a quota while the caller has its write-behind lease.
+    pub(crate) fn check_entering_quota(&mut self, op: &WriteOp) -> Result<(), MetaError> {
+        let WriteOp::Rename { parent, name, new_parent, new_name, mode } = op else { return Ok(()) };
+        if parent == new_parent || !self.core.machine.has_write_behind() {
+            return Ok(());
+        }
+        let back = (*mode == RenameMode::Exchange).then_some((*new_parent, new_name, *parent));
+        let find = |state: &dyn View| {
+            let has_quotas = Ledger::load(state)?.quotas > 0;
+            for (from, name, to) in
+                [(*parent, name, *new_parent)].into_iter().chain(back).filter(|_| has_quotas)
+            {
+                if let Some(entry) = row::<Dentry>(state, &key::dentry(from, name))?
+                    && let Some(session) = holder(state, entry.inode)?
+                    && Ancestors::with_quota(state).nearest(to)?.is_some()
+                {
+                    return Ok(Some((entry.inode, session)));
+                }
+            }
+            Ok(None)
+        };
+        let found = find(&self.core.machine.proposed());
+        self.core
+            .stored(found)?
+            .map_or(Ok(()), |(inode, session)| Err(self.recall_write_behind(inode, session)))
+    }
+}

@@ -1,0 +1,88 @@
+//! The leader serves the calls about the trash, and removes what has expired.
+
+use super::flow::{Flow, Next, Step};
+use super::lease::{Deferrals, Subjects};
+use super::scope::Basis;
+use super::{ClientId, Turn};
+use crate::state::guard::nearest_directory;
+use crate::state::layers::Disk;
+use crate::state::prep::{Prep, PrepError};
+use crate::state::trash::{due, list};
+use protocol::Errno;
+use protocol::call::{self, QueueTicket};
+use protocol::coordination::watch::{User, is_within, normalize};
+use protocol::meta::MetaError;
+use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request};
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn trash(&mut self, client: ClientId, request: Request, ticket: Option<QueueTicket>) -> Flow {
+        let session = self.session(client)?;
+        let Request { mut user, action, .. } = request;
+        if user.gids.len() > GROUPS_MAX || matches!(&action, Action::Purge(ids) if ids.len() > PURGE_MAX) {
+            let limits = format!("a request has at most {GROUPS_MAX} groups and {PURGE_MAX} entries");
+            return Err(MetaError::Refused(limits));
+        }
+        if let Some(scope) = self.core.scope(client) {
+            user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
+        }
+        let is_read_only = self.core.clients.get(&client).is_none_or(|client| client.peer.limits.read_only);
+        let (zxid, result) = match action {
+            Action::List { path, after } => {
+                let path = normalize(&path).ok_or(Errno::EINVAL)?;
+                return self.confirm_read(client, Step::ListTrash(user, path, after));
+            }
+            _ if is_read_only => return Err(Errno::EROFS.into()),
+            Action::Restore { id, inode, parent, name } => {
+                self.guard(client, Basis::Proposed, |guard| guard.restore(id, parent))?;
+                let growth_max = self.core.room.growth_max();
+                let restore = |prep: &mut Prep<'_>| -> Result<Reply, PrepError> {
+                    prep.restore_from_trash(&user, (id, inode), parent, &name)?;
+                    growth_max.map_or(Ok(()), |most| prep.check_room(most)).map(|()| Reply::Done)
+                };
+                match self.check_change(session, Subjects::inode(parent)) {
+                    Ok(()) => self.propose(restore),
+                    Err(error) => (self.core.last_proposed, Err(error)),
+                }
+            }
+            Action::Purge(mut ids) => {
+                self.retain_in_scope(client, &mut ids, |guard, id| Ok(guard.has_trash_entry(*id)?))?;
+                self.propose(|prep| prep.purge_trash(&user, &ids))
+            }
+            _ => return Err(MetaError::Refused("this server does not know the request".into())),
+        };
+        let step = match (self.queue_or_leave(session, ticket), result) {
+            (Some(queued), _) => Step::Answer(queued),
+            (None, Ok(reply)) => Step::Answer(call::Reply::Trash(reply)),
+            (None, Err(error)) => Step::Say(Err(error)),
+        };
+        Ok(Next::Applied(zxid, step))
+    }
+
+    /// Once a read of committed state is linearizable. The first page waits for removals that mounts have deferred.
+    pub(super) fn list_trash(&mut self, client: ClientId, user: &User, path: &[u8], after: u64) -> Flow {
+        let subtree = self.core.scope(client).and_then(|scope| scope.subtree.clone()).map(String::into_bytes);
+        let path = subtree.as_deref().filter(|subtree| is_within(subtree, path)).unwrap_or(path);
+        self.guard(client, Basis::Committed, |guard| guard.path(path))?;
+        if after == 0 {
+            let top = nearest_directory(&self.core.machine.committed(), path);
+            let top = self.core.stored(top)?;
+            if self.is_in_scope(client, |guard| guard.check(top, 0))? {
+                self.recall_below(top, Deferrals::Names)?;
+            }
+        }
+        let page = list(&self.core.machine.committed(), user, path, after);
+        let (mut page, next) = self.core.stored(page)?;
+        self.retain_in_scope(client, &mut page, |guard, trashed| Ok(guard.covers_trashed(trashed)))?;
+        let entries = page.into_iter().map(|trashed| trashed.entry).collect();
+        Ok(Next::Answer(call::Reply::Trash(Reply::Entries(entries, next))))
+    }
+
+    /// What fails is tried at the next tick.
+    pub(super) fn tend_trash(&mut self) {
+        let machine = &self.core.machine;
+        let first = due(&machine.proposed(), machine.time(self.now.wall).seconds, 1);
+        if self.core.stored(first).is_ok_and(|rows| !rows.is_empty()) {
+            let _ = self.propose(|prep| prep.expire_trash());
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! The trash: what it keeps, for how long, and for which users.
+
+use super::scope::{node, remove};
+use super::totals::{ROOT, Volume, link, rmdir};
+use super::*;
+use protocol::batch::Deferred;
+use protocol::call::{Reply, Request};
+use protocol::coordination::watch::User;
+use protocol::lease::Parts;
+use protocol::meta::RenameMode;
+use protocol::quota::Totals;
+use protocol::trash::{self, Action, Entry};
+
+/// A session, and the user that it speaks for.
+type Caller = (Owner, u32);
+
+impl Volume {
+    fn with_trash(value: &str) -> Self {
+        let mut volume = Self::new();
+        volume.set_trash(value);
+        volume
+    }
+
+    fn set_trash(&mut self, value: &str) {
+        let request = Request::Configure { name: "trash".into(), value: Some(value.into()) };
+        self.rig.call(self.admin, request, None).expect("a setting");
+    }
+
+    fn trash(&mut self, (owner, uid): Caller, action: Action) -> Result<trash::Reply, MetaError> {
+        let request = trash::Request::new(User { uid, gids: vec![uid] }, action);
+        match self.rig.call(owner, Request::Trash(request), None)? {
+            Reply::Trash(reply) => Ok(reply),
+            other => panic!("a request about the trash was answered by {other:?}"),
+        }
+    }
+
+    fn entries(&mut self, caller: Caller) -> Vec<Entry> {
+        match self.trash(caller, Action::List { path: b"/".to_vec(), after: 0 }) {
+            Ok(trash::Reply::Entries(entries, None)) => entries,
+            other => panic!("a list was answered by {other:?}"),
+        }
+    }
+
+    fn paths(&mut self, caller: Caller) -> Vec<String> {
+        self.entries(caller).iter().map(|entry| String::from_utf8_lossy(&entry.path).into_owned()).collect()
+    }
+
+    fn restore(
+        &mut self,
+        caller: Caller,
+        entry: &Entry,
+        parent: InodeId,
+        text: &str,
+    ) -> Result<(), MetaError> {
+        self.trash(caller, Action::Restore { id: entry.id, inode: entry.inode, parent, name: name(text) })
+            .map(drop)
+    }
+}
+
+#[test]
+fn what_is_removed_or_replaced_is_restored_once() {
+    let mut volume = Volume::new();
+    let (root, d) = ((volume.admin, 0), volume.mkdir(ROOT, "d"));
+    let (gone, old, _) = (volume.file(d, "gone", 1), volume.file(d, "f", 20), volume.file(d, "new", 300));
+    volume.run(remove(d, "gone")).expect("a removal");
+    assert!(!volume.rig.exists(gone), "the trash is off");
+    volume.set_trash("7d");
+    let replace = WriteOp::Rename {
+        parent: d,
+        name: name("new"),
+        new_parent: d,
+        new_name: name("f"),
+        mode: RenameMode::Replace,
+    };
+    for op in [link(old, d, "second"), replace, remove(d, "second"), remove(d, "f"), rmdir(ROOT, "d")] {
+        volume.run(op).expect("a change");
+    }
+    assert_eq!(volume.paths(root), ["/d/f", "/d/second", "/d/f", "/d"]);
+    assert_eq!(volume.totals(ROOT), Totals::default());
+    volume.assert_clean();
+
+    let entries = volume.entries(root);
+    assert_eq!(
+        volume.restore(root, &entries[0], d, "f"),
+        Err(Errno::ENOENT.into()),
+        "its directory is in the trash"
+    );
+    volume.restore(root, &entries[3], ROOT, "d").expect("the directory");
+    volume.restore(root, &entries[0], d, "f").expect("the old version");
+    assert_eq!(volume.restore(root, &entries[0], d, "f"), Ok(()), "a repetition");
+    assert_eq!(volume.restore(root, &entries[0], d, "twice"), Err(Errno::ENOENT.into()));
+    assert_eq!(volume.restore(root, &entries[2], d, "f"), Err(Errno::EEXIST.into()));
+    volume.restore(root, &entries[1], d, "second").expect("the hard link");
+    assert_eq!((volume.paths(root), volume.totals(ROOT)), (vec!["/d/f".to_owned()], Totals::new(20, 1, 1)));
+    volume.assert_clean();
+}
+
+#[test]
+fn an_entry_lasts_as_long_as_was_set_when_it_was_made() {
+    let mut volume = Volume::with_trash("2s");
+    let (closed, open) =
+        (volume.file(ROOT, "closed", 1), opened(volume.rig.write(volume.admin, 0, create("open", Some(1)))));
+    ["closed", "open"].into_iter().for_each(|text| volume.run(unlink(text)).expect("a removal"));
+    volume.set_trash("off");
+    volume.rig.pass(2_000, &[volume.admin]);
+    assert!(volume.rig.exists(closed));
+    volume.rig.pass(1_100, &[volume.admin]);
+    assert!(!volume.rig.exists(closed) && volume.rig.exists(open));
+    assert_eq!([key::TRASH, key::TRASHED, key::TRASH_DUE].map(|table| volume.rig.rows(table)), [0; 3]);
+    volume.assert_clean();
+}
+
+#[test]
+fn a_restored_file_is_charged_to_its_quota() {
+    let mut volume = Volume::with_trash("1d");
+    let (root, top) = ((volume.admin, 0), volume.mkdir(ROOT, "q"));
+    volume.limit(top, Some(100), None).expect("a quota");
+    volume.file(top, "old", 60);
+    volume.run(remove(top, "old")).expect("a removal");
+    volume.file(top, "new", 60);
+    let entry = volume.entries(root).remove(0);
+    assert_eq!(volume.restore(root, &entry, top, "old"), Err(Errno::EDQUOT.into()));
+    assert_eq!(volume.restore(root, &entry, ROOT, "old"), Ok(()));
+}
+
+#[test]
+fn a_list_waits_for_deferred_removals() {
+    let mut volume = Volume::with_trash("1d");
+    let (root, file, one) = ((volume.admin, 0), volume.file(ROOT, "f", 1), volume.rig.mount(1));
+    volume.rig.batch(one, |batch| batch.wanted = vec![(ROOT, 0), (file, 0)]);
+    assert_eq!(volume.trash(root, Action::List { path: b"/f".to_vec(), after: 0 }), Err(MetaError::Busy));
+    volume.rig.batch(one, |batch| {
+        batch.changes = vec![Deferred::new(unlink("f"), Timestamp::default(), None)];
+        batch.returns = vec![(ROOT, Parts::NONE), (file, Parts::NONE)];
+    });
+    volume.tick();
+    assert_eq!(volume.paths(root), ["/f"], "the mount's clock does not shorten its time");
+}
+
+#[test]
+fn users_reach_only_what_they_could_read() {
+    let mut volume = Volume::with_trash("1d");
+    let admin = volume.admin;
+    let directory =
+        |volume: &mut Volume, text, uid, mode| volume.add(node(ROOT, text, FileKind::Directory, uid, mode));
+    let (private, tmp) =
+        (directory(&mut volume, "private", 1, 0o700), directory(&mut volume, "tmp", 0, 0o1777));
+    for (parent, text, mode) in [(private, "a", 0o644), (tmp, "secret", 0o600), (tmp, "public", 0o644)] {
+        volume.add(node(parent, text, FileKind::File, 1, mode));
+        volume.run(remove(parent, text)).expect("a removal");
+    }
+    assert_eq!(volume.paths((admin, 1)), ["/private/a", "/tmp/secret", "/tmp/public"]);
+    assert_eq!(volume.paths((admin, 2)), ["/tmp/public"]);
+    let entries = volume.entries((admin, 0));
+    let errors =
+        entries.iter().map(|entry| volume.restore((admin, 2), entry, tmp, "mine")).collect::<Vec<_>>();
+    assert_eq!(errors, [Errno::ENOENT, Errno::ENOENT, Errno::EPERM].map(|errno| Err(errno.into())));
+    assert_eq!(volume.restore((admin, 1), &entries[0], ROOT, "a"), Err(Errno::EACCES.into()));
+
+    let all = Action::Purge(entries.iter().map(|entry| entry.id).collect());
+    let purged = volume.trash((admin, 2), all.clone());
+    assert_eq!(purged, Ok(trash::Reply::Purged { denied: vec![entries[2].id], postponed: Vec::new() }));
+    assert_eq!(volume.rig.rows(key::TRASH), 3);
+    volume.trash((admin, 1), all).expect("the owner");
+    assert!(entries.iter().all(|entry| !volume.rig.exists(entry.inode)));
+}
+
+#[test]
+fn limited_certificates_reach_only_their_own_part() {
+    let mut volume = Volume::with_trash("1d");
+    let earlier = volume.mkdir(ROOT, "top");
+    volume.file(earlier, "earlier", 0);
+    volume.file(ROOT, "outside", 0);
+    for op in [remove(earlier, "earlier"), rmdir(ROOT, "top"), unlink("outside")] {
+        volume.run(op).expect("a removal");
+    }
+    let top = volume.add(node(ROOT, "top", FileKind::Directory, 1, 0o777));
+    for (text, uid) in [("roots", 0), ("own", 1)] {
+        volume.add(node(top, text, FileKind::File, uid, 0o600));
+        volume.run(remove(top, text)).expect("a removal");
+    }
+    let (guest, squashed) = (volume.guest("/top", false), volume.guest("/top", true));
+    assert_eq!(volume.paths((guest, 0)), ["/top/roots", "/top/own"]);
+    assert_eq!(
+        (volume.paths((squashed, 0)), volume.paths((squashed, 1))),
+        (vec![], vec!["/top/own".to_owned()])
+    );
+    let outside = volume.trash((guest, 0), Action::List { path: b"/outside".to_vec(), after: 0 });
+    assert!(matches!(outside, Err(MetaError::Refused(_))), "{outside:?}");
+
+    let entries = volume.entries((volume.admin, 0));
+    for entry in &entries[..3] {
+        assert_eq!(volume.restore((guest, 0), entry, top, "stolen"), Err(Errno::ENOENT.into()));
+    }
+    assert_eq!(volume.restore((squashed, 0), &entries[3], top, "stolen"), Err(Errno::ENOENT.into()));
+    assert!(matches!(volume.restore((guest, 0), &entries[4], ROOT, "out"), Err(MetaError::Refused(_))));
+    volume.trash((guest, 0), Action::Purge(entries.iter().map(|entry| entry.id).collect())).expect("a purge");
+    assert_eq!(volume.paths((volume.admin, 0)), ["/top/earlier", "/top", "/outside"]);
+}
