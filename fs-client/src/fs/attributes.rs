@@ -9,6 +9,7 @@ use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use protocol::meta::{self, MetaReply, ReadOp, SetTime, Space, WriteOp};
 use protocol::name::NAME_MAX;
+use protocol::quota::Capacity;
 use protocol::{Attr, Errno, InodeId};
 use std::rc::Rc;
 use std::time::Duration;
@@ -160,24 +161,27 @@ impl ZabFs {
     /// then too. Only a mount that never knew waits.
     pub(crate) async fn statfs(&self, at: InodeId) -> Answer {
         let known = self.space.borrow().get(&at).copied();
-        let asking = self.meta.read(ReadOp::StatfsAt(at));
+        let asking = self.meta.capacity(at);
         let asked = match known {
             Some(_) => tokio::time::timeout(STATFS_PATIENCE, asking).await.ok(),
             None => Some(asking.await),
         };
         let space = match (asked, known) {
-            (Some(Ok(MetaReply::Statfs(space))), Some(known)) if space.total == 0 => known,
-            (Some(Ok(MetaReply::Statfs(space))), _) => space,
+            (Some(Ok(mut new)), Some(known)) if new.space.total == 0 => {
+                new.space = known.space;
+                new
+            }
+            (Some(Ok(new)), _) => new,
             (_, Some(known)) => known,
             (Some(Err(failure)), None) => return Err(failure.into()),
-            (_, None) => return Err(MetaFailure::Unexpected("a statfs").into()),
+            (None, None) => return Err(MetaFailure::Unexpected("a statfs").into()),
         };
         let mut spaces = self.space.borrow_mut();
         if spaces.len() >= SPACES_MAX {
             spaces.clear();
         }
         spaces.insert(at, space);
-        Ok(Reply::Statfs(figures(space)))
+        Ok(Reply::Statfs(limited(figures(space.space), space)))
     }
 
     /// Whether `bytes` more would surely not fit.
@@ -220,6 +224,20 @@ fn figures(space: Space) -> Statfs {
         block_size: BLOCK_SIZE,
         name_max: NAME_MAX as u32,
     }
+}
+
+/// Below a quota, its limits take the place of the pool's size.
+fn limited(mut shown: Statfs, capacity: Capacity) -> Statfs {
+    let block = u64::from(BLOCK_SIZE);
+    if let Some(bytes) = capacity.bytes {
+        shown.blocks = bytes.limit.div_ceil(block);
+        shown.blocks_free = shown.blocks.saturating_sub(bytes.used.div_ceil(block));
+        shown.blocks_available = shown.blocks_available.min(bytes.available / block);
+    }
+    if let Some(inodes) = capacity.inodes {
+        (shown.files, shown.files_free) = (inodes.limit, inodes.available);
+    }
+    shown
 }
 
 #[cfg(test)]

@@ -79,7 +79,8 @@ use kernel::Kernel;
 use lending::Lending;
 use mappings::Mappings;
 use node::Nodes;
-use protocol::meta::{MetaReply, Space};
+use protocol::meta::MetaReply;
+use protocol::quota::Capacity;
 use protocol::{Attr, Errno, InodeId};
 use sharing::Usages;
 use std::cell::{Cell, RefCell};
@@ -152,7 +153,7 @@ pub struct ZabFs {
     /// [`DataClient::losses`] when open files were last told.
     told_losses: Cell<u64>,
     nodes: Nodes,
-    space: RefCell<BTreeMap<InodeId, Space>>,
+    space: RefCell<BTreeMap<InodeId, Capacity>>,
     /// The root's attributes as they were seen last.
     root_seen: Cell<Option<Attr>>,
     /// Closings of handles that the metadata cluster has not acknowledged.

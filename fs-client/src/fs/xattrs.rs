@@ -5,9 +5,10 @@ use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use crate::processes;
 use bytes::Bytes;
-use protocol::Errno;
 use protocol::meta::{MetaReply, POOL_XATTR, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
+use protocol::quota::Totals;
+use protocol::{Errno, FileKind};
 use std::rc::Rc;
 
 impl ZabFs {
@@ -43,8 +44,26 @@ impl ZabFs {
         Ok(Reply::Done)
     }
 
-    pub(super) async fn getxattr(&self, node: u64, name: Vec<u8>, size: u32) -> Answer {
+    /// One of a directory's recursive totals, with every write that has returned.
+    async fn total(self: &Rc<Self>, node: u64, name: &[u8], size: u32) -> Answer {
+        if self.meta.attr(self.inode(node)).await?.kind != FileKind::Directory {
+            return Err(Errno::ENODATA);
+        }
+        if size == 0 {
+            // The value may have more digits by the time that it is read.
+            return Ok(Reply::XattrSize(u64::MAX.ilog10() + 1));
+        }
+        self.drain_all().await;
+        self.settle_all().await;
+        let value = self.meta.totals(self.inode(node)).await?.totals.xattr(name).ok_or(Errno::ENODATA)?;
+        sized(value.to_string().into_bytes(), size)
+    }
+
+    pub(super) async fn getxattr(self: &Rc<Self>, node: u64, name: Vec<u8>, size: u32) -> Answer {
         check_name(&name)?;
+        if Totals::default().xattr(&name).is_some() {
+            return self.total(node, &name, size).await;
+        }
         if name != POOL_XATTR && self.meta.lacks_xattrs(self.inode(node)) {
             return Err(Errno::ENODATA);
         }

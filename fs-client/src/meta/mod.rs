@@ -37,6 +37,7 @@ mod locks;
 pub mod monitor;
 mod ordered;
 mod queued;
+mod quota;
 pub mod reader;
 mod settings;
 pub mod status;
