@@ -44,6 +44,7 @@ mod scrub_command;
 mod status_command;
 mod status_probe;
 mod top_command;
+mod tree_command;
 mod umount_command;
 mod znode_command;
 mod znode_session;
@@ -146,6 +147,17 @@ enum Command {
     /// Cluster settings: list, get, set, reset
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Hard limits on the bytes and inodes of a directory tree: set, get, list, remove
+    ///
+    /// PATH is a directory on a mount of this machine, or a path from the root of the file system.
+    #[command(subcommand)]
+    Quota(tree_command::QuotaCommand),
+    /// Deleted and replaced files: list, restore, empty
+    ///
+    /// 'zabfs config set trash 7d' switches the trash on. PATH is the path that a file had: on a mount of this machine, or
+    /// from the root of the file system. Users other than root see what they could read.
+    #[command(subcommand)]
+    Trash(tree_command::TrashCommand),
     /// Check the filesystem, and repair it, while it is used
     Fsck(FsckCommand),
     /// Metadata servers: list, add, promote, remove, replace; backup and restore
@@ -248,6 +260,8 @@ fn main() -> ExitCode {
         Command::Doctor(command) => command.run(),
         Command::Maintenance(command) => command.run(),
         Command::Config(command) => command.run(),
+        Command::Quota(command) => command.run(),
+        Command::Trash(command) => command.run(),
         Command::Fsck(command) => command.run(),
         Command::Metadata(command) => command.run(),
         Command::Bench(command) => command.run(),

@@ -16,6 +16,7 @@ use clap::Args;
 use fs_client::meta::leader::Leader;
 use metadata_server::fsck::check::cycles;
 use metadata_server::fsck::objects::compare;
+use metadata_server::fsck::totals::TotalsChecker;
 use metadata_server::fsck::{BYTES_PER_INODE, Checker, Counts, Part, Suspect, Suspicion};
 use metadata_server::state::key;
 use metadata_server::state::record::Dentry;
@@ -34,6 +35,8 @@ use std::time::{Duration, Instant};
 const OPERATIONAL_ERROR: u8 = 8;
 /// What one run looks at; the rest waits for the next.
 const SUSPECTS_MAX: usize = 100_000;
+/// Directories with wrong totals that are named. One repair corrects all.
+const WRONG_TOTALS_MAX: usize = 100;
 /// How often a file that is in use is looked at again, and how long after.
 const TRIES: usize = 5;
 const TRY_AGAIN: Duration = Duration::from_millis(500);
@@ -178,10 +181,13 @@ impl Run {
         let parts = (inodes * BYTES_PER_INODE).div_ceil((memory_mib << 20).max(1 << 20)).max(1);
         self.report.passes = parts;
         let (mut counts, mut suspects, mut directories) = (Counts::default(), Vec::new(), Vec::new());
-        let mut last = None;
+        let (mut last, mut totals) = (None, TotalsChecker::default());
         for number in 0..parts {
             self.progress(|| format!("pass {} of {parts}", number + 1));
-            let mut checker = Checker::new(Part { number, of: parts });
+            let part = Part { number, of: parts };
+            self.spool.each_row(|row, value, _| totals.row(part, row, value))?;
+            totals.end_part();
+            let mut checker = Checker::new(part);
             self.spool.each_row(|row, value, length| checker.row(row, value, length))?;
             self.spool.each_object(|pg, object| checker.object(pg, &object))?;
             let check = checker.finish();
@@ -201,7 +207,9 @@ impl Run {
         }
         self.report.counted(&counts);
         let wrong = last.map_or_else(Vec::new, |system| system.compare(&counts));
-        self.counts(&wrong).await?;
+        let totals = totals.finish();
+        self.report.is_counting = totals.is_none();
+        self.counts(&wrong, &totals.unwrap_or_default()).await?;
         if suspects.len() > SUSPECTS_MAX {
             self.report.incomplete = true;
             suspects.truncate(SUSPECTS_MAX);
@@ -209,9 +217,10 @@ impl Run {
         Ok(suspects)
     }
 
-    /// Wrong counts: of one revision, so that nothing in flight can be the reason.
-    async fn counts(&mut self, wrong: &[FsckProblem]) -> anyhow::Result<()> {
-        if wrong.is_empty() {
+    /// Wrong counts: of one revision, so that nothing in flight can be the reason. Their repair also has the leader count
+    /// the tree again, which corrects the `totals` of these directories.
+    async fn counts(&mut self, wrong: &[FsckProblem], totals: &[InodeId]) -> anyhow::Result<()> {
+        if wrong.is_empty() && totals.is_empty() {
             return Ok(());
         }
         let (mut inodes, mut pools, mut next_inode) = (0, Vec::new(), 0);
@@ -235,6 +244,10 @@ impl Run {
         }
         for problem in wrong {
             self.report.add(None, None, problem.clone(), outcome);
+        }
+        for directory in totals.iter().take(WRONG_TOTALS_MAX) {
+            let path = self.ask.look(*directory, &[], false).await?.path;
+            self.report.add_totals(*directory, path.as_deref(), outcome);
         }
         Ok(())
     }

@@ -24,6 +24,14 @@ pub(crate) enum Outcome {
     Repaired,
 }
 
+/// What is wrong. [`FsckProblem`] is closed.
+#[derive(Clone, Debug, Serialize)]
+enum Problem {
+    Totals,
+    #[serde(untagged)]
+    Other(FsckProblem),
+}
+
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Finding {
     /// `None` for what concerns the cluster as a whole.
@@ -34,7 +42,7 @@ pub(crate) struct Finding {
     path_bytes: Option<Vec<u8>>,
     /// `error`, or `note` for what fails no check.
     severity: &'static str,
-    problem: FsckProblem,
+    problem: Problem,
     message: String,
     pub(crate) outcome: Outcome,
 }
@@ -54,6 +62,8 @@ pub(crate) struct Report {
     pub(crate) in_use: u64,
     /// More was suspicious than one run looks at.
     pub(crate) incomplete: bool,
+    /// The leader was counting the tree, so its totals were not compared.
+    pub(crate) is_counting: bool,
     pub(crate) findings: Vec<Finding>,
     pub(crate) exit_code: u8,
     #[serde(skip)]
@@ -74,15 +84,26 @@ impl Report {
         problem: FsckProblem,
         outcome: Outcome,
     ) {
-        if !self.said.insert((inode, problem.clone())) {
-            return;
+        if self.said.insert((inode, problem.clone())) {
+            self.push(inode, path, Problem::Other(problem), outcome);
         }
+    }
+
+    pub(crate) fn add_totals(&mut self, directory: InodeId, path: Option<&[u8]>, outcome: Outcome) {
+        self.push(Some(directory), path, Problem::Totals, outcome);
+    }
+
+    fn push(&mut self, inode: Option<InodeId>, path: Option<&[u8]>, problem: Problem, outcome: Outcome) {
+        let (is_note, message) = match &problem {
+            Problem::Totals => (false, "its recursive totals differ from what is in it".to_owned()),
+            Problem::Other(problem) => (problem.is_note(), problem.to_string()),
+        };
         self.findings.push(Finding {
             inode: inode.map(|inode| inode.0),
             path: path.map(|path| String::from_utf8_lossy(path).into_owned()),
             path_bytes: path.map(<[u8]>::to_vec),
-            severity: if problem.is_note() { "note" } else { "error" },
-            message: problem.to_string(),
+            severity: if is_note { "note" } else { "error" },
+            message,
             problem,
             outcome,
         });
@@ -116,6 +137,9 @@ impl Report {
         );
         if self.in_use > 0 {
             println!("{} files were in use all the time; their objects were not compared", self.in_use);
+        }
+        if self.is_counting {
+            println!("the leader is counting the tree; recursive totals were not compared");
         }
         if self.incomplete {
             println!("more is wrong than one check looks at: run it again after a repair");

@@ -1,0 +1,101 @@
+//! Paths as users give them: on a mount of this machine, or from the root of the file system.
+
+use anyhow::{Context as _, bail};
+use fs_client::fuse::mountinfo;
+use fs_client::meta::{MetaClient, MetaFailure};
+use protocol::coordination::watch::{PATH_BYTES_MAX, join, normalize};
+use protocol::meta::{MetaReply, ReadOp};
+use protocol::text::{escape, escape_path};
+use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
+use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+/// The normalized path from the root of the file system. It need not exist.
+pub(super) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<Vec<u8>> {
+    let path = match on_mount(given) {
+        Some((directory, rest)) => {
+            let above = mounted_path(meta, &directory).await;
+            let context = || format!("{} is on a zabfs mount, but not in this cluster", escape_path(given));
+            join(&above.with_context(context)?, rest.as_os_str().as_bytes())
+        }
+        None => given.as_os_str().as_bytes().to_vec(),
+    };
+    normalize(&path).with_context(|| {
+        format!(
+            "{} is neither on a zabfs mount nor a path from the root of the file system: that starts with '/', and has no \
+             '..' and at most {PATH_BYTES_MAX} bytes",
+            escape_path(given)
+        )
+    })
+}
+
+/// The deepest existing directory of a local path if that is on a zabfs mount, and the rest of the path.
+fn on_mount(given: &Path) -> Option<(Metadata, PathBuf)> {
+    let path = std::path::absolute(given).ok()?;
+    let (above, directory) = path.ancestors().enumerate().find_map(|(index, above)| {
+        // A symbolic link at the end is meant itself.
+        let found = if index == 0 { above.symlink_metadata() } else { above.metadata() };
+        Some((above, found.ok().filter(Metadata::is_dir)?))
+    })?;
+    let is_its_mount = |mount: &mountinfo::MountInfo| {
+        mount.kind == "fuse.zabfs" && rustix::fs::makedev(mount.major, mount.minor) == directory.dev()
+    };
+    let rest = path.strip_prefix(above).ok()?.to_owned();
+    mountinfo::all().ok()?.iter().any(is_its_mount).then_some((directory, rest))
+}
+
+/// The mount may be another cluster's, so the directory is recognized by number and times.
+async fn mounted_path(meta: &MetaClient, local: &Metadata) -> anyhow::Result<Vec<u8>> {
+    let inode = InodeId(local.ino());
+    let (MetaReply::Attr(attr), MetaReply::Bytes(path)) =
+        (meta.read(ReadOp::Getattr(inode)).await?, meta.read(ReadOp::Path(inode)).await?)
+    else {
+        bail!(crate::admin::WRONG_KIND)
+    };
+    let is_same = match local.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()) {
+        Some(born) => {
+            (born.as_secs() as i64, born.subsec_nanos()) == (attr.btime.seconds, attr.btime.nanoseconds)
+        }
+        // Kernels before 6.6 do not ask FUSE for the birth time.
+        None => (local.atime(), local.atime_nsec()) == (attr.atime.seconds, attr.atime.nanoseconds.into()),
+    };
+    if !is_same || attr.kind != FileKind::Directory {
+        bail!("inode {inode} is another one there");
+    }
+    Ok(path)
+}
+
+/// The directory and last name of a normalized path; `None` for the root.
+pub(super) fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
+    let slash = path.iter().rposition(|byte| *byte == b'/').filter(|_| path != b"/")?;
+    Some((&path[..slash.max(1)], &path[slash + 1..]))
+}
+
+async fn lookup(meta: &MetaClient, parent: InodeId, name: &[u8]) -> Result<Attr, MetaFailure> {
+    let name = EntryName::new(name).map_err(Errno::from)?;
+    match meta.read(ReadOp::Lookup { parent, name }).await? {
+        MetaReply::Entry(attr) => Ok(attr),
+        _ => Err(MetaFailure::Unexpected("a lookup")),
+    }
+}
+
+/// The directory at a normalized path. Symbolic links are not followed.
+pub(super) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> {
+    let mut directory = InodeId::ROOT;
+    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        let attr = lookup(meta, directory, name).await?;
+        directory = Some(attr.inode).filter(|_| attr.kind == FileKind::Directory).ok_or(Errno::ENOTDIR)?;
+    }
+    Ok(directory)
+}
+
+/// The directory that a user names, with its path from the root of the file system.
+pub(super) async fn directory(meta: &MetaClient, given: &Path) -> anyhow::Result<(Vec<u8>, InodeId)> {
+    let path = in_tree(meta, given).await?;
+    let found = directory_at(meta, &path).await;
+    let directory = found.with_context(|| format!("the file system has no directory {}", escape(&path)))?;
+    Ok((path, directory))
+}

@@ -1,0 +1,214 @@
+//! `zabfs trash`.
+
+use super::restore::Restore;
+use super::{in_session, path, with_path};
+use crate::admin::WRONG_KIND;
+use crate::client_arguments::ClientArguments;
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use fs_client::meta::{MetaClient, MetaFailure};
+use fs_client::status_text;
+use protocol::FileKind;
+use protocol::coordination::watch::User;
+use protocol::settings::{Setting, TRASH};
+use protocol::text::escape;
+use protocol::trash::{Action, Entry, GROUPS_MAX, PURGE_MAX, Reply, Request};
+use rustix::process::{getegid, geteuid, getgroups};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Deleted and replaced files: list, restore, empty
+#[derive(Debug, Subcommand)]
+pub(crate) enum TrashCommand {
+    /// Show what was removed at and below a path, oldest first
+    #[command(visible_alias = "ls")]
+    List(ListCommand),
+    /// Bring back the newest version of a path and of everything below it; nothing is overwritten
+    Restore(Restore),
+    /// Remove what is in the trash at and below a path, for good
+    Empty(EmptyCommand),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListCommand {
+    #[command(flatten)]
+    client: ClientArguments,
+    /// A file or directory, which need not exist any more [default: everything]
+    path: Option<PathBuf>,
+    /// As JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EmptyCommand {
+    #[command(flatten)]
+    client: ClientArguments,
+    /// A file or directory, which need not exist any more [default: everything]
+    path: Option<PathBuf>,
+    /// Only what was removed longer ago than this, such as 12h
+    #[arg(long, value_name = "DURATION", value_parser = protocol::units::seconds::<u32>)]
+    older_than: Option<u32>,
+}
+
+/// The trash as the user of this process sees it.
+pub(super) struct Trash<'a> {
+    pub(super) meta: &'a MetaClient,
+    user: User,
+}
+
+impl<'a> Trash<'a> {
+    pub(super) fn new(meta: &'a MetaClient) -> anyhow::Result<Self> {
+        let groups = std::iter::once(getegid()).chain(getgroups().context("cannot read the user's groups")?);
+        let gids = groups.map(|group| group.as_raw()).take(GROUPS_MAX).collect();
+        Ok(Self { meta, user: User { uid: geteuid().as_raw(), gids } })
+    }
+
+    pub(super) async fn ask(&self, action: Action) -> Result<Reply, MetaFailure> {
+        self.meta.trash(Request::new(self.user.clone(), action)).await
+    }
+
+    /// Hands over the entries at and below a path, a page at a time.
+    pub(super) async fn pages(
+        &self,
+        path: &[u8],
+        mut take: impl AsyncFnMut(Vec<Entry>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let reply = self.ask(Action::List { path: path.to_vec(), after }).await;
+            let Reply::Entries(page, more) = reply.context("cannot list the trash")? else {
+                bail!(WRONG_KIND)
+            };
+            take(page).await?;
+            next = more;
+        }
+        Ok(())
+    }
+
+    /// Returns how many of the entries the user may not remove.
+    async fn purge(&self, mut ids: Vec<u64>) -> anyhow::Result<usize> {
+        let mut kept = 0;
+        while !ids.is_empty() {
+            let some = ids.split_off(ids.len().saturating_sub(PURGE_MAX));
+            let reply = self.ask(Action::Purge(some)).await.context("cannot empty the trash")?;
+            let Reply::Purged { denied, postponed } = reply else { bail!(WRONG_KIND) };
+            kept += denied.len();
+            ids.extend(postponed);
+        }
+        Ok(kept)
+    }
+
+    /// A hint for one who finds nothing.
+    pub(super) async fn hint(&self) -> anyhow::Result<&'static str> {
+        let (setting, values) = (Setting::named(TRASH)?, self.meta.settings().await?);
+        let is_off = values.get(setting) == setting.default;
+        Ok(if is_off { "; the trash is off, and 'zabfs config set trash 7d' switches it on" } else { "" })
+    }
+}
+
+/// Seconds since 1970 at which something that is `age` seconds old happened.
+pub(super) fn seconds_ago(age: u32) -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs() as i64) - i64::from(age)
+}
+
+async fn path_or_root(meta: &MetaClient, given: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+    match given {
+        Some(given) => path::in_tree(meta, given).await,
+        None => Ok(b"/".to_vec()),
+    }
+}
+
+impl TrashCommand {
+    /// Runs it.
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        match self {
+            Self::List(list) => in_session(&list.client, async |meta| list.run(Trash::new(meta)?).await),
+            Self::Restore(restore) => {
+                in_session(&restore.client, async |meta| restore.run(Trash::new(meta)?).await)
+            }
+            Self::Empty(empty) => in_session(&empty.client, async |meta| empty.run(Trash::new(meta)?).await),
+        }?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl ListCommand {
+    async fn run(&self, trash: Trash<'_>) -> anyhow::Result<()> {
+        let (path, mut is_first) = (path_or_root(trash.meta, self.path.as_deref()).await?, true);
+        let print = async |page: Vec<Entry>| {
+            for entry in page {
+                match (self.json, std::mem::take(&mut is_first)) {
+                    (true, is_first) => print!("{}\n  {}", if is_first { '[' } else { ',' }, as_json(&entry)),
+                    (false, true) => {
+                        println!("{}\n{}", line(["id", "deleted", "expires", "size", "path"]), row(&entry))
+                    }
+                    (false, false) => println!("{}", row(&entry)),
+                }
+            }
+            Ok(())
+        };
+        trash.pages(&path, print).await?;
+        match (self.json, is_first) {
+            (true, true) => println!("[]"),
+            (true, false) => println!("\n]"),
+            (false, true) => {
+                eprintln!("Nothing of {} is in the trash{}.", escape(&path), trash.hint().await?)
+            }
+            (false, false) => {}
+        }
+        Ok(())
+    }
+}
+
+impl EmptyCommand {
+    async fn run(&self, trash: Trash<'_>) -> anyhow::Result<()> {
+        let path = path_or_root(trash.meta, self.path.as_deref()).await?;
+        let (until, mut chosen, mut kept) = (self.older_than.map_or(i64::MAX, seconds_ago), 0, 0);
+        let purge = async |page: Vec<Entry>| {
+            let ids: Vec<_> =
+                page.iter().filter(|entry| entry.deleted.seconds < until).map(|entry| entry.id).collect();
+            chosen += ids.len();
+            kept += trash.purge(ids).await?;
+            Ok(())
+        };
+        trash.pages(&path, purge).await?;
+        println!("{} removed for good", chosen - kept);
+        if kept > 0 {
+            bail!("{kept} stay in the trash, because they belong to other users");
+        }
+        Ok(())
+    }
+}
+
+fn line([id, deleted, expires, size, path]: [&str; 5]) -> String {
+    format!("{id:>10}  {deleted:<20}  {expires:<20}  {size:>10}  {path}")
+}
+
+fn row(entry: &Entry) -> String {
+    let date = |seconds: i64| {
+        // The formatter ends with the year 9999.
+        let time = UNIX_EPOCH + Duration::from_secs(seconds.clamp(0, 253_402_300_799) as u64);
+        humantime::format_rfc3339_seconds(time).to_string()
+    };
+    let (size, slash) = match entry.kind {
+        FileKind::Directory => ("-".to_owned(), "/"),
+        _ => (status_text::bytes(entry.size), ""),
+    };
+    let path = format!("{}{slash}", escape(&entry.path));
+    line([&entry.id.to_string(), &date(entry.deleted.seconds), &date(entry.expires), &size, &path])
+}
+
+fn as_json(entry: &Entry) -> serde_json::Value {
+    let kind = match entry.kind {
+        FileKind::File => "file",
+        FileKind::Directory => "directory",
+        FileKind::Symlink => "symlink",
+        _ => "special",
+    };
+    let Entry { id, inode, size, deleted, expires, .. } = entry;
+    let object = json!({"id": id, "inode": inode.0, "kind": kind, "size": size, "deleted": deleted.seconds, "expires": expires});
+    with_path(object, Some(&entry.path))
+}
