@@ -67,11 +67,12 @@ pub enum Action {
         /// 0, or from the previous page.
         after: u64,
     },
-    /// Gives an entry's inode a name, which must be free, and removes the entry → [`Reply::Done`]
+    /// Gives an entry's inode a name, which must be free, and removes the entry. A directory gets a new inode number →
+    /// [`Reply::Done`]
     Restore {
         /// The entry.
         id: u64,
-        /// Its inode, by which a repetition is recognized.
+        /// Its inode. If the entry is gone and the name is that of this inode or of a directory, the request counts as repeated.
         inode: InodeId,
         /// The directory.
         parent: InodeId,

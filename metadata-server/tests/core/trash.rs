@@ -86,6 +86,11 @@ fn what_is_removed_or_replaced_is_restored_once() {
         "its directory is in the trash"
     );
     volume.restore(root, &entries[3], ROOT, "d").expect("the directory");
+    let Ok(MetaReply::Entry(restored)) = volume.rig.answer(volume.admin.connection, lookup("d")) else {
+        panic!("no directory")
+    };
+    assert!(!volume.rig.exists(d), "kernels may have marked the old number as removed");
+    let d = restored.inode;
     volume.restore(root, &entries[0], d, "f").expect("the old version");
     assert_eq!(volume.restore(root, &entries[0], d, "f"), Ok(()), "a repetition");
     assert_eq!(volume.restore(root, &entries[0], d, "twice"), Err(Errno::ENOENT.into()));
@@ -120,7 +125,21 @@ fn a_restored_file_is_charged_to_its_quota() {
     volume.file(top, "new", 60);
     let entry = volume.entries(root).remove(0);
     assert_eq!(volume.restore(root, &entry, top, "old"), Err(Errno::EDQUOT.into()));
-    assert_eq!(volume.restore(root, &entry, ROOT, "old"), Ok(()));
+    for op in [remove(top, "new"), rmdir(ROOT, "q")] {
+        volume.run(op).expect("a removal");
+    }
+    let entries = volume.entries(root);
+    volume.restore(root, &entries[2], ROOT, "q").expect("the directory");
+    let Ok(MetaReply::Entry(top)) = volume.rig.answer(volume.admin.connection, lookup("q")) else {
+        panic!("no directory")
+    };
+    assert_eq!(volume.restore(root, &entries[0], top.inode, "old"), Ok(()));
+    assert_eq!(
+        volume.restore(root, &entries[1], top.inode, "new"),
+        Err(Errno::EDQUOT.into()),
+        "the quota is back too"
+    );
+    volume.assert_clean();
 }
 
 #[test]

@@ -75,7 +75,7 @@ impl Prep<'_> {
     pub(super) fn relink(&mut self, mut inode: Inode, parent: InodeId, name: &EntryName) -> Result<()> {
         self.check_name(parent, name)?;
         let mut directory = self.directory(parent)?;
-        if self.dentry(parent, name)?.is_some() || (inode.is_directory() && inode.attr.nlink > 0) {
+        if self.dentry(parent, name)?.is_some() {
             return Err(Errno::EEXIST.into());
         }
         if inode.attr.nlink == 0 {

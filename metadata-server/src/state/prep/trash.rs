@@ -2,14 +2,15 @@
 
 use super::{Prep, Result, settings};
 use crate::state::key;
+use crate::state::layers::View;
 use crate::state::location::{Location, locate, permissions};
-use crate::state::record::encode;
+use crate::state::record::{Dentry, Inode, encode};
 use crate::state::trash::{Trashed, due, may_create};
 use crate::state::usage::{oldest_link, row};
 use crate::state::znode::{Tree, export};
 use protocol::coordination::watch::{User, join};
 use protocol::trash::{Entry, Reply};
-use protocol::{EntryName, Errno, InodeId};
+use protocol::{EntryName, Errno, FileKind, InodeId};
 
 /// Entries that expire in one transaction.
 const EXPIRED_MAX: usize = 1024;
@@ -59,7 +60,8 @@ impl Prep<'_> {
         }
         let Some(trashed) = self.readable_entry(user, id)?.filter(|trashed| trashed.entry.inode == inode)
         else {
-            let is_repeated = self.dentry(parent, name)?.is_some_and(|entry| entry.inode == inode);
+            let is_it = |entry: Dentry| entry.inode == inode || entry.kind == FileKind::Directory;
+            let is_repeated = self.dentry(parent, name)?.is_some_and(is_it);
             return if is_repeated { Ok(()) } else { Err(Errno::ENOENT.into()) };
         };
         if !trashed.is_changeable_by(user) {
@@ -71,9 +73,29 @@ impl Prep<'_> {
                 return Err(Errno::EXDEV.into());
             }
         }
+        let inode = if inode.is_directory() { self.copy_directory(inode)? } else { inode };
         self.relink(inode, parent, name)?;
         self.drop_from_trash(&trashed.entry)?;
         self.check_quotas()
+    }
+
+    /// A removed directory under a new number, without a name. A kernel that still has the old one, as a shell's working directory,
+    /// would go on refusing to list it or to create in it.
+    fn copy_directory(&mut self, mut directory: Inode) -> Result<Inode> {
+        let (old, mut counters) = (directory.attr.inode, self.counters()?);
+        let new = InodeId(counters.next_inode);
+        (counters.next_inode, counters.inodes) = (new.0 + 1, counters.inodes + 1);
+        self.put_counters(&counters);
+        (directory.attr.inode, directory.attr.nlink) = (new, 0);
+        self.count_in_pool(&directory, true)?;
+        let prefix = key::prefix1(key::XATTR, old.0);
+        for (row, value) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
+            self.draft.put(key::xattr(new, &row[prefix.len()..]), value);
+        }
+        let quota = row(&self.draft, &key::quota(old))?;
+        self.put_quota(old, None)?;
+        self.put_quota(new, quota)?;
+        Ok(directory)
     }
 
     /// Removes entries for good. Those that do not exist for the user count as removed.

@@ -5,7 +5,8 @@ use super::{Result, Usage, row};
 use crate::state::key;
 use crate::state::layers::View;
 use protocol::InodeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Most pending rows in one fold, and most directories that it passes.
 const ROWS_MAX: usize = 2048;
@@ -35,31 +36,37 @@ impl Fold {
 
 /// Carries as many pending rows as the limits allow. Each directory is read once.
 pub(crate) fn fold(state: &dyn View) -> Result<Fold> {
-    let rows = state.scan(&[key::PENDING], &[key::PENDING + 1], ROWS_MAX)?;
-    let (mut fold, mut seen, mut ways) = (Fold::default(), BTreeSet::new(), Vec::new());
-    for (row, value) in &rows {
-        let start = InodeId(key::number_at(row, 1).unwrap_or_default());
-        let (mut next, mut way) = (Some(start), Vec::new());
-        while let Some(directory) = next.filter(|at| seen.len() < DIRECTORIES_MAX && seen.insert(*at)) {
-            next = parent(state, directory)?;
-            way.push((directory, next));
-        }
-        if seen.contains(&start) {
-            fold.taken.push(start);
-            fold.rest.insert(start, postcard::from_bytes(value).unwrap_or_default());
-            ways.push(way);
-        }
+    let mut fold = Fold::default();
+    for (row, value) in state.scan(&[key::PENDING], &[key::PENDING + 1], ROWS_MAX)? {
+        let directory = InodeId(key::number_at(&row, 1).unwrap_or_default());
+        fold.taken.push(directory);
+        fold.rest.insert(directory, postcard::from_bytes(&value).unwrap_or_default());
     }
-    // A way ends where it meets an earlier one, so this order has children before their parents.
-    for (directory, parent) in ways.into_iter().rev().flatten() {
+    let parents = parents(state, &fold.taken)?;
+    let mut children = BTreeMap::<InodeId, usize>::new();
+    parents.values().flatten().for_each(|parent| *children.entry(*parent).or_default() += 1);
+    let mut ready: Vec<_> = parents.keys().copied().filter(|id| !children.contains_key(id)).collect();
+    while let Some(directory) = ready.pop() {
         let gain = fold.rest.remove(&directory).unwrap_or_default();
         fold.gains.insert(directory, gain);
-        if let Some(parent) = parent {
-            *fold.rest.entry(parent).or_default() += gain;
+        let Some(parent) = parents[&directory] else { continue };
+        *fold.rest.entry(parent).or_default() += gain;
+        let left = children.entry(parent).and_modify(|left| *left -= 1).or_default();
+        ready.extend((*left == 0 && parents.contains_key(&parent)).then_some(parent));
+    }
+    // Those that never became ready are in a cycle of directories, which no path reaches.
+    fold.rest.retain(|directory, _| !parents.contains_key(directory));
+    fold.is_complete = fold.taken.len() < ROWS_MAX && fold.rest.is_empty();
+    Ok(fold)
+}
+
+/// The parents of the directories and of their ancestors, a level at a time, so that paths merge before any gets long.
+fn parents(state: &dyn View, directories: &[InodeId]) -> Result<BTreeMap<InodeId, Option<InodeId>>> {
+    let (mut parents, mut queue) = (BTreeMap::new(), VecDeque::from(directories.to_vec()));
+    while let Some(directory) = queue.pop_front().filter(|_| parents.len() < DIRECTORIES_MAX) {
+        if let Entry::Vacant(entry) = parents.entry(directory) {
+            queue.extend(*entry.insert(parent(state, directory)?));
         }
     }
-    // What comes round again is in a cycle of directories, which no path reaches.
-    fold.rest.retain(|directory, _| !seen.contains(directory));
-    fold.is_complete = rows.len() < ROWS_MAX && fold.taken.len() == rows.len() && fold.rest.is_empty();
-    Ok(fold)
+    Ok(parents)
 }

@@ -189,3 +189,20 @@ fn the_event_log_announces_events_is_bounded_and_reports_a_gap() {
     assert!(later.has_gap && !later.is_last && zoo.rows(key::EVENT) < 17);
     assert!(!page(&mut zoo, Some(later.through)).has_gap);
 }
+
+#[test]
+fn znodes_obey_a_quota_and_bypass_the_trash() {
+    use protocol::quota::{self, LimitsChange};
+    let mut zoo = Zoo::new();
+    let (admin, limit) = (zoo.mount, quota::Request::Set(zoo.top, LimitsChange::new(Some(Some(5)), None)));
+    for request in
+        [Request::Quota(limit), Request::Configure { name: "trash".into(), value: Some("1d".into()) }]
+    {
+        zoo.call(admin, request, None).expect("an administrator");
+    }
+    zoo.must([plain("/a")]);
+    assert_eq!(zoo.run(plain("/a/b")).err(), Some(Error::NoSpace));
+    assert_eq!(zoo.run(set("/a", "123456")).err(), Some(Error::NoSpace));
+    zoo.must([set("/a", "1"), plain("/a/b"), delete("/a/b"), delete("/a"), plain("/five")]);
+    assert_eq!(zoo.rows(key::TRASH), 0);
+}

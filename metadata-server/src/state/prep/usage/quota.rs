@@ -35,7 +35,11 @@ impl Prep<'_> {
         self.put_quota(directory, Some(Quota { limits, used }))
     }
 
-    pub(super) fn put_quota(&mut self, directory: InodeId, quota: Option<Quota>) -> Result<()> {
+    pub(in crate::state::prep) fn put_quota(
+        &mut self,
+        directory: InodeId,
+        quota: Option<Quota>,
+    ) -> Result<()> {
         let (existed, mut ledger) =
             (self.draft.get(&key::quota(directory))?.is_some(), Ledger::load(&self.draft)?);
         match quota {
