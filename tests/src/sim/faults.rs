@@ -2,6 +2,8 @@
 //! and the demand for liveness.
 
 use bytes::Bytes;
+use metadata_server::fsck::Part;
+use metadata_server::fsck::totals::TotalsChecker;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
 use metadata_server::state::read::read;
@@ -685,6 +687,11 @@ impl World {
         for (_, value) in rows(key::INODE)? {
             has_nameless |= postcard::from_bytes::<Inode>(&value).map_err(|e| e.to_string())?.attr.nlink == 0;
         }
+        let mut totals = TotalsChecker::default();
+        for (row, value) in state.scan(&[0], &[u8::MAX], usize::MAX).map_err(|error| error.to_string())? {
+            totals.row(Part::ALL, &row, &value);
+        }
+        totals.end_part();
         let with_sessions = self.actors.values().filter(|actor| !matches!(actor, Actor::Reader(_))).count();
         let rules = [
             (rows(key::LOCK)?.is_empty(), "a lock is left"),
@@ -696,6 +703,7 @@ impl World {
             (rows(key::WRITE_BEHIND)?.is_empty(), "a write-behind lease is left"),
             (rows(key::RESERVED)?.len() <= self.mounts.len(), "an ended session has reserved inode numbers"),
             (rows(key::OWNED)?.is_empty(), "a session owns something"),
+            (totals.finish() == Some(Vec::new()), "the totals of a directory are wrong"),
             (!has_nameless, "an inode without a name is there that nobody has open"),
         ];
         Ok(rules.iter().find(|(holds, _)| !holds).map(|(_, what)| (*what).to_owned()))

@@ -9,20 +9,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{
-    MountCall, Options, Settings, Signal, Target, is_mounted, spawn_logged, wait_until,
+    Cluster, MountCall, Options, Settings, Signal, Target, is_mounted, spawn_logged, wait_until,
 };
 use cluster_tests::programs::{self, zabfs_binary};
 use cluster_tests::workload::bytes;
 
-use crate::Row;
 use crate::maintenance::zabfs;
 use crate::programs::SHORT;
 use crate::scene::Scene;
+use crate::{Row, quotas};
 
 pub(crate) const TESTS: &[Row] = &[
     ("bounds::full_data_servers_give_enospc_and_recover", (180, 180), full),
     ("bounds::dev_mounts_and_keeps_its_files", (60, 60), dev),
     ("bounds::walks_stay_within_the_memory_of_mounts_and_leader", (180, 1800), walks),
+    ("bounds::a_huge_directory_is_listed_and_removed", (120, 3600), huge_directory),
 ];
 
 /// What each data server may hold.
@@ -59,6 +60,53 @@ fn full(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn check_peak_memory(cluster: &Cluster, target: &Target, limit_mib: u64) -> anyhow::Result<()> {
+    let status = fs::read_to_string(format!("/proc/{}/status", cluster.find(target)?.1.pid()))?;
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak memory")?;
+    let peak_mib = peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10;
+    println!("{target:?}: at most {peak_mib} MiB");
+    ensure!(peak_mib < limit_mib, "{target:?} took {peak_mib} MiB");
+    Ok(())
+}
+
+/// A directory, and one with ten times as many entries, in both cache modes. Only a soak, with 1,000,000 entries, compares the
+/// times.
+fn huge_directory(scene: &Scene) -> anyhow::Result<()> {
+    // The mount's cache, its deferred work, and the inodes that the kernel remembers.
+    const MOUNT_MIB: u64 = 384;
+    const LEADER_MIB: u64 = 512;
+    let (most, slowdown_max) = scene.size((3_000, f64::INFINITY), (1_000_000, 2.5));
+    let cluster = scene.cluster_with(&Options { metadata: 1, data: 0, ..Options::default() })?;
+    let filler = scene.mount_with(&cluster, "filler", "cache=full")?;
+    for mode in ["strict", "full"] {
+        let mnt = scene.mount_with(&cluster, mode, &format!("cache={mode}"))?;
+        let measure = |entries: u64| {
+            fs::create_dir(filler.join("d"))?;
+            (0..entries)
+                .try_for_each(|number| fs::File::create(filler.join(format!("d/{number}"))).map(drop))?;
+            ensure!(quotas::totals(&mnt)? == [0, entries, 1], "the totals differ");
+            let timed = |script: &str| {
+                let start = Instant::now();
+                let printed = scene.bash(1200, script)?;
+                anyhow::Ok((printed, start.elapsed().as_secs_f64() * 1e6 / entries as f64))
+            };
+            let (listed, listing) = timed(&format!("ls -U {mode}/d | wc -l"))?;
+            ensure!(listed.trim() == entries.to_string(), "{listed} of {entries} entries were listed");
+            let (_, removal) = timed(&format!("rm -r {mode}/d && cat {mode}/.zabfs/sync"))?;
+            println!(
+                "cache={mode}, {entries} entries: {listing:.1} us each to list, {removal:.1} us to remove"
+            );
+            ensure!(quotas::totals(&filler)? == [0; 3], "something is left");
+            Ok([listing, removal])
+        };
+        for (small, large) in measure(most / 10)?.into_iter().zip(measure(most)?) {
+            ensure!(large < small * slowdown_max, "an entry takes {large:.1} us instead of {small:.1} us");
+        }
+        check_peak_memory(&cluster, &Target::Mount(mnt.clone()), MOUNT_MIB)?;
+    }
+    check_peak_memory(&cluster, &Target::Server(cluster.leader(Duration::from_secs(30))?), LEADER_MIB)
+}
+
 /// One mount walks a large tree, then many do, each taking as many leases as it gets.
 fn walks(scene: &Scene) -> anyhow::Result<()> {
     const LEADER_MIB: u64 = 256;
@@ -66,14 +114,7 @@ fn walks(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { data: 0, ..Options::default() })?;
     let fill = ["bench", "metadata", "--keep", "--rows", "fill", "--znodes", &files.to_string()];
     zabfs(&cluster, &fill, Duration::from_secs(600))?.success()?;
-    let check = |target: &Target, limit_mib: u64| {
-        let status = fs::read_to_string(format!("/proc/{}/status", cluster.find(target)?.1.pid()))?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no peak memory")?;
-        let peak_mib = peak.trim().trim_end_matches(" kB").parse::<u64>()? >> 10;
-        println!("{target:?}: at most {peak_mib} MiB");
-        ensure!(peak_mib < limit_mib, "{target:?} took {peak_mib} MiB");
-        Ok(())
-    };
+    let check = |target: &Target, limit_mib| check_peak_memory(&cluster, target, limit_mib);
     let mountpoints: Vec<_> =
         (0..mounts).map(|number| scene.scratch(&format!("m{number}"))).collect::<Result<_, _>>()?;
     for (number, mountpoint) in mountpoints.iter().enumerate() {

@@ -158,12 +158,15 @@ fn damaged(scene: &Scene) -> anyhow::Result<()> {
         "directory size is 4 entries, should be 3",
         "of an inode that does not exist",
         "inode count is",
+        "its recursive totals differ",
     ] {
         ensure!(said.contains(wrong), "{wrong:?} is missing in: {said}");
     }
     let (code, said) = fsck(&cluster, &["--repair"])?;
     println!("{said}");
     ensure!(code == 1, "exit code {code} of the repair: {said}");
+    // This waits until the tree is counted again.
+    zabfs(&cluster, &["quota", "get", "/"], LIMIT)?.success()?;
     let (code, said) = fsck(&cluster, &["--repair"])?;
     ensure!(code == 0, "exit code {code} after the repair: {said}");
 

@@ -35,6 +35,7 @@ mod onlooker;
 mod pools;
 mod power;
 mod programs;
+mod quotas;
 mod recovery;
 mod released;
 mod scenarios;
@@ -158,6 +159,7 @@ fn all() -> Vec<Test> {
         scenarios::TESTS,
         config::TESTS,
         deferral::TESTS,
+        quotas::TESTS,
         zookeeper::TESTS,
         coordination::TESTS,
         security::TESTS,

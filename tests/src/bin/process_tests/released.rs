@@ -15,9 +15,9 @@ use cluster_tests::harness::{Cluster, MountCall, Options, Settings, wait_until};
 use cluster_tests::programs::{self, workspace, zabfs_binary};
 use cluster_tests::workload::bytes;
 
-use crate::Row;
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
+use crate::{Row, quotas};
 
 pub(crate) const TESTS: &[Row] = &[
     ("released::state_of_a_stopped_cluster_is_read", (120, 120), stopped),
@@ -58,6 +58,10 @@ fn verify(scene: &Scene, cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
     scene
         .bash(20, "diff expected.txt found.txt")
         .context("the state differs from what the release stored")?;
+    // The release kept no totals. This waits until the leader has computed them.
+    zabfs(cluster, &["quota", "get", "/"], LIMIT)?.success()?;
+    let (totals, walked) = (quotas::totals(mnt)?, quotas::walk(mnt)?);
+    ensure!(totals == walked, "the totals are {totals:?}, and a walk gives {walked:?}");
     cluster.umount(mnt)?;
     zabfs(cluster, &["fsck"], LIMIT)?.success()?;
     Ok(())
