@@ -37,8 +37,14 @@ mod leases;
 mod locks;
 #[path = "core/posix.rs"]
 mod posix;
+#[path = "core/quotas.rs"]
+mod quotas;
 #[path = "core/scope.rs"]
 mod scope;
+#[path = "core/totals.rs"]
+mod totals;
+#[path = "core/trash.rs"]
+mod trash;
 #[path = "core/znodes/mod.rs"]
 mod znodes;
 

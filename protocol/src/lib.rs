@@ -10,6 +10,7 @@
 //! | [`posix_acl`], [`inode_flags`] | access control lists; the flags of chattr(1) |
 //! | [`znode`] | the exported directory as znodes |
 //! | [`coordination`] | queues, barriers, services, watches and transactions |
+//! | [`quota`], [`trash`] | totals and limits of directory trees; removed names |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ranges`] | finding holes and copying, on the data servers |
@@ -55,6 +56,7 @@ pub mod mutant;
 pub mod name;
 pub mod posix_acl;
 pub mod qualifier;
+pub mod quota;
 pub mod ranges;
 pub mod replication;
 pub mod settings;
@@ -62,6 +64,7 @@ pub mod split;
 pub mod text;
 pub mod ticket;
 pub mod transport;
+pub mod trash;
 pub mod units;
 pub mod znode;
 

@@ -91,7 +91,8 @@ use lending::Lending;
 use mappings::Mappings;
 use names::NewMode;
 use node::Nodes;
-use protocol::meta::{MetaReply, Space};
+use protocol::meta::MetaReply;
+use protocol::quota::Capacity;
 use protocol::{Attr, Errno, InodeId};
 use sharing::Usages;
 use std::cell::{Cell, RefCell};
@@ -177,7 +178,7 @@ pub struct ZabFs {
     /// [`DataClient::losses`] when open files were last told.
     told_losses: Cell<u64>,
     nodes: Nodes,
-    space: RefCell<BTreeMap<InodeId, Space>>,
+    space: RefCell<BTreeMap<InodeId, Capacity>>,
     /// The root's attributes and access ACL as they were seen last.
     root_seen: RefCell<Option<Attr>>,
     root_acl_seen: RefCell<Option<Option<Vec<u8>>>>,

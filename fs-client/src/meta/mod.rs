@@ -39,6 +39,7 @@ mod ordered;
 mod protection;
 mod qualified;
 mod queued;
+mod quota;
 pub mod reader;
 mod references;
 mod settings;

@@ -118,6 +118,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && !self.core.machine.open.is_running_elsewhere(session, id)
             && flags(state, id)? == Flags::NONE
             && !is_exported(state, &inode)?
+            && !self.is_restricted(state, &inode, true)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
     }

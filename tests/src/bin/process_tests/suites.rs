@@ -55,7 +55,8 @@ fn pjdfstest(scene: &Scene) -> anyhow::Result<()> {
 
 fn run_pjdfstest(scene: &Scene, path: &Path, may_remount: bool) -> anyhow::Result<Verdicts> {
     let config = scene.dir().join("pjdfstest.toml");
-    fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {may_remount}\n")).context("write the configuration of pjdfstest")?;
+    fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {may_remount}\n"))
+        .context("write the configuration of pjdfstest")?;
     let mut command = Command::new(tool("pjdfstest")?);
     command.arg("-c").arg(&config).arg("-p").arg(path).args(["-s", "/dev/shm"]);
     if may_remount {
