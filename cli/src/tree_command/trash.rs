@@ -49,8 +49,16 @@ pub(crate) struct EmptyCommand {
     /// A file or directory, which need not exist any more [default: everything]
     path: Option<PathBuf>,
     /// Only what was removed longer ago than this, such as 12h
-    #[arg(long, value_name = "DURATION", value_parser = protocol::units::seconds::<u32>)]
+    #[arg(long, value_name = "DURATION", value_parser = age)]
     older_than: Option<u32>,
+}
+
+/// A bare number is refused: it counts days in the setting `trash`, and seconds elsewhere.
+fn age(text: &str) -> Result<u32, String> {
+    if text.trim().parse::<f64>().is_ok() {
+        return Err(format!("give a unit, as in {}d", text.trim()));
+    }
+    protocol::units::seconds(text).map_err(|error| error.to_string())
 }
 
 /// The trash as the user of this process sees it.

@@ -232,7 +232,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     reply
                 }
             };
-            most.map_or(Ok(()), |most| prep.check_room(most))?;
+            // With the trash, a removal makes the state grow.
+            let fills_trash = |_: &i64| change.op().is_some() && prep.has_filled_trash;
+            most.or(growth_max.filter(fills_trash)).map_or(Ok(()), |most| prep.check_room(most))?;
             prep.remember_reply(session, sequence, &reply, finished.iter().copied());
             prep.release_pins(session, needless)?;
             Ok(reply)

@@ -99,7 +99,7 @@ pub(super) enum Step {
     ShowSettings,
     ReadQuota(protocol::quota::Request),
     /// For this user, at and below this path, after this entry.
-    ListTrash(protocol::coordination::watch::User, Vec<u8>, u64),
+    ListTrash(crate::state::trash::Viewer, Vec<u8>, u64),
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
     Join(Box<protocol::access::JoinRequest>),

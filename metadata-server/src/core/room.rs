@@ -10,8 +10,7 @@ use protocol::meta::WriteOp;
 const ALLOWANCE: i64 = 1 << 20;
 
 /// What that means for people.
-pub(super) const REFUSED: &str =
-    "whatever needs space in the tree is refused with ENOSPC; free space on it, or remove files";
+pub(super) const REFUSED: &str = "whatever needs space in the tree is refused with ENOSPC; free space on it, or remove files and empty the trash";
 
 /// Whether the state may grow. Pure.
 #[derive(Debug, Default)]

@@ -7,10 +7,10 @@ use super::{ClientId, Turn};
 use crate::state::guard::nearest_directory;
 use crate::state::layers::Disk;
 use crate::state::prep::{Prep, PrepError};
-use crate::state::trash::{due, list};
+use crate::state::trash::{Viewer, due, list};
 use protocol::Errno;
 use protocol::call::{self, QueueTicket};
-use protocol::coordination::watch::{User, is_within, normalize};
+use protocol::coordination::watch::{is_within, normalize};
 use protocol::meta::MetaError;
 use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request};
 
@@ -22,9 +22,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let limits = format!("a request has at most {GROUPS_MAX} groups and {PURGE_MAX} entries");
             return Err(MetaError::Refused(limits));
         }
-        if let Some(scope) = self.core.scope(client) {
+        let scope = self.core.scope(client);
+        if let Some(scope) = &scope {
             user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
         }
+        let user = Viewer::new(user, scope.as_deref());
         let is_read_only = self.core.clients.get(&client).is_none_or(|client| client.peer.limits.read_only);
         let (zxid, result) = match action {
             Action::List { path, after } => {
@@ -59,7 +61,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Once a read of committed state is linearizable. The first page waits for removals that mounts have deferred.
-    pub(super) fn list_trash(&mut self, client: ClientId, user: &User, path: &[u8], after: u64) -> Flow {
+    pub(super) fn list_trash(&mut self, client: ClientId, user: &Viewer, path: &[u8], after: u64) -> Flow {
         let subtree = self.core.scope(client).and_then(|scope| scope.subtree.clone()).map(String::into_bytes);
         let path = subtree.as_deref().filter(|subtree| is_within(subtree, path)).unwrap_or(path);
         self.guard(client, Basis::Committed, |guard| guard.path(path))?;

@@ -3,6 +3,7 @@
 use super::examine::find;
 use super::key;
 use super::layers::{StoreError, View};
+use super::protection::without_acl;
 use super::record::Inode;
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{PATH_BYTES_MAX, join};
@@ -18,8 +19,10 @@ pub(crate) struct Location {
     pub(crate) directories: Vec<(InodeId, Permissions)>,
 }
 
-pub(crate) fn permissions(attr: &Attr) -> Permissions {
-    Permissions { uid: attr.uid, gid: attr.gid, mode: attr.mode }
+/// They allow nothing that an ACL denies.
+pub(crate) fn permissions(state: &dyn View, attr: Attr) -> Result<Permissions, StoreError> {
+    let Attr { uid, gid, mode, .. } = without_acl(state, attr)?;
+    Ok(Permissions { uid, gid, mode })
 }
 
 /// `None` if the directory has no name, or its path is too deep or too long.
@@ -28,7 +31,7 @@ pub(crate) fn locate(state: &dyn View, mut id: InodeId) -> Result<Option<Locatio
     while directories.len() < DEPTH_MAX
         && let Some(inode) = find::<Inode>(state, &key::inode(id))?.value()
     {
-        directories.push((id, permissions(&inode.attr)));
+        directories.push((id, permissions(state, inode.attr)?));
         if id == InodeId::ROOT {
             directories.reverse();
             let path = names.iter().rev().fold(b"/".to_vec(), |path, name: &Vec<u8>| join(&path, name));

@@ -29,6 +29,12 @@ pub(crate) fn access_acl(state: &dyn View, attr: &Attr) -> Result<Option<Acl>> {
     Ok(decoded(state, attr.inode, ACCESS_XATTR, Acl::decode)?.map(|acl| acl.with_mode(attr.mode)))
 }
 
+/// For a record that has no room for an ACL: the mode gives group and others only what the ACL grants to all.
+pub(crate) fn without_acl(state: &dyn View, attr: Attr) -> Result<Attr> {
+    let common = access_acl(state, &attr)?.map(|acl| acl.common_permissions());
+    Ok(Attr { mode: common.map_or(attr.mode, |common| attr.mode & !0o077 | common << 3 | common), ..attr })
+}
+
 pub(crate) fn default_acl(state: &dyn View, id: InodeId) -> Result<Option<Acl>> {
     decoded(state, id, DEFAULT_XATTR, Acl::decode)
 }

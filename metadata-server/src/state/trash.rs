@@ -5,6 +5,7 @@
 use super::key;
 use super::layers::{StoreError, View};
 use protocol::InodeId;
+use protocol::access::Scope;
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{User, is_within};
 use protocol::trash::Entry;
@@ -28,7 +29,32 @@ pub(crate) struct Trashed {
     pub(crate) directories: Vec<(InodeId, Permissions)>,
 }
 
-fn permits(user: &User, permissions: Permissions, wanted: u32) -> bool {
+/// The value of [`key::TRASHED`].
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Kept {
+    pub(crate) entries: u64,
+    /// The newest entry that it has had.
+    pub(crate) last: u64,
+}
+
+/// A user of one client.
+#[derive(Clone, Debug)]
+pub(crate) struct Viewer {
+    pub(crate) uid: u32,
+    gids: Vec<u32>,
+    /// The directories above the client's subtree, whose permissions do not apply to it.
+    hidden: usize,
+}
+
+impl Viewer {
+    /// `user` has been mapped by the scope already.
+    pub(crate) fn new(User { uid, gids }: User, scope: Option<&Scope>) -> Self {
+        let subtree = scope.and_then(|scope| scope.subtree.as_deref());
+        Self { uid, gids, hidden: subtree.map_or(0, |path| path.matches('/').count()) }
+    }
+}
+
+fn permits(user: &Viewer, permissions: Permissions, wanted: u32) -> bool {
     let shift = match permissions {
         _ if user.uid == permissions.uid => 6,
         _ if user.gids.contains(&permissions.gid) => 3,
@@ -38,26 +64,26 @@ fn permits(user: &User, permissions: Permissions, wanted: u32) -> bool {
 }
 
 /// Whether the user can walk the directories, and has the `wanted` permissions on the last.
-fn reaches(user: &User, directories: &[(InodeId, Permissions)], wanted: u32) -> bool {
-    directories.iter().all(|(_, directory)| permits(user, *directory, SEARCH))
+fn reaches(user: &Viewer, directories: &[(InodeId, Permissions)], wanted: u32) -> bool {
+    directories.iter().skip(user.hidden).all(|(_, directory)| permits(user, *directory, SEARCH))
         && directories.last().is_some_and(|(_, last)| permits(user, *last, wanted))
 }
 
 /// Whether the user may add a name to the last of the directories.
-pub(crate) fn may_create(user: &User, directories: &[(InodeId, Permissions)]) -> bool {
+pub(crate) fn may_create(user: &Viewer, directories: &[(InodeId, Permissions)]) -> bool {
     user.uid == 0 || reaches(user, directories, WRITE)
 }
 
 impl Trashed {
     /// Whether the user could reach the inode and owned it, or could both see its name and read it.
-    pub(crate) fn is_readable_by(&self, user: &User) -> bool {
+    pub(crate) fn is_readable_by(&self, user: &Viewer) -> bool {
         user.uid == 0
             || (user.uid == self.permissions.uid && reaches(user, &self.directories, 0))
             || (permits(user, self.permissions, READ) && reaches(user, &self.directories, READ))
     }
 
     /// Whether the user may restore or purge an entry that is readable: as its owner, or as one who could have renamed it.
-    pub(crate) fn is_changeable_by(&self, user: &User) -> bool {
+    pub(crate) fn is_changeable_by(&self, user: &Viewer) -> bool {
         let is_protected =
             |(_, last): &(InodeId, Permissions)| last.mode & STICKY != 0 && last.uid != user.uid;
         [0, self.permissions.uid].contains(&user.uid)
@@ -68,7 +94,7 @@ impl Trashed {
 /// A page of the entries at and below `path` that the user can read, and where the next one starts.
 pub(crate) fn list(
     state: &dyn View,
-    user: &User,
+    user: &Viewer,
     path: &[u8],
     after: u64,
 ) -> Result<(Vec<Trashed>, Option<u64>), StoreError> {

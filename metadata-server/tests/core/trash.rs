@@ -8,6 +8,7 @@ use protocol::call::{Reply, Request};
 use protocol::coordination::watch::User;
 use protocol::lease::Parts;
 use protocol::meta::RenameMode;
+use protocol::posix_acl::ACCESS_XATTR;
 use protocol::quota::Totals;
 use protocol::trash::{self, Action, Entry};
 
@@ -182,6 +183,44 @@ fn users_reach_only_what_they_could_read() {
     assert_eq!(volume.rig.rows(key::TRASH), 3);
     volume.trash((admin, 1), all).expect("the owner");
     assert!(entries.iter().all(|entry| !volume.rig.exists(entry.inode)));
+}
+
+#[test]
+fn an_acl_that_denies_a_user_hides_the_entry() {
+    let mut volume = Volume::with_trash("1d");
+    let [plain, guarded] =
+        ["plain", "guarded"].map(|text| volume.add(node(ROOT, text, FileKind::File, 1, 0o644)));
+    // user::rw-, user:2:---, group::r--, mask::r--, other::r--
+    let entries = [
+        (0x01_u16, 6_u16, u32::MAX),
+        (0x02, 0, 2),
+        (0x04, 4, u32::MAX),
+        (0x10, 4, u32::MAX),
+        (0x20, 4, u32::MAX),
+    ];
+    let encoded = entries
+        .map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
+    let acl = [2_u32.to_le_bytes().to_vec(), encoded.concat()].concat();
+    for op in [super::posix::set(guarded, ACCESS_XATTR, acl), unlink("plain"), unlink("guarded")] {
+        volume.run(op).expect("a change");
+    }
+    let seen = volume.entries((volume.admin, 2));
+    assert_eq!(seen.iter().map(|entry| entry.inode).collect::<Vec<_>>(), [plain]);
+}
+
+#[test]
+fn a_subtree_ignores_private_parents_and_gets_no_file_that_was_last_outside() {
+    let mut volume = Volume::with_trash("1d");
+    let parent = volume.add(node(ROOT, "private", FileKind::Directory, 0, 0o700));
+    let top = volume.add(node(parent, "top", FileKind::Directory, 1, 0o755));
+    let [_, shared] = ["own", "shared"].map(|text| volume.add(node(top, text, FileKind::File, 1, 0o644)));
+    for op in [link(shared, ROOT, "outside"), remove(top, "own"), remove(top, "shared"), unlink("outside")] {
+        volume.run(op).expect("a change");
+    }
+    let guest = (volume.guest("/private/top", true), 1);
+    let entries = volume.entries(guest);
+    assert_eq!(volume.restore(guest, &entries[0], top, "own"), Ok(()));
+    assert!(matches!(volume.restore(guest, &entries[1], top, "shared"), Err(MetaError::Refused(_))));
 }
 
 #[test]

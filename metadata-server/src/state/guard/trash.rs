@@ -4,7 +4,7 @@ use super::{Denial, Guard, READ, SEARCH, Verdict, WRITE};
 use crate::state::key;
 use crate::state::layers::StoreError;
 use crate::state::record::Inode;
-use crate::state::trash::Trashed;
+use crate::state::trash::{Kept, Trashed};
 use crate::state::usage::row;
 use protocol::InodeId;
 
@@ -34,7 +34,15 @@ impl Guard<'_> {
         // If the file still has a name, this makes a hard link to it.
         match row::<Inode>(self.state, &key::inode(trashed.entry.inode))? {
             Some(inode) if inode.attr.nlink > 0 => self.check(trashed.entry.inode, READ | WRITE),
-            _ => Ok(()),
+            // It may have been rewritten under the name that was removed last.
+            _ => {
+                let kept: Kept = row(self.state, &key::trashed(trashed.entry.inode))?.unwrap_or_default();
+                if self.scope.subtree.is_none() || self.has_trash_entry(kept.last)? {
+                    Ok(())
+                } else {
+                    Err(Denial::Outside)
+                }
+            }
         }
     }
 }

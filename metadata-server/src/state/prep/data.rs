@@ -146,9 +146,20 @@ impl Prep<'_> {
         if inode.chunked && !mutant!("mark-not-cut-at-expiry") {
             let size = inode.attr.size;
             self.cut_uncommitted(&mut inode, size);
+        } else if !inode.chunked {
+            // A spill that was not committed may have left objects, which count against no quota.
+            self.sweep_strays(&mut inode);
         }
         self.put_inode(&inode);
         Ok(())
+    }
+
+    /// Has all objects of an inline file removed.
+    pub(super) fn sweep_strays(&mut self, inode: &mut Inode) {
+        inode.strays = true;
+        inode.truncations = vec![Truncation { seq: self.revision, size: 0 }];
+        inode.data_revision = self.revision;
+        self.schedule_sweep(inode);
     }
 
     pub(super) fn commit_write(

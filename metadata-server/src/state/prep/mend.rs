@@ -322,10 +322,7 @@ impl Prep<'_> {
                 self.put_inode(&inode);
             }
             (Some(mut inode), FsckMend::Cut) => {
-                inode.strays = true;
-                inode.truncations = vec![Truncation { seq: self.revision, size: 0 }];
-                inode.data_revision = self.revision;
-                self.schedule_sweep(&inode);
+                self.sweep_strays(&mut inode);
                 self.put_inode(&inode);
             }
             (Some(mut inode), FsckMend::Allocated(bytes)) if inode.chunked => {

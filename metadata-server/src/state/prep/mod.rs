@@ -97,6 +97,8 @@ pub struct Prep<'a> {
     qualifier: Option<Qualifier>,
     /// The new inodes, which need not be looked for in the state below the draft.
     created: BTreeSet<InodeId>,
+    /// A name has gone into the trash.
+    pub(crate) has_filled_trash: bool,
     noted: coordination::Noted,
     /// The session whose mount makes the change, and so knows of it.
     pub(crate) origin: Option<SessionId>,
@@ -125,6 +127,7 @@ impl<'a> Prep<'a> {
             reserved_number: None,
             qualifier: None,
             created: BTreeSet::new(),
+            has_filled_trash: false,
             noted: coordination::Noted::default(),
             origin: None,
             arrival: None,

@@ -73,7 +73,7 @@ impl Prep<'_> {
         self.check_flags(id, appends).and_then(|()| self.check_not_running(session, id))
     }
 
-    fn check_flags(&self, id: InodeId, appends: bool) -> Result<()> {
+    pub(super) fn check_flags(&self, id: InodeId, appends: bool) -> Result<()> {
         Ok(flags(&self.draft, id)?.check(appends)?)
     }
 
@@ -82,7 +82,7 @@ impl Prep<'_> {
     }
 
     /// A name that exists gives EEXIST instead.
-    fn check_addition(&self, parent: InodeId, name: &EntryName) -> Result<()> {
+    pub(super) fn check_addition(&self, parent: InodeId, name: &EntryName) -> Result<()> {
         match flags(&self.draft, parent)?.check(true) {
             Err(errno) if self.dentry(parent, name)?.is_none() => Err(errno.into()),
             _ => Ok(()),

@@ -5,10 +5,10 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::location::{Location, locate, permissions};
 use crate::state::record::{Dentry, Inode, encode};
-use crate::state::trash::{Trashed, due, may_create};
+use crate::state::trash::{Kept, Trashed, Viewer, due, may_create};
 use crate::state::usage::{oldest_link, row};
 use crate::state::znode::{Tree, export};
-use protocol::coordination::watch::{User, join};
+use protocol::coordination::watch::join;
 use protocol::trash::{Entry, Reply};
 use protocol::{EntryName, Errno, FileKind, InodeId};
 
@@ -26,13 +26,12 @@ impl Prep<'_> {
         let Location { path, directories } = locate(&self.draft, parent)?.unwrap_or_else(unknown);
         let (attr, path) = (self.inode(id)?.attr, join(&path, name.as_bytes()));
         let entry = Entry::new(self.next_cookie()?, path, &attr, self.leader_time, seconds);
-        let entries = row::<u64>(&self.draft, &key::trashed(id))?.unwrap_or(0);
-        self.draft.put(key::trashed(id), encode(&(entries + 1)));
+        self.has_filled_trash = true;
+        let permissions = permissions(&self.draft, attr)?;
+        let Kept { entries, .. } = row(&self.draft, &key::trashed(id))?.unwrap_or_default();
+        self.draft.put(key::trashed(id), encode(&Kept { entries: entries + 1, last: entry.id }));
         self.draft.put(key::trash_due(entry.expires, entry.id), bytes::Bytes::new());
-        self.draft.put(
-            key::trash(entry.id),
-            encode(&Trashed { entry, permissions: permissions(&attr), directories }),
-        );
+        self.draft.put(key::trash(entry.id), encode(&Trashed { entry, permissions, directories }));
         Ok(())
     }
 
@@ -41,14 +40,14 @@ impl Prep<'_> {
         Ok(Tree { state: &self.draft, top: export.directory }.contains(directory)?)
     }
 
-    fn readable_entry(&self, user: &User, id: u64) -> Result<Option<Trashed>> {
+    fn readable_entry(&self, user: &Viewer, id: u64) -> Result<Option<Trashed>> {
         Ok(row::<Trashed>(&self.draft, &key::trash(id))?.filter(|trashed| trashed.is_readable_by(user)))
     }
 
     /// Gives the inode of an entry a name again.
     pub(crate) fn restore_from_trash(
         &mut self,
-        user: &User,
+        user: &Viewer,
         (id, inode): (u64, InodeId),
         parent: InodeId,
         name: &EntryName,
@@ -68,6 +67,8 @@ impl Prep<'_> {
             return Err(Errno::EPERM.into());
         }
         let inode = self.inode(inode)?;
+        self.check_other_names(user, &inode)?;
+        self.check_addition(parent, name)?;
         for directory in oldest_link(&self.draft, &inode)?.into_iter().chain([parent]) {
             if self.is_exported(directory)? {
                 return Err(Errno::EXDEV.into());
@@ -77,6 +78,19 @@ impl Prep<'_> {
         self.relink(inode, parent, name)?;
         self.drop_from_trash(&trashed.entry)?;
         self.check_quotas()
+    }
+
+    /// A file with hard links may have been rewritten or made private under another name since an entry was made.
+    fn check_other_names(&self, user: &Viewer, inode: &Inode) -> Result<()> {
+        let id = inode.attr.inode;
+        let is_allowed = if inode.attr.nlink > 0 {
+            self.check_flags(id, false)?;
+            user.uid == inode.attr.uid
+        } else {
+            let Kept { last, .. } = row(&self.draft, &key::trashed(id))?.unwrap_or_default();
+            user.uid == inode.attr.uid || self.readable_entry(user, last)?.is_some()
+        };
+        if is_allowed || user.uid == 0 { Ok(()) } else { Err(Errno::EPERM.into()) }
     }
 
     /// A removed directory under a new number, without a name. A kernel that still has the old one, as a shell's working directory,
@@ -99,7 +113,7 @@ impl Prep<'_> {
     }
 
     /// Removes entries for good. Those that do not exist for the user count as removed.
-    pub(crate) fn purge_trash(&mut self, user: &User, ids: &[u64]) -> Result<Reply> {
+    pub(crate) fn purge_trash(&mut self, user: &Viewer, ids: &[u64]) -> Result<Reply> {
         let (mut denied, mut postponed) = (Vec::new(), Vec::new());
         for id in ids {
             match self.readable_entry(user, *id)? {
@@ -131,8 +145,10 @@ impl Prep<'_> {
     fn drop_from_trash(&mut self, entry: &Entry) -> Result<()> {
         self.draft.delete(key::trash(entry.id));
         self.draft.delete(key::trash_due(entry.expires, entry.id));
-        match row::<u64>(&self.draft, &key::trashed(entry.inode))? {
-            Some(entries @ 2..) => self.draft.put(key::trashed(entry.inode), encode(&(entries - 1))),
+        match row(&self.draft, &key::trashed(entry.inode))? {
+            Some(Kept { entries: entries @ 2.., last }) => {
+                self.draft.put(key::trashed(entry.inode), encode(&Kept { entries: entries - 1, last }));
+            }
             _ => self.draft.delete(key::trashed(entry.inode)),
         }
         self.destroy_if_unused(entry.inode)

@@ -172,6 +172,7 @@ fn trash(scene: &Scene) -> anyhow::Result<()> {
         nobody() { env -u ZABFS_DIR setpriv --reuid 65534 --regid 65534 --clear-groups ./zabfs-$d "$@" --metadata $address --identity tls-$d; }
         is "$(nobody trash list | awk 'NR > 1 { print $NF }')" /$d/second
         fails 'other users' nobody trash empty
+        is "$(zabfs trash empty --older-than 7 2>&1 | grep -c 'as in 7d')" 1
         is "$(zabfs trash empty --older-than 1h)" '0 removed for good'
         is "$(zabfs trash empty $t/first)" '1 removed for good'
         zabfs fsck

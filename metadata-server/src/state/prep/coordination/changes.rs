@@ -12,7 +12,7 @@ use crate::state::examine::find;
 use crate::state::key;
 use crate::state::layers::{Draft, StoreError, View, Writes};
 use crate::state::prep::{Prep, RESERVED_NAME, Result, load};
-use crate::state::protection::access_acl;
+use crate::state::protection::without_acl;
 use crate::state::record::{Dentry, Inode, encode};
 use protocol::coordination::watch::{ChangeKind, join};
 use protocol::coordination::{Kind, Permissions};
@@ -66,22 +66,13 @@ impl Paths<'_> {
                 path = join(&path, name.as_bytes());
             }
             let attr = find::<Inode>(self.state, &key::inode(id))?.value().map(|inode| inode.attr);
-            let attr = attr.map(|attr| self.without_acl(attr)).transpose()?;
+            let attr = attr.map(|attr| without_acl(self.state, attr)).transpose()?;
             if let Some(attr) = attr.filter(|attr| attr.mode & 0o555 != 0o555) {
                 guards
                     .push((path.len() as u32, Permissions { uid: attr.uid, gid: attr.gid, mode: attr.mode }));
             }
         }
         Ok(Some((path, guards)))
-    }
-
-    /// A guard has no room for an ACL, so its mode gives group and others only what the ACL grants to all.
-    fn without_acl(&self, attr: Attr) -> std::result::Result<Attr, StoreError> {
-        let common = access_acl(self.state, &attr)?.map(|acl| acl.common_permissions());
-        Ok(Attr {
-            mode: common.map_or(attr.mode, |common| attr.mode & !0o077 | common << 3 | common),
-            ..attr
-        })
     }
 
     fn change(&mut self, kind: ChangeKind, parent: InodeId, name: &[u8]) -> Result<Option<Change>> {
