@@ -91,7 +91,7 @@ pub struct Grant {
     pub covers_names: bool,
     /// It has no extended attributes.
     pub lacks_xattrs: bool,
-    /// It has a default ACL, whose rules only the leader applies. Inodes with flags are not granted.
+    /// It has an ACL, whose rules only the leader applies. Inodes with flags are not granted.
     pub has_rules: bool,
     /// The inline limit of its pool.
     pub inline_limit: u32,

@@ -155,7 +155,8 @@ mod tests {
         assert_eq!(sized(b"abc".to_vec(), 0), Ok(Reply::XattrSize(3)));
         assert_eq!(sized(b"abc".to_vec(), 2), Err(Errno::ERANGE));
         assert_eq!(sized(b"abc".to_vec(), 3), Ok(Reply::Data(Bytes::from_static(b"abc"))));
-        assert_eq!(check_name(b"system.posix_acl_access"), Err(Errno::EOPNOTSUPP));
+        assert_eq!(check_name(b"system.posix_acl_access"), Ok(()));
+        assert_eq!(check_name(FLAGS_XATTR), Err(Errno::EOPNOTSUPP));
         assert_eq!(check_name(b"security.selinux"), Err(Errno::EOPNOTSUPP));
         assert_eq!(check_name(b"security.capability"), Ok(()));
         assert_eq!(check_name(&[b'x'; 256]), Err(Errno::ERANGE));

@@ -22,7 +22,7 @@ impl MetaClient {
         inode: InodeId,
         name: &[u8],
     ) -> Result<Option<Vec<u8>>, MetaFailure> {
-        if self.lacks_xattrs(inode) {
+        if self.lacks_xattrs(inode) || self.copies().is_some_and(|copies| copies.lacks_rules(inode)) {
             return Ok(None);
         }
         let batch = self.behind.get().last_batch(inode);

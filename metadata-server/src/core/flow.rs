@@ -10,6 +10,7 @@ use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::batch::Outcome;
 use crate::state::prep::load;
 use crate::state::prep::mend::Mended;
+use crate::state::protection::access_acl;
 use protocol::call::{Reply, Response};
 use protocol::meta::{
     BalanceOrder, ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest,
@@ -181,11 +182,16 @@ impl<D: Disk, T> Core<D, T> {
             return Ok(reply);
         };
         let scope = self.scope(client);
-        let lacks =
-            |view: &FileView, wanted| scope.as_ref().is_some_and(|scope| !scope.permits(&view.attr, wanted));
+        let lacks = |core: &Self, view: &FileView, wanted| {
+            scope.as_ref().is_some_and(|scope| {
+                let acl =
+                    scope.needs_acl(&view.attr).then(|| access_acl(&core.machine.committed(), &view.attr));
+                !acl.unwrap_or(Ok(None)).is_ok_and(|acl| scope.permits_with(&view.attr, acl.as_ref(), wanted))
+            })
+        };
         if let Reply::Fetched(fetched) = &mut reply {
             // A page of entries may have views of files that only root may read.
-            fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(view, READ))));
+            fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(self, view, READ))));
         }
         let views: Vec<&mut FileView> = match &mut reply {
             Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
@@ -199,7 +205,7 @@ impl<D: Disk, T> Core<D, T> {
             && let Some(key) = self.ticket_key()?
         {
             for view in views {
-                let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(view, WRITE)));
+                let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(self, view, WRITE)));
                 view.ticket = match scope {
                     Some(_) => key.limited_ticket(&holder, inode, writer),
                     None => key.ticket(&holder, inode),

@@ -214,6 +214,11 @@ impl Behind {
         self.served(inode).is_some_and(|lease| lease.lacks_xattrs)
     }
 
+    /// Whether it is known to have neither an ACL nor flags.
+    pub(crate) fn lacks_rules(&self, inode: InodeId) -> bool {
+        self.served(inode).is_some_and(|lease| !lease.has_rules)
+    }
+
     pub(crate) fn has_rules(&self, inode: InodeId) -> bool {
         self.served(inode).is_some_and(|lease| lease.has_rules)
     }

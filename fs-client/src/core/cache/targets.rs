@@ -3,7 +3,7 @@
 use super::Name;
 use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::WriteOp;
-use protocol::posix_acl::DEFAULT_XATTR;
+use protocol::posix_acl::is_acl;
 use protocol::{EntryName, InodeId};
 
 /// The deferred work that has to be committed before a change is sent.
@@ -61,7 +61,7 @@ impl Targets {
                 Self { inodes: vec![*inode], ..ordered }
             }
             WriteOp::Setxattr { inode, name, .. } => {
-                let sets_rules = name == DEFAULT_XATTR || name == FLAGS_XATTR;
+                let sets_rules = is_acl(name) || name == FLAGS_XATTR;
                 Self { inodes: vec![*inode], sets_xattr: true, sets_rules, ..ordered }
             }
             WriteOp::WriteInline { inode, .. }
@@ -104,7 +104,7 @@ impl Targets {
         self.sets_xattr
     }
 
-    /// Whether it sets a default ACL or flags.
+    /// Whether it sets an ACL or flags.
     pub(crate) fn sets_rules(&self) -> bool {
         self.sets_rules
     }

@@ -18,6 +18,7 @@ use protocol::call::Reply;
 use protocol::inode_flags::Flags;
 use protocol::lease::Parts;
 use protocol::map::{INLINE_LIMIT_DEFAULT, Pool};
+use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{EntryName, FileKind, InodeId, SessionId};
 
 /// A directory with at most this many entries is granted with all of them.
@@ -166,7 +167,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let mut grant = Grant::new(inode.attr, inode.parent, limit);
             let xattrs = key::prefix1(key::XATTR, id.0);
             grant.lacks_xattrs = state.scan(&xattrs, &key::prefix_end(&xattrs), 1)?.is_empty();
-            grant.has_rules = !grant.lacks_xattrs && default_acl(&state, id)?.is_some();
+            grant.has_rules = !grant.lacks_xattrs
+                && (default_acl(&state, id)?.is_some()
+                    || state.get(&key::xattr(id, ACCESS_XATTR))?.is_some());
             (grant.covers_names, grant.name) = (covers_names, first_name(&state, id)?);
             if is_named && bytes < CONTENTS_BYTES_MAX {
                 bytes += add_contents(&state, &inode, &mut grant)?;

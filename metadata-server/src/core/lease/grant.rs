@@ -110,7 +110,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if unpinned.is_empty() {
             return Ok(Next::Reply(MetaReply::Done));
         }
-        self.change(|prep| prep.release_pins(session, unpinned), crate::core::dispatch::done)
+        // The mount repeats a release whose pins did not fit into one transaction.
+        self.change(
+            |prep| prep.release_pins(session, unpinned).map(|()| prep.is_release_full()),
+            |is_full| Step::Say(if is_full { Err(MetaError::Overloaded) } else { Ok(MetaReply::Done) }),
+        )
     }
 
     /// Once a read of committed state is linearizable.

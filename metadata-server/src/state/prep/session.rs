@@ -126,7 +126,7 @@ impl Prep<'_> {
     }
 
     /// Whether a transaction that releases things is large enough.
-    pub(super) fn is_release_full(&self) -> bool {
+    pub(crate) fn is_release_full(&self) -> bool {
         self.draft.bytes() > RELEASE_BYTES_MAX || self.events.bytes > RELEASE_EVENT_BYTES_MAX
     }
 
