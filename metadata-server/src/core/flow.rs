@@ -202,7 +202,8 @@ impl<D: Disk, T> Core<D, T> {
             _ => Vec::new(),
         };
         if !views.is_empty()
-            && let Some(key) = self.ticket_key()?
+            && self.ticket_key()?.is_some()
+            && let Some(key) = &self.tickets
         {
             for view in views {
                 let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(self, view, WRITE)));

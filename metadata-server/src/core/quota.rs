@@ -67,7 +67,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let found = read::directory(&self.core.machine.committed(), directory);
         found.map_err(|error| self.refuse_read(error))?;
         // While the tree is being counted, nothing is recalled for an answer that cannot be given.
-        report(&self.core.machine.committed(), directory).map_err(|error| self.refuse_read(error))?;
+        let early = report(&self.core.machine.committed(), directory);
+        early.map_err(|error| self.refuse_read(error))?;
         self.recall_below(directory, Deferrals::OfOthers(session))?;
         let found = report(&self.core.machine.committed(), directory);
         match found.map_err(|error| self.refuse_read(error))? {

@@ -201,7 +201,7 @@ fn an_acl_that_denies_a_user_hides_the_entry() {
     let encoded = entries
         .map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
     let acl = [2_u32.to_le_bytes().to_vec(), encoded.concat()].concat();
-    for op in [super::posix::set(guarded, ACCESS_XATTR, acl), unlink("plain"), unlink("guarded")] {
+    for op in [posix::set(guarded, ACCESS_XATTR, acl), unlink("plain"), unlink("guarded")] {
         volume.run(op).expect("a change");
     }
     let seen = volume.entries((volume.admin, 2));

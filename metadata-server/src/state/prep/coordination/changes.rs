@@ -16,7 +16,7 @@ use crate::state::protection::without_acl;
 use crate::state::record::{Dentry, Inode, encode};
 use protocol::coordination::watch::{ChangeKind, join};
 use protocol::coordination::{Kind, Permissions};
-use protocol::{Attr, EntryName, FileKind, InodeId, Timestamp};
+use protocol::{EntryName, FileKind, InodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
