@@ -30,10 +30,19 @@ struct Verdicts {
     skipped: BTreeSet<String>,
 }
 
+/// Part of the names of the cases that remount.
+const REMOUNTING: &str = "erofs";
+
 fn pjdfstest(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
     let local = run_pjdfstest(scene, &scene.scratch("local")?, false).context("on the local disk")?;
-    let ours = run_pjdfstest(scene, &mnt, true).context("on the mount")?;
+    let mut ours = run_pjdfstest(scene, &mnt, false).context("on the mount")?;
+    // Other cases leak writable descriptors, after which no file system can be remounted read-only.
+    let remounted = run_pjdfstest(scene, &mnt, true).context("with remounting")?;
+    ensure!(remounted.passed > 0 && remounted.skipped.is_empty(), "remounting cases were skipped");
+    ours.skipped.retain(|name| !name.contains(REMOUNTING));
+    ours.passed += remounted.passed;
+    ours.failed.extend(remounted.failed);
     println!(
         "pjdfstest: {} passed, {} failed, {} skipped",
         ours.passed,
@@ -53,6 +62,7 @@ fn pjdfstest(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// With `may_remount`, only the cases that need it.
 fn run_pjdfstest(scene: &Scene, path: &Path, may_remount: bool) -> anyhow::Result<Verdicts> {
     let config = scene.dir().join("pjdfstest.toml");
     fs::write(&config, format!("{PJDFSTEST_CONFIG}allow_remount = {may_remount}\n"))
@@ -60,6 +70,7 @@ fn run_pjdfstest(scene: &Scene, path: &Path, may_remount: bool) -> anyhow::Resul
     let mut command = Command::new(tool("pjdfstest")?);
     command.arg("-c").arg(&config).arg("-p").arg(path).args(["-s", "/dev/shm"]);
     if may_remount {
+        command.arg(REMOUNTING);
         // pjdfstest runs mount(8), which would need the installed helper.
         let bin = scene.scratch("bin")?;
         fs::write(bin.join("mount"), "#!/bin/sh\nexec \"$ZABFS_BIN\" mount \"$@\"\n")?;
