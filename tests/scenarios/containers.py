@@ -117,7 +117,7 @@ def getcwd_and_rename_follow_a_move(a, b):
 
 
 def a_running_program_is_not_overwritten(a, b):
-    shutil.copy(shutil.which("cat"), a / "cat")
+    shutil.copy("/bin/cat", a / "cat")
     for runner, writer in ((b, a), (a, b)):
         earlier = os.open(writer / "cat", os.O_WRONLY)
         program = subprocess.Popen([runner / "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)

@@ -100,7 +100,7 @@ def copies_equal_a_model(a, b):
             store(models[source], offset + length // 4, data)
             if source == target and abs(offset - to) < length:
                 continue
-            data = models[source][offset : offset + length]
+            data = bytes(models[source][offset : offset + length])
             # A file that grows would give more.
             length = len(data) if source == target else length
             expect(copy(fds[source], fds[target], length, offset, to), len(data), f"bytes copied in step {step}")
