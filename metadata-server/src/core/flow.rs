@@ -10,6 +10,7 @@ use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::batch::Outcome;
 use crate::state::prep::load;
 use crate::state::prep::mend::Mended;
+use crate::state::protection::access_acl;
 use protocol::call::{Reply, Response};
 use protocol::meta::{
     BalanceOrder, ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest,
@@ -97,6 +98,9 @@ pub(super) enum Step {
     ZnodeEvents(Option<u64>),
     ShowExport,
     ShowSettings,
+    ReadQuota(protocol::quota::Request),
+    /// For this user, at and below this path, after this entry.
+    ListTrash(crate::state::trash::Viewer, Vec<u8>, u64),
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
     Join(Box<protocol::access::JoinRequest>),
@@ -178,11 +182,16 @@ impl<D: Disk, T> Core<D, T> {
             return Ok(reply);
         };
         let scope = self.scope(client);
-        let lacks =
-            |view: &FileView, wanted| scope.as_ref().is_some_and(|scope| !scope.permits(&view.attr, wanted));
+        let lacks = |core: &Self, view: &FileView, wanted| {
+            scope.as_ref().is_some_and(|scope| {
+                let acl =
+                    scope.needs_acl(&view.attr).then(|| access_acl(&core.machine.committed(), &view.attr));
+                !acl.unwrap_or(Ok(None)).is_ok_and(|acl| scope.permits_with(&view.attr, acl.as_ref(), wanted))
+            })
+        };
         if let Reply::Fetched(fetched) = &mut reply {
             // A page of entries may have views of files that only root may read.
-            fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(view, READ))));
+            fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(self, view, READ))));
         }
         let views: Vec<&mut FileView> = match &mut reply {
             Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
@@ -193,10 +202,11 @@ impl<D: Disk, T> Core<D, T> {
             _ => Vec::new(),
         };
         if !views.is_empty()
-            && let Some(key) = self.ticket_key()?
+            && self.ticket_key()?.is_some()
+            && let Some(key) = &self.tickets
         {
             for view in views {
-                let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(view, WRITE)));
+                let (inode, writer) = (view.attr.inode, session.filter(|_| !lacks(self, view, WRITE)));
                 view.ticket = match scope {
                     Some(_) => key.limited_ticket(&holder, inode, writer),
                     None => key.ticket(&holder, inode),
@@ -336,6 +346,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
+            Step::ReadQuota(request) => self.read_quota(client, &request),
+            Step::ListTrash(user, path, after) => self.list_trash(client, &user, &path, after),
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::ReadAccess(request) => self.read_access(&request),
             Step::Join(request) => self.join(&request),

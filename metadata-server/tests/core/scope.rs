@@ -1,6 +1,7 @@
 //! Certificates that are limited to a subtree, or have root squashed.
 
 use super::leases::chmod;
+use super::posix::{acl, set};
 use super::*;
 use protocol::access::Scope;
 use protocol::batch::{Batch, Deferred};
@@ -8,23 +9,26 @@ use protocol::call::{Reply, Request};
 use protocol::coordination::transaction::{Failure, Step};
 use protocol::coordination::watch::Cursor;
 use protocol::coordination::{Kind, Op, Permissions, Read};
+use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::lease::{Fetch, LeaseChange, Parts, Release, WriteMode};
 use protocol::meta::{LockResource, RenameMode, SetAttr};
+use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
+use protocol::qualifier::Qualifier;
 use protocol::ticket::TicketKey;
 
 const ROOT: InodeId = InodeId::ROOT;
 const PERMISSIONS: Permissions = Permissions { uid: 0, gid: 0, mode: 0o644 };
 
-fn node(parent: InodeId, text: &str, kind: FileKind, uid: u32, mode: u32) -> WriteOp {
+pub(super) fn node(parent: InodeId, text: &str, kind: FileKind, uid: u32, mode: u32) -> WriteOp {
     let node = NewNode { kind, mode, uid, gid: uid, rdev: 0, target: Vec::new() };
     WriteOp::Create { parent, name: name(text), node, handle: None }
 }
 
-fn rename(parent: InodeId, text: &str, new_parent: InodeId) -> WriteOp {
+pub(super) fn rename(parent: InodeId, text: &str, new_parent: InodeId) -> WriteOp {
     WriteOp::Rename { parent, name: name(text), new_parent, new_name: name(text), mode: RenameMode::Replace }
 }
 
-fn remove(parent: InodeId, text: &str) -> WriteOp {
+pub(super) fn remove(parent: InodeId, text: &str) -> WriteOp {
     WriteOp::Unlink { parent, name: name(text) }
 }
 
@@ -56,7 +60,7 @@ struct Tree {
 }
 
 impl Rig {
-    fn connect_within(&mut self, scope: &Scope) -> u64 {
+    pub(super) fn connect_within(&mut self, scope: &Scope) -> u64 {
         self.asked += 1;
         let (cluster, fingerprint, role) = (ClusterId([7; 16]), Fingerprint([0; 32]), Certificate::Client);
         let peer =
@@ -65,7 +69,7 @@ impl Rig {
         self.asked
     }
 
-    fn make(&mut self, owner: Owner, op: WriteOp) -> InodeId {
+    pub(super) fn make(&mut self, owner: Owner, op: WriteOp) -> InodeId {
         match self.write(owner, 0, op) {
             Ok(MetaReply::Entry(attr)) => attr.inode,
             other => panic!("a creation was answered by {other:?}"),
@@ -107,6 +111,26 @@ fn tree(root_squash: bool) -> Tree {
     let guest = Owner { connection, session };
     rig.call(guest, Request::Reassert(Vec::new()), None).expect("it is attached");
     Tree { rig, admin, guest, a, top, file, secret }
+}
+
+#[test]
+fn acls_flags_whiteouts_and_access_times_keep_to_the_scope() {
+    let Tree { mut rig, admin, guest, a, top, file, secret } = tree(true);
+    let whiteout = |id| Qualifier::Whiteout { uid: id, gid: id };
+    assert_outside(rig.write(guest, 0, set(secret, ACCESS_XATTR, acl(0o777))));
+    assert_outside(rig.qualified(guest, chmod(secret), Qualifier::Access));
+    assert_outside(rig.qualified(guest, rename(a, "secret", top), whiteout(1)));
+
+    let refused = Err(Errno::EPERM.into());
+    let roots = rig.make(admin, node(top, "roots", FileKind::Directory, 0, 0o700));
+    assert_eq!(rig.write(guest, 0, set(roots, DEFAULT_XATTR, acl(0o777))), refused);
+    assert_eq!(rig.write(guest, 0, set(file, FLAGS_XATTR, Flags::IMMUTABLE.encode())), refused);
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(1)), Err(Errno::EACCES.into()));
+    // An ACL of root's directory lets a user in.
+    rig.write(admin, 0, set(roots, ACCESS_XATTR, acl(0o770))).expect("an ACL");
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(0)), refused);
+    assert_eq!(rig.qualified(guest, rename(top, "file", roots), whiteout(1)), Ok(MetaReply::Done));
+    assert_eq!(rig.write(guest, 0, set(file, ACCESS_XATTR, acl(0o600))), Ok(MetaReply::Done));
 }
 
 #[test]

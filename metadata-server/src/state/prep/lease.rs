@@ -9,6 +9,7 @@
 //! Data servers check only session fences, so none of them lapses by time. The [`WriteOp`](protocol::meta::WriteOp)s that
 //! take and return a hold work on the same rows.
 
+use super::batch::holder;
 use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
@@ -25,6 +26,8 @@ pub(crate) struct Allowed {
     pub(crate) upgrade: bool,
     /// Writing. Without it the session only keeps others from changing the size while it reads.
     pub(crate) write: bool,
+    /// A new or longer append reservation.
+    pub(crate) reserve: bool,
 }
 
 impl Prep<'_> {
@@ -58,11 +61,22 @@ impl Prep<'_> {
             self.commit_deferred(session, change, mode)?;
         }
         if mode > held {
+            // Writes that were buffered under a write-behind lease have been acknowledged.
+            if allowed.write && holder(&self.draft, id)? != Some(session) {
+                self.check_write(session, id, true)?;
+            }
             self.acquire(session, &inode, held, mode)?;
         }
         if mode == WriteMode::Exclusive {
             let mut inode = self.file(id)?;
-            let reach = if change.reserve && inode.chunked { inode.attr.size + RESERVATION_BYTES } else { 0 };
+            let reach = match change.reserve && inode.chunked {
+                true if allowed.reserve && self.fits_reservation(&inode)? => {
+                    inode.attr.size + RESERVATION_BYTES
+                }
+                // The holder goes on appending within its reservation while it asks for more.
+                true => inode.open_end().map_or(0, |_| inode.reach),
+                false => 0,
+            };
             (inode.deferred_by, inode.reach) = (Some(session), reach);
             self.put_inode(&inode);
         } else if change.discard {

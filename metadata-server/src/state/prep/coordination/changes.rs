@@ -12,6 +12,7 @@ use crate::state::examine::find;
 use crate::state::key;
 use crate::state::layers::{Draft, StoreError, View, Writes};
 use crate::state::prep::{Prep, RESERVED_NAME, Result, load};
+use crate::state::protection::without_acl;
 use crate::state::record::{Dentry, Inode, encode};
 use protocol::coordination::watch::{ChangeKind, join};
 use protocol::coordination::{Kind, Permissions};
@@ -65,6 +66,7 @@ impl Paths<'_> {
                 path = join(&path, name.as_bytes());
             }
             let attr = find::<Inode>(self.state, &key::inode(id))?.value().map(|inode| inode.attr);
+            let attr = attr.map(|attr| without_acl(self.state, attr)).transpose()?;
             if let Some(attr) = attr.filter(|attr| attr.mode & 0o555 != 0o555) {
                 guards
                     .push((path.len() as u32, Permissions { uid: attr.uid, gid: attr.gid, mode: attr.mode }));

@@ -18,7 +18,9 @@ impl Prep<'_> {
             return Err(Errno::E2BIG.into());
         }
         for (index, step) in steps.iter().enumerate() {
-            match self.apply_step(session, step) {
+            // Quotas limit the net effect.
+            let check = |prep: &mut Self| if index + 1 == steps.len() { prep.check_quotas() } else { Ok(()) };
+            match self.apply_step(session, step).and_then(|()| check(self)) {
                 Err(PrepError::Refused(MetaError::Errno(errno))) => {
                     self.undo();
                     return Ok(MetaReply::Bytes(encode(&Failure { index: index as u32, errno }).into()));
@@ -99,6 +101,7 @@ impl Prep<'_> {
             Some(inode) if contents.len() > self.inline_limit(&inode)? as usize => Err(Errno::EFBIG.into()),
             Some(mut inode) => {
                 self.check_scope(session, |guard| guard.check(inode.attr.inode, READ | WRITE))?;
+                self.check_write(session, inode.attr.inode, false)?;
                 self.replace_contents(&mut inode, contents.clone())
             }
         }
