@@ -10,6 +10,7 @@ use crate::backoff::Backoff;
 use crate::core::cache::Name;
 use crate::fuse::RequestHeader;
 use crate::os;
+use futures_util::{StreamExt, stream};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::{EntryName, InodeId};
 use std::cell::{Cell, RefCell};
@@ -23,6 +24,8 @@ use tokio::time::timeout;
 
 /// Most directories that are followed at once. Further ones are left to the census.
 const SUSPECTS_MAX: usize = 1024;
+/// Most suspects that the leader is asked about at once.
+const CONCURRENCY: usize = 64;
 /// A rename can wait this long for other mounts' leases.
 const FOLLOW_FOR: Duration = Duration::from_secs(5);
 const POLL_MIN: Duration = Duration::from_millis(1);
@@ -44,6 +47,8 @@ pub(super) struct Moves {
     suspects: RefCell<BTreeMap<InodeId, Suspect>>,
     /// Held during a round through the suspects.
     round: Arc<Mutex<()>>,
+    /// When the current round began.
+    round_began: Cell<Option<Duration>>,
     is_polling: Cell<bool>,
 }
 
@@ -55,6 +60,11 @@ impl Moves {
     /// While this holds, lookups give directories no attribute timeout, so that using one needs a GETATTR.
     pub(super) fn has_suspects(&self) -> bool {
         !self.suspects.borrow().is_empty()
+    }
+
+    /// A round can wait for a dead mount's lease, and no GETATTR should then wait for it.
+    fn is_stalled(&self, now: Duration) -> bool {
+        self.round_began.get().is_some_and(|began| now >= began + GETATTR_DELAY_MAX)
     }
 
     pub(super) fn parent(&self, directory: InodeId) -> Option<InodeId> {
@@ -103,7 +113,8 @@ impl ZabFs {
 
     async fn follow_suspects(&self) {
         let suspects = self.moves.suspects.borrow().clone();
-        for (directory, suspect) in suspects {
+        self.moves.round_began.set(Some(os::boottime()));
+        let follow = |(directory, suspect): (InodeId, Suspect)| async move {
             let is_settled = self.follow(directory, suspect.has_moved).await;
             let mut suspects = self.moves.suspects.borrow_mut();
             // Unless it was suspected again meanwhile.
@@ -113,12 +124,15 @@ impl ZabFs {
                     self.census.request();
                 }
             }
-        }
+        };
+        stream::iter(suspects).for_each_concurrent(CONCURRENCY, follow).await;
+        self.moves.round_began.set(None);
     }
 
     /// Before a GETATTR: lets the kernel learn of the moves that have returned on other mounts.
     pub(super) async fn await_moves(self: &Rc<Self>, request: RequestHeader) {
         if !self.moves.has_suspects()
+            || self.moves.is_stalled(os::boottime())
             || (request.node != ROOT_NODE && !self.moves.is_directory(InodeId(request.node)))
             || os::process_of(request.pid) == std::process::id()
         {
