@@ -69,6 +69,8 @@ pub(crate) enum Intent {
     /// It keeps the inode without opening it: `O_PATH`, or a bind mount.
     Refer,
     Rename,
+    /// The thread has not gone to sleep yet, so the kernel does not tell.
+    Unknown,
     Other,
 }
 
@@ -82,6 +84,9 @@ pub(crate) fn intent(thread: u32) -> Intent {
 
 /// proc_pid_syscall(5): the call's number, then its arguments in hexadecimal.
 fn parse_intent(call: &str) -> Option<Intent> {
+    if call.trim_end() == "running" {
+        return Some(Intent::Unknown);
+    }
     let mut fields = call.split_whitespace();
     let number: libc::c_long = fields.next()?.parse().ok()?;
     let mut has_path_flag = |index: usize| {
@@ -172,7 +177,7 @@ mod tests {
             |flags: i32| parse_intent(&format!("{} 0xffffff9c 0x7ffc10 {flags:#x} 0x0", libc::SYS_openat));
         assert_eq!(open(libc::O_PATH | libc::O_CLOEXEC), Some(Intent::Refer));
         assert_eq!(open(libc::O_RDWR), None);
-        assert_eq!(parse_intent("running"), None);
+        assert_eq!(parse_intent("running\n"), Some(Intent::Unknown));
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl ZabFs {
         }
         let parent = self.inode(request.node);
         if known_parent.is_some_and(|known| known != parent)
-            && processes::intent(request.pid) == Intent::Rename
+            && matches!(processes::intent(request.pid), Intent::Rename | Intent::Unknown)
         {
             // Under the locks of a rename the kernel cannot move it. It repeats the call once, beginning with a GETATTR.
             self.suspect_move(attr.inode, true);
@@ -83,7 +83,7 @@ impl ZabFs {
         self.references.note_unleased((parent, name), attr.inode);
         if attr.kind == FileKind::Directory {
             self.census.request();
-        } else if processes::intent(request.pid) == Intent::Refer {
+        } else if matches!(processes::intent(request.pid), Intent::Refer | Intent::Unknown) {
             self.keep_referenced(attr.inode);
         }
     }
