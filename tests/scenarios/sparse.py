@@ -41,8 +41,9 @@ def copy(source, target, length, offset, target_offset):
 
 
 def seeks_find_data_and_holes(a, b):
-    # A refusal there must not switch the call off for the whole mount.
-    outcome(os.lseek, os.open(a.parent / ".zabfs/status", os.O_RDONLY), 0, os.SEEK_DATA)
+    special = a.parent / ".zabfs/status"
+    size = special.stat().st_size
+    expect(spans(special), [(0, size)] if size else [], "a special file")
     fd = create(a / "file")
     os.write(fd, b"x" * BLOCK)
     os.ftruncate(fd, TIB)

@@ -207,7 +207,11 @@ impl ZabFs {
             | Operation::Fallocate { .. } => Err(Errno::EOPNOTSUPP),
             // Answering ENOSYS once would switch the operation off for the whole mount, where that is meant too.
             Operation::Access { .. } | Operation::SyncFs => Err(Errno::ENOSYS),
-            Operation::Seek { .. } => Err(Errno::EINVAL),
+            // A special file has no holes.
+            Operation::Seek { offset, whence, .. } => match self.special_attr(id, &node).await?.size {
+                size if offset >= size => Err(Errno::ENXIO),
+                size => Ok(Reply::Seek(if whence as i32 == libc::SEEK_HOLE { size } else { offset })),
+            },
             _ => Err(Errno::EPERM),
         }
     }
