@@ -197,3 +197,27 @@ fn a_running_program_is_not_overwritten_and_a_reference_keeps_it() {
     release(&mut rig, &[], &[referring]);
     assert_eq!((rig.rows(key::PIN), rig.rows(key::INODE)), (0, 1));
 }
+
+#[test]
+fn a_release_that_exceeds_a_transaction_is_repeated_until_no_pin_is_left() {
+    let mut rig = Rig::new();
+    let (a, b) = (rig.mount(1), rig.mount(2));
+    let mut release = Release::default();
+    for number in 0..30 {
+        let file = attr(rig.write(a, 0, create("file", None))).inode;
+        // Freeing a file deletes its attributes, whose keys fill the transaction.
+        for attribute in 0..200 {
+            let name = format!("user.{attribute:0>240}");
+            rig.write(a, 0, set(file, name.as_bytes(), Vec::new())).expect("an attribute");
+        }
+        let mut opening = Release::default();
+        opening.open = vec![(file, Purpose::Reference.handle(number))];
+        release.closed.extend(&opening.open);
+        rig.call(b, Request::Release(opening), None).expect("a release");
+        rig.write(a, 0, unlink("file")).expect("an unlink");
+    }
+    assert_eq!(rig.rows(key::PIN), 30);
+    assert_eq!(rig.call(b, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
+    rig.call(b, Request::Release(release), None).expect("the rest fits");
+    assert_eq!((rig.rows(key::PIN), rig.rows(key::INODE)), (0, 1));
+}

@@ -319,3 +319,18 @@ fn a_squashed_client_gets_tickets_for_what_it_may_do() {
     let tickets: Vec<_> = page.items.iter().map(|item| item.view.as_ref().map(|view| view.ticket)).collect();
     assert_eq!(tickets, [ticket(file, Some(guest.session)), ticket(public, None), None]);
 }
+
+#[test]
+fn tickets_of_a_squashed_client_follow_the_acl() {
+    let Tree { mut rig, admin, guest, top, .. } = tree(true);
+    // Without the ACL only root could open it.
+    let shared = rig.make(admin, node(top, "shared", FileKind::File, 0, 0o600));
+    rig.write(admin, 0, set(shared, ACCESS_XATTR, acl(0o660))).expect("an ACL");
+    let ticket = TicketKey::new(TicketSecret([9; 32])).limited_ticket(
+        &Fingerprint([0; 32]),
+        shared,
+        Some(guest.session),
+    );
+    let opened = rig.fetch(guest, Fetch::Open { inode: shared, handle: 1 });
+    assert_eq!(opened.items[0].view.as_ref().map(|view| view.ticket), Some(ticket));
+}

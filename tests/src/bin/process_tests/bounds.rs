@@ -77,14 +77,16 @@ fn huge_directory(scene: &Scene) -> anyhow::Result<()> {
     const LEADER_MIB: u64 = 512;
     let (most, slowdown_max) = scene.size((3_000, f64::INFINITY), (1_000_000, 2.5));
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 0, ..Options::default() })?;
-    let filler = scene.mount_with(&cluster, "filler", "cache=full")?;
-    for mode in ["strict", "full"] {
+    for mode in ["full", "strict"] {
         let mnt = scene.mount_with(&cluster, mode, &format!("cache={mode}"))?;
         let measure = |entries: u64| {
+            let filler = scene.mount_with(&cluster, "filler", "cache=full")?;
             fs::create_dir(filler.join("d"))?;
             (0..entries)
                 .try_for_each(|number| fs::File::create(filler.join(format!("d/{number}"))).map(drop))?;
             ensure!(quotas::totals(&mnt)? == [0, entries, 1], "the totals differ");
+            // While another mount caches the names, removing them is synchronous in both modes.
+            cluster.umount(&filler)?;
             let timed = |script: &str| {
                 let start = Instant::now();
                 let printed = scene.bash(1200, script)?;
@@ -96,7 +98,7 @@ fn huge_directory(scene: &Scene) -> anyhow::Result<()> {
             println!(
                 "cache={mode}, {entries} entries: {listing:.1} us each to list, {removal:.1} us to remove"
             );
-            ensure!(quotas::totals(&filler)? == [0; 3], "something is left");
+            ensure!(quotas::totals(&mnt)? == [0; 3], "something is left");
             Ok([listing, removal])
         };
         for (small, large) in measure(most / 10)?.into_iter().zip(measure(most)?) {

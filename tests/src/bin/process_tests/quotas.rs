@@ -118,6 +118,11 @@ fn commands(scene: &Scene) -> anyhow::Result<()> {
         fails 'quota exceeded' dd if=/dev/zero of=$q/log bs=600000 count=1 oflag=append conv=notrunc
         fails 'quota exceeded' truncate -s 1M $q/sub/1
         fails 'quota exceeded' fallocate -l 1M $q/sub/1
+        head -c 600000 /dev/urandom > $m/$d.large
+        fails 'quota exceeded' python3 -c 'import os, sys
+source, target = os.open(sys.argv[1], os.O_RDONLY), os.open(sys.argv[2], os.O_WRONLY)
+while os.copy_file_range(source, target, 1 << 20): pass' $m/$d.large $q/sub/1
+        echo 123456789 > $q/sub/1
         head -c $((1048576 - 500050)) /dev/zero >&3; exec 3>&-
         cmp $other/$d/log <(head -c $((1048576 - 50)) /dev/zero)
         fails 'quota exceeded' dd if=/dev/zero of=$q/sub/1 bs=1 count=1 oflag=append conv=notrunc
