@@ -204,17 +204,17 @@ fn a_release_that_exceeds_a_transaction_is_repeated_until_no_pin_is_left() {
     let (a, b) = (rig.mount(1), rig.mount(2));
     let mut release = Release::default();
     for number in 0..30 {
-        let file = attr(rig.write(a, 0, create("file", None))).inode;
+        let file = attr(rig.write(a, rig.sequence, create("file", None))).inode;
         // Freeing a file deletes its attributes, whose keys fill the transaction.
         for attribute in 0..200 {
             let name = format!("user.{attribute:0>240}");
-            rig.write(a, 0, set(file, name.as_bytes(), Vec::new())).expect("an attribute");
+            rig.write(a, rig.sequence, set(file, name.as_bytes(), Vec::new())).expect("an attribute");
         }
         let mut opening = Release::default();
         opening.open = vec![(file, Purpose::Reference.handle(number))];
         release.closed.extend(&opening.open);
         rig.call(b, Request::Release(opening), None).expect("a release");
-        rig.write(a, 0, unlink("file")).expect("an unlink");
+        rig.write(a, rig.sequence, unlink("file")).expect("an unlink");
     }
     assert_eq!(rig.rows(key::PIN), 30);
     assert_eq!(rig.call(b, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
