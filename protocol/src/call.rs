@@ -1,6 +1,6 @@
 //! The extensible protocol between a client session and the metadata leader.
 //!
-//! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A connection that
+//! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A client that
 //! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
 
 use crate::batch::{Batch, Batched};
@@ -127,6 +127,9 @@ pub enum Request {
     Quota(crate::quota::Request),
     /// → [`Reply::Trash`] or [`Reply::Queued`]
     Trash(crate::trash::Request),
+    /// A data server's heartbeat without a report; since [`PRIMARY_LEASES`](crate::version::PRIMARY_LEASES) →
+    /// [`Reply::PrimaryLease`]
+    RenewPrimaryLease,
 }
 
 /// A successful answer to a [`Call`].
@@ -169,6 +172,8 @@ pub enum Reply {
     Quota(crate::quota::Reply),
     /// The answer to a request about the trash.
     Trash(crate::trash::Reply),
+    /// A data server's session and primary lease go on.
+    PrimaryLease(crate::failover::PrimaryLease),
 }
 
 /// What travels back.

@@ -16,6 +16,8 @@
 //! | [`ranges`] | finding holes and copying, on the data servers |
 //! | [`ends`] | what a client remembers of groups' orders |
 //! | [`replication`] | data server ↔ data server |
+//! | [`failover`] | the primary lease of a data server |
+//! | [`version`] | protocol versions, and how peers agree on one |
 //! | [`channel_kind`] | what the channels of a connection are for |
 //! | [`frame`], [`transport`] | frames, and the QUIC connections that carry them |
 //! | [`identity`] | the certificate authority and who the certificates name |
@@ -38,6 +40,7 @@ pub mod crc32c;
 pub mod data;
 pub mod ends;
 pub mod errno;
+pub mod failover;
 pub mod frame;
 pub mod handle;
 pub mod id;
@@ -66,6 +69,7 @@ pub mod ticket;
 pub mod transport;
 pub mod trash;
 pub mod units;
+pub mod version;
 pub mod znode;
 
 /// Kinds of channels, for [`transport::Connection::open_channel`].

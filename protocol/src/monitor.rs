@@ -52,6 +52,11 @@ pub enum Request {
         /// Whether its data servers stay in however long they are down.
         on: bool,
     },
+    /// Since [`UPGRADES`](crate::version::UPGRADES) → [`Reply::Versions`]
+    Versions,
+    /// Raises the cluster's protocol version to the leader's, unless the answer lists obstacles; for administrators. It may
+    /// be repeated. Since [`UPGRADES`](crate::version::UPGRADES) → [`Reply::Versions`]
+    FinishUpgrade,
 }
 
 /// A successful answer.
@@ -62,6 +67,7 @@ pub enum Reply {
     Done,
     Overview(Box<Overview>),
     Clock(Timestamp),
+    Versions(crate::version::Versions),
 }
 
 /// The requests that one mount has answered, per second.

@@ -3,13 +3,16 @@
 //! A new setting is one more row of [`SETTINGS`]. Values travel and are stored as text, in canonical form.
 
 use crate::text::escape;
-use crate::units;
+use crate::{units, version};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The cache mode of mounts that do not choose one.
 pub const CACHE: &str = "cache";
+
+/// Whether the default pool gets more placement groups as data servers are added.
+pub const PG_AUTOSCALE: &str = "pg_autoscale";
 
 /// For how long removed and replaced files stay in the [trash](crate::trash).
 pub const TRASH: &str = "trash";
@@ -23,13 +26,23 @@ pub const SETTINGS: &[Setting] = &[
         default: "strict",
         accepted: "strict or full",
         description: "cache mode of new mounts without '-o cache'",
+        since: version::OLDEST,
         parse: |text| one_of(&["strict", "full"], text),
+    },
+    Setting {
+        name: PG_AUTOSCALE,
+        default: "off",
+        accepted: "on or off",
+        description: "whether the default pool's pg_num follows the number of data servers",
+        since: version::AUTOSCALING,
+        parse: canonical_switch,
     },
     Setting {
         name: TRASH,
         default: "off",
         accepted: "off, or a duration from 1s to 3650d, such as 12h or 7d",
         description: "how long deleted and replaced files can be restored",
+        since: version::OLDEST,
         parse: canonical_retention,
     },
 ];
@@ -46,6 +59,8 @@ pub struct Setting {
     pub accepted: &'static str,
     /// What it controls.
     pub description: &'static str,
+    /// The protocol version that a cluster needs for it.
+    pub since: u16,
     /// The canonical form of an acceptable value.
     parse: fn(&str) -> Option<String>,
 }
@@ -137,6 +152,11 @@ fn canonical_retention(text: &str) -> Option<String> {
     Some(format!("{}{suffix}", seconds / unit))
 }
 
+fn canonical_switch(text: &str) -> Option<String> {
+    let on = one_of(&["on", "true", "yes", "1"], text).map(|_| "on");
+    on.or(one_of(&["off", "false", "no", "0"], text).map(|_| "off")).map(str::to_owned)
+}
+
 fn one_of(words: &[&str], text: &str) -> Option<String> {
     words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|word| (*word).to_owned())
 }
@@ -178,6 +198,8 @@ mod tests {
         assert_eq!(cache.canonical("\u{feff}FULL\r\n").as_deref(), Ok("full"));
         let error = cache.canonical("fast\n").expect_err("no mode").to_string();
         assert_eq!(error, r"the setting 'cache' takes strict or full, not 'fast\n'");
+        let autoscale = Setting::named("pg-autoscale").expect("a setting");
+        assert_eq!(["True", "0"].map(|typed| autoscale.canonical(typed).unwrap()), ["on", "off"]);
         let error = Setting::named("cash").expect_err("no setting").to_string();
         assert!(error.contains("'cash'") && error.contains("are: cache"), "{error}");
     }

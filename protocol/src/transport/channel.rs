@@ -85,6 +85,7 @@ impl FrameSender {
     /// Sends what is queued. May be cancelled and called again.
     pub async fn flush(&mut self) -> Result<(), TransportError> {
         self.queued.take(&mut self.pending);
+        self.pending.iter().for_each(|chunk| self.connection.traffic().note(chunk.len()));
         while !self.pending.is_empty() {
             match self.stream.write_chunks(self.pending.make_contiguous()).await {
                 Ok(written) => drop(self.pending.drain(..written.chunks)),
@@ -174,7 +175,7 @@ impl FrameReceiver {
     /// The next frame with its header still encoded.
     pub async fn recv_frame(&mut self) -> Result<Option<Frame>, TransportError> {
         match self.raw.recv().await {
-            Ok(frame) => Ok(frame),
+            Ok(frame) => Ok(frame.inspect(|frame| self.connection.traffic().note(frame.payload.len()))),
             Err(RawError::Frame(error)) => Err(self.malformed(error)),
             Err(RawError::Lost(error)) => Err(self.connection.explain(error).into()),
             Err(RawError::Reset) => Err(TransportError::ChannelReset),

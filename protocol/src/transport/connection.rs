@@ -12,10 +12,12 @@ use tokio::task::AbortHandle;
 
 use super::channel::{Channel, FrameReceiver, FrameSender, RawReceiver};
 use super::refusals::Refusals;
-use super::{Lost, PROTOCOL_VERSION, TransportError, close_code, probe};
+use super::workers::Traffic;
+use super::{Lost, TransportError, close_code, probe};
 use crate::access::Scope;
 use crate::channel_kind;
-use crate::identity::{ClusterId, PeerIdentity};
+use crate::identity::{ClusterId, PeerIdentity, Role};
+use crate::version::Version;
 
 pub(super) mod welcome;
 
@@ -36,8 +38,11 @@ struct Inner {
     peer: Arc<PeerIdentity>,
     scope: Scope,
     cluster: ClusterId,
+    /// From the welcome, or from the first channel that the peer opens.
+    version: Arc<OnceLock<Version>>,
     channels: Mutex<mpsc::Receiver<Opened>>,
     next_group: AtomicU32,
+    traffic: Traffic,
     closer: Closer,
     tasks: Vec<AbortHandle>,
 }
@@ -45,6 +50,7 @@ struct Inner {
 /// The first frame of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Preamble {
+    /// The oldest. The payload announces the rest.
     version: u16,
     cluster: ClusterId,
     kind: u8,
@@ -78,28 +84,38 @@ struct Stream {
 
 impl Connection {
     pub(super) fn new(
-        quic: quinn::Connection,
+        (quic, traffic): (quinn::Connection, Traffic),
         (peer, scope): (PeerIdentity, Scope),
-        cluster: ClusterId,
+        (cluster, version): (ClusterId, Option<Version>),
         probe_interval: Option<Duration>,
         refusals: Arc<Refusals>,
     ) -> Connection {
         let closer = Closer { quic: quic.clone(), peer: peer.to_string(), why: Arc::default(), refusals };
         let (sender, channels) = mpsc::channel(CHANNELS_WAITING_MAX);
-        let acceptor =
-            ChannelAcceptor { quic: quic.clone(), cluster, closer: closer.clone(), halves: BTreeMap::new() };
+        let version = Arc::new(version.map_or_else(OnceLock::new, OnceLock::from));
+        let acceptor = ChannelAcceptor {
+            quic: quic.clone(),
+            cluster,
+            version: version.clone(),
+            closer: closer.clone(),
+            halves: BTreeMap::new(),
+        };
         let mut tasks = vec![tokio::spawn(acceptor.run(sender)).abort_handle()];
         tasks.push(tokio::spawn(watch_revocation(peer.name.clone(), closer.clone())).abort_handle());
         if let Some(interval) = probe_interval {
-            tasks.push(tokio::spawn(watch_port(quic.clone(), closer.clone(), interval)).abort_handle());
+            // There are too many connections to data servers to probe the idle ones often.
+            let watching = watch_port(quic.clone(), closer.clone(), interval, peer.role == Role::Data);
+            tasks.push(tokio::spawn(watching).abort_handle());
         }
         let inner = Inner {
             quic,
             peer: Arc::new(peer),
             scope,
             cluster,
+            version,
             channels: Mutex::new(channels),
             next_group: AtomicU32::new(0),
+            traffic,
             closer,
             tasks,
         };
@@ -109,6 +125,17 @@ impl Connection {
     /// Who is at the other end, as its verified certificate says.
     pub fn peer(&self) -> &Arc<PeerIdentity> {
         &self.inner.peer
+    }
+
+    /// What the peer has announced. The accepting side learns it with the peer's first channel.
+    pub fn peer_version(&self) -> Option<&Version> {
+        self.inner.version.get()
+    }
+
+    /// The newest protocol version that both ends are known to speak. No later message may be sent.
+    pub fn version(&self) -> u16 {
+        let own = Version::own();
+        self.peer_version().and_then(|peer| own.negotiate(peer).ok()).unwrap_or(own.oldest)
     }
 
     /// What the peer's certificate confines it to.
@@ -129,6 +156,16 @@ impl Connection {
     /// The smoothed round-trip time.
     pub fn rtt(&self) -> Duration {
         self.inner.quic.rtt()
+    }
+
+    /// The shortest round-trip time so far: that of the network, without queues.
+    pub fn min_rtt(&self) -> Duration {
+        self.inner.quic.stats().path.min_rtt
+    }
+
+    /// Datagrams received so far. It rises at least with every keep-alive while the peer is reachable.
+    pub fn received_datagrams(&self) -> u64 {
+        self.inner.quic.stats().udp_rx.datagrams
     }
 
     /// The datagram size that discovery has reached, in bytes.
@@ -211,6 +248,10 @@ impl Connection {
         self.inner.closer.explain(error)
     }
 
+    pub(super) fn traffic(&self) -> &Traffic {
+        &self.inner.traffic
+    }
+
     fn next_group(&self) -> u32 {
         self.inner.next_group.fetch_add(1, Ordering::Relaxed)
     }
@@ -223,8 +264,9 @@ impl Connection {
     ) -> Result<(FrameSender, FrameReceiver), TransportError> {
         let (send, receive) = self.inner.quic.open_bi().await.map_err(|error| self.explain(error))?;
         let mut sender = FrameSender::new(send, self.clone());
-        let preamble = Preamble { version: PROTOCOL_VERSION, cluster: self.inner.cluster, kind, group, lane };
-        sender.send(&preamble, bytes::Bytes::new()).await?;
+        let own = Version::own();
+        let preamble = Preamble { version: own.oldest, cluster: self.inner.cluster, kind, group, lane };
+        sender.send(&preamble, own.announcement().into()).await?;
         Ok((sender, FrameReceiver::new(RawReceiver::new(receive), self.clone())))
     }
 }
@@ -298,10 +340,18 @@ async fn watch_revocation(name: String, closer: Closer) {
     }
 }
 
-async fn watch_port(quic: quinn::Connection, closer: Closer, interval: Duration) {
+async fn watch_port(quic: quinn::Connection, closer: Closer, interval: Duration, backs_off: bool) {
+    let mut sent = 0;
+    let is_idle = || {
+        let before = sent;
+        backs_off && {
+            sent = quic.stats().frame_tx.stream;
+            sent == before
+        }
+    };
     tokio::select! {
         _ = quic.closed() => {}
-        () = probe::port_closed(quic.remote_address(), interval) => {
+        () = probe::port_closed(quic.remote_address(), interval, is_idle) => {
             closer.close(close_code::GONE, "the peer's process is gone: its machine says that the port is closed");
         }
     }
@@ -311,6 +361,7 @@ async fn watch_port(quic: quinn::Connection, closer: Closer, interval: Duration)
 struct ChannelAcceptor {
     quic: quinn::Connection,
     cluster: ClusterId,
+    version: Arc<OnceLock<Version>>,
     closer: Closer,
     /// Small lanes whose bulk lane is not there yet, by group; bounded by the number of streams allowed.
     halves: BTreeMap<u32, (u8, Stream)>,
@@ -346,7 +397,8 @@ impl ChannelAcceptor {
         let preamble: Preamble = frame
             .decode()
             .map_err(|error| format!("a channel starts with what is no first frame: {error}"))?;
-        check_version(preamble.version, preamble.cluster, self.cluster)?;
+        let version = check_greeting((preamble.version, &frame.payload), preamble.cluster, self.cluster)?;
+        self.version.get_or_init(|| version);
         let kind = preamble.kind;
         match preamble.lane {
             Lane::Single => Ok(Some(Opened { kind, main: stream, bulk: None })),
@@ -364,15 +416,16 @@ impl ChannelAcceptor {
     }
 }
 
-fn check_version(version: u16, cluster: ClusterId, own: ClusterId) -> Result<(), String> {
-    if version != PROTOCOL_VERSION {
-        return Err(format!(
-            "it speaks protocol version {version} and this side version {PROTOCOL_VERSION}; bring both to the same \
-             version of zabfs"
-        ));
-    }
+/// Returns what the peer announces, if the two can work together.
+fn check_greeting(
+    (oldest, announcement): (u16, &[u8]),
+    cluster: ClusterId,
+    own: ClusterId,
+) -> Result<Version, String> {
+    let version = Version::announced(oldest, announcement)?;
+    Version::own().negotiate(&version)?;
     if cluster != own {
         return Err(format!("it speaks for cluster {cluster} and this cluster is {own}"));
     }
-    Ok(())
+    Ok(version)
 }

@@ -12,6 +12,7 @@ use super::join::{self, Desk, JoinCall};
 use super::refusals::Refusals;
 use super::socket::QuietRuntime;
 use super::verify::{Verifier, sentence};
+use super::workers::Traffic;
 use super::{
     ALPN, Resolver, TransportConfig, TransportError, close_code, is_own_address, link, reachability,
 };
@@ -241,19 +242,26 @@ impl Inner {
         address: SocketAddr,
         config: quinn::ClientConfig,
     ) -> Result<Connection, TransportError> {
-        let connecting = self
-            .quic
-            .connect_with(config, address, "zabfs")
+        let traffic = Traffic::default();
+        let connecting = traffic
+            .attach(|| self.quic.connect_with(config, address, "zabfs"))
             .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
         let quic = connecting.await.map_err(|error| open_error(address, error, &self.config))?;
         let peer =
             verified_peer(&quic, &self.refusals).map_err(|why| TransportError::Refused { address, why })?;
-        welcome::receive(&quic, self.identity.me().cluster).await.map_err(|error| match error {
+        let cluster = self.identity.me().cluster;
+        let version = welcome::receive(&quic, cluster).await.map_err(|error| match error {
             welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
             welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
         })?;
         let refusals = self.refusals.clone();
-        Ok(Connection::new(quic, peer, self.identity.me().cluster, self.config.probe_interval, refusals))
+        Ok(Connection::new(
+            (quic, traffic),
+            peer,
+            (cluster, Some(version)),
+            self.config.probe_interval,
+            refusals,
+        ))
     }
 
     fn client_config(
@@ -334,7 +342,9 @@ impl Acceptor {
 
     async fn verify(&self, incoming: quinn::Incoming) -> Result<Arrival, Unverified> {
         let config = self.server_config(incoming.remote_address()).map_err(|error| error.to_string())?;
-        let connecting = incoming.accept_with(Arc::new(config)).map_err(|error| error.to_string())?;
+        let traffic = Traffic::default();
+        let connecting =
+            traffic.attach(|| incoming.accept_with(Arc::new(config))).map_err(|error| error.to_string())?;
         let quic = connecting.await.map_err(|error| Unverified::of(&error))?;
         if join::is_join(&quic) {
             return Ok(Arrival::Joiner(quic));
@@ -344,7 +354,13 @@ impl Acceptor {
         welcome::send(&quic, cluster).await.map_err(|error| error.to_string())?;
         // The other end listens too if it is a server: only then does a closed port mean that it is gone.
         let probe_interval = self.config.probe_interval.filter(|_| peer.0.role.is_server());
-        Ok(Arrival::Peer(Connection::new(quic, peer, cluster, probe_interval, self.refusals.clone())))
+        Ok(Arrival::Peer(Connection::new(
+            (quic, traffic),
+            peer,
+            (cluster, None),
+            probe_interval,
+            self.refusals.clone(),
+        )))
     }
 
     fn server_config(&self, peer: SocketAddr) -> Result<quinn::ServerConfig, TransportError> {

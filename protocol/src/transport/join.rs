@@ -21,9 +21,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::refusals::Refusals;
 use super::verify::{Verifier, check_signature, schemes, sentence};
-use super::{Expect, PROTOCOL_VERSION, TransportConfig, close_code, endpoint::peer_certificate};
+use super::{Expect, TransportConfig, close_code, endpoint::peer_certificate};
 use crate::access::{JoinRequest, JoinResponse};
 use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, sha256};
+use crate::version::{NEWEST, OLDEST};
 
 pub(super) const ALPN: &[u8] = b"zabfs-join/1";
 /// Longest message in bytes.
@@ -39,6 +40,7 @@ const FLOOD_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The protocol version and the authority's fingerprint.
+/// The joining machine's oldest protocol version, and the authority of its token.
 type Hello = (u16, [u8; 32]);
 /// The authority's certificate as PEM, or an error message.
 type Greeting = Result<String, String>;
@@ -127,8 +129,8 @@ impl Desk {
             refusals.count_foreign_token();
             Some(format!("the token is for another cluster; this is cluster {}", identity.me().cluster))
         } else {
-            (version != PROTOCOL_VERSION).then(|| {
-                format!("the cluster speaks protocol version {PROTOCOL_VERSION} and the joining machine version {version}")
+            (!(OLDEST..=NEWEST).contains(&version)).then(|| {
+                format!("the cluster speaks protocol versions {OLDEST} to {NEWEST} and the joining machine version {version}")
             })
         };
         if let Some(why) = refusal {
@@ -162,7 +164,7 @@ pub async fn join(
     let endpoint = quinn::Endpoint::client(any).map_err(|error| JoinError::Unavailable(text(error)))?;
     let joining = async {
         let quic = connect(&endpoint, address).await.map_err(JoinError::Unavailable)?;
-        let greeting: Greeting = call(&quic, &(PROTOCOL_VERSION, authority.0)).await?;
+        let greeting: Greeting = call(&quic, &(OLDEST, authority.0)).await?;
         let ca = greeting.map_err(JoinError::Mismatch)?;
         verify(&quic, &ca, authority).map_err(|why| {
             JoinError::Mismatch(format!("it is not a metadata server of the token's cluster: {why}"))

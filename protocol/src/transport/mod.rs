@@ -7,12 +7,13 @@
 //! | [`Channel`] | one long-lived stream of [frames](crate::frame) of one kind; either side opens them |
 //! | [`rpc::RpcClient`], [`rpc::serve_rpc`] | many calls in flight on one channel, large payloads on a second stream |
 //!
-//! Everything runs on the runtime that called [`Endpoint::bind`]; on a `current_thread` runtime no message changes
-//! threads. All futures are `Send` except those of [`rpc::serve_rpc`], whose handlers need not be.
+//! Everything runs on the runtime that called [`Endpoint::bind`], except that busy connections move to
+//! [other threads](set_network_threads). All futures are `Send` except those of [`rpc::serve_rpc`], whose handlers need not be.
 //!
 //! Order of a connection: TLS 1.3 handshake in which both sides check the other's certificate and role; the
 //! accepting side sends one [`Welcome`](connection) frame on a unidirectional stream, so that the opening side
-//! knows it was accepted; then each channel starts with one frame that repeats protocol version, cluster and kind.
+//! knows it was accepted; then each channel starts with one frame that names cluster and kind. Both frames announce their
+//! sender's [versions](crate::version).
 //!
 //! Why it is tuned as it is: a datagram costs about the same whatever its size, so the MTU climbs to what the link
 //! carries (65000 on loopback); segmentation offload breaks above about 6550 bytes, because ten segments exceed
@@ -20,7 +21,9 @@
 
 mod address;
 mod awake;
+mod batch;
 mod channel;
+mod congestion;
 mod connection;
 mod endpoint;
 mod join;
@@ -33,6 +36,7 @@ pub mod rpc;
 mod settings;
 mod socket;
 mod verify;
+mod workers;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -47,16 +51,16 @@ pub use link::{route_mtu, socket_buffer_limits};
 pub use reachability::address_warnings;
 pub use resolver::Resolver;
 pub use settings::TransportConfig;
+pub use workers::{NETWORK_THREADS_MAX, set_network_threads};
 
 use crate::frame::FrameError;
 use crate::identity::IdentityError;
 
-/// The version of everything above TLS. Peers of another version are refused. Raised by every change after which one
-/// side would misread what the other says; `docs/FORMATS.md` has the rule and the history.
-pub const PROTOCOL_VERSION: u16 = 22;
+/// The newest version of everything above TLS. Peers [negotiate](crate::version).
+pub const PROTOCOL_VERSION: u16 = crate::version::NEWEST;
 
 /// The name that TLS negotiates: of the frames, the welcome and a channel's first frame, which all versions share, so that
-/// a peer of another [`PROTOCOL_VERSION`] is told so in a sentence.
+/// a peer without a common version gets an error message.
 pub const ALPN: &[u8] = b"zabfs/1";
 
 /// Whether an address is one of this machine's.

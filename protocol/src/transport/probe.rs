@@ -15,16 +15,19 @@ use std::time::Duration;
 /// After a first refusal the second opinion comes this soon.
 const RECHECK: Duration = Duration::from_millis(10);
 
+/// The interval of an idle connection doubles up to this.
+const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
 /// Returns once the kernel behind `remote` said twice in a row that nobody has the port open. Never returns if the
-/// probe cannot be set up: silence then decides.
-pub(super) async fn port_closed(remote: SocketAddr, interval: Duration) {
+/// probe cannot be set up: silence then decides. `is_idle` says whether nothing was sent since it was last asked.
+pub(super) async fn port_closed(remote: SocketAddr, interval: Duration, mut is_idle: impl FnMut() -> bool) {
     let Ok(socket) = super::link::connected(remote) else {
         return std::future::pending().await;
     };
-    let mut refusals = 0;
+    let (mut refusals, mut wait) = (0, interval);
     loop {
-        let wait = if refusals == 0 { interval } else { RECHECK };
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(if refusals == 0 { wait } else { RECHECK }).await;
+        wait = if is_idle() { (wait * 2).min(IDLE_INTERVAL_MAX).max(interval) } else { interval };
         // A pending refusal is reported in place of the next operation's own result.
         if was_refused(socket.take_error()) || refused(&socket) {
             refusals += 1;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, VarInt};
 
 use super::TransportError;
+use super::congestion::LossTolerantCubic;
 use crate::identity::Roles;
 
 /// Above this MTU segmentation offload is off: the kernel's ten segments would exceed 64 KiB and be lost.
@@ -116,9 +117,7 @@ impl TransportConfig {
             // Two probes instead of eleven: their padding is parsed byte by byte, which takes milliseconds for each.
             discovery.minimum_change(upper / 3);
         }
-        let mut cubic = quinn::congestion::CubicConfig::default();
-        // A few jumbo datagrams: the default of 14 KiB holds not even one.
-        cubic.initial_window(256 << 10);
+        let congestion = LossTolerantCubic { window_max: 2 * u64::from(self.send_window_bytes) };
         // An acknowledgement rides on the next message instead of waking the peer for itself, and still comes often
         // enough and soon enough for a window of few large datagrams.
         let mut acknowledgements = AckFrequencyConfig::default();
@@ -138,7 +137,7 @@ impl TransportConfig {
             .min_mtu(MTU_MIN)
             .mtu_discovery_config(Some(discovery))
             .enable_segmentation_offload(upper <= SEGMENTATION_MTU_MAX)
-            .congestion_controller_factory(Arc::new(cubic))
+            .congestion_controller_factory(Arc::new(congestion))
             .ack_frequency_config(Some(acknowledgements))
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))
             .receive_window(connection_window)

@@ -5,12 +5,13 @@
 //! Here the socket is registered for what arrives alone, and a second descriptor of it for room only while somebody
 //! waits for that.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -20,6 +21,74 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::awake::Awake;
+use super::batch::Batch;
+use super::workers;
+
+/// Polls of a task that has bulk data to send, before other tasks get their turn: quinn sends 20 datagrams in each.
+const POLLS_MAX: usize = 4;
+/// After the socket's buffer was full, so many transmits are sent singly: quinn keeps and repeats those that do not fit.
+const UNBATCHED_WHEN_FULL: u32 = 20_000;
+
+thread_local! {
+    static OUTBOX: RefCell<Outbox> = RefCell::default();
+}
+
+/// What the task that runs on this thread has handed to its socket, and the kernel does not have yet.
+#[derive(Default)]
+struct Outbox {
+    is_open: bool,
+    batch: Batch,
+    socket: Weak<Socket>,
+    /// Transmits that went into batches.
+    taken: u64,
+}
+
+impl Outbox {
+    /// A batch that does not fit into the socket's buffer is lost, as it might be on the way.
+    fn flush(&mut self) {
+        if let (Some(transmit), Some(socket)) = (self.batch.transmit(), self.socket.upgrade()) {
+            let _ = socket.send(&transmit);
+        }
+        self.batch.clear();
+    }
+
+    /// Whether it took the transmit. If not, everything before it has been sent.
+    fn take(&mut self, socket: &Weak<Socket>, transmit: &Transmit<'_>, may_begin: bool) -> bool {
+        if !(self.batch.is_empty() || (self.socket.ptr_eq(socket) && self.batch.push(transmit))) {
+            self.flush();
+        }
+        if self.batch.is_empty() {
+            if !(self.is_open && may_begin && self.batch.push(transmit)) {
+                return false;
+            }
+            self.socket = socket.clone();
+        }
+        self.taken += 1;
+        true
+    }
+}
+
+/// Polls one of quinn's tasks, and sends its transmits in [batches](super::batch).
+pub(super) fn batched(mut poll: impl FnMut() -> Poll<()>) -> Poll<()> {
+    let mut taken = OUTBOX.with_borrow_mut(|outbox| {
+        outbox.is_open = true;
+        outbox.taken
+    });
+    let mut result = poll();
+    for _ in 1..POLLS_MAX {
+        let before = std::mem::replace(&mut taken, OUTBOX.with_borrow(|outbox| outbox.taken));
+        // With fewer than two transmits it did not stop at quinn's limit.
+        if result.is_ready() || taken < before + 2 {
+            break;
+        }
+        result = poll();
+    }
+    OUTBOX.with_borrow_mut(|outbox| {
+        outbox.is_open = false;
+        outbox.flush();
+    });
+    result
+}
 
 /// tokio's runtime with [`Socket`]s.
 #[derive(Debug)]
@@ -31,13 +100,11 @@ impl Runtime for QuietRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        TokioRuntime.spawn(future);
+        workers::spawn(future);
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let state = UdpSocketState::new((&socket).into())?;
-        let socket = register(socket, Interest::READABLE)?;
-        Ok(Arc::new(Socket { socket, state, is_full: AtomicBool::new(false), awake: Awake::default() }))
+        Ok(Socket::new(socket)?)
     }
 
     fn now(&self) -> Instant {
@@ -59,6 +126,27 @@ struct Socket {
     /// The last packet did not fit into the socket's buffer.
     is_full: AtomicBool,
     awake: Awake,
+    /// Transmits that are still to be sent singly.
+    unbatched: AtomicU32,
+    this: Weak<Socket>,
+}
+
+impl Socket {
+    fn new(socket: UdpSocket) -> io::Result<Arc<Self>> {
+        let state = UdpSocketState::new((&socket).into())?;
+        let socket = register(socket, Interest::READABLE)?;
+        let (is_full, awake, unbatched) = Default::default();
+        Ok(Arc::new_cyclic(|this| Self { socket, state, is_full, awake, unbatched, this: this.clone() }))
+    }
+
+    fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let result = self.state.send(self.socket.get_ref().into(), transmit);
+        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            self.is_full.store(true, Ordering::Relaxed);
+            self.unbatched.store(UNBATCHED_WHEN_FULL, Ordering::Relaxed);
+        }
+        result
+    }
 }
 
 impl AsyncUdpSocket for Socket {
@@ -67,11 +155,12 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let result = self.state.send(self.socket.get_ref().into(), transmit);
-        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            self.is_full.store(true, Ordering::Relaxed);
-        }
-        result
+        let was_full = self
+            .unbatched
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .is_ok();
+        let is_taken = OUTBOX.with_borrow_mut(|outbox| outbox.take(&self.this, transmit, !was_full));
+        if is_taken { Ok(()) } else { self.send(transmit) }
     }
 
     fn poll_recv(
@@ -186,14 +275,37 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn what_a_task_sends_leaves_in_order_when_its_poll_ends() {
+        let from = socket(1 << 20);
+        let to = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        to.set_read_timeout(Some(std::time::Duration::from_secs(10))).expect("a timeout");
+        let address = to.local_addr().expect("bound");
+        let polled = batched(|| {
+            for (contents, segment_size) in [
+                (&[1; 2000][..], Some(1000)),
+                (&[2; 1500], Some(1000)),
+                (&[3; 10], None),
+                (&[4; 2000], Some(1000)),
+            ] {
+                from.try_send(&Transmit { segment_size, ..transmit(address, contents) })
+                    .expect("there is room");
+            }
+            Poll::Ready(())
+        });
+        assert!(polled.is_ready());
+        for wanted in [(1, 1000), (1, 1000), (2, 1000), (2, 500), (3, 10), (4, 1000), (4, 1000)] {
+            let mut buffer = [0; 2000];
+            let length = to.recv(&mut buffer).expect("a datagram");
+            assert_eq!((buffer[0], length), wanted);
+        }
+    }
+
     /// Loopback takes every packet at once, so that no test fills the buffer itself.
     #[tokio::test]
     async fn whoever_found_the_buffer_full_is_told_of_room() {
         let socket = link::bind("127.0.0.1:0".parse().expect("an address"), 64 << 10).expect("a free port");
-        let state = UdpSocketState::new((&socket).into()).expect("a socket");
-        let socket = register(socket, Interest::READABLE).expect("a runtime");
-        let (is_full, awake) = (AtomicBool::new(true), Awake::default());
-        let socket = Arc::new(Socket { socket, state, is_full, awake });
+        let socket = Socket::new(socket).expect("a runtime");
         let (mut one, mut other) = (socket.clone().create_io_poller(), socket.clone().create_io_poller());
         for room in [&mut one, &mut other] {
             socket.is_full.store(true, Ordering::Relaxed);

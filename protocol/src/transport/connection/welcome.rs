@@ -3,16 +3,16 @@
 //! In TLS 1.3 the opening side is done before the other has seen its certificate. Waiting for this frame makes a
 //! refusal an error of connecting instead of a surprise later.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::check_version;
+use super::check_greeting;
 use crate::frame::{FrameBuffer, FrameDecoder};
 use crate::identity::ClusterId;
-use crate::transport::PROTOCOL_VERSION;
+use crate::version::Version;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Welcome {
+    /// The oldest. The payload announces the rest.
     version: u16,
     cluster: ClusterId,
 }
@@ -28,10 +28,10 @@ pub(in crate::transport) async fn send(
     cluster: ClusterId,
 ) -> Result<(), quinn::ConnectionError> {
     let mut stream = quic.open_uni().await?;
-    let mut frame = FrameBuffer::default();
+    let (mut frame, own) = (FrameBuffer::default(), Version::own());
     frame
-        .push(&Welcome { version: PROTOCOL_VERSION, cluster }, Bytes::new())
-        .expect("a welcome of 18 bytes is below every limit");
+        .push(&Welcome { version: own.oldest, cluster }, own.announcement().into())
+        .expect("a welcome of a few bytes is below every limit");
     let mut chunks = std::collections::VecDeque::new();
     frame.take(&mut chunks);
     match stream.write_all_chunks(chunks.make_contiguous()).await {
@@ -41,7 +41,10 @@ pub(in crate::transport) async fn send(
     }
 }
 
-pub(in crate::transport) async fn receive(quic: &quinn::Connection, own: ClusterId) -> Result<(), Failure> {
+pub(in crate::transport) async fn receive(
+    quic: &quinn::Connection,
+    own: ClusterId,
+) -> Result<Version, Failure> {
     let mut stream = quic.accept_uni().await.map_err(Failure::Lost)?;
     let mut decoder = FrameDecoder::default();
     loop {
@@ -49,7 +52,8 @@ pub(in crate::transport) async fn receive(quic: &quinn::Connection, own: Cluster
             Ok(Some(frame)) => {
                 let welcome: Welcome =
                     frame.decode().map_err(|error| Failure::Incompatible(error.to_string()))?;
-                return check_version(welcome.version, welcome.cluster, own).map_err(Failure::Incompatible);
+                return check_greeting((welcome.version, &frame.payload), welcome.cluster, own)
+                    .map_err(Failure::Incompatible);
             }
             Ok(None) => {}
             Err(error) => return Err(Failure::Incompatible(error.to_string())),
