@@ -203,6 +203,11 @@ impl Node {
         self.links.insert(client, Link { connection, pushes, notices: None });
     }
 
+    /// The peer of a connection has said which versions it speaks.
+    pub(crate) fn announced(&mut self, client: ClientId, version: protocol::version::Version) {
+        self.core.handle_announced(client, version);
+    }
+
     /// The connection opened a channel for calls; what it is told unasked goes to `notices`.
     pub(crate) fn accepts_notices(&mut self, client: ClientId, notices: mpsc::Sender<Notice>) {
         if let Some(link) = self.links.get_mut(&client) {

@@ -16,7 +16,7 @@
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
 
 use crate::config::MetadataServerConfig;
-use crate::core::{Core, CoreConfig, Trim};
+use crate::core::{Core, CoreConfig, Output, Trim};
 use crate::damage::{self, Damage};
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
 use crate::gateway::{self, Ports};
@@ -31,6 +31,7 @@ use protocol::meta::{MetaRequest, MetaResponse};
 use protocol::ticket::TicketSecret;
 use protocol::transport::rpc::{Gate, Responder, ServeLimits, serve_calls};
 use protocol::transport::{Channel, Connection, Endpoint, HostPort, TransportConfig};
+use protocol::version::Version;
 use protocol::{MetadataServerId, channel_kind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -273,6 +274,10 @@ impl MetadataServer {
         };
         let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
         core.set_leases_max(options.leases_max);
+        core.set_version(Version::own());
+        if let Some(Output::Fatal(why)) = core.poll_output() {
+            return Err(ServerError::Storage(why));
+        }
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
         settings.zab.lease_reads = config.leader_lease;
         // Unless an empty state has taken the damaged one's place just now.
@@ -434,6 +439,8 @@ async fn serve(
 ) {
     let (pushes, waiting) = mpsc::channel(PUSHES_MAX);
     node.borrow_mut().connected(id, connection.clone(), pushes);
+    // Until its first channel says more.
+    node.borrow_mut().announced(id, Version::up_to(connection.version()));
     let pusher = spawn_local(push(connection.clone(), channel_kind::PUSH, waiting));
     let (notices, waiting) = mpsc::channel(PUSHES_MAX);
     let notifier = spawn_local(push(connection.clone(), channel_kind::NOTICES, waiting));
@@ -443,6 +450,9 @@ async fn serve(
     }
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
+        if let Some(version) = connection.peer_version() {
+            node.borrow_mut().announced(id, version.clone());
+        }
         match (kind, connection.peer().role) {
             (channel_kind::META, _) => {
                 let node = node.clone();

@@ -18,6 +18,7 @@ use protocol::meta::{
     MetaError, MetaReply, MetaRequest, MetaResponse, NewNode, Push, ReadOp, Refusals, WriteOp, XattrMode,
 };
 use protocol::ticket::TicketSecret;
+use protocol::version::{self, Version};
 use protocol::{EntryName, Errno, FileKind, InodeId, MetadataServerId, PoolId, SessionId, Timestamp};
 use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Role, Zxid};
 
@@ -29,6 +30,8 @@ mod batches;
 mod coordination;
 #[path = "core/coordination_model.rs"]
 mod coordination_model;
+#[path = "core/data_servers/mod.rs"]
+mod data_servers;
 #[path = "core/deferral.rs"]
 mod deferral;
 #[path = "core/leases.rs"]
@@ -150,6 +153,10 @@ impl Rig {
     }
 
     fn with(rows: BTreeMap<Key, Bytes>) -> Rig {
+        Rig::speaking(version::NEWEST, rows)
+    }
+
+    fn speaking(newest: u16, rows: BTreeMap<Key, Bytes>) -> Rig {
         let config = CoreConfig {
             id: MetadataServerId(1),
             cluster: ClusterId(*b"testtesttesttest"),
@@ -159,7 +166,8 @@ impl Rig {
             space_reserve: 0,
             tickets: TicketSecret([9; 32]),
         };
-        let core = Core::new(config, rows).expect("a state");
+        let mut core = Core::new(config, rows).expect("a state");
+        core.set_version(Version::up_to(newest));
         let mut rig = Rig {
             core,
             quorum: Quorum::default(),
@@ -247,12 +255,16 @@ impl Rig {
     }
 
     fn connect_as(&mut self, role: Certificate) -> u64 {
+        self.connect_server(role, 1)
+    }
+
+    fn connect_server(&mut self, role: Certificate, id: u32) -> u64 {
         self.asked += 1;
         let identity = PeerIdentity {
             cluster: ClusterId([7; 16]),
             role,
             name: "client".to_owned(),
-            id: 1,
+            id,
             limits: Limits::NONE,
             fingerprint: Fingerprint([0; 32]),
         };

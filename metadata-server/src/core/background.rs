@@ -5,10 +5,10 @@ use super::flow::Asker;
 use super::{Core, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::planner::{Plan, PlanInput, UPDATES_MAX, plan};
+use crate::state::planner::{Plan, PlanInput, UPDATES_MAX, plan_without};
 use crush::CrushMap;
 use protocol::meta::Shares;
-use protocol::{MapEpoch, PoolId, SessionId};
+use protocol::{DataServerId, MapEpoch, PoolId, SessionId};
 use std::collections::BTreeMap;
 
 /// How often clocks are looked at, in milliseconds.
@@ -89,6 +89,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             // Not leading any more is no failure: the next leader does it.
             let _ = self.form_cluster();
             self.expire();
+            self.watch_data_servers();
             self.release();
             self.tend_znodes();
             self.tend_change_log();
@@ -141,12 +142,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Moves placement groups towards where CRUSH wants them, one safe step after the other.
     fn make_plan(&mut self) {
         self.core.planner.at = self.now.ms + PLAN_INTERVAL_MS;
-        let plan = self.core.wanted(self.now.ms);
+        let unresponsive = self.core.unresponsive(self.now.ms);
+        let plan = self.core.wanted(self.now.ms, &unresponsive);
         self.core.planner.crowded.clone_from(&plan.crowded);
         if plan.is_empty() {
             if self.now.ms >= self.core.planner.balance_at {
                 self.core.planner.balance_at = self.now.ms + BALANCE_INTERVAL_MS;
-                self.balance_by_itself();
+                if !self.autoscale() {
+                    self.balance_by_itself();
+                }
             }
             return;
         }
@@ -162,12 +166,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             prep.update_groups(&plan.groups)
         };
         let next = self.change(decide, |_| super::dispatch::done(()));
+        self.note_failover(unresponsive.into_keys().collect());
         self.go_on(Asker::Planner, next);
     }
 }
 
 impl<D: Disk, T> Core<D, T> {
-    fn wanted(&mut self, now: u64) -> Plan {
+    fn wanted(&mut self, now: u64, unresponsive: &BTreeMap<DataServerId, u64>) -> Plan {
         let map = self.machine.map();
         if map.crush.is_empty() {
             return Plan::default();
@@ -182,12 +187,14 @@ impl<D: Disk, T> Core<D, T> {
             }
         }
         let Some((_, crush)) = &self.planner.parsed else { return Plan::default() };
-        plan(&PlanInput {
+        let silent_since = unresponsive.values().copied().max().unwrap_or_default();
+        let input = PlanInput {
             map,
             crush,
             positions: &self.leader.positions,
-            outlived: &self.leader.outlived(map),
+            outlived: &self.leader.outlived_since(map, silent_since),
             start_small: now.saturating_sub(self.leader.since) > START_SMALL_AFTER_MS,
-        })
+        };
+        plan_without(&input, &unresponsive.keys().copied().collect())
     }
 }

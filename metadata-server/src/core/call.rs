@@ -41,6 +41,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 return self.begin(client, request);
             }
             Request::Monitor(protocol::monitor::Request::Clock) => return self.tell_time(),
+            Request::RenewPrimaryLease => return self.begin_primary_lease(client),
             request => request,
         };
         if let Request::Meta(write) = &request {

@@ -23,6 +23,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn registering(&mut self, client: ClientId, said: Box<DataServerRegistration>) -> Flow {
+        self.admit_data_server(client)?;
         let Some(asking) = self.core.clients.get(&client) else { return Err(MetaError::NotAttached) };
         let (server, name) = (DataServerId(asking.peer.id), asking.peer.name.clone());
         // Before the registration: nobody may judge this start by what an earlier one held.
@@ -87,7 +88,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.note_positions(server, said);
         self.core.leader.reports.entry(server).or_default().capacity = said.capacity;
         self.core.planner.wake();
-        self.data_session_reply(session).map(Next::Reply)
+        self.after_failover(server, Step::GrantDataSession(session))
     }
 
     fn note_positions(&mut self, server: DataServerId, said: &DataServerRegistration) {
@@ -96,7 +97,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// The session and the map epoch that its lease presupposes: a server counts the lease only once its map is
     /// as new, so that a primary that does not know of its replacement serves for one timeout at most.
-    fn data_session_reply(&mut self, session: SessionId) -> MetaResponse {
+    pub(super) fn data_session_reply(&mut self, session: SessionId) -> MetaResponse {
         let clock = self.core.leader.clocks.get(&session).ok_or(MetaError::SessionExpired)?;
         let (timeout_ms, map_epoch) = (clock.session.timeout_ms, self.core.machine.map().epoch);
         let full_ratios = self.full_ratios();
@@ -128,6 +129,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let server = self.data_server(client);
         self.core.leader.note_report(self.now.ms, server, report);
-        self.data_session_reply(session).map(Next::Reply)
+        self.after_failover(server, Step::GrantDataSession(session))
     }
 }

@@ -9,6 +9,7 @@ use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
 use crate::state::read::{ReadError, read};
 use protocol::identity::Role;
+use protocol::map::PgChange;
 use protocol::meta::{LockResource, MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
 use protocol::{DataServerId, Errno, MapEpoch, SessionId};
 use zab::mutant;
@@ -131,6 +132,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::ProposePg { pg, version, change } => {
                 let server = self.data_server(client);
                 self.session(client)?;
+                if change == PgChange::Resign {
+                    self.check_successor(server, pg)?;
+                }
                 self.change(|prep| prep.change_group(server, pg, version, &change), done)
             }
             MetaRequest::SubscribeMap { known } => self.confirm_read(client, Step::Subscribe(known)),

@@ -17,7 +17,7 @@ use protocol::meta::{
     MetaResponse, ReadOp,
 };
 use protocol::ticket::{TicketKey, TicketSecret};
-use protocol::{EntryName, FileView, InodeId, MapEpoch, Revision, SessionId, znode};
+use protocol::{DataServerId, EntryName, FileView, InodeId, MapEpoch, Revision, SessionId, znode};
 use zab::{ReadError, Zxid, mutant};
 
 /// Who waits for the end of it.
@@ -155,6 +155,13 @@ pub(super) enum Step {
         session: SessionId,
         report: DataServerReport,
     },
+    /// No plan that replaces the data server is in flight.
+    GrantDataSession(SessionId),
+    RenewPrimaryLease(DataServerId, SessionId),
+    /// Likewise.
+    GrantPrimaryLease,
+    ShowVersions,
+    FinishUpgrade,
 }
 
 /// A session to be opened.
@@ -374,6 +381,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::Registering(said) => self.registering(client, said),
             Step::Registered(said, session) => self.registered(client, &said, session),
             Step::DataHeartbeat { session, report } => self.data_heartbeat(client, session, report),
+            Step::GrantDataSession(session) => self.data_session_reply(session).map(Next::Reply),
+            Step::RenewPrimaryLease(server, session) => self.renew_primary_lease(server, session),
+            Step::GrantPrimaryLease => self.grant_primary_lease(),
+            Step::ShowVersions => self.show_versions(client),
+            Step::FinishUpgrade => self.finish_upgrade(client),
         }
     }
 

@@ -96,6 +96,7 @@ pub struct LeaderMemory {
     /// What clients may cache.
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
+    pub(super) failovers: super::failover::Failovers,
     pub(super) activities: super::monitor::Activities,
     pub(super) znodes: Znodes,
     /// Connections that have read the change log to its end.
@@ -203,11 +204,16 @@ impl LeaderMemory {
     /// Data servers that were heard after this leadership began, and after every other that is down was noticed to be. (Who is
     /// up may be dead, and not known to be.)
     pub fn outlived(&self, map: &ClusterMap) -> BTreeSet<DataServerId> {
+        self.outlived_since(map, self.since)
+    }
+
+    /// Those of them that were also heard after `since`.
+    pub(super) fn outlived_since(&self, map: &ClusterMap, since: u64) -> BTreeSet<DataServerId> {
         let down = map.data_servers.iter().filter(|(_, info)| !info.up);
         let noticed: Option<Vec<u64>> = down.map(|(id, _)| self.down_since.get(id).copied()).collect();
         // One that is not noticed yet is at the next tick.
         let Some(noticed) = noticed else { return BTreeSet::new() };
-        let last = noticed.into_iter().max().unwrap_or(self.since);
+        let last = noticed.into_iter().fold(since.max(self.since), u64::max);
         let was_heard = |info: &DataServerInfo| {
             info.up && self.clocks.get(&info.session).is_some_and(|clock| clock.heard > last)
         };

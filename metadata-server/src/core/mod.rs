@@ -31,6 +31,9 @@
 //! | `read_at` | reads at a revision, which any server answers |
 //! | `background` | what a leader does without being asked: expiry, placement |
 //! | `balance` | overrides of placement that spread groups more evenly |
+//! | `failover` | data servers' primary leases, and groups that go on without a silent server |
+//! | `autoscale` | more placement groups for more data servers |
+//! | `upgrade` | the versions of all processes, and the cluster's |
 //! | `purge` | which objects are to be cut next |
 //! | `room` | what may still be made when the disk is nearly full |
 //! | [`leader`] | what a leader knows beyond the replicated state |
@@ -46,6 +49,7 @@
 //! * A heartbeat is answered after a quorum round that began after it arrived: a deposed leader confirms nothing.
 
 mod access;
+mod autoscale;
 mod background;
 mod balance;
 mod broadcast;
@@ -54,6 +58,7 @@ mod change;
 mod coordination;
 mod data_server;
 mod dispatch;
+mod failover;
 mod flow;
 mod fsck;
 mod growth;
@@ -74,6 +79,7 @@ mod settings;
 mod setup;
 mod status;
 mod trash;
+mod upgrade;
 mod znode;
 
 pub(crate) use broadcast::refusals;
@@ -94,6 +100,7 @@ use protocol::data::DataReply;
 use protocol::identity::{ClusterId, PeerIdentity};
 use protocol::meta::{MetaRequest, MetaResponse, Push};
 use protocol::ticket::{TicketKey, TicketSecret};
+use protocol::version::{self, Version};
 use protocol::{MetadataServerId, Revision, SessionId, Timestamp};
 use purge::Purger;
 use read_at::Behind;
@@ -224,8 +231,10 @@ struct Client {
     session: Option<SessionId>,
     /// It wants every change of the map.
     is_subscribed: bool,
-    /// It has made a [`Call`], and gets pushes as notices.
+    /// It is no data server and has made a [`Call`], so it gets pushes as notices.
     makes_calls: bool,
+    /// What it has announced.
+    version: Option<Version>,
     /// Requests that its certificate does not allow.
     refused: Cell<u64>,
 }
@@ -233,6 +242,8 @@ struct Client {
 /// See the module. `D` is the state's bottom layer, `T` what the driver knows a request by.
 pub struct Core<D, T> {
     config: CoreConfig,
+    /// What this server announces.
+    version: Version,
     machine: Machine<D>,
     role: Role,
     /// Meaningful while leading.
@@ -283,6 +294,7 @@ impl<D: Disk, T> Core<D, T> {
     pub fn new(config: CoreConfig, disk: D) -> Result<Self, StoreError> {
         Ok(Self {
             config,
+            version: Version::up_to(version::NEWEST),
             machine: Machine::open(disk)?,
             role: Role::Looking,
             leader: LeaderMemory::default(),
@@ -411,6 +423,7 @@ impl<D: Disk, T> Core<D, T> {
                 session: None,
                 is_subscribed: false,
                 makes_calls: false,
+                version: None,
                 refused: Cell::new(0),
             },
         );
@@ -449,7 +462,7 @@ impl<D: Disk, T> Core<D, T> {
         turn.go_on(asker, next);
     }
 
-    /// As [`handle_request`](Self::handle_request), for a call. From now on the connection gets pushes as notices.
+    /// As [`handle_request`](Self::handle_request), for a call. From now on a client's connection gets pushes as notices.
     pub fn handle_call(
         &mut self,
         client: ClientId,
@@ -463,7 +476,7 @@ impl<D: Disk, T> Core<D, T> {
             return self.turn(quorum, now).refuse(asker);
         }
         if let Some(client) = self.clients.get_mut(&client) {
-            client.makes_calls = true;
+            client.makes_calls = client.peer.role != protocol::identity::Role::Data;
         }
         let mut turn = self.turn(quorum, now);
         let next = turn.begin_call(client, call);
@@ -545,6 +558,7 @@ impl<D: Disk, T> Core<D, T> {
     /// It cannot be read, or a newer version wrote it.
     pub fn install(&mut self, disk: D) -> Result<(), StoreError> {
         self.machine = Machine::open(disk)?;
+        self.check_version();
         Ok(())
     }
 

@@ -93,6 +93,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Maintain { .. } => {
                 Err(MetaError::Refused("only administrators start and end maintenance".into()))
             }
+            Request::Versions => self.show_versions(client),
+            Request::FinishUpgrade if is_admin => self.settle(Step::FinishUpgrade),
+            Request::FinishUpgrade => Err(MetaError::Refused("only administrators finish an upgrade".into())),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }

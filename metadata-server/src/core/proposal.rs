@@ -7,6 +7,8 @@ use crate::state::layers::{Disk, growth};
 use crate::state::prep::{Prep, PrepError};
 use crate::state::txn::Txn;
 use protocol::meta::{MetaError, Push};
+use protocol::settings::PG_AUTOSCALE;
+use protocol::version::AUTOSCALING;
 use protocol::{Errno, SessionId};
 use zab::{ProposeError, Zxid};
 
@@ -106,8 +108,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.machine.has_proposals() {
             return Some(Ok(self.core.last_proposed));
         }
-        let size = self.core.config.pool_size;
-        let (zxid, result) = self.propose(|prep| prep.bootstrap(size));
+        let (size, version) = (self.core.config.pool_size, self.core.version.newest);
+        let (zxid, result) = self.propose(|prep| {
+            prep.bootstrap(size)?;
+            prep.raise_version(version)?;
+            if version >= AUTOSCALING { prep.configure(PG_AUTOSCALE, Some("on")) } else { Ok(()) }
+        });
         Some(result.map(|()| zxid))
     }
 

@@ -138,6 +138,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn after_apply(&mut self, applied: Applied) -> Result<(), StoreError> {
+        self.core.check_version();
         if self.core.is_leader() {
             self.core.update_clocks(&applied.sessions, self.now)?;
             self.send_pushes(applied.pushes);

@@ -81,6 +81,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.vote_warnings(),
                 self.setup_warnings(&crush),
                 self.maintenance_warnings(),
+                self.failover_warnings(),
+                self.autoscale_warnings(&crush),
             ]
             .concat(),
             balance: self.balance_status(),

@@ -12,7 +12,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Fetch(Fetch::Entries { .. }) => "readdir",
         Request::Fetch(Fetch::View { .. }) => "layout",
         Request::Fetch(Fetch::Open { .. }) => "open",
-        Request::Renew { .. } => "heartbeat",
+        Request::Renew { .. } | Request::RenewPrimaryLease => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
         Request::Batch { .. } => "batch",
         Request::ChangeZnodes { .. } | Request::ReadZnode(_) | Request::ZnodeEvents(_) => "znode",

@@ -4,7 +4,7 @@ use super::coordination::Announcements;
 use super::key::{self, Key};
 use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
-use super::prep::{Prep, PrepError, load};
+use super::prep::{Prep, PrepError, load, version};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::txn::Txn;
 use super::znode::CommitRows;
@@ -15,7 +15,7 @@ use protocol::meta::Push;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use zab::mutant;
 
 /// Seconds that one leader's clock may be ahead of the next one's before the first is taken for wrong.
@@ -36,6 +36,8 @@ pub struct Machine<D> {
     /// Bounded as what the quorum has in flight is.
     under_way: VecDeque<(Bytes, Txn)>,
     map: ClusterMap,
+    /// The committed protocol version of the cluster.
+    version: u16,
     /// Of the transaction that was applied last.
     commit_rows: CommitRows,
     /// False while no session can have had a write-behind lease, which saves looking for one.
@@ -100,7 +102,7 @@ impl<D: Disk> Machine<D> {
             )));
         }
         let progress: Progress = load(&state, &key::system("progress"))?.unwrap_or_default();
-        let map = load_map(&state)?;
+        let (map, version) = (load_map(&state)?, version::cluster_version(&state)?);
         let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
         let under_way = VecDeque::new();
@@ -111,6 +113,7 @@ impl<D: Disk> Machine<D> {
             proposed,
             under_way,
             map,
+            version,
             commit_rows: CommitRows::default(),
             has_write_behind,
             announcements: Announcements::default(),
@@ -126,6 +129,11 @@ impl<D: Disk> Machine<D> {
     /// The committed map.
     pub fn map(&self) -> &ClusterMap {
         &self.map
+    }
+
+    /// The cluster's committed protocol version.
+    pub(crate) fn cluster_version(&self) -> u16 {
+        self.version
     }
 
     /// Whether the cluster has its root and its first pool.
@@ -241,6 +249,10 @@ impl<D: Disk> Machine<D> {
             return Err(ApplyError::Gap { zxid, found: txn.revision, expected });
         }
         let applied = self.consequences(&txn).map_err(|_| ApplyError::Undecodable(zxid))?;
+        static VERSION_ROW: LazyLock<Key> = LazyLock::new(version::row);
+        if let Some(value) = txn.writes.get(&*VERSION_ROW) {
+            self.version = decode(value.as_ref()).ok().flatten().ok_or(ApplyError::Undecodable(zxid))?;
+        }
         self.progress = Progress {
             zab_epoch: zxid.epoch,
             counter: zxid.counter,

@@ -10,9 +10,11 @@ use zab::mutant;
 /// generation, which one that knows version 1 would not heed. 3: files may have another chunk size than their pool, and the
 /// CRUSH map may be an administrator's. 4: there may be shared-write leases. 5: there may be znodes. 6: there may be
 /// settings and write-behind leases. 7: there may be rows of coordination. 8: there may be rows of access control.
-/// 9: there are recursive totals, and there may be quotas, a trash, POSIX ACLs and inode flags.
-pub const FORMAT_VERSION: u32 = 9;
-/// The oldest that is read. A state has the newest from the first transaction on that needs it.
+/// 9: there are recursive totals, and there may be quotas, a trash, POSIX ACLs and inode flags. 10: the cluster's
+/// protocol version is recorded.
+pub const FORMAT_VERSION: u32 = 10;
+/// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
+/// that needs it.
 pub const FORMAT_VERSION_OLDEST: u32 = 2;
 
 /// An inode (= znode).

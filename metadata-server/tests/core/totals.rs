@@ -151,6 +151,7 @@ impl Volume {
         self.copy(|row, value| match row[0] {
             key::TOTALS.. => None,
             key::SYSTEM if row == key::system("totals") => None,
+            key::SYSTEM if row == key::system("protocol_version") => None,
             key::SYSTEM if row == key::system("format_version") => Some(encode(&8u32)),
             key::LINK => Some(Bytes::new()),
             _ => Some(value),

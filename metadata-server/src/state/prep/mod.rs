@@ -28,6 +28,7 @@ pub(crate) mod settings;
 mod system;
 mod trash;
 mod usage;
+pub(crate) mod version;
 pub(crate) mod znode;
 
 pub use map::{PgUpdate, Registration};
@@ -99,6 +100,8 @@ pub struct Prep<'a> {
     created: BTreeSet<InodeId>,
     /// A name has gone into the trash.
     pub(crate) has_filled_trash: bool,
+    /// The changes need the newest format that the cluster allows.
+    needs_format: bool,
     noted: coordination::Noted,
     /// The session whose mount makes the change, and so knows of it.
     pub(crate) origin: Option<SessionId>,
@@ -128,6 +131,7 @@ impl<'a> Prep<'a> {
             qualifier: None,
             created: BTreeSet::new(),
             has_filled_trash: false,
+            needs_format: false,
             noted: coordination::Noted::default(),
             origin: None,
             arrival: None,
@@ -231,6 +235,7 @@ impl<'a> Prep<'a> {
         self.log_events()?;
         self.finish_coordination()?;
         self.account()?;
+        self.finish_format()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;

@@ -15,8 +15,8 @@ use protocol::{DataServerId, Errno, FileKind, InodeId, PgId, PoolId};
 /// Most replicas.
 const SIZE_MAX: u32 = 7;
 /// Most placement groups of one pool: their configurations have to fit into one transaction.
-pub(super) const PG_NUM_MAX: u32 = 4096;
-/// Placement groups of a pool for which nobody says how many: enough for tens of servers, cheap for three.
+pub(crate) const PG_NUM_MAX: u32 = 4096;
+/// Placement groups of a pool for which nobody says how many: enough for six servers.
 pub(super) const PG_NUM_DEFAULT: u32 = 32;
 /// Bounds of the chunk size in bytes.
 const CHUNK_SIZES: std::ops::RangeInclusive<u32> = 64 << 10..=CHUNK_SIZE_MAX;
@@ -144,6 +144,15 @@ impl Prep<'_> {
         }
         self.draft.put(key::map_pool(id), encode(&pool));
         Ok(())
+    }
+
+    /// Gives the default pool at least so many groups.
+    pub(crate) fn split_default_pool(&mut self, pg_num: u32) -> Result<()> {
+        let Some(pool) = self.load::<Pool>(&key::map_pool(DEFAULT_POOL))? else { return Ok(()) };
+        self.set_pool(
+            &pool.name,
+            &PoolSettings { pg_num: Some(pg_num.max(pool.pg_num)), ..PoolSettings::default() },
+        )
     }
 
     /// Whether the map has room for the pool beside the others.

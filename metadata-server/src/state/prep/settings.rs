@@ -1,5 +1,6 @@
 //! Cluster settings: one row of the system table for each that is set.
 
+use super::version::cluster_version;
 use super::{Prep, Result, load};
 use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
@@ -30,6 +31,13 @@ impl Prep<'_> {
         let refused = |error: SettingError| MetaError::Refused(error.to_string());
         let setting = Setting::named(name).map_err(refused)?;
         match value {
+            Some(_) if setting.since > cluster_version(&self.draft)? => {
+                let (name, since) = (setting.name, setting.since);
+                let why = format!(
+                    "the setting '{name}' needs protocol version {since}: run 'zabfs upgrade finish' first"
+                );
+                return Err(MetaError::Refused(why).into());
+            }
             Some(value) => {
                 self.draft.put(row(setting.name), encode(&setting.canonical(value).map_err(refused)?));
                 self.raise_format();

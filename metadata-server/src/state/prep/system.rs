@@ -3,7 +3,7 @@
 use super::pool::PG_NUM_DEFAULT;
 use super::{DEFAULT_POOL, Prep, Result};
 use crate::state::key;
-use crate::state::record::{Counters, FORMAT_VERSION, encode};
+use crate::state::record::{Counters, encode};
 use crate::state::usage::{Ledger, Phase};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT, Pool};
 use protocol::{Attr, FileKind, InodeId};
@@ -42,10 +42,5 @@ impl Prep<'_> {
         self.draft.put(key::map_pool(DEFAULT_POOL), encode(&pool));
         self.put_ledger(Ledger { phase: Phase::Complete, quotas: 0 });
         Ok(())
-    }
-
-    /// From here on only servers that know the newest format read the state.
-    pub(super) fn raise_format(&mut self) {
-        self.draft.put(key::system("format_version"), encode(&FORMAT_VERSION));
     }
 }

@@ -26,9 +26,8 @@ pub(crate) use watch::is_log_due;
 use super::{Prep, Result};
 use crate::state::coordination::coordination_rows;
 use crate::state::coordination::rows::{self, Usage};
-use crate::state::key;
 use crate::state::layers::View;
-use crate::state::record::{FORMAT_VERSION, encode};
+use crate::state::record::encode;
 use protocol::coordination::{Op, Permissions, Subject, VALUE_BYTES_MAX};
 use protocol::meta::{LockResource, MetaReply};
 use protocol::{Errno, Revision, SessionId};
@@ -63,9 +62,7 @@ impl Prep<'_> {
     /// The last step of every transaction.
     pub(super) fn finish_coordination(&mut self) -> Result<()> {
         self.log_changes()?;
-        if coordination_rows(self.draft.writes()).next().is_some()
-            && self.load(&key::system("format_version"))? != Some(FORMAT_VERSION)
-        {
+        if coordination_rows(self.draft.writes()).next().is_some() {
             self.raise_format();
         }
         Ok(())

@@ -1,0 +1,50 @@
+//! The cluster's protocol version, and the format of the state that goes with it.
+//!
+//! Postcard ignores trailing bytes, so a server would silently drop the newer fields of a row that it rewrites. Hence no
+//! transaction writes anything newer than the cluster's version, and no server runs in a cluster that is newer than itself.
+
+use super::{Prep, Result, load};
+use crate::state::key::{self, Key};
+use crate::state::layers::{StoreError, View};
+use crate::state::record::{FORMAT_VERSION, encode};
+use protocol::version;
+
+/// The format of a cluster that has recorded no version.
+const FORMAT_UNRECORDED: u32 = 9;
+
+/// Where the version is.
+pub(crate) fn row() -> Key {
+    key::system("protocol_version")
+}
+
+/// The cluster's protocol version in `view`.
+pub(crate) fn cluster_version(view: &dyn View) -> std::result::Result<u16, StoreError> {
+    Ok(load(view, &row())?.unwrap_or(version::OLDEST))
+}
+
+impl Prep<'_> {
+    /// Raises the cluster's protocol version; it never falls. The caller knows that every server speaks it.
+    pub(crate) fn raise_version(&mut self, to: u16) -> Result<()> {
+        if to > cluster_version(&self.draft)? {
+            self.draft.put(row(), encode(&to));
+            self.raise_format();
+        }
+        Ok(())
+    }
+
+    /// From this transaction on, only servers that know the format of the cluster's version read the state.
+    pub(super) fn raise_format(&mut self) {
+        self.needs_format = true;
+    }
+
+    pub(super) fn finish_format(&mut self) -> Result<()> {
+        if self.needs_format {
+            let is_recorded = self.draft.get(&row())?.is_some();
+            let format = if is_recorded { FORMAT_VERSION } else { FORMAT_UNRECORDED };
+            if self.load(&key::system("format_version"))? != Some(format) {
+                self.draft.put(key::system("format_version"), encode(&format));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,42 @@
+//! `pg_num` follows the number of data servers.
+
+use super::*;
+use protocol::meta::{BalanceOrder, FullRatios};
+
+fn grown(version: u16, servers: u32) -> Farm {
+    let mut farm = Farm::new(version);
+    (4..=servers).for_each(|id| farm.start(id, version).expect("it is admitted"));
+    farm
+}
+
+#[test]
+fn with_the_balancer_85_percent_of_thirty_servers_are_usable() {
+    let mut farm = grown(version::NEWEST, 30);
+    let balance = MetaRequest::Balance { nonce: 1, order: BalanceOrder::Auto(true) };
+    farm.rig.answer(farm.admin.connection, balance).expect("it is switched on");
+    farm.pass(40_000, &[]);
+    assert_eq!(farm.map().pgs.len(), 512);
+    let fullest = (1..=30).map(|id| farm.groups_on(id)).max().expect("there are servers");
+    let full_ratio = f64::from(FullRatios::default().full) / f64::from(FullRatios::ONE);
+    let usable = 512.0 * 3.0 / 30.0 / fullest as f64 * full_ratio;
+    assert!(usable >= 0.85, "{usable} of the space is usable");
+    assert!(!farm.warnings().contains("too few"));
+}
+
+#[test]
+fn an_older_cluster_is_told_the_command_until_an_administrator_chooses() {
+    let mut farm = grown(version::OLDEST, 7);
+    farm.pass(6000, &[]);
+    assert!(farm.warnings().ends_with("7 data servers evenly: run 'zabfs pool set data pg_num 128'"));
+    farm.rig.core.set_version(Version::up_to(version::NEWEST));
+    (1..=7).for_each(|id| farm.start(id, version::NEWEST).expect("it is admitted"));
+    farm.versions(monitor::Request::FinishUpgrade);
+    farm.pass(6000, &[]);
+    assert!(farm.warnings().ends_with("or 'zabfs config set pg_autoscale on'"));
+    farm.configure("pg_autoscale", "off").expect("it is set");
+    farm.pass(6000, &[]);
+    assert_eq!((farm.map().pgs.len(), farm.warnings().contains("too few")), (32, false));
+    farm.configure("pg_autoscale", "on").expect("it is set");
+    farm.pass(6000, &[]);
+    assert_eq!(farm.map().pgs.len(), 128);
+}

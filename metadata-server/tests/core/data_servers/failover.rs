@@ -1,0 +1,98 @@
+//! Silent data servers.
+
+use super::*;
+use protocol::failover::{PRIMARY_LEASE_MS, UNRESPONSIVE_MS};
+
+#[test]
+fn a_silent_server_is_replaced_when_its_primary_lease_has_ended_and_returns_as_a_learner() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.pass(PRIMARY_LEASE_MS, &[1]);
+    assert_eq!(farm.groups_on(1), 32, "it may still serve reads");
+    farm.pass(UNRESPONSIVE_MS - PRIMARY_LEASE_MS + 200, &[1]);
+    assert_eq!(farm.groups_on(1), 0);
+    assert!(farm.map().data_servers[&DataServerId(1)].up, "its session goes on");
+    assert!(farm.map().pgs.values().all(|config| config.activated && config.learners.is_empty()));
+    assert!(farm.warnings().contains("data server 1 is unresponsive"));
+    farm.call(farm.servers[&1], Request::RenewPrimaryLease).expect("the session lives");
+    farm.rig.pass(100, &[]);
+    assert!(farm.map().pgs.values().all(|config| config.learners.len() == 1 && config.in_sync.len() == 2));
+    assert!(!farm.warnings().contains("unresponsive"));
+}
+
+#[test]
+fn a_primary_lease_names_the_map_after_a_failover_in_flight() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.pass(UNRESPONSIVE_MS - 100, &[1]);
+    farm.rig.ms += 100;
+    let now = farm.rig.now();
+    farm.rig.core.handle_tick(&mut farm.rig.quorum, now);
+    assert!(!farm.rig.quorum.proposed.is_empty() && farm.groups_on(1) == 32, "the plan is in flight");
+    let renewal = farm.send(farm.servers[&1], Request::RenewPrimaryLease);
+    let heartbeat = farm.rig.ask(farm.servers[&1], MetaRequest::DataHeartbeat(Default::default()));
+    farm.rig.end_rounds();
+    farm.rig.settle();
+    assert_eq!(farm.groups_on(1), 0);
+    let epoch = farm.map().epoch;
+    assert!(
+        matches!(&farm.rig.responses[&renewal], Ok(Reply::PrimaryLease(lease)) if lease.map_epoch == epoch)
+    );
+    assert!(
+        matches!(farm.rig.answers[&heartbeat], Ok(MetaReply::DataSession { map_epoch, .. }) if map_epoch == epoch)
+    );
+}
+
+#[test]
+fn a_new_leader_waits_for_the_leases_of_the_last() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.pass(1000, &[1]);
+    farm.rig.lead();
+    (2..=3).for_each(|id| farm.start(id, version::NEWEST).expect("it is admitted"));
+    farm.pass(PRIMARY_LEASE_MS, &[1]);
+    assert_eq!(farm.groups_on(1), 32);
+    farm.pass(500, &[1]);
+    assert_eq!(farm.groups_on(1), 0);
+}
+
+#[test]
+fn silence_changes_nothing_where_too_few_members_would_remain() {
+    let mut farm = Farm::new(version::NEWEST);
+    let before = farm.map().pgs.clone();
+    farm.pass(5000, &[1, 2]);
+    assert_eq!(farm.map().pgs, before);
+    let (pg, config) =
+        before.iter().find(|(_, config)| config.primary == Some(DataServerId(3))).expect("one");
+    let resign = MetaRequest::ProposePg { pg: *pg, version: config.version, change: PgChange::Resign };
+    assert!(
+        matches!(farm.rig.answer(farm.servers[&3], resign), Err(MetaError::Refused(why)) if why.contains("unresponsive"))
+    );
+}
+
+#[test]
+fn the_last_copy_must_be_heard_after_the_others_fell_silent() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.set_pool(3, 1);
+    farm.pass(1000, &[1, 2]);
+    farm.pass(5000, &[1, 2, 3]);
+    assert!(
+        farm.map().pgs.values().all(|config| config.in_sync.len() == 3),
+        "all three may have lost their power"
+    );
+}
+
+#[test]
+fn an_older_cluster_waits_for_the_session() {
+    let mut farm = Farm::new(version::OLDEST);
+    farm.pass(9000, &[1]);
+    assert_eq!(farm.groups_on(1), 32);
+    farm.pass(2000, &[1]);
+    assert_eq!(farm.groups_on(1), 0);
+}
+
+#[test]
+fn only_data_servers_have_primary_leases() {
+    let mut farm = Farm::new(version::NEWEST);
+    assert!(matches!(
+        farm.call(farm.admin.connection, Request::RenewPrimaryLease),
+        Err(MetaError::Refused(_))
+    ));
+}

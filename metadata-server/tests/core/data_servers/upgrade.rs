@@ -1,0 +1,69 @@
+//! The cluster's protocol version.
+
+use super::*;
+use metadata_server::state::prep::load;
+use protocol::version::{NEWEST, OLDEST};
+
+/// A cluster of the oldest version whose leader and first two data servers are new.
+fn half_upgraded() -> Farm {
+    let mut farm = Farm::new(OLDEST);
+    farm.rig.core.set_version(Version::up_to(NEWEST));
+    (1..=2).for_each(|id| farm.start(id, NEWEST).expect("it is admitted"));
+    farm
+}
+
+fn format(farm: &Farm) -> Option<u32> {
+    load(&farm.rig.core.machine().committed(), &key::system("format_version")).expect("memory")
+}
+
+#[test]
+fn nothing_new_is_written_until_every_server_is_ready() {
+    let mut farm = half_upgraded();
+    farm.configure("cache", "full").expect("an old setting");
+    assert!(
+        matches!(farm.configure("pg_autoscale", "on"), Err(MetaError::Refused(why)) if why.contains("upgrade finish"))
+    );
+    let refused = farm.versions(monitor::Request::FinishUpgrade);
+    assert_eq!((refused.cluster, refused.obstacles.len(), format(&farm)), (OLDEST, 1, Some(9)));
+    assert!(refused.obstacles[0].starts_with("data server 3 speaks"));
+    farm.rig.core.handle_disconnected(farm.servers[&3]);
+    assert!(
+        farm.versions(monitor::Request::FinishUpgrade).obstacles[0]
+            .starts_with("data server 3 is not connected")
+    );
+    farm.start(3, NEWEST).expect("it is admitted");
+    assert_eq!(farm.versions(monitor::Request::Versions).cluster, OLDEST, "only an administrator finishes");
+    let client = farm.rig.connect();
+    assert!(farm.call(client, Request::Monitor(monitor::Request::FinishUpgrade)).is_err());
+    for _ in 0..2 {
+        assert_eq!(
+            (farm.versions(monitor::Request::FinishUpgrade).cluster, format(&farm)),
+            (NEWEST, Some(10))
+        );
+    }
+    farm.configure("pg_autoscale", "on").expect("the cluster has it now");
+    assert_eq!(format(&farm), Some(10));
+}
+
+#[test]
+fn an_older_server_takes_no_part_in_an_upgraded_cluster() {
+    let mut farm = Farm::new(NEWEST);
+    assert!(
+        matches!(farm.start(3, OLDEST), Err(MetaError::Refused(why)) if why.contains("install a newer zabfs"))
+    );
+    farm.rig.core.set_version(Version::up_to(OLDEST));
+    assert!(
+        matches!(farm.rig.core.poll_output(), Some(Output::Fatal(why)) if why.contains("install a newer zabfs"))
+    );
+}
+
+#[test]
+fn a_server_that_is_down_and_out_is_no_obstacle() {
+    let mut farm = half_upgraded();
+    farm.rig.core.handle_disconnected(farm.servers.remove(&3).expect("it runs"));
+    farm.pass(11_000, &[]);
+    assert_eq!(farm.versions(monitor::Request::FinishUpgrade).cluster, OLDEST);
+    let out = MetaRequest::SetIn { server: DataServerId(3), in_cluster: false };
+    farm.rig.answer(farm.admin.connection, out).expect("it is taken out");
+    assert_eq!(farm.versions(monitor::Request::FinishUpgrade).cluster, NEWEST);
+}
