@@ -14,6 +14,7 @@
 mod admission;
 mod cold;
 mod disk_watch;
+mod leader_search;
 mod outage;
 pub mod peers;
 mod ranges;
@@ -35,7 +36,8 @@ use bytes::Bytes;
 use disk_watch::DiskWatch;
 use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
-use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
+use protocol::failover::PRIMARY_LEASE_MS;
+use protocol::map::{BLOCKED_MAX, ClusterMap, MapDelta, PgChange};
 use protocol::mask::WriteMask;
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
 use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
@@ -97,7 +99,12 @@ pub struct Driver {
     pub map: RefCell<Option<ClusterMap>>,
     /// Its epoch, for those who wait for a newer one.
     epoch: watch::Sender<MapEpoch>,
+    /// Of that map.
+    fences: RefCell<Rc<Fences>>,
     lease_until: Cell<Tick>,
+    primary_lease_until: Cell<Tick>,
+    /// The cluster's version says that every data server keeps to its primary lease.
+    all_have_primary_leases: Cell<bool>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
     next_token: Cell<u64>,
     unsettled: RefCell<Unsettled>,
@@ -160,7 +167,10 @@ impl Driver {
             groups: RefCell::new(groups),
             map: RefCell::default(),
             epoch: watch::Sender::default(),
+            fences: RefCell::default(),
             lease_until: Cell::default(),
+            primary_lease_until: Cell::default(),
+            all_have_primary_leases: Cell::default(),
             waiting: RefCell::default(),
             next_token: Cell::new(1),
             unsettled: RefCell::default(),
@@ -221,6 +231,11 @@ impl Driver {
         self.lease_until.set(self.lease_until.get().max(until));
     }
 
+    /// The leader has confirmed a request that was sent at `sent`, and the map is as new as its answer.
+    fn extend_primary_lease(&self, sent: Tick) {
+        self.primary_lease_until.set(self.primary_lease_until.get().max(Tick(sent.0 + PRIMARY_LEASE_MS)));
+    }
+
     /// When this server counts as full.
     pub fn set_full_ratios(&self, ratios: FullRatios) {
         self.ratios.set(ratios);
@@ -251,16 +266,43 @@ impl Driver {
                 map.generation.number
             );
         }
-        let fences = fences_of(&map);
-        let member = |pg: &PgId| map.pgs.get(pg).is_some_and(|c| c.member(self.me.server).is_some());
-        let mut concerned: BTreeSet<PgId> = map.pgs.keys().filter(|pg| member(pg)).copied().collect();
-        concerned.extend(self.groups.borrow().keys());
-        let views: Vec<(PgId, GroupView)> =
-            concerned.into_iter().filter_map(|pg| Some((pg, view_of(&map, pg, &fences)?))).collect();
-        self.peers.adopt(&map, self.me.server, self);
-        let removed = |pg: &PgId| map.removed_pools.contains(&pg.pool);
-        let orphans: Vec<PgId> = self.groups.borrow().keys().copied().filter(removed).collect();
+        self.fences.replace(fences_of(&map));
+        let changed = map.pgs.keys().copied().collect();
         *self.map.borrow_mut() = Some(map);
+        self.show_map(changed);
+    }
+
+    /// Applies a change in place: its cost must not grow with the cluster. `false` if the whole map is needed.
+    fn adopt_delta(self: &Rc<Self>, delta: MapDelta) -> bool {
+        let (changed, has_fences) = (delta.pgs.iter().map(|(pg, _)| *pg).collect(), delta.blocked.is_some());
+        {
+            let mut map = self.map.borrow_mut();
+            let Some(map) = map.as_mut() else { return false };
+            if map.apply(delta).is_err() {
+                return false;
+            }
+            if has_fences {
+                self.fences.replace(fences_of(map));
+            }
+        }
+        self.show_map(changed);
+        true
+    }
+
+    /// Shows the map to every replica, and makes replicas for those of the `changed` groups that this server has joined.
+    fn show_map(self: &Rc<Self>, changed: Vec<PgId>) {
+        let (views, orphans) = {
+            let (map, fences) = (self.map.borrow(), self.fences.borrow());
+            let Some(map) = map.as_ref() else { return };
+            let member = |pg: &PgId| map.pgs.get(pg).is_some_and(|c| c.member(self.me.server).is_some());
+            let mut concerned: BTreeSet<PgId> = changed.into_iter().filter(member).collect();
+            concerned.extend(self.groups.borrow().keys());
+            let views: Vec<(PgId, GroupView)> =
+                concerned.into_iter().filter_map(|pg| Some((pg, view_of(map, pg, &fences)?))).collect();
+            self.peers.adopt_groups(map, views.iter().map(|(_, view)| &view.config), self);
+            let removed = |pg: &PgId| map.removed_pools.contains(&pg.pool);
+            (views, self.groups.borrow().keys().copied().filter(removed).collect::<Vec<_>>())
+        };
         for pg in orphans {
             self.step(pg, |replica, cx| replica.handle_pool_removed(cx));
         }
@@ -279,7 +321,7 @@ impl Driver {
             Err(error) => return self.fail(&format!("cannot load placement group {pg}: {error}")),
         }
         self.unsettled.borrow_mut().note(pg, ticket);
-        let view = self.map.borrow().as_ref().and_then(|map| view_of(map, pg, &fences_of(map)));
+        let view = self.map.borrow().as_ref().and_then(|map| view_of(map, pg, &self.fences.borrow()));
         if let Some(view) = view {
             self.step(pg, |replica, cx| replica.handle_view(cx, view));
         }
@@ -373,6 +415,7 @@ impl Driver {
                 unix_s: unix_s(),
                 store: &mut access,
             };
+            replica.set_primary_lease(self.primary_lease_until.get(), self.all_have_primary_leases.get());
             event(replica, &mut cx);
             // Small transactions are mostly written when they are submitted: no need to wait for a wake-up.
             let Progress { written, durable, .. } = cx.store.progress();

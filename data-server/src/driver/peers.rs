@@ -1,20 +1,20 @@
 //! Links between data servers.
 //!
-//! Each server opens a connection and one channel to every other server that is up, for what it sends; what it
-//! receives comes over channels that the others open. A link is FIFO; when it breaks, whatever it carried may be
+//! Each server opens a connection and one channel to every other server that is up and shares a group with it, for what
+//! it sends; what it receives comes over channels that the others open. A link is FIFO; when it breaks, whatever it carried may be
 //! lost, and the replicas start over with a new Hello.
 
 use super::Driver;
 use bytes::Bytes;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
-use protocol::map::ClusterMap;
+use protocol::map::{ClusterMap, PgConfig};
 use protocol::replication::{PeerFrame, PeerMessage};
 use protocol::transport::rpc::RpcClient;
-use protocol::transport::{Channel, Endpoint, Expect, FrameReceiver, FrameSender};
+use protocol::transport::{Channel, Connection, Endpoint, Expect, FrameReceiver, FrameSender};
 use protocol::{DataServerId, PgId, channel_kind};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,6 +29,12 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 const BATCH_MAX: usize = 64;
 /// Between two attempts to connect.
 const RETRY: Duration = Duration::from_millis(200);
+/// An attempt is given up after this: QUIC's own repetitions back off, and would be late when the server is back.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A link ends when no packet has arrived in so many intervals in a row. Intervals are counted rather than time, so that a
+/// pause of this process is not held against the other.
+const SILENT_INTERVALS: u32 = 6;
+const SILENCE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Where frames for a link go while there is a channel.
 type Queue = Rc<RefCell<Option<QueueIn>>>;
@@ -83,14 +89,15 @@ struct Link {
     incarnation: u64,
     /// There is a channel: frames go here.
     queue: Queue,
-    task: AbortHandle,
+    /// Runs while the two servers share a group.
+    task: Option<AbortHandle>,
     /// A connection of its own for the reads of copies, opened for the first.
     calls: Rc<Mutex<Option<RpcClient<DataRequest, DataResponse>>>>,
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.task.abort();
+        self.task.iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -140,27 +147,47 @@ impl Peers {
         rpc.call(request, Bytes::new()).await.map_err(|error| error.to_string())
     }
 
-    /// Keeps a link to every other server that is up.
+    /// Keeps a link to every other server that is up and shares a group with `me`.
     pub fn adopt(&self, map: &ClusterMap, me: DataServerId, driver: &Rc<Driver>) {
+        self.adopt_groups(map, map.pgs.values().filter(|config| config.member(me).is_some()), driver);
+    }
+
+    /// The same for a caller that knows the groups of this server.
+    pub(super) fn adopt_groups<'a>(
+        &self,
+        map: &ClusterMap,
+        groups: impl Iterator<Item = &'a PgConfig>,
+        driver: &Rc<Driver>,
+    ) {
+        let members = groups.flat_map(|config| config.in_sync.iter().chain(&config.learners));
+        let sharing: BTreeSet<DataServerId> = members.map(|member| member.server).collect();
         let mut links = self.links.borrow_mut();
         links.retain(|id, link| {
             map.data_servers
                 .get(id)
                 .is_some_and(|s| s.up && (s.address, s.incarnation) == (link.address, link.incarnation))
         });
-        for (id, server) in map.data_servers.iter().filter(|(id, s)| **id != me && s.up) {
-            links.entry(*id).or_insert_with(|| {
-                let queue = Rc::new(RefCell::new(None));
-                let task = keep(driver.clone(), self.endpoint.clone(), *id, server.address, queue.clone());
-                Link {
-                    address: server.address,
-                    incarnation: server.incarnation,
-                    queue,
-                    task: spawn_local(task).abort_handle(),
-                    calls: Rc::default(),
-                }
+        for (id, server) in map.data_servers.iter().filter(|(id, s)| **id != driver.me.server && s.up) {
+            let link = links.entry(*id).or_insert_with(|| Link {
+                address: server.address,
+                incarnation: server.incarnation,
+                queue: Rc::default(),
+                task: None,
+                calls: Rc::default(),
             });
+            if let Some(task) = link.task.take_if(|_| !sharing.contains(id)) {
+                task.abort();
+                link.queue = Rc::default();
+            } else if link.task.is_none() && sharing.contains(id) {
+                let task =
+                    keep(driver.clone(), self.endpoint.clone(), *id, server.address, link.queue.clone());
+                link.task = Some(spawn_local(task).abort_handle());
+            }
         }
+    }
+
+    fn is_linked(&self, server: DataServerId) -> bool {
+        self.links.borrow().get(&server).is_some_and(|link| link.queue.borrow().is_some())
     }
 }
 
@@ -180,7 +207,14 @@ async fn keep(
                 *queue.borrow_mut() = Some(QueueIn { sender, bytes: bytes.clone() });
                 let frames = QueueOut { receiver, bytes };
                 driver.link(server, true);
-                let why = pump(channel, frames).await;
+                let connection = channel.connection().clone();
+                let why = tokio::select! {
+                    why = pump(channel, frames) => why,
+                    () = silence(&connection) => {
+                        connection.close("no packet arrives");
+                        "no packet arrives".to_owned()
+                    }
+                };
                 *queue.borrow_mut() = None;
                 tracing::info!("the link to data server {server} ended: {why}");
                 driver.link(server, false);
@@ -193,8 +227,19 @@ async fn keep(
 
 async fn open(endpoint: &Endpoint, server: DataServerId, address: SocketAddr) -> Result<Channel, String> {
     let expect = Expect::server(Role::Data, server.0);
-    let connection = endpoint.connect(address, expect).await.map_err(|e| e.to_string())?;
+    let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(address, expect));
+    let connection = connecting.await.map_err(|_| "it does not answer")?.map_err(|e| e.to_string())?;
     connection.open_channel(channel_kind::PEER).await.map_err(|e| e.to_string())
+}
+
+/// Returns when the other server has fallen silent, sooner than the connection's idle timeout says so.
+async fn silence(connection: &Connection) {
+    let (mut received, mut silent) = (0, 0);
+    while silent < SILENT_INTERVALS {
+        tokio::time::sleep(SILENCE_INTERVAL).await;
+        let before = std::mem::replace(&mut received, connection.received_datagrams());
+        silent = if received == before { silent + 1 } else { 0 };
+    }
 }
 
 /// Sends frames until the queue or the connection ends.
@@ -235,6 +280,10 @@ async fn send_batch(
 
 /// Takes what another server sends over a channel that it opened.
 pub async fn receive(driver: Rc<Driver>, from: DataServerId, mut frames: FrameReceiver) {
+    // Its answers were dropped while it had no channel: ask again now, and not at the next retry.
+    if driver.peers.is_linked(from) {
+        driver.link(from, true);
+    }
     loop {
         match frames.recv::<PeerFrame>().await {
             Ok(Some((PeerFrame { pg, message }, payload))) => driver.message(from, pg, message, payload),

@@ -1,33 +1,41 @@
 //! The server's session with the metadata cluster: registration, heartbeats, the map, wishes of primaries.
 
+use super::leader_search::successor;
 use super::outage::Outage;
 use super::{Driver, Ending, Proposal, now};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
 use crate::store::{Op, Store, StoreError};
 use bytes::Bytes;
-use protocol::MapEpoch;
-use protocol::channel_kind;
+use protocol::call::{self, Call, Response};
+use protocol::failover::RENEW_INTERVAL_MS;
 use protocol::identity::Role;
-use protocol::map::{ClusterMap, RESTORE_RAISES};
+use protocol::map::RESTORE_RAISES;
 use protocol::meta::{DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Channel, Connection, Endpoint, Expect, FrameReceiver, TransportError};
+use protocol::{MapEpoch, channel_kind, version};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 /// Between two rounds through all metadata servers.
 const RETRY: Duration = Duration::from_millis(100);
 /// A call that takes longer than this is given up, and another server asked.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a change of the map is waited for before the whole map is fetched.
+const PUSH_WAIT: Duration = Duration::from_millis(50);
 /// How often the leader is asked who the metadata servers are.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Share of the session timeout that is not relied on, against drifting clocks.
 const MARGIN_PER_CENT: u64 = 10;
+/// Changes of groups in flight at once: a failover changes many, and they share the leader's commits.
+const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 
 /// Record with the marks of the last starts …
 const STARTS_KEY: &[u8] = b"starts";
@@ -153,18 +161,31 @@ impl Session {
         registered: &mut Option<impl FnOnce()>,
         outage: &mut Option<Outage>,
     ) -> Ended {
-        match self.register(driver, address, proposals).await {
-            Err(ended) => ended,
-            Ok((connection, rpc)) => {
-                if let Some(registered) = registered.take() {
-                    registered();
-                }
-                *outage = None;
-                tracing::info!("registered with the metadata leader at {address}");
-                let ended = self.serve(driver, &connection, &rpc, servers, proposals).await;
-                connection.close("another metadata server leads");
-                ended
+        let confirmed = Notify::new();
+        let attending = async {
+            let (connection, rpc) = match self.register(driver, address, proposals).await {
+                Ok(registration) => registration,
+                Err(ended) => return ended,
+            };
+            if let Some(registered) = registered.take() {
+                registered();
             }
+            *outage = None;
+            tracing::info!("registered with the metadata leader at {address}");
+            let ended = tokio::select! {
+                lost = connection.closed() => lost.to_string().into(),
+                () = until_ending(driver) => leave(driver, &rpc).await,
+                Err(ended) = self.send_heartbeats(driver, &rpc, &confirmed) => ended,
+                Err(ended) = self.follow_map(driver, &connection, &rpc) => ended,
+                Err(ended) = follow_servers(&rpc, servers) => ended,
+                Err(ended) = send_proposals(&rpc, proposals) => ended,
+            };
+            connection.close("another metadata server leads");
+            ended
+        };
+        tokio::select! {
+            ended = attending => ended,
+            leader = successor(&self.endpoint, address, servers, &confirmed) => Ended::NotLeader(Some(leader)),
         }
     }
 
@@ -213,106 +234,125 @@ impl Session {
             Ok(MetaReply::DataSession { timeout_ms, map_epoch, full_ratios, tickets, .. }) => {
                 driver.admission.set_tickets(tickets);
                 driver.set_full_ratios(full_ratios);
-                if driver.map_epoch() < map_epoch {
-                    self.fetch_map(driver, rpc).await?;
-                }
-                if driver.map_epoch() < map_epoch {
-                    return Err("its map is older than it said".to_owned().into());
-                }
+                self.catch_up(driver, rpc, map_epoch).await?;
                 let valid = u64::from(timeout_ms) * (100 - MARGIN_PER_CENT) / 100;
                 driver.extend_lease(Tick(sent.0 + valid));
+                driver.extend_primary_lease(sent);
                 Ok(())
             }
             Ok(_) => Err("it answered something else than was asked".to_owned().into()),
-            Err(MetaError::SessionExpired) => {
-                driver.end_lease();
-                Err(MetaError::SessionExpired.into())
-            }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(refused(driver, error)),
         }
+    }
+
+    /// As [`Self::confirm`], for the primary lease alone.
+    async fn renew(
+        &self,
+        driver: &Rc<Driver>,
+        rpc: &Rpc,
+        calls: &RpcClient<Call, Response>,
+    ) -> Result<(), Ended> {
+        let sent = now();
+        match call(calls, &call::Request::RenewPrimaryLease.into()).await? {
+            Ok(call::Reply::PrimaryLease(lease)) => {
+                self.catch_up(driver, rpc, lease.map_epoch).await?;
+                driver.extend_primary_lease(sent);
+                driver.all_have_primary_leases.set(lease.cluster_version >= version::PRIMARY_LEASES);
+                Ok(())
+            }
+            Ok(_) => Err("it answered something else than was asked".to_owned().into()),
+            Err(error) => Err(refused(driver, error)),
+        }
+    }
+
+    async fn catch_up(&self, driver: &Rc<Driver>, rpc: &Rpc, map_epoch: MapEpoch) -> Result<(), Ended> {
+        // The change is usually on its way, and far smaller than the map.
+        let mut epochs = driver.epoch.subscribe();
+        if driver.map_epoch() > MapEpoch(0) {
+            let _ = tokio::time::timeout(PUSH_WAIT, epochs.wait_for(|epoch| *epoch >= map_epoch)).await;
+        }
+        if driver.map_epoch() < map_epoch {
+            self.fetch_map(driver, rpc).await?;
+        }
+        if driver.map_epoch() < map_epoch {
+            return Err("its map is older than it said".to_owned().into());
+        }
+        Ok(())
     }
 
     async fn fetch_map(&self, driver: &Rc<Driver>, rpc: &Rpc) -> Result<(), Ended> {
         match call(rpc, &MetaRequest::SubscribeMap { known: driver.map_epoch() }).await?? {
             MetaReply::Map(map) => driver.adopt_map(map),
-            _ => {
-                // Epochs and links may still have to be looked at after a reconnect.
-                let map: Option<ClusterMap> = driver.map.borrow().clone();
-                map.into_iter().for_each(|map| driver.adopt_map(map));
-            }
+            // Epochs and links may still have to be looked at after a reconnect.
+            _ => driver.show_map(Vec::new()),
         }
         Ok(())
     }
 
-    async fn serve(
-        &self,
-        driver: &Rc<Driver>,
-        connection: &Connection,
-        rpc: &Rpc,
-        servers: &RefCell<Vec<SocketAddr>>,
-        proposals: &mut mpsc::Receiver<Proposal>,
-    ) -> Ended {
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let every = Duration::from_millis(u64::from(self.config.session_timeout_ms) / 10);
-        let mut heartbeat = tokio::time::interval(every.min(Duration::from_secs(1)));
-        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    /// A heartbeat with a report every second, and renewals of the primary lease in between.
+    async fn send_heartbeats(&self, driver: &Rc<Driver>, rpc: &Rpc, confirmed: &Notify) -> Result<(), Ended> {
+        let has_renewals = rpc.connection().version() >= version::PRIMARY_LEASES;
+        let calls = has_renewals.then(|| RpcClient::new(rpc.connection(), channel_kind::CALLS));
+        let report_ms = (u64::from(self.config.session_timeout_ms) / 10).min(1000);
+        let interval_ms = report_ms.min(RENEW_INTERVAL_MS);
+        let mut interval = tokio::time::interval(Duration::from_millis(interval_ms));
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut reported = Tick(0);
+        loop {
+            interval.tick().await;
+            match &calls {
+                Some(calls) if now().since(reported) + interval_ms / 2 < report_ms => {
+                    self.renew(driver, rpc, calls).await?
+                }
+                _ => {
+                    reported = now();
+                    self.confirm(driver, rpc, &MetaRequest::DataHeartbeat(driver.report())).await?;
+                }
+            }
+            confirmed.notify_one();
+        }
+    }
+
+    /// Takes what the leader pushes, and fetches the map when a replica needs it.
+    async fn follow_map(&self, driver: &Rc<Driver>, connection: &Connection, rpc: &Rpc) -> Result<(), Ended> {
         let mut pushes: Option<FrameReceiver> = None;
         loop {
-            if driver.ending.borrow().is_some() {
-                return leave(driver, rpc).await;
-            }
-            let step = tokio::select! {
-                lost = connection.closed() => return lost.to_string().into(),
-                _ = heartbeat.tick() => {
-                    self.confirm(driver, rpc, &MetaRequest::DataHeartbeat(driver.report())).await
-                }
-                () = driver.leaving.notified() => Ok(()),
-                _ = look.tick() => learn_servers(rpc, servers).await,
-                () = driver.map_needed.notified() => self.fetch_map(driver, rpc).await,
-                Some(proposal) = proposals.recv() => propose(rpc, proposal).await,
-                channel = connection.accept_channel() => match channel {
-                    Ok((channel_kind::REVOCATIONS, channel)) => {
+            tokio::select! {
+                () = driver.map_needed.notified() => self.fetch_map(driver, rpc).await?,
+                channel = connection.accept_channel() => match channel.map_err(|error| error.to_string())? {
+                    (channel_kind::REVOCATIONS, channel) => {
                         tokio::task::spawn_local(follow_revocations(self.endpoint.clone(), channel));
-                        Ok(())
                     }
-                    Ok((channel_kind::PUSH, channel)) => {
-                        pushes = Some(channel.split().1);
-                        Ok(())
-                    }
-                    Ok((kind, _)) => Err(format!("it opened a channel of kind {kind}").into()),
-                    Err(error) => Err(error.to_string().into()),
+                    (channel_kind::PUSH, channel) => pushes = Some(channel.split().1),
+                    (kind, _) => return Err(format!("it opened a channel of kind {kind}").into()),
                 },
-                push = next_push(&mut pushes) => match push {
-                    Ok(push) => self.take_push(driver, rpc, push).await,
-                    Err(why) => Err(why.into()),
-                },
-            };
-            if let Err(ended) = step {
-                return ended;
+                push = next_push(&mut pushes) => self.take_push(driver, rpc, push?).await?,
             }
         }
     }
 
     async fn take_push(&self, driver: &Rc<Driver>, rpc: &Rpc, push: Push) -> Result<(), Ended> {
         match push {
-            Push::Map(delta) => {
-                let map = driver.map.borrow().clone();
-                let applied = map.map(|mut map| map.apply(delta).map(|()| map));
-                match applied {
-                    Some(Ok(map)) => {
-                        driver.adopt_map(map);
-                        Ok(())
-                    }
-                    _ => self.fetch_map(driver, rpc).await,
-                }
-            }
-            Push::SessionExpired => {
-                driver.end_lease();
-                Err(MetaError::SessionExpired.into())
-            }
+            Push::Map(delta) => match driver.adopt_delta(delta) {
+                true => Ok(()),
+                false => self.fetch_map(driver, rpc).await,
+            },
+            Push::SessionExpired => Err(refused(driver, MetaError::SessionExpired)),
             Push::LockGranted { .. } | Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_) => Ok(()),
         }
+    }
+}
+
+fn refused(driver: &Driver, error: MetaError) -> Ended {
+    if error == MetaError::SessionExpired {
+        driver.end_lease();
+    }
+    error.into()
+}
+
+async fn until_ending(driver: &Driver) {
+    while driver.ending.borrow().is_none() {
+        driver.leaving.notified().await;
     }
 }
 
@@ -347,15 +387,18 @@ fn is_given_up(leads_with: MapEpoch, known: MapEpoch) -> bool {
     leads_with.0.saturating_add(RESTORE_RAISES) <= known.0
 }
 
-/// Asks the leader who the metadata servers are.
-async fn learn_servers(rpc: &Rpc, servers: &RefCell<Vec<SocketAddr>>) -> Result<(), Ended> {
-    if let Ok(MetaReply::MetadataServers(answer)) = call(rpc, &MetaRequest::MetadataServers).await? {
-        let addresses: Vec<SocketAddr> = answer.members.iter().filter_map(|member| member.address).collect();
-        if !addresses.is_empty() {
-            servers.replace(addresses);
+/// Asks the leader now and then who the metadata servers are.
+async fn follow_servers(rpc: &Rpc, servers: &RefCell<Vec<SocketAddr>>) -> Result<(), Ended> {
+    loop {
+        if let Ok(MetaReply::MetadataServers(answer)) = call(rpc, &MetaRequest::MetadataServers).await? {
+            let addresses: Vec<SocketAddr> =
+                answer.members.iter().filter_map(|member| member.address).collect();
+            if !addresses.is_empty() {
+                servers.replace(addresses);
+            }
         }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
-    Ok(())
 }
 
 /// Ends with the connection.
@@ -375,10 +418,25 @@ async fn next_push(pushes: &mut Option<FrameReceiver>) -> Result<Push, String> {
     }
 }
 
-async fn propose(rpc: &Rpc, proposal: Proposal) -> Result<(), Ended> {
+/// Heartbeats, not these calls, decide whether the leader is lost: a commit may be slow.
+async fn send_proposals(rpc: &Rpc, proposals: &mut mpsc::Receiver<Proposal>) -> Result<(), Ended> {
+    let mut in_flight = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(proposal) = proposals.recv(), if in_flight.len() < PROPOSALS_IN_FLIGHT_MAX => {
+                in_flight.spawn_local(propose(rpc.clone(), proposal));
+            }
+            Some(done) = in_flight.join_next() => done.map_err(|error| error.to_string())??,
+            else => return Ok(()),
+        }
+    }
+}
+
+async fn propose(rpc: Rpc, proposal: Proposal) -> Result<(), Ended> {
     let Proposal { pg, version, change } = proposal;
     let shown = format!("{change:?}");
-    match call(rpc, &MetaRequest::ProposePg { pg, version, change }).await? {
+    let answer = rpc.call(&MetaRequest::ProposePg { pg, version, change }, Bytes::new()).await;
+    match answer.map_err(|error| error.to_string())?.0 {
         Ok(_) => Ok(()),
         Err(MetaError::NotLeader { leader }) => Err(MetaError::NotLeader { leader }.into()),
         Err(error) => {
@@ -389,7 +447,10 @@ async fn propose(rpc: &Rpc, proposal: Proposal) -> Result<(), Ended> {
     }
 }
 
-async fn call(rpc: &Rpc, request: &MetaRequest) -> Result<MetaResponse, Ended> {
+async fn call<Req: Serialize, Resp: DeserializeOwned>(
+    rpc: &RpcClient<Req, Resp>,
+    request: &Req,
+) -> Result<Resp, Ended> {
     match tokio::time::timeout(CALL_TIMEOUT, rpc.call(request, Bytes::new())).await {
         Ok(Ok((response, _))) => Ok(response),
         Ok(Err(error)) => Err(error.to_string().into()),

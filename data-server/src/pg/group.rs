@@ -3,14 +3,15 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use protocol::DataServerId;
 use protocol::data::{DataError, DataReply};
+use protocol::failover::UNRESPONSIVE_MS;
 use protocol::map::PgConfig;
 use protocol::replication::{GroupObject, PeerMessage, Position, Unit};
+use protocol::{DataServerId, mutant};
 
 use super::copy::{How, LocalCopy};
 use super::stats::Stats;
-use super::types::{GroupView, Me, Output, RequestToken, Settings};
+use super::types::{Context, GroupView, Me, Output, RequestToken, Settings, Tick};
 use crate::store::StoreError;
 
 #[derive(Debug)]
@@ -23,6 +24,11 @@ pub(super) struct Group {
     pub(super) outputs: VecDeque<Output>,
     /// The store is busy: nothing is submitted until it has room.
     pub(super) stalled: bool,
+    /// See [`super::Replica::set_primary_lease`].
+    pub(super) primary_lease_until: Tick,
+    pub(super) all_have_primary_leases: bool,
+    /// Servers to which this one has no link.
+    pub(super) disconnected: BTreeSet<DataServerId>,
 }
 
 impl Group {
@@ -32,6 +38,26 @@ impl Group {
 
     pub(super) fn version(&self) -> u64 {
         self.view.config.version
+    }
+
+    pub(super) fn has_primary_lease(&self, cx: &Context<'_>) -> bool {
+        cx.now < self.primary_lease_until || mutant!("primary-outlives-its-primary-lease")
+    }
+
+    /// For how long a replaced primary may go on answering by itself.
+    pub(super) fn predecessor_ms(&self) -> u64 {
+        let grace_ms = self.settings.grace_ms;
+        if self.all_have_primary_leases { grace_ms.min(UNRESPONSIVE_MS) } else { grace_ms }
+    }
+
+    pub(super) fn is_unreachable(&self, server: DataServerId) -> bool {
+        self.all_have_primary_leases && self.disconnected.contains(&server)
+    }
+
+    /// For how long a member may keep the group waiting. One that is reachable may only have a slow disk.
+    pub(super) fn member_timeout_ms(&self, server: DataServerId) -> u64 {
+        let timeout = self.settings.drop_after_ms;
+        if self.is_unreachable(server) { timeout.min(UNRESPONSIVE_MS) } else { timeout }
     }
 
     /// A split is executed here and the configuration that follows from it is not there yet.

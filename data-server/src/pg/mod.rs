@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `copy`, `log`, `table`, `truncation` | what this store holds of the group, and how operations change it |
 //! | `primary` | orders and acknowledges operations, takes over, fills members |
+//! | `primary/confirm` | asks the members whether it is still primary, while the server has no primary lease |
 //! | `primary/split` | gives half of the objects to another group |
 //! | `member` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
@@ -38,7 +39,7 @@ mod truncation;
 mod types;
 mod verify;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use protocol::data::DataRequest;
@@ -116,6 +117,9 @@ impl Replica {
             stats: stats::Stats::default(),
             outputs: VecDeque::new(),
             stalled: false,
+            primary_lease_until: Tick(u64::MAX),
+            all_have_primary_leases: false,
+            disconnected: BTreeSet::new(),
         };
         Replica {
             group,
@@ -125,6 +129,12 @@ impl Replica {
             stray_since: None,
             removed: false,
         }
+    }
+
+    /// The server's [primary lease](protocol::failover) ends at `until`; without this call it is as long as the session.
+    /// `all_have_one`: every server of the cluster keeps to such a lease, so none is waited for any longer.
+    pub fn set_primary_lease(&mut self, until: Tick, all_have_one: bool) {
+        (self.group.primary_lease_until, self.group.all_have_primary_leases) = (until, all_have_one);
     }
 
     /// The next thing to be done outside.
@@ -304,6 +314,11 @@ impl Replica {
 
     /// The connection to a server was lost, or is there again.
     pub fn handle_link(&mut self, cx: &mut Context<'_>, server: DataServerId, up: bool) {
+        if up {
+            self.group.disconnected.remove(&server);
+        } else if self.group.config().member(server).is_some() {
+            self.group.disconnected.insert(server);
+        }
         if let Role::Primary(primary) = &mut self.role {
             primary.handle_link(&mut self.group, cx, server, up);
         }

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use protocol::call::{Call, Reply, Request};
+use protocol::failover::PrimaryLease;
 use protocol::map::{ClusterMap, DataServerInfo, Member, PgChange, PgConfig, Pool, WEIGHT_ONE};
 use protocol::meta::{
     DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, MetadataServers, Push,
@@ -14,6 +16,7 @@ use protocol::meta::{
 use protocol::ticket::TicketSecret;
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
 use protocol::transport::{Connection, Endpoint};
+use protocol::version;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, SessionId, channel_kind};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
@@ -276,8 +279,18 @@ async fn accept(endpoint: Endpoint, state: Rc<RefCell<State>>) {
 
 async fn serve(connection: Connection, state: Rc<RefCell<State>>) {
     let server = DataServerId(connection.peer().id);
-    while let Ok((_, channel)) = connection.accept_channel().await {
+    while let Ok((kind, channel)) = connection.accept_channel().await {
         let (state, connection) = (state.clone(), connection.clone());
+        if kind == channel_kind::CALLS {
+            let handler = move |_, call: Call, _| {
+                assert_eq!(call.request, Request::RenewPrimaryLease);
+                let lease = Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST));
+                let response = state.borrow().session(server).map(|_| lease);
+                async move { (response, Bytes::new()) }
+            };
+            spawn_local(serve_rpc(channel, ServeLimits::default(), handler));
+            continue;
+        }
         let handler = move |_, request: MetaRequest, _| {
             let response = answer(&state, &connection, server, request);
             async move { (response, Bytes::new()) }
@@ -315,6 +328,8 @@ fn answer(
             settled: true,
             refused: None,
         })),
+        // A data server searches for another leader.
+        MetaRequest::Sync => Err(MetaError::NotLeader { leader: None }),
         other => panic!("a data server asks {other:?}"),
     }
 }

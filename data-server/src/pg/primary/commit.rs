@@ -59,6 +59,7 @@ impl Primary {
         if !self.serves(g, cx) {
             return;
         }
+        self.pump_confirmations(g, cx);
         if self.has_quorum(g) {
             let written = g.copy.reached().written;
             let by_peers = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.written);
@@ -135,6 +136,7 @@ impl Primary {
         tokens.extend(self.reads.drain(..).map(|read| read.token));
         tokens.extend(self.syncs.drain(..).map(|sync| sync.token));
         tokens.extend(self.queue.drain(..).map(|request| request.token));
+        tokens.extend(self.unconfirmed.take_all().map(|request| request.token));
         tokens.extend(self.take_repair_waiters().into_iter().map(|request| request.token));
         tokens.into_iter().for_each(|token| super::order::refuse(g, token, error.clone()));
     }

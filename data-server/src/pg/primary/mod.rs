@@ -15,6 +15,7 @@
 //! members are prefixes of one log, and what was acknowledged is in each of them.
 
 mod commit;
+mod confirm;
 mod fill;
 mod leases;
 mod order;
@@ -38,6 +39,7 @@ use protocol::{DataServerId, mutant};
 use super::group::Group;
 use super::types::{Context, Output, RequestToken, Tick};
 use commit::{HeldRead, HeldSync, Pending};
+use confirm::Unconfirmed;
 use leases::Leases;
 use peer::{Peer, PeerRole, Stage};
 use repair::Repair;
@@ -46,6 +48,8 @@ use split::Split;
 
 /// How soon a proposal that had no effect is made again, in milliseconds.
 const PROPOSE_AGAIN_MS: u64 = 1000;
+/// So long after a member's primary lease has ended, the metadata leader has noticed if it is dead.
+const NOTICED_MARGIN_MS: u64 = 300;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -82,6 +86,7 @@ pub(super) struct Primary {
     syncs: Vec<HeldSync>,
     /// A member that has been silent for longer than a dead one's session lasts.
     waits_for: Option<DataServerId>,
+    unconfirmed: Unconfirmed,
     queue: VecDeque<Request>,
     repairs: BTreeMap<u64, Repair>,
     last_repair: u64,
@@ -108,6 +113,7 @@ impl Primary {
             reads: Vec::new(),
             syncs: Vec::new(),
             waits_for: None,
+            unconfirmed: Unconfirmed::default(),
             queue: VecDeque::new(),
             repairs: BTreeMap::new(),
             last_repair: 0,
@@ -452,11 +458,12 @@ impl Primary {
             }
             Phase::Ready | Phase::TakingOver | Phase::Active => {}
         }
-        // An unreachable predecessor may serve reads until its own session has ended for certain.
-        let patient = self.phase != Phase::Active && cx.now.since(self.since) < g.settings.grace_ms;
+        // An unreachable predecessor may serve reads until its lease has ended for certain.
+        let patient = self.phase != Phase::Active && cx.now.since(self.since) < g.predecessor_ms();
         let patient = patient && !mutant!("predecessor-dropped-while-it-may-serve");
         let is_silent = |peer: &&Peer| {
-            peer.waiting_since.is_some_and(|since| cx.now.since(since) >= g.settings.drop_after_ms)
+            peer.waiting_since
+                .is_some_and(|since| cx.now.since(since) >= g.member_timeout_ms(peer.member.server))
         };
         let silent: Vec<&Peer> = self.peers.values().filter(is_silent).filter(|_| !patient).collect();
         if !silent.is_empty()
@@ -495,10 +502,13 @@ impl Primary {
     /// noticed their death: then another shall lead, who reaches those that this one does not.
     fn is_cut_off(&self, g: &Group, cx: &Context<'_>) -> Option<bool> {
         let waits = |peer: &Peer| peer.waiting_since.map_or(0, |since| cx.now.since(since));
-        let needed: Vec<u64> = self.peers.values().filter(|peer| peer.needed()).map(waits).collect();
-        let shortest = needed.iter().copied().min()?;
-        (needed.len() >= 2 && shortest >= g.settings.drop_after_ms / 2)
-            .then_some(shortest >= g.settings.grace_ms)
+        let needed = || self.peers.values().filter(|peer| peer.needed());
+        let shortest = needed().map(waits).min()?;
+        let timeout = needed().map(|peer| g.member_timeout_ms(peer.member.server)).min()?;
+        let are_unreachable = needed().all(|peer| g.is_unreachable(peer.member.server));
+        let noticed_ms =
+            if are_unreachable { g.predecessor_ms() + NOTICED_MARGIN_MS } else { g.settings.grace_ms };
+        (needed().count() >= 2 && shortest >= timeout / 2).then_some(shortest >= noticed_ms)
     }
 
     /// Members that hold everything: from now on nothing is acknowledged without them, and they make durable

@@ -44,7 +44,8 @@ impl From<DataError> for Verdict {
 }
 
 impl Primary {
-    pub(in crate::pg) fn handle_request(&mut self, g: &mut Group, cx: &mut Context<'_>, request: Request) {
+    /// Takes a request at whose arrival, or later, no other primary served.
+    pub(super) fn admit(&mut self, g: &mut Group, cx: &mut Context<'_>, request: Request) {
         let waits_in_line = !self.queue.is_empty() && !matches!(request.body, DataRequest::Read { .. });
         if let Some(unit) = changed(&request.body).filter(|_| waits_in_line) {
             self.leases.are_in_the_way(cx.now, unit);
@@ -57,7 +58,6 @@ impl Primary {
             }
             self.queue.push_back(request);
         }
-        self.advance(g, cx);
     }
 
     /// Orders what waited for its place.
@@ -140,7 +140,10 @@ impl Primary {
 
     /// Whether it serves, and its index has every acknowledged change of the inode's objects.
     pub(in crate::pg) fn has_every_object(&self, g: &Group, cx: &Context<'_>, inode: InodeId) -> bool {
-        self.serves(g, cx) && !g.is_undivided() && !self.is_pulling(Unit::Inode(inode))
+        self.serves(g, cx)
+            && g.has_primary_lease(cx)
+            && !g.is_undivided()
+            && !self.is_pulling(Unit::Inode(inode))
     }
 
     fn why_not_serving(&self, g: &Group, cx: &Context<'_>) -> DataError {

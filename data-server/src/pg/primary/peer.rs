@@ -7,6 +7,7 @@ use protocol::map::Member;
 use protocol::mutant;
 use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, Room, StreamBody, Unit};
 
+use super::confirm::Confirmation;
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 
@@ -176,6 +177,7 @@ pub(super) struct Peer {
     pub(super) quiet_since: Option<Tick>,
     /// Since when something waits for it without progress.
     pub(super) waiting_since: Option<Tick>,
+    pub(super) confirmation: Confirmation,
 }
 
 impl Peer {
@@ -205,6 +207,7 @@ impl Peer {
             greeted_head: 0,
             quiet_since: None,
             waiting_since: None,
+            confirmation: Confirmation::default(),
         }
     }
 
@@ -227,6 +230,7 @@ impl Peer {
         self.greeted_head = group.copy.head().sequence;
         self.sent = 0;
         self.barrier = 0;
+        self.confirmation.restart();
         self.told = (None, Tick(0));
         self.unreadable = false;
         self.in_flight.clear();
@@ -247,8 +251,8 @@ impl Peer {
         group.send(self.member.server, message, Bytes::new());
     }
 
-    /// Sends the next message of the link.
-    pub(super) fn stream(&mut self, group: &mut Group, body: StreamBody, payload: Bytes) {
+    /// Sends the next message of the link, and returns its index.
+    pub(super) fn stream(&mut self, group: &mut Group, body: StreamBody, payload: Bytes) -> u64 {
         self.sent += 1;
         self.in_flight.push_back((self.sent, payload.len() + 256));
         self.in_flight_bytes += payload.len() + 256;
@@ -258,6 +262,7 @@ impl Peer {
         }
         let message = PeerMessage::Stream { version, link, index, committed, body };
         group.send(self.member.server, message, payload);
+        index
     }
 
     /// Tells how far operations are written everywhere, if nothing else did and not too often.
@@ -293,6 +298,7 @@ impl Peer {
     /// Takes in an acknowledgement; true if anything moved.
     pub(super) fn acknowledge(&mut self, written: u64, durable: u64, processed: u64) -> bool {
         let mut moved = false;
+        self.confirmation.processed(processed);
         if processed >= self.barrier || mutant!("acks-from-before-the-fill-count") {
             moved = written > self.written || durable > self.durable;
             self.written = self.written.max(written);
@@ -338,7 +344,9 @@ impl Peer {
             && match self.stage {
                 Stage::Idle | Stage::Probing(_) => true,
                 Stage::Parked => false,
-                Stage::Streaming => self.written < head || self.durable < self.sync_sent,
+                Stage::Streaming => {
+                    self.written < head || self.durable < self.sync_sent || self.confirmation.is_pending()
+                }
             }
     }
 }

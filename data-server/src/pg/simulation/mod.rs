@@ -17,6 +17,7 @@
 
 mod check;
 mod clients;
+mod failover;
 mod masks;
 mod member;
 mod meta;
