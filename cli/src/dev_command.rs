@@ -85,6 +85,7 @@ impl DevCommand {
         let options =
             OptionList::new(self.options.iter().map(String::as_str), false).for_mount(&mut config)?;
         mount_command::print_warnings(&options.warnings);
+        crate::network_flags::apply_mount_option(options.network_threads.as_deref())?;
         self.metrics.or_option(options.metrics_listen.as_deref())?.serve()?;
         let mount = || {
             set_cache(&dir, self.cache)?;

@@ -35,6 +35,7 @@ mod metadata_stat_command;
 mod metrics_flags;
 mod mount_command;
 mod mount_helper;
+mod network_flags;
 mod pool_command;
 mod progress;
 mod recovery_command;
@@ -46,6 +47,7 @@ mod status_probe;
 mod top_command;
 mod tree_command;
 mod umount_command;
+mod upgrade_command;
 mod znode_command;
 mod znode_session;
 mod zookeeper_command;
@@ -84,7 +86,7 @@ use zookeeper_command::ZooKeeperCommand;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What `--version` says: processes of one cluster need the same protocol.
+/// What `--version` says: the release, and its newest protocol version.
 static VERSION: LazyLock<String> =
     LazyLock::new(|| format!("{} (protocol {PROTOCOL_VERSION})", env!("CARGO_PKG_VERSION")));
 
@@ -97,6 +99,8 @@ struct Cli {
     /// Save power: let idle processors sleep although requests come often. Small ones take two to four times as long then
     #[arg(long, global = true, env = "ZABFS_SAVE_POWER", hide_short_help = true)]
     save_power: bool,
+    #[command(flatten)]
+    network: network_flags::NetworkFlags,
     #[command(subcommand)]
     command: Command,
 }
@@ -144,6 +148,9 @@ enum Command {
     /// Hosts that may be down without their data being copied elsewhere: on, off, list
     #[command(subcommand)]
     Maintenance(maintenance_command::MaintenanceCommand),
+    /// Rolling upgrades: status, finish
+    #[command(subcommand)]
+    Upgrade(upgrade_command::UpgradeCommand),
     /// Cluster settings: list, get, set, reset
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -240,6 +247,9 @@ fn main() -> ExitCode {
     if cli.save_power {
         protocol::transport::let_processors_sleep();
     }
+    if let Err(error) = cli.network.apply() {
+        return exit_code(Err(error));
+    }
     let result = match cli.command {
         Command::Bootstrap(command) => command.run(),
         Command::Join(command) => command.run(),
@@ -259,6 +269,7 @@ fn main() -> ExitCode {
         Command::Top(command) => command.run(),
         Command::Doctor(command) => command.run(),
         Command::Maintenance(command) => command.run(),
+        Command::Upgrade(command) => command.run(),
         Command::Config(command) => command.run(),
         Command::Quota(command) => command.run(),
         Command::Trash(command) => command.run(),

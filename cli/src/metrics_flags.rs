@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use hyper::StatusCode;
 use protocol::metrics::{self, Metrics};
-use protocol::transport::PROTOCOL_VERSION;
+use protocol::version::Version;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::Mutex;
@@ -70,7 +70,7 @@ async fn answer(request: &Request, started: SystemTime, next: &Mutex<Instant>) -
 }
 
 fn add_process(metrics: &mut Metrics, started: SystemTime) {
-    let versions = [("version", env!("CARGO_PKG_VERSION")), ("protocol", &PROTOCOL_VERSION.to_string())];
+    let versions = [("version", env!("CARGO_PKG_VERSION")), ("protocol", &Version::own().newest.to_string())];
     metrics.gauge("zabfs_build_info", "Always 1; the labels have the versions.").add(&versions, true);
     metrics
         .gauge("process_start_time_seconds", "When the process started, in seconds since 1970.")

@@ -33,7 +33,7 @@ pub(crate) struct MountCommand {
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
     /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
     /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, noallow_other,
-    /// allow_other, relatime (reads update access times), metrics_listen=ADDRESS,
+    /// allow_other, relatime (reads update access times), metrics_listen=ADDRESS, network_threads=COUNT,
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
@@ -94,6 +94,7 @@ impl MountCommand {
         if let Some(dir) = dir.filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(&dir, upkeep::MOUNT_INTERVAL);
         }
+        crate::network_flags::apply_mount_option(remainder.network_threads.as_deref())?;
         let metrics = self.metrics.or_option(remainder.metrics_listen.as_deref())?;
         if self.foreground || daemon::is_child() {
             metrics.serve()?;

@@ -1,18 +1,24 @@
 //! `zabfs status`.
 
 use crate::client_arguments::ClientArguments;
-use crate::{runtime, status_probe};
+use crate::{runtime, status_probe, upgrade_command};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
+use fs_client::meta::monitor::Monitor;
 use fs_client::meta::status::ask_cluster;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
 use protocol::meta::ClusterStatus;
 use protocol::text::escape_message;
+use protocol::transport::Endpoint;
 use protocol::units;
+use protocol::version::Versions;
 use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;
+
+/// How long the leader has to name the versions, once it has given the status.
+const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Show servers, roles, revision, placement groups and space
 #[derive(Debug, Args)]
@@ -37,6 +43,14 @@ struct Json<'a> {
     status: &'a ClusterStatus,
     /// No leader answered.
     stale: bool,
+    /// Unknown without a leader, or with one that is too old.
+    versions: Option<&'a Versions>,
+}
+
+async fn ask_versions(endpoint: &Endpoint, status: &ClusterStatus) -> Option<Versions> {
+    let leader = status.metadata.iter().find(|server| Some(server.id) == status.leader)?;
+    let mut monitor = Monitor::new(endpoint.clone(), vec![leader.address]);
+    tokio::time::timeout(VERSIONS_TIMEOUT, monitor.versions(VERSIONS_TIMEOUT)).await.ok()?.ok()
 }
 
 impl StatusCommand {
@@ -53,11 +67,17 @@ impl StatusCommand {
                 Ok(status) if !self.json => status_probe::run(&endpoint, status, &client.data).await,
                 _ => status_probe::Findings::default(),
             };
+            let versions = match &asked {
+                Ok(status) if !self.check && status.leader == Some(status.answered_by) => {
+                    ask_versions(&endpoint, status).await
+                }
+                _ => None,
+            };
             endpoint.close("the answer is there");
-            Ok((asked.map_err(|why| anyhow!(why))?, findings))
+            Ok((asked.map_err(|why| anyhow!(why))?, findings, versions))
         });
         let log = |notes: &[String]| notes.iter().for_each(|note| tracing::warn!("{note}"));
-        let (mut status, findings) = asked.inspect_err(|_| log(&notes))?;
+        let (mut status, findings, versions) = asked.inspect_err(|_| log(&notes))?;
         status.warnings.extend(findings.problems);
         let notes = [notes, findings.notes].concat();
         if self.check {
@@ -70,9 +90,13 @@ impl StatusCommand {
         status.warnings.extend(notes);
         if self.json {
             let stale = status.leader != Some(status.answered_by);
-            println!("{}", serde_json::to_string_pretty(&Json { status: &status, stale })?);
+            println!(
+                "{}",
+                serde_json::to_string_pretty(&Json { status: &status, stale, versions: versions.as_ref() })?
+            );
         } else {
             print!("{}", status_text::render(&status));
+            versions.iter().for_each(|versions| print!("\n{}", upgrade_command::render(versions)));
         }
         Ok(ExitCode::SUCCESS)
     }

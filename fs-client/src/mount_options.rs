@@ -16,7 +16,8 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 12] = [
+const FIXED_AT_MOUNT: [&str; 13] = [
+    "network_threads",
     "metrics_listen",
     "cache",
     "memory",
@@ -55,7 +56,7 @@ pub enum OptionError {
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
          subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, allow_other, noallow_other, \
-         fsname=NAME, metrics_listen=ADDRESS, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
+         fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
     /// A value that makes no sense.
@@ -162,6 +163,8 @@ pub struct Remainder {
     pub cache: CacheOptions,
     /// Where the mount process is to serve its metrics.
     pub metrics_listen: Option<String>,
+    /// For [`set_network_threads`](protocol::transport::set_network_threads), as it was typed.
+    pub network_threads: Option<String>,
 }
 
 /// Whether a mount may defer work (`docs/CACHING.md`).
@@ -319,6 +322,10 @@ impl<'a> OptionList<'a> {
         }
         if let Some(address) = option.strip_prefix("metrics_listen=") {
             remainder.metrics_listen = Some(address.to_owned());
+            return Ok(());
+        }
+        if let Some(count) = option.strip_prefix("network_threads=") {
+            remainder.network_threads = Some(count.to_owned());
             return Ok(());
         }
         match config.apply_one(option) {

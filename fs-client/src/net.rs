@@ -80,6 +80,21 @@ impl Connection {
         }
     }
 
+    /// As [`transport::Connection::version`].
+    pub(crate) fn version(&self) -> u16 {
+        match self {
+            Self::Quic(connection) => connection.version(),
+            Self::Simulated(_) => protocol::version::NEWEST,
+        }
+    }
+
+    pub(crate) fn min_rtt(&self) -> std::time::Duration {
+        match self {
+            Self::Quic(connection) => connection.min_rtt(),
+            Self::Simulated(_) => std::time::Duration::ZERO,
+        }
+    }
+
     pub(crate) async fn closed(&self) {
         match self {
             Self::Quic(connection) => drop(connection.closed().await),

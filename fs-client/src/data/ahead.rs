@@ -23,7 +23,10 @@ use tokio::time::{Instant, timeout};
 
 /// Bytes that are on their way ahead of a reader, once it has read as many.
 const AHEAD_BYTES: u64 = 8 << 20;
-/// The same while others have half of the room.
+/// For each millisecond of the network's round trip so many more are on their way, up to the second figure.
+const AHEAD_BYTES_PER_MS: u64 = 2 << 20;
+const AHEAD_BYTES_MAX: u64 = 24 << 20;
+/// The same while several files share more than half of the room.
 const AHEAD_BYTES_CROWDED: u64 = 2 << 20;
 const PIECES_MAX: usize = 32;
 const UNUSED_MAX: Duration = Duration::from_secs(5);
@@ -81,11 +84,20 @@ impl ReadAhead {
         Some(Found { read, from, tenure })
     }
 
+    fn is_crowded(&self) -> bool {
+        let inodes = || self.kept.iter().map(|kept| kept.piece.object.inode);
+        self.kept.len() > PIECES_MAX / 2 && inodes().min() != inodes().max()
+    }
+
     /// Makes room for one more.
     fn has_room(&mut self) -> bool {
         self.kept.retain(|kept| kept.used.elapsed() < UNUSED_MAX);
         self.kept.len() < PIECES_MAX
     }
+}
+
+fn ahead_bytes(round_trip: Duration) -> u64 {
+    (AHEAD_BYTES + round_trip.as_millis() as u64 * AHEAD_BYTES_PER_MS).min(AHEAD_BYTES_MAX)
 }
 
 impl DataClient {
@@ -101,8 +113,8 @@ impl DataClient {
         end: u64,
         lease: bool,
     ) {
-        let is_crowded = self.ahead.borrow().kept.len() > PIECES_MAX / 2;
-        let most = if is_crowded { AHEAD_BYTES_CROWDED } else { AHEAD_BYTES };
+        let is_crowded = self.ahead.borrow().is_crowded();
+        let most = if is_crowded { AHEAD_BYTES_CROWDED } else { ahead_bytes(self.servers.round_trip()) };
         let to = from.saturating_add(run.min(most));
         // Whole READs, so that none has its bytes in two pieces of one chunk.
         let step = run.min(IO_MAX.into()) / u64::from(size.max(1)) * u64::from(size);
@@ -178,5 +190,17 @@ impl DataClient {
         self.count(|counts| counts.ahead += 1);
         let end = kept.bytes.len().min(from + piece.length as usize);
         Ok(Some(ReadBytes { bytes: kept.bytes.slice(from.min(end)..end), ..now }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_ahead_grows_with_the_round_trip_and_fits_its_room() {
+        let mib = [200, 2_000, 4_000, 80_000].map(|us| ahead_bytes(Duration::from_micros(us)) >> 20);
+        assert_eq!(mib, [8, 12, 16, 24]);
+        assert!(AHEAD_BYTES_MAX < PIECES_MAX as u64 * u64::from(IO_MAX));
     }
 }

@@ -6,15 +6,18 @@ use protocol::channel_kind;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
 use protocol::transport::{Expect, TransportError};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 /// Opening a connection is given up after this time, and begun anew by whoever still wants it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the round-trip time is taken from the connections.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) type DataRpc = Rpc<DataRequest, DataResponse>;
 
@@ -34,6 +37,8 @@ pub(super) struct Servers {
     unreachable: RefCell<BTreeSet<DataServerId>>,
     /// Channels of other kinds on those connections, opened for their first request.
     others: RefCell<BTreeMap<(DataServerId, u8), DataRpc>>,
+    /// See [`Self::round_trip`], and when it was measured.
+    round_trip: Cell<Option<(Duration, Instant)>>,
 }
 
 /// The lock makes callers share one handshake.
@@ -47,7 +52,19 @@ impl Servers {
             slots: RefCell::default(),
             unreachable: RefCell::default(),
             others: RefCell::default(),
+            round_trip: Cell::default(),
         }
+    }
+
+    /// The network's round-trip time to the most distant connected server.
+    pub(super) fn round_trip(&self) -> Duration {
+        if let Some((known, _)) = self.round_trip.get().filter(|(_, at)| at.elapsed() < ROUND_TRIP_INTERVAL) {
+            return known;
+        }
+        let of = |slot: &Rc<Slot>| Some(slot.0.try_lock().ok()?.as_ref()?.1.connection().min_rtt());
+        let longest = self.slots.borrow().values().filter_map(of).max().unwrap_or_default();
+        self.round_trip.set(Some((longest, Instant::now())));
+        longest
     }
 
     /// The connection to a server; an older start's is closed.

@@ -144,6 +144,11 @@ impl<P: Protocol> Link<P> {
         }
     }
 
+    /// The protocol version of the connection.
+    pub(super) fn version(&self) -> u16 {
+        self.connection.version()
+    }
+
     /// Whether something was asked longer than `patience` ago and nothing at all was heard since, also if whoever
     /// asked has given up.
     pub(super) fn is_silent(&self, patience: Duration) -> bool {

@@ -8,6 +8,7 @@ use protocol::call::{self, Call, Response};
 use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
 use protocol::monitor::{Activity, Overview, Query, Reply, Request};
 use protocol::transport::Endpoint;
+use protocol::version::{self, Versions};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -73,6 +74,23 @@ impl Monitor {
         self.ask_leader(Request::Maintain { host: host.to_owned(), on }, limit).await.map(drop)
     }
 
+    /// The protocol versions of the cluster and its processes.
+    pub async fn versions(&mut self, limit: Duration) -> Result<Versions, String> {
+        self.ask_versions(Request::Versions, limit).await
+    }
+
+    /// Raises the cluster's protocol version, unless the answer lists obstacles. Needs an administrator's certificate.
+    pub async fn finish_upgrade(&mut self, limit: Duration) -> Result<Versions, String> {
+        self.ask_versions(Request::FinishUpgrade, limit).await
+    }
+
+    async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
+        match self.ask_leader_since(version::UPGRADES, request, limit).await? {
+            Reply::Versions(versions) => Ok(versions),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     /// The wall clock of the metadata server at `address`, and the round-trip time. It was read within that time before
     /// this returns.
     pub async fn clock(&self, address: SocketAddr) -> Result<(Timestamp, Duration), String> {
@@ -95,6 +113,16 @@ impl Monitor {
     }
 
     async fn ask_leader(&mut self, request: Request, limit: Duration) -> Result<Reply, String> {
+        self.ask_leader_since(version::OLDEST, request, limit).await
+    }
+
+    /// For a request that connections carry from protocol version `since` on.
+    async fn ask_leader_since(
+        &mut self,
+        since: u16,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Reply, String> {
         let (call, started) = (Call::from(call::Request::Monitor(request)), Instant::now());
         let (mut untried, mut problem) = (VecDeque::from(self.addresses()), "no address is known".to_owned());
         while started.elapsed() < limit {
@@ -108,6 +136,16 @@ impl Monitor {
                 }
             };
             let answer = match link {
+                Ok(link) if link.version() < since => match ask(&link, &MetaRequest::Sync.into()).await {
+                    Ok(Ok(_)) => {
+                        return Err(format!(
+                            "the connection to the metadata leader has protocol version {}, and this needs {since}: \
+                             upgrade the metadata servers first",
+                            link.version()
+                        ));
+                    }
+                    answer => answer.map(|response| (link, response)),
+                },
                 Ok(link) => ask(&link, &call).await.map(|response| (link, response)),
                 Err(why) => Err(why),
             };
