@@ -9,6 +9,7 @@
 //! `scripts/cluster` is a thin shell over the same [`harness`], so what a person starts and what a test
 //! starts are the same thing.
 
+pub mod group_writer;
 pub mod harness;
 pub mod mutants;
 pub mod programs;

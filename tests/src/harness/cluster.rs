@@ -62,6 +62,9 @@ pub struct Settings {
     /// Mounts get these values of `-o cache` in turn, unless their own options name one.
     #[serde(default)]
     pub mount_caches: Vec<String>,
+    /// Further arguments of every server and mount.
+    #[serde(default)]
+    pub arguments: Vec<String>,
 }
 
 impl Default for Options {
@@ -255,6 +258,17 @@ impl Cluster {
         programs::run(&mut command, READY_LIMIT)?.success().map(drop)
     }
 
+    /// Changes [`Settings::arguments`] for the processes that start from now on.
+    pub fn set_arguments(&self, arguments: &[&str]) -> anyhow::Result<()> {
+        let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+        self.write_settings(&Settings { arguments, ..self.settings()? })
+    }
+
+    /// Stops a server cleanly, and waits until its process is gone.
+    pub fn stop(&self, server: Server) -> anyhow::Result<()> {
+        self.server_process(server)?.map_or(Ok(()), |process| process.stop(STOP_GRACE))
+    }
+
     /// Changes [`Settings::zookeeper_port`], and stops the metadata servers that run with another one.
     pub fn set_zookeeper_port(&self, port: u16) -> anyhow::Result<()> {
         let settings = self.settings()?;
@@ -262,7 +276,7 @@ impl Cluster {
             return Ok(());
         }
         for server in self.servers()?.into_iter().filter(|server| server.role == ServerRole::Metadata) {
-            self.server_process(server)?.map_or(Ok(()), |process| process.stop(STOP_GRACE))?;
+            self.stop(server)?;
         }
         self.write_settings(&Settings { zookeeper_port: Some(port), ..settings })
     }
@@ -359,6 +373,7 @@ impl Cluster {
             None => Command::new(&self.zabfs),
         };
         command.args(self.arguments("mount", &call.identity)).arg(mountpoint).arg("--foreground");
+        command.args(self.settings()?.arguments);
         if let Some(mode) = self.settings()?.mount_caches.iter().cycle().nth(number - 1) {
             command.args(["-o", &format!("cache={mode}")]);
         }
@@ -574,6 +589,7 @@ impl Cluster {
         command.arg("--cluster").arg(self.layout.cluster_file());
         command.args(["--id", &server.id.to_string()]);
         let settings = self.settings()?;
+        command.args(&settings.arguments);
         let (option, value) = match server.role {
             ServerRole::Metadata => ("--down-out", settings.down_out),
             ServerRole::Data => ("--capacity", settings.capacity),

@@ -3,7 +3,7 @@
 //!
 //! "7.3" is the rule of that number of how groups are replicated (`docs/DATA.md`).
 
-use super::Suite::{Chunks, Client, Contents, Groups, Namespace, Units};
+use super::Suite::{Chunks, Client, Contents, Core, Groups, Namespace, Units};
 use super::{Mutant, Suite, mutant};
 
 const GROUPS: &[Suite] = &[Groups];
@@ -367,6 +367,36 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data 7.3",
         GROUPS,
         "a new primary drops a predecessor that may still serve",
+    ),
+    mutant(
+        "primary-outlives-its-primary-lease",
+        "data 7.4 failover",
+        &[Contents, Groups],
+        "a primary answers by itself after its primary lease has ended",
+    ),
+    mutant(
+        "one-member-confirms-for-all",
+        "data 7.4 failover",
+        GROUPS,
+        "a primary without a primary lease asks only some members",
+    ),
+    mutant(
+        "failover-within-the-primary-lease",
+        "data 7.4 failover",
+        &[Contents, Core],
+        "the leader replaces a primary whose primary lease still lasts",
+    ),
+    mutant(
+        "primary-lease-overtakes-a-failover",
+        "data 7.4 failover",
+        &[Core],
+        "a server gets a primary lease for the map before its replacement",
+    ),
+    mutant(
+        "failover-before-the-upgrade",
+        "data 7.4 failover",
+        &[Core],
+        "the leader counts on primary leases that older servers do not keep to",
     ),
     mutant("resignation-forgotten", "data 7.4", GROUPS, "a primary that cannot lead keeps the group"),
     mutant(

@@ -155,6 +155,12 @@ impl Link {
         self.retry_at = stage.time + stage.rng.between(1, 300);
     }
 
+    /// Reaches no metadata server before `until`.
+    pub(crate) fn stay_away(&mut self, until: u64, stage: &mut Stage<'_>) {
+        self.drop_connection(stage);
+        self.retry_at = until;
+    }
+
     /// It does not lead: the one that it names is next.
     pub(crate) fn not_leader(&mut self, leader: Option<u32>, stage: &mut Stage<'_>) {
         self.drop_connection(stage);

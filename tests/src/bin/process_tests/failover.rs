@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{Cluster, Server, Signal, Target};
+use cluster_tests::group_writer::GroupWriter;
+use cluster_tests::harness::{Cluster, Outage, OutageKind, Server, Signal, Target};
 
 use crate::Row;
 use crate::load::Load;
@@ -17,6 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("failover::nothing_is_lost_and_no_program_gets_an_error", (400, 900), under_load),
     ("failover::a_frozen_leader_is_replaced_and_comes_back", (120, 120), frozen_leader),
     ("failover::reads_go_on_while_a_data_server_is_frozen", (120, 120), frozen_data_server),
+    ("failover::writes_go_on_long_before_a_data_servers_session_ends", (120, 120), silent_data_server),
     ("failover::nobody_is_deposed_at_full_load", (120, 4000), full_load),
     ("failover::nobody_is_deposed_when_all_stood_still", (60, 60), all_pause),
 ];
@@ -25,8 +27,8 @@ pub(crate) const TESTS: &[Row] = &[
 const PAUSE: Duration = Duration::from_millis(600);
 /// Longest stall that is allowed after a leader's end, in seconds: on a slow machine for CI, and as promised.
 const LEADER_STALL_MAX: (u64, u64) = (9, 5);
-/// The same after a data server's, of which the session timeout is most.
-const DATA_STALL_MAX: (u64, u64) = (25, 15);
+/// The same after a data server's.
+const DATA_STALL_MAX: (u64, u64) = (9, 5);
 /// Kills of the leader are this far apart.
 const KILL_EVERY: Duration = Duration::from_secs(10);
 /// A killed leader is started again this long after.
@@ -184,8 +186,30 @@ fn frozen_leader(scene: &Scene) -> anyhow::Result<()> {
     finished.verify()
 }
 
-/// A data server stands still with its connections open: nobody can tell that from a slow one before its session ends.
-/// Reads of what it leads are answered by others meanwhile.
+/// Whatever silences a data server, every group serves again while its session still lives.
+fn silent_data_server(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let writer = GroupWriter::start(&mnt.join("file"))?;
+    for (id, kind) in (1..).zip([OutageKind::Killed, OutageKind::Frozen, OutageKind::CutOff]) {
+        writer.take_stall(HEAL_LIMIT)?;
+        let outage = Outage::begin(&cluster, Server::data(id), kind)?;
+        let status = cluster.wait_status("all groups to go on without it", HEAL_LIMIT, |status| {
+            let is_done = status.groups.keys().eq(["active+degraded"]);
+            if is_done { Ok(()) } else { Err(format!("groups are {:?}", status.groups)) }
+        })?;
+        ensure!(
+            status.data_server(id).is_some_and(|server| server.up),
+            "{kind:?}: groups waited for the session to end"
+        );
+        println!("data {id} {kind:?}: longest call {:?}", writer.take_stall(HEAL_LIMIT)?);
+        outage.end()?;
+        cluster.wait_ready(HEAL_LIMIT)?;
+    }
+    writer.finish()
+}
+
+/// A data server stands still with its connections open. Reads of what it leads are answered by others even before it is
+/// replaced.
 fn frozen_data_server(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, mnt) = scene.mounted()?;
     let reader = scene.mount(&cluster, "reader")?;

@@ -20,6 +20,7 @@ mod disks;
 mod failover;
 mod first_day;
 mod fsck;
+mod growth;
 mod hosts;
 mod install;
 mod joining;
@@ -45,6 +46,7 @@ mod security;
 mod space;
 mod suites;
 mod times;
+mod upgrade;
 mod zookeeper;
 
 use std::fs;
@@ -168,6 +170,8 @@ fn all() -> Vec<Test> {
         crash::TESTS,
         disks::TESTS,
         maintenance::TESTS,
+        upgrade::TESTS,
+        growth::TESTS,
         monitoring::TESTS,
         pools::TESTS,
         balance::TESTS,

@@ -23,6 +23,7 @@ const ALONE: &[&str] = &[
     // They saturate the processors.
     "coherence::a_write_is_seen",
     "coherence::no_write_is_seen",
+    "growth::bulk_data",
     "local::a_replaced_file",
     "locks::shells",
     "membership::a_server_joins_a_large_namespace",

@@ -14,7 +14,7 @@ use protocol::meta::{BalanceOrder, MetaRequest, PoolChange, PoolSettings};
 use protocol::{DataServerId, ObjectId, PgId};
 
 use super::groups::Groups;
-use super::ledger::Block;
+use super::ledger::{Block, WRITERS};
 use super::server::End;
 use super::{CLIENTS, ChunkServer, Losses, file};
 use crate::sim::actor::{Actor, Stage};
@@ -48,7 +48,8 @@ impl World {
                 self.ways.paused_until.insert(DATA_SERVERS + id, until);
                 Ok(())
             }
-            (30..42, _) => {
+            (30..35, _) => self.cut_from_leader(id),
+            (35..42, _) => {
                 self.block_ways(until);
                 Ok(())
             }
@@ -68,6 +69,30 @@ impl World {
             (72..80, Losses::PowerEverywhere) => self.cut_power(1..=servers),
             (_, Losses::PowerEverywhere) => self.cut_power(id..=id),
         }
+    }
+
+    /// A data server and a client lose the metadata cluster for longer than a primary lease, and still reach each other. The
+    /// server is replaced without knowing it, and the client goes on asking it.
+    fn cut_from_leader(&mut self, id: u32) -> Result<(), String> {
+        let until = self.time + self.rng.between(2_000, 4_500);
+        let client = CLIENTS + self.rng.below(WRITERS.into()) as u32;
+        if self.rng.chance(500) {
+            // Nor do its members tell it.
+            for other in 1..=self.shape.data_servers {
+                self.ways.blocked_until.insert((DATA_SERVERS + other, DATA_SERVERS + id), until);
+            }
+        }
+        self.log(|| format!("data server {id} and actor {client} lose the metadata cluster until {until}"));
+        [DATA_SERVERS + id, client].into_iter().try_for_each(|actor| {
+            self.with_actor(actor, |actor, stage| {
+                match actor {
+                    Actor::Chunks(server) => server.link.stay_away(until, stage),
+                    Actor::Blocks(client) => client.session.link.stay_away(until, stage),
+                    _ => {}
+                }
+                Ok(())
+            })
+        })
     }
 
     /// An administrator puts an old copy of a store back, perhaps since the power has failed.

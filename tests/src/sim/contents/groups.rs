@@ -31,6 +31,7 @@ pub(super) struct Groups {
     /// By this server's clock.
     pub(super) now: Tick,
     pub(super) lease_until: Tick,
+    pub(super) primary_lease_until: Tick,
     /// For other data servers and clients.
     pub(super) wishes: Vec<Wish>,
     /// For the metadata leader: the last one of each group.
@@ -79,6 +80,7 @@ impl Groups {
             map: ClusterMap::default(),
             now: Tick(0),
             lease_until: Tick(0),
+            primary_lease_until: Tick(0),
             wishes: Vec::new(),
             proposals: VecDeque::new(),
             needs_map: true,
@@ -179,6 +181,7 @@ impl Groups {
     ) -> Result<(), StoreError> {
         let Some(replica) = self.replicas.get_mut(&pg) else { return Ok(()) };
         let (now, lease_until, store) = (self.now, self.lease_until, &mut Access::new(&self.store));
+        replica.set_primary_lease(self.primary_lease_until, true);
         event(replica, &mut Context { now, lease_until, unix_s: now.0 / 1000, store });
         let outputs: Vec<Output> = std::iter::from_fn(|| replica.poll_output()).collect();
         outputs.into_iter().try_for_each(|output| self.carry_out(pg, output))

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use data_server::driver::session::next_start;
 use data_server::pg::Tick;
 use data_server::store::{SimDisk, Space, StoreError, Transaction};
+use protocol::failover::PRIMARY_LEASE_MS;
 use protocol::meta::{
     DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
 };
@@ -20,6 +21,8 @@ use crate::simulation::rng::Rng;
 pub(super) const TIMEOUT_MS: u32 = 5_000;
 const FIRST_PORT: u16 = 9000;
 const TICK_MS: u64 = 100;
+/// From an answer to the next heartbeat. Each one renews the primary lease.
+const HEARTBEAT_MS: u64 = 400;
 /// Longer than anything is on its way: what was sent to one start does not reach the next.
 const AWAY_MS_MIN: u64 = 100;
 
@@ -57,8 +60,8 @@ pub(crate) struct ChunkServer {
     has_lost: bool,
     /// What this start says of that.
     is_clean: bool,
-    /// The lease that counts once the map is so new.
-    promised: Option<(MapEpoch, Tick)>,
+    /// The ends of the session and of the primary lease, which count once the map is so new.
+    promised: Option<(MapEpoch, Tick, Tick)>,
     heartbeat_at: u64,
     /// Of the next start, while none runs.
     tick_at: u64,
@@ -147,7 +150,10 @@ impl ChunkServer {
         groups.store.set_full_ratio(if stage.time < self.full_until { 0.0 } else { 0.95 });
         let result = event(groups);
         stage.wishes.append(&mut groups.wishes);
-        if let Some((_, until)) = self.promised.take_if(|(map_epoch, _)| *map_epoch <= groups.map.epoch) {
+        if let Some((_, until, reads_until)) =
+            self.promised.take_if(|(map_epoch, ..)| *map_epoch <= groups.map.epoch)
+        {
+            groups.primary_lease_until = groups.primary_lease_until.max(reads_until);
             groups.lease_until = groups.lease_until.max(until);
         }
         if self.disk_at.is_none() && (groups.needs_progress || groups.store.is_owed()) {
@@ -230,8 +236,10 @@ impl ChunkServer {
             Ok(MetaReply::DataSession { session, timeout_ms, map_epoch, .. }) => {
                 let timeout_ms = u64::from(timeout_ms);
                 (self.session, self.has_lost) = (Some(session), false);
-                self.heartbeat_at = stage.time + timeout_ms / 5;
-                self.promised = Some((map_epoch, Tick(sent_at * self.rate / 1000 + timeout_ms * 9 / 10)));
+                self.heartbeat_at = stage.time + HEARTBEAT_MS;
+                let sent = sent_at * self.rate / 1000;
+                self.promised =
+                    Some((map_epoch, Tick(sent + timeout_ms * 9 / 10), Tick(sent + PRIMARY_LEASE_MS)));
                 stage.oracle.confirmed(session, sent_at + timeout_ms * 1000 / self.rate)?;
                 return self.drive(stage, |groups| groups.store.forget_failure());
             }

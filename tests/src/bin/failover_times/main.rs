@@ -1,8 +1,10 @@
-//! How long writes stand still when the metadata leader ends, froze, or lost its disk: `scripts/failover-times`.
+//! How long writes stand still when a server fails: `scripts/failover-times`. [`data`] measures data servers.
 //!
-//! Threads overwrite small files on a mount, each write being one replicated transaction, and note when each was
+//! For the metadata leader, threads overwrite small files on a mount, each write being one replicated transaction, and note when each was
 //! acknowledged. After every fault the stall is the longest time without any acknowledgement, counted from the fault.
 //! Nothing here fails for being slow: the distribution is printed. A write that fails does fail the run.
+
+mod data;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -16,16 +18,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use cluster_tests::harness::{
-    Cluster, CutDisk, MountCall, Options, Power, Server, Signal, Target, clean_up_cut_disk, detach,
-    mounts_below, wait_until,
+    Cluster, CutDisk, MountCall, Options, Outage, OutageKind, Power, Server, clean_up_cut_disk, detach,
+    isolate_network, mounts_below, wait_until,
 };
 use cluster_tests::workload::bytes;
 
-/// Ends, freezes, or takes the disk from the metadata leader again and again, and prints how long writes stood still.
+/// Makes a server fail again and again, and prints how long writes stood still.
 #[derive(Debug, Parser)]
 #[command(name = "scripts/failover-times")]
 struct Cli {
-    /// What happens to the leader
+    /// Which server fails
+    #[arg(long, value_enum, default_value_t = Victim::Leader)]
+    server: Victim,
+    /// Instead of faults: so many seconds at full load, in which no data server may be dropped
+    #[arg(long, value_name = "SECONDS", conflicts_with_all = ["server", "fault", "times"])]
+    load: Option<u64>,
+    /// What happens to it
     #[arg(long, value_enum, default_value_t = Fault::Kill)]
     fault: Fault,
     /// How often
@@ -43,13 +51,36 @@ struct Cli {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Victim {
+    /// The metadata leader
+    Leader,
+    /// Each data server in turn
+    Data,
+    /// A data server together with the leader, as when their machine fails
+    Both,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Fault {
     /// kill -9
     Kill,
     /// SIGSTOP; SIGCONT three seconds later
     Stop,
-    /// Its disk stops answering for five seconds
+    /// The leader's disk stops answering for five seconds
     Disk,
+    /// All its packets are dropped for three seconds; needs nft
+    Cut,
+}
+
+impl Fault {
+    fn outage(self) -> OutageKind {
+        match self {
+            Self::Kill => OutageKind::Killed,
+            Self::Stop => OutageKind::Frozen,
+            Self::Cut => OutageKind::CutOff,
+            Self::Disk => unreachable!("a disk is stalled by its owner"),
+        }
+    }
 }
 
 /// Length of each write in bytes.
@@ -81,6 +112,10 @@ fn main() -> ExitCode {
 fn run(cli: &Cli) -> anyhow::Result<()> {
     let empty = fs::read_dir(&cli.dir).map_or(true, |mut entries| entries.next().is_none());
     ensure!(empty, "{} is not empty; name another directory with --dir", cli.dir.display());
+    ensure!(cli.fault != Fault::Disk || cli.server == Victim::Leader, "--fault disk is for the leader only");
+    if cli.fault == Fault::Cut {
+        isolate_network()?;
+    }
     fs::create_dir_all(&cli.dir).with_context(|| format!("create {}", cli.dir.display()))?;
     let cluster = Cluster::create(&cli.dir.join("cluster"), &Options::default())?;
     let disks = if cli.fault == Fault::Disk { Disks::under(&cluster, &cli.dir)? } else { Disks(Vec::new()) };
@@ -88,6 +123,12 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
     let mnt = cli.dir.join("mnt");
     fs::create_dir_all(&mnt).context("create the mountpoint")?;
     cluster.mount(&MountCall::at(&mnt))?;
+    if let Some(seconds) = cli.load {
+        return data::full_load(&cluster, &mnt, Duration::from_secs(seconds));
+    }
+    if cli.server != Victim::Leader {
+        return data::faults(cli, &cluster, &mnt);
+    }
     let writers = Writers::start(&mnt, cli.writers)?;
     let mut stalls = Vec::new();
     for round in 1..=cli.times {
@@ -112,17 +153,14 @@ fn fault(cli: &Cli, cluster: &Cluster, disks: &Disks, writers: &Writers) -> anyh
     let leader = cluster.leader(LIMIT)?;
     writers.forget();
     let start = Instant::now();
-    match cli.fault {
-        Fault::Kill => cluster.kill(&Target::Server(leader), Signal::KILL).map(drop)?,
-        Fault::Stop => cluster.kill(&Target::Server(leader), Signal::STOP).map(drop)?,
-        Fault::Disk => disks.of(leader)?.stall()?,
-    }
-    let away = if cli.fault == Fault::Disk { DISK_AWAY } else { AWAY };
-    thread::sleep(away);
-    match cli.fault {
-        Fault::Kill => cluster.start(leader)?,
-        Fault::Stop => cluster.kill(&Target::Server(leader), Signal::CONT).map(drop)?,
-        Fault::Disk => disks.of(leader)?.go_on()?,
+    if cli.fault == Fault::Disk {
+        disks.of(leader)?.stall()?;
+        thread::sleep(DISK_AWAY);
+        disks.of(leader)?.go_on()?;
+    } else {
+        let outage = Outage::begin(cluster, leader, cli.fault.outage())?;
+        thread::sleep(AWAY);
+        outage.end()?;
     }
     let stall = wait_until("a write to be acknowledged", LIMIT, || {
         writers.check().map_err(|error| error.to_string())?;
