@@ -9,7 +9,7 @@ use protocol::identity::Role;
 use protocol::meta::MetaError;
 use protocol::version::{Process, ProcessKind, Version, Versions};
 use protocol::{DataServerId, call, monitor};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl<D: Disk, T> Core<D, T> {
     /// What this server announces, instead of the newest version of its build.
@@ -53,7 +53,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         admit(version.unwrap_or(&self.core.version), cluster).map_err(MetaError::Refused)
     }
 
-    /// A step: everything proposed before is applied, so the map has every data server that was admitted.
+    /// Everything proposed before the request is applied.
     pub(super) fn finish_upgrade(&mut self, client: ClientId) -> Flow {
         let versions = self.versions(true);
         if versions.cluster >= versions.target || !versions.obstacles.is_empty() {
@@ -94,15 +94,19 @@ impl<D: Disk, T> Turn<'_, D, T> {
             });
         }
         let map = core.machine.map();
-        for id in map.data_servers.keys() {
-            let client = servers.get(&(Role::Data, id.0)).copied();
-            versions.processes.push(process(ProcessKind::Data, id.0.into(), client));
+        // The first registration of a connected server may be in flight.
+        let connected = servers.keys().filter(|(role, _)| *role == Role::Data).map(|(_, id)| *id);
+        for id in map.data_servers.keys().map(|id| id.0).chain(connected).collect::<BTreeSet<_>>() {
+            let client = servers.get(&(Role::Data, id)).copied();
+            versions.processes.push(process(ProcessKind::Data, id.into(), client));
         }
         if versions.cluster < versions.target {
-            // One that is down and out is checked when it registers.
+            // One that is away and out is checked when it registers.
             let is_gone = |server: &&Process| {
                 let info = map.data_servers.get(&DataServerId(server.id as u32));
-                server.kind == ProcessKind::Data && info.is_some_and(|info| !info.up && info.reweight == 0)
+                server.kind == ProcessKind::Data
+                    && server.version.is_none()
+                    && info.is_some_and(|info| !info.up && info.reweight == 0)
             };
             let needed = versions.processes.iter().filter(|server| !is_gone(server));
             versions.obstacles = needed.filter_map(|server| obstacle(server, versions.target)).collect();

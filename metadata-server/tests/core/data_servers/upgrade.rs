@@ -67,3 +67,12 @@ fn a_server_that_is_down_and_out_is_no_obstacle() {
     farm.rig.answer(farm.admin.connection, out).expect("it is taken out");
     assert_eq!(farm.versions(monitor::Request::FinishUpgrade).cluster, NEWEST);
 }
+
+#[test]
+fn an_older_server_that_is_not_in_the_map_yet_is_an_obstacle() {
+    let mut farm = half_upgraded();
+    farm.start(3, NEWEST).expect("it is admitted");
+    let connection = farm.rig.connect_server(Certificate::Data, 4);
+    farm.rig.core.handle_announced(connection, Version::up_to(OLDEST));
+    assert!(farm.versions(monitor::Request::FinishUpgrade).obstacles[0].starts_with("data server 4 speaks"));
+}
