@@ -11,8 +11,8 @@ use metadata_server::state::machine::Machine;
 use protocol::crc32c::crc32c;
 use protocol::identity::{ClusterId, Role};
 use protocol::meta::{
-    BackupHead, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, MetaRequest, MetaResponse,
-    NewNode, ReadAnswer, ReadOp, WriteOp,
+    BackupHead, DataServerRegistration, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply,
+    MetaRequest, MetaResponse, NewNode, ReadAnswer, ReadOp, WriteOp,
 };
 use protocol::{EntryName, FileKind, InodeId, MapEpoch, MetadataServerId, Revision, SessionId, Timestamp};
 use std::path::{Path, PathBuf};
@@ -194,7 +194,9 @@ fn a_restored_cluster_has_everything_of_the_backup_and_repeats_nothing() {
         assert!(writer.create("later", None).await.0 >= later.0 + (1 << 40));
 
         let data = cluster.connect(Role::Data, "data-1", 1).await;
-        let (_, epoch) = data.register(&start_of(12, 1, true)).await;
+        // It sends no heartbeats, and restored groups wait 10 s for other servers.
+        let start = DataServerRegistration { timeout_ms: 60_000, ..start_of(12, 1, true) };
+        let (_, epoch) = data.register(&start).await;
         let map = data.ask(MetaRequest::SubscribeMap { known: MapEpoch(0) }).await;
         let Ok(MetaReply::Map(map)) = map else { panic!("no map: {map:?}") };
         assert!(epoch.0 > 1 << 40 && map.generation == made.generation);
