@@ -24,8 +24,16 @@ impl Extents {
         self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
     }
 
+    /// Runs are sent one by one, and a crash may come between them, so those that a write touches become one.
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) {
+        if !data.is_empty() {
+            self.fill(offset, data);
+            self.join(offset, offset + data.len() as u64);
+        }
+    }
+
     /// Overwrites what is buffered in place, and fills the gaps.
-    pub(crate) fn write(&mut self, mut offset: u64, mut data: &[u8]) {
+    fn fill(&mut self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
             let next = self.runs.range(offset + 1..).next().map_or(u64::MAX, |(start, _)| *start);
             let gap = data.len().min(usize::try_from(next - offset).unwrap_or(usize::MAX));
@@ -48,6 +56,20 @@ impl Extents {
                 }
             };
             (offset, data) = (offset + taken as u64, &data[taken..]);
+        }
+    }
+
+    /// Joins the runs that cover `start..end` without a gap.
+    fn join(&mut self, start: u64, end: u64) {
+        let Some(mut first) = self.runs.range(..=start).next_back().map(|(first, _)| *first) else { return };
+        while let Some((&next, run)) = self.runs.range(first + 1..).next().filter(|(next, _)| **next < end) {
+            if (next - first) as usize + run.len() > RUN_BYTES_MAX {
+                first = next;
+            } else if let Some(run) = self.runs.remove(&next) {
+                let joined = self.runs.entry(first).or_default();
+                debug_assert_eq!(first + joined.len() as u64, next);
+                joined.extend(run);
+            }
         }
     }
 

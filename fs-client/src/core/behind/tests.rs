@@ -225,3 +225,12 @@ fn extents_equal_a_file_that_had_the_same_writes() {
     }
     assert_eq!(found, expected);
 }
+
+#[test]
+fn a_write_across_buffered_runs_is_sent_in_one_piece() {
+    let mut extents = Extents::default();
+    for (offset, data) in [(0, &b"aa"[..]), (3, b"b"), (5, b"cc"), (9, b"d"), (1, b"xxxxx")] {
+        extents.write(offset, data);
+    }
+    assert_eq!(extents.into_runs().collect::<Vec<_>>(), [(0, b"axxxxxc".to_vec()), (9, b"d".to_vec())]);
+}
