@@ -127,9 +127,8 @@ impl DataClient {
         changes: &mut watch::Receiver<MapEpoch>,
     ) -> Result<(Verdict, Bytes), String> {
         let trying = async {
-            let rpc = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
-            let rpc = self.servers.channel(route.key.id, rpc, payload.channel);
-            let answer = rpc.call(request, payload.bytes).await;
+            let link = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
+            let answer = link.channel(payload.channel).call(request, payload.bytes).await;
             if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
                 self.servers.discard(route.key).await;
             }

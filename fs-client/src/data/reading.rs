@@ -373,8 +373,8 @@ impl DataClient {
         request: &DataRequest,
         fence: MapEpoch,
     ) -> Option<(DataReply, Bytes)> {
-        let rpc = match self.servers.connected(plan.member) {
-            Some(rpc) => rpc,
+        let link = match self.servers.connected(plan.member) {
+            Some(link) => link,
             None => {
                 // Goes on if the primary is faster, so that the next read finds it open.
                 let (client, key) = (self.clone(), plan.member);
@@ -382,7 +382,7 @@ impl DataClient {
                 connecting.await.ok()?.ok()?
             }
         };
-        let answer = rpc.call(request, Bytes::new()).await;
+        let answer = link.channel(protocol::channel_kind::DATA).call(request, Bytes::new()).await;
         if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
             self.servers.discard(plan.member).await;
         }
