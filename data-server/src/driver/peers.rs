@@ -17,7 +17,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::{AbortHandle, spawn_local};
 
@@ -27,8 +27,11 @@ const QUEUE_MAX: usize = 8192;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Frames sent with one flush at most.
 const BATCH_MAX: usize = 64;
-/// Between two attempts to connect.
-const RETRY: Duration = Duration::from_millis(200);
+/// Between two attempts to connect, at least and at most.
+const RETRY_MIN: Duration = Duration::from_millis(200);
+const RETRY_MAX: Duration = Duration::from_secs(3);
+/// A link that lasts this long ends an outage.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// An attempt is given up after this: QUIC's own repetitions back off, and would be late when the server is back.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A link ends when no packet has arrived in so many intervals in a row. Intervals are counted rather than time, so that a
@@ -199,9 +202,11 @@ async fn keep(
     address: SocketAddr,
     queue: Queue,
 ) {
+    let mut outage_began = Instant::now();
     loop {
         match open(&endpoint, server, address).await {
             Ok(channel) => {
+                let opened = Instant::now();
                 let (sender, receiver) = mpsc::channel(QUEUE_MAX);
                 let bytes = Rc::new(Cell::new(0));
                 *queue.borrow_mut() = Some(QueueIn { sender, bytes: bytes.clone() });
@@ -218,10 +223,14 @@ async fn keep(
                 *queue.borrow_mut() = None;
                 tracing::info!("the link to data server {server} ended: {why}");
                 driver.link(server, false);
+                if opened.elapsed() >= STABLE_AFTER {
+                    outage_began = Instant::now();
+                }
             }
             Err(why) => tracing::debug!("no link to data server {server} at {address}: {why}"),
         }
-        tokio::time::sleep(RETRY).await;
+        // Handshakes of all servers with each other would prolong the overload that ended their links.
+        tokio::time::sleep((outage_began.elapsed() / 4).clamp(RETRY_MIN, RETRY_MAX)).await;
     }
 }
 

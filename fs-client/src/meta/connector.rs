@@ -29,6 +29,12 @@ const HEARTBEAT_MAX: Duration = Duration::from_millis(750);
 const HEARTBEAT_WAITING: Duration = Duration::from_millis(500);
 /// Servers that do not lead are kept connected, so that the next leader is found without a handshake.
 const WARM_EVERY: Duration = Duration::from_secs(2);
+/// The shortest pause between two questions to a server: elections take some 100 ms.
+const PROBE_PAUSE_MIN: Duration = Duration::from_millis(25);
+/// The same after a failure to connect.
+const CONNECT_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The longest, unless the session timeout asks for less.
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A revocation may be undone, but not soon.
 const REVOKED_RETRY: Duration = Duration::from_secs(2);
 
@@ -225,9 +231,9 @@ async fn search(client: Rc<MetaClient>, except: Option<SocketAddr>) -> Found {
 
 /// Asks one server until it says yes (`Some`) or that the session has expired (`None`).
 async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
+    let began = Instant::now();
     loop {
-        // Elections take some 100 ms: not leading is asked about often, it costs one small message.
-        let mut pause = Duration::from_millis(25);
+        let mut shortest = PROBE_PAUSE_MIN;
         if let Some(link) = link_to(&client, address).await {
             let (request, opening) = request(&client);
             let named = named_in(&request);
@@ -257,10 +263,16 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
             };
             client.state.borrow_mut().problems.insert(address, why);
         } else {
-            pause = Duration::from_millis(100);
+            shortest = CONNECT_PAUSE_MIN;
         }
-        sleep(pause).await;
+        let pause = probe_pause(began.elapsed(), client.config.session_timeout).max(shortest);
+        let _ = tokio::time::timeout(pause, client.new_leader.notified()).await;
     }
+}
+
+/// The pause grows with the search. Otherwise the questions of many mounts keep overloaded servers from electing a leader.
+fn probe_pause(searched: Duration, session_timeout: Duration) -> Duration {
+    (searched / 8).min(session_timeout / 10).min(PROBE_PAUSE_MAX)
 }
 
 /// What attaches a link: to the session at hand, or to a new one.
@@ -359,5 +371,18 @@ async fn keep_warm(client: Rc<MetaClient>) {
                     tokio::time::timeout(WARM_EVERY, link.call(&MetaRequest::MetadataServers.into())).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_search_asks_rarely_but_often_enough_for_its_session() {
+        let pause =
+            |ms, timeout| probe_pause(Duration::from_millis(ms), Duration::from_secs(timeout)).as_millis();
+        assert_eq!([pause(200, 10), pause(4_000, 10), pause(60_000, 300)], [25, 500, 1_000]);
+        assert_eq!(pause(60_000, 2), 200);
     }
 }
