@@ -142,7 +142,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Moves placement groups towards where CRUSH wants them, one safe step after the other.
     fn make_plan(&mut self) {
         self.core.planner.at = self.now.ms + PLAN_INTERVAL_MS;
-        let unresponsive = self.core.unresponsive(self.now.ms);
+        let unresponsive = self.core.replaceable(self.now.ms);
         let plan = self.core.wanted(self.now.ms, &unresponsive);
         self.core.planner.crowded.clone_from(&plan.crowded);
         if plan.is_empty() {

@@ -37,6 +37,23 @@ impl<D: Disk, T> Core<D, T> {
             up.filter_map(|(id, info)| Some((*id, self.leader.clocks.get(&info.session)?.heard + timeout)));
         ends.filter(|(_, end)| *end < now).collect()
     }
+
+    /// The unresponsive servers that the planner replaces.
+    pub(super) fn replaceable(&self, now: u64) -> BTreeMap<DataServerId, u64> {
+        let mut silent = self.unresponsive(now);
+        if self.is_mass_silence(&silent) {
+            silent.retain(|id, _| self.leader.failovers.planned.1.contains(id));
+        }
+        silent
+    }
+
+    /// Whether more than a third of the servers are silent, on several hosts. Overload or the leader's own network is then the
+    /// likely cause, and replacing them would add to it.
+    fn is_mass_silence(&self, silent: &BTreeMap<DataServerId, u64>) -> bool {
+        let servers = &self.machine.map().data_servers;
+        let hosts: BTreeSet<&str> = silent.keys().filter_map(|id| Some(&*servers.get(id)?.host)).collect();
+        hosts.len() > 1 && silent.len() * 3 > servers.values().filter(|info| info.up).count()
+    }
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
@@ -48,8 +65,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if silent.keys().eq(before.keys()) {
             return;
         }
+        let consequence = if self.core.is_mass_silence(silent) {
+            "so are too many others, and its groups wait until its session ends"
+        } else {
+            "its groups go on without it where they can"
+        };
         for id in silent.keys().filter(|id| !before.contains_key(id)) {
-            tracing::warn!("data server {id} is unresponsive: its groups go on without it where they can");
+            tracing::warn!("data server {id} is unresponsive: {consequence}");
         }
         for id in before.keys().filter(|id| !silent.contains_key(id)) {
             if map.data_servers.get(id).is_some_and(|info| info.up) {

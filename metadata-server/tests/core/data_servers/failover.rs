@@ -80,6 +80,23 @@ fn the_last_copy_must_be_heard_after_the_others_fell_silent() {
 }
 
 #[test]
+fn when_many_servers_fall_silent_together_their_sessions_decide() {
+    let mut farm = Farm::new(version::NEWEST);
+    (4..=6).for_each(|id| farm.start(id, version::NEWEST).expect("it is admitted"));
+    farm.pass(3000, &[]);
+    assert!((1..=6).all(|id| farm.groups_on(id) > 0));
+    farm.pass(2000, &[1]);
+    assert_eq!(farm.groups_on(1), 0);
+    farm.pass(1000, &[1, 2, 3]);
+    let before = farm.map().pgs.clone();
+    farm.pass(3000, &[1, 2, 3]);
+    assert_eq!(farm.map().pgs, before, "no further server is dropped, and the first is not taken back");
+    let held = farm.groups_on(2);
+    farm.pass(300, &[1, 2]);
+    assert!(farm.groups_on(2) < held, "a third of them may be a rack");
+}
+
+#[test]
 fn an_older_cluster_waits_for_the_session() {
     let mut farm = Farm::new(version::OLDEST);
     farm.pass(9000, &[1]);
