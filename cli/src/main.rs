@@ -19,6 +19,7 @@ mod doctor_command;
 mod file_system;
 mod flag_values;
 mod fsck_command;
+mod help;
 mod http;
 mod init_command;
 mod logging;
@@ -70,12 +71,10 @@ use metadata_server_command::MetadataServerCommand;
 use mount_command::MountCommand;
 use pool_command::PoolCommand;
 use protocol::text::escape_message;
-use protocol::transport::PROTOCOL_VERSION;
 use recovery_command::RecoveryCommand;
 use scrub_command::ScrubCommand;
 use status_command::StatusCommand;
 use std::process::ExitCode;
-use std::sync::LazyLock;
 use umount_command::UmountCommand;
 use znode_command::ZnodeCommand;
 use zookeeper_command::ZooKeeperCommand;
@@ -86,13 +85,9 @@ use zookeeper_command::ZooKeeperCommand;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What `--version` says: the release, and its newest protocol version.
-static VERSION: LazyLock<String> =
-    LazyLock::new(|| format!("{} (protocol {PROTOCOL_VERSION})", env!("CARGO_PKG_VERSION")));
-
 /// A distributed filesystem.
 #[derive(Debug, Parser)]
-#[command(name = "zabfs", version = VERSION.as_str())]
+#[command(name = "zabfs", version = help::VERSION.as_str(), help_template = help::template())]
 struct Cli {
     #[command(flatten)]
     logging: logging::Options,
