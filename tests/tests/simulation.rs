@@ -1,50 +1,98 @@
 //! A bounded run of the simulation of whole metadata clusters. `sim` lives through more and longer worlds; its
 //! failures print the seed that shows them again.
+//!
+//! Every test asserts that the situations which it checks did happen. If a change of the code makes one disappear, add
+//! seeds or a fault that forces it.
 
-use cluster_tests::sim::{self, Counts, Decided, Report, TraceMode};
-use std::time::{Duration, Instant};
+use std::ops::Range;
+
+use cluster_tests::sim::{self, Caching, Counts, Decided, Failure, Report, TraceMode};
 
 /// Simulated time of a world.
 const WORLD_MS: u64 = 60_000;
 
-fn live(seed: u64) -> Report {
-    match sim::run(seed, WORLD_MS, None, TraceMode::Off) {
-        Ok(report) => report,
-        Err(failure) => {
-            panic!("{failure}\nagain: sim --seed {seed} --hours {}", WORLD_MS as f64 / 3_600_000.0)
-        }
+/// The invariants of mounts that only a run with file contents can exercise.
+const NEED_CONTENTS: [&str; 4] =
+    ["WritesAreAtomic", "SyncedDataSurvives", "ChunkWritesHaveALease", "ChunkWritesShowTheFence"];
+/// The invariants of mounts that need lost changes.
+const NEED_LOSSES: [&str; 5] = [
+    "CrashesLeaveAPrefix",
+    "SyncedChangesSurvive",
+    "SeenChangesSurvive",
+    "LossesAreBounded",
+    "LossesAreReported",
+];
+
+type Run = fn(u64, u64, Option<Caching>, TraceMode) -> Result<Report, Box<Failure>>;
+
+/// A kind of simulation run.
+struct Kind {
+    run: Run,
+    /// Its flag of `sim`.
+    flag: &'static str,
+    simulated_ms: u64,
+}
+
+const PLAIN: Kind = Kind { run: sim::run, flag: "", simulated_ms: WORLD_MS };
+const LOSSES: Kind = Kind { run: sim::run_with_losses, flag: " --losses", simulated_ms: WORLD_MS };
+const ZOOKEEPER: Kind = Kind { run: sim::run_with_zookeeper, flag: " --zookeeper", simulated_ms: WORLD_MS };
+/// As long as `sim`'s default.
+const CONTENTS: Kind = Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000 };
+
+impl Kind {
+    fn live(&self, seed: u64) -> Report {
+        (self.run)(seed, self.simulated_ms, None, TraceMode::Off).unwrap_or_else(|failure| {
+            let hours = self.simulated_ms as f64 / 3_600_000.0;
+            panic!("{failure}\nagain: sim{} --seed {seed} --hours {hours}", self.flag)
+        })
     }
+
+    fn total(&self, seeds: Range<u64>) -> (Counts, Decided) {
+        let (mut total, mut decided) = (Counts::default(), Decided::default());
+        for report in seeds.map(|seed| self.live(seed)) {
+            total.add(&report.counts);
+            decided.linearizable += report.decided.linearizable;
+            decided.undecided += report.decided.undecided;
+        }
+        (total, decided)
+    }
+}
+
+/// The number of seeds in CI, or with `scripts/test --long`.
+fn size(ci: u64, long: u64) -> u64 {
+    if std::env::var("ZABFS_TEST_SIZE").is_ok_and(|size| size != "ci") { long } else { ci }
+}
+
+#[track_caller]
+fn assert_exercised(total: &Counts, is_expected: impl Fn(&str) -> bool) {
+    let missing: Vec<String> =
+        total.exercised.missing().into_iter().filter(|name| is_expected(name)).collect();
+    assert!(
+        missing.is_empty(),
+        "no run had a situation in which {missing:?} can fail: {:?}",
+        total.exercised
+    );
 }
 
 #[test]
 fn one_seed_is_one_world() {
-    for seed in [3, 77] {
-        assert_eq!(live(seed), live(seed));
-    }
-    assert_ne!(live(3).digest, live(4).digest);
+    let third = PLAIN.live(3);
+    assert_eq!(third, PLAIN.live(3));
+    (77..77 + size(0, 1)).for_each(|seed| assert_eq!(PLAIN.live(seed), PLAIN.live(seed)));
+    assert_ne!(third.digest, PLAIN.live(4).digest);
+    assert_eq!(CONTENTS.live(3), CONTENTS.live(3));
+    assert_eq!(ZOOKEEPER.live(3), ZOOKEEPER.live(3));
 }
 
-/// As many worlds as there is time for; never fewer than show that everything takes part.
 #[test]
 fn worlds_keep_every_promise_and_recover() {
-    const ALWAYS: u64 = 12;
-    let begun = Instant::now();
-    let (mut total, mut decided, mut worlds) = (Counts::default(), Decided::default(), 0);
-    for seed in 10_000.. {
-        if worlds >= ALWAYS && begun.elapsed() > Duration::from_secs(25) {
-            break;
-        }
-        let report = live(seed);
-        worlds += 1;
-        total.add(&report.counts);
-        decided.linearizable += report.decided.linearizable;
-        decided.undecided += report.decided.undecided;
-    }
-    println!("{worlds} worlds: {total:?} {decided:?}");
+    let worlds = size(12, 40);
+    let (total, decided) = PLAIN.total(10_000..10_000 + worlds);
     // A simulation in which nothing happens proves nothing.
     assert!(total.committed >= 50 * worlds, "too few transactions: {total:?}");
     assert!(total.leaders >= 2 * worlds, "too few leaders: {total:?}");
     assert!(total.grants > 0 && total.ended > 0 && total.installs > 0, "{total:?}");
+    assert!(total.changes > 0 && total.checkpoints > 0, "{total:?}");
     assert!(decided.linearizable > 10 * decided.undecided, "{decided:?}");
     let mounts = total.mounts;
     assert!(mounts.calls >= 300 * worlds && mounts.orphan_reads > 0 && mounts.unknown > 0, "{mounts:?}");
@@ -54,33 +102,31 @@ fn worlds_keep_every_promise_and_recover() {
     );
     assert!(mounts.batches >= 5 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
     assert!(mounts.cached_reads > 0 && mounts.audits > 0, "{mounts:?}");
+    assert_exercised(&total, |name| !NEED_CONTENTS.contains(&name) && !NEED_LOSSES.contains(&name));
 }
 
-fn live_with_contents(seed: u64) -> Report {
-    // The length of `sim`'s default.
-    sim::run_with_contents(seed, 108_000, None, TraceMode::Off)
-        .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --data --seed {seed}"))
+#[test]
+fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
+    let worlds = size(12, 40);
+    let (total, _) = LOSSES.total(0..worlds);
+    let mounts = total.mounts;
+    assert!(mounts.audits >= worlds && mounts.lost >= worlds, "mounts lose too little: {mounts:?}");
+    assert_exercised(&total, |name| NEED_LOSSES.contains(&name));
 }
 
 #[test]
 fn worlds_with_contents_lose_nothing_and_become_whole() {
-    let reports: Vec<Report> = (0..10).map(live_with_contents).collect();
-    let calls: u64 = reports.iter().map(|report| report.counts.data_calls).sum();
-    assert!(calls > 10_000, "data servers answered only {calls} calls");
-    assert!(reports.iter().any(|report| report.counts.member_reads > 0), "only primaries answered reads");
-    assert_eq!(live_with_contents(3), reports[3], "one seed is one world");
+    let worlds = size(6, 10);
+    let (total, _) = CONTENTS.total(0..worlds);
+    assert!(total.data_calls > 1_000 * worlds, "data servers answered only {} calls", total.data_calls);
+    assert!(total.member_reads > 0, "only primaries answered reads");
+    assert!(total.power_losses > 0 && total.lost_disks > 0 && total.trims > 0, "{total:?}");
+    assert_exercised(&total, |name| NEED_CONTENTS.contains(&name));
 }
 
 #[test]
 fn zookeeper_clients_keep_their_guarantees_and_recover() {
-    let live = |seed| {
-        sim::run_with_zookeeper(seed, WORLD_MS, None, TraceMode::Off)
-            .unwrap_or_else(|failure| panic!("{failure}\nagain: sim --zookeeper --seed {seed}"))
-    };
-    let reports: Vec<Report> = (0..8).map(live).collect();
-    let mut total = sim::ZooKeeperCounts::default();
-    reports.iter().for_each(|report| total.add(&report.counts.zookeeper));
+    let total = ZOOKEEPER.total(0..8).0.zookeeper;
     assert!(total.replies > 5_000 && total.increments > 100 && total.events > 100, "{total:?}");
     assert!(total.resumed > 50 && total.expired > 0 && total.missed_events > 0, "{total:?}");
-    assert_eq!(live(3), reports[3], "one seed is one run");
 }

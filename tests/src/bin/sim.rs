@@ -6,6 +6,7 @@
 //! sim --seeds 0..1000              many
 //! sim --seeds 0..1000 --data       with real data servers and their clients
 //! sim --seeds 0..1000 --zookeeper  with ZooKeeper clients
+//! sim --seeds 0..1000 --losses     with mounts that often lose deferred changes
 //! sim --seeds 0..1000 --cache full with this cache mode on all mounts
 //! sim --seed 42 --trace            every line of what happens
 //! ```
@@ -39,6 +40,9 @@ struct Cli {
     /// With an exported directory and ZooKeeper clients
     #[arg(long, conflicts_with = "data")]
     zookeeper: bool,
+    /// With full mounts that are often killed or cut off while they have deferred changes
+    #[arg(long, conflicts_with_all = ["data", "zookeeper"])]
+    losses: bool,
     /// The cache modes of the mounts [default: chosen by the seed]
     #[arg(long)]
     cache: Option<Caching>,
@@ -48,7 +52,7 @@ struct Cli {
     /// Print what happens
     #[arg(long)]
     trace: bool,
-    /// Print which message met which phase
+    /// Print which message met which phase, and how often each invariant of mounts was exercised
     #[arg(long)]
     coverage: bool,
 }
@@ -81,6 +85,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let (live, flag): (fn(_, _, _, _) -> _, _) = match (cli.data, cli.zookeeper) {
         (true, _) => (sim::run_with_contents, " --data"),
         (_, true) => (sim::run_with_zookeeper, " --zookeeper"),
+        _ if cli.losses => (sim::run_with_losses, " --losses"),
         _ => (sim::run, ""),
     };
     let cache = cli.cache.and_then(|cache| cache.to_possible_value());
@@ -116,7 +121,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     }
     summary(&total, decided, simulated_ms, worlds, begun.elapsed(), cpu_time().saturating_sub(cpu_begun));
     if cli.coverage {
-        println!("{}", total.coverage.table());
+        println!("{}\n{:?}", total.coverage.table(), total.exercised);
     }
     Ok(is_good)
 }
@@ -173,6 +178,7 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         "cache=full: {batches} deferred batches, {recalls} recalls of write-behind leases, {cached_reads} reads through the page \
          cache, {audits} private trees checked after a lost session, {lost} changes lost in them"
     );
+    println!("invariants of mounts that were not exercised: {:?}", total.exercised.missing());
     if total.data_calls > 0 {
         println!(
             "{} reads, writes and syncs of blocks; members answered {} reads",

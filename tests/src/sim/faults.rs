@@ -54,6 +54,8 @@ pub(crate) struct Shape {
     /// Data servers hold contents, and lose this.
     pub(crate) losses: Option<Losses>,
     pub(crate) zookeeper_clients: u32,
+    /// Of a thousand batches of deferred changes, how many get their mount killed or cut off.
+    pub(crate) strikes_per_mille: u64,
 }
 
 impl Shape {
@@ -119,6 +121,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         is_changing: rng.chance(500),
         losses: None,
         zookeeper_clients: 0,
+        strikes_per_mille: 40,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
     }
 }
@@ -139,6 +142,17 @@ pub(crate) fn shape_with_contents(seed: u64) -> Shape {
 /// As [`shape`], with ZooKeeper clients. The other clients do little.
 pub(crate) fn shape_with_zookeeper(seed: u64) -> Shape {
     Shape { clients: 1, mounts: 2, mount_think_ms: 800, zookeeper_clients: 3, ..shape(seed) }
+}
+
+/// As [`shape`], with full mounts that lose their deferred changes often. Other faults are rare, so that mounts defer.
+pub(crate) fn shape_with_losses(seed: u64) -> Shape {
+    Shape {
+        clients: 1,
+        caching: Caching::Full,
+        fault_every_ms: 15_000,
+        strikes_per_mille: 150,
+        ..shape(seed)
+    }
 }
 
 impl World {

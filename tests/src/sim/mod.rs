@@ -38,7 +38,7 @@ mod zookeeper;
 
 pub use self::zookeeper::ZooKeeperCounts;
 pub use coverage::Coverage;
-pub use mounts::{Caching, MountCounts};
+pub use mounts::{Caching, Exercised, MountCounts};
 pub use oracle::Decided;
 pub use trace::TraceMode;
 
@@ -76,12 +76,18 @@ pub struct Counts {
     pub ended: u64,
     /// What processes on mounts did.
     pub mounts: MountCounts,
+    /// The invariants of mounts that were put to the test.
+    pub exercised: Exercised,
     /// What ZooKeeper clients did.
     pub zookeeper: ZooKeeperCounts,
     /// Reads, writes and syncs that data servers answered.
     pub data_calls: u64,
     /// Reads among them that others than primaries answered.
     pub member_reads: u64,
+    /// Power losses of data servers.
+    pub power_losses: u64,
+    /// Disks of data servers that were replaced or rolled back.
+    pub lost_disks: u64,
     /// Messages by the receiver's phase.
     pub coverage: Coverage,
 }
@@ -105,6 +111,8 @@ impl Counts {
             &mut self.ended,
             &mut self.data_calls,
             &mut self.member_reads,
+            &mut self.power_losses,
+            &mut self.lost_disks,
         ];
         let theirs = [
             other.steps,
@@ -122,9 +130,12 @@ impl Counts {
             other.ended,
             other.data_calls,
             other.member_reads,
+            other.power_losses,
+            other.lost_disks,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         self.mounts.add(&other.mounts);
+        self.exercised.add(&other.exercised);
         self.zookeeper.add(&other.zookeeper);
         self.coverage.add(&other.coverage);
     }
@@ -206,6 +217,19 @@ pub fn run_with_zookeeper(
     live(seed, &faults::shape_with_zookeeper(seed).with_caching(caching), simulated_ms, mode)
 }
 
+/// As [`run`], with full mounts that are often killed or cut off while they have deferred changes.
+///
+/// # Errors
+/// A violated invariant, with the end of its trace.
+pub fn run_with_losses(
+    seed: u64,
+    simulated_ms: u64,
+    caching: Option<Caching>,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
+    live(seed, &faults::shape_with_losses(seed).with_caching(caching), simulated_ms, mode)
+}
+
 fn live(
     seed: u64,
     shape: &faults::Shape,
@@ -219,6 +243,7 @@ fn live(
     world.counts.grants = world.oracle.grants;
     world.counts.ended = world.oracle.expired;
     world.counts.mounts = world.mounts.counts();
+    world.counts.exercised = world.mounts.exercised();
     world.counts.zookeeper = world.zookeeper.counts();
     world.counts.data_calls = world.oracle.ledger.calls;
     world.counts.member_reads = world.oracle.ledger.member_reads;

@@ -31,8 +31,10 @@ mod world;
 
 use world::{Coverage, Faults, World};
 
-/// Seeds per run of the suite: many short worlds find more than few long ones.
+/// Seeds per run of `scripts/test --long`: many short worlds find more than few long ones.
 const SEEDS: u64 = 2000;
+/// Without `SEEDS` in the environment, a test runs this many seeds and a fifth of its others.
+const SEEDS_ALWAYS: u64 = 20;
 
 fn seeds(count: u64) -> std::ops::Range<u64> {
     match std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()) {
@@ -41,11 +43,19 @@ fn seeds(count: u64) -> std::ops::Range<u64> {
             let count = std::env::var("SEEDS")
                 .ok()
                 .and_then(|n| n.parse().ok())
-                .map_or(count, |n: u64| count * n / SEEDS);
+                .map_or(count.min(SEEDS_ALWAYS) + count.saturating_sub(SEEDS_ALWAYS) / 5, |n: u64| {
+                    count * n / SEEDS
+                });
             let first = std::env::var("FIRST").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
             first..first + count
         }
     }
+}
+
+/// Fails unless the situation that a test checks has arisen. One seed that is run again need not show it.
+#[track_caller]
+fn assert_happened(count: u64, what: &str) {
+    assert!(count > 0 || std::env::var_os("SEED").is_some(), "in no seed {what}");
 }
 
 /// Faults end: everything heals, and what the clients saw is consistent.
@@ -133,11 +143,12 @@ fn live(seed: u64, faults: Faults) -> World {
 /// Lives through the worlds of these seeds, and says what was met.
 fn live_through(what: &str, seeds: impl Iterator<Item = u64>, faults: fn(u64) -> Faults) {
     let (mut done, mut faults_seen, mut worlds, mut coverage) = (0, 0, 0, Coverage::default());
-    let mut aside = (0, 0);
+    let (mut aside, mut lost) = ((0, 0), 0);
     for seed in seeds {
         let world = live(seed, faults(seed));
         done += world.clients.done();
         faults_seen += world.faults_seen;
+        lost += world.lost_transactions;
         aside = (aside.0 + world.clients.aside.0, aside.1 + world.clients.aside.1);
         worlds += 1;
         coverage.add(&world.coverage);
@@ -147,6 +158,10 @@ fn live_through(what: &str, seeds: impl Iterator<Item = u64>, faults: fn(u64) ->
          {faults_seen} faults",
         aside.0, aside.1
     );
+    assert!(faults_seen > worlds && done > worlds, "too few faults or operations");
+    if worlds > 1 {
+        assert_happened(lost, "did a crash take a transaction back");
+    }
     assert!(aside.0 > done / 20, "members answer hardly any reads");
     println!("{} pairs of operation and phase:\n{}", coverage.len(), coverage.lines().join("\n"));
 }
@@ -247,6 +262,7 @@ fn without_faults_nothing_waits() {
 
 #[test]
 fn all_processes_killed_at_once_lose_nothing() {
+    let mut lost = 0;
     for seed in seeds(100) {
         let mut world = run(seed, Faults::NONE, 1500);
         world.kill_all();
@@ -254,11 +270,14 @@ fn all_processes_killed_at_once_lose_nothing() {
         world.kill_all();
         settle(&mut world, seed);
         read_everything(&mut world, seed);
+        lost += world.lost_transactions;
     }
+    assert_happened(lost, "was a transaction in flight at the kill");
 }
 
 #[test]
 fn power_lost_everywhere_keeps_what_was_synced() {
+    let mut lost = 0;
     for seed in seeds(200) {
         // Some worlds had a life before it: members that were dropped, filled and promoted.
         let eventful = seed.is_multiple_of(2);
@@ -270,7 +289,9 @@ fn power_lost_everywhere_keeps_what_was_synced() {
         world.lose_all_power();
         settle(&mut world, seed);
         read_everything(&mut world, seed);
+        lost += world.lost_transactions;
     }
+    assert_happened(lost, "did the power loss take a transaction back");
 }
 
 /// A world with few faults, or with none.
@@ -295,7 +316,7 @@ fn what_was_synced_survives_on_any_one_replica() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
     }
-    println!("{lost} groups were left with one replica that lost its power");
+    assert_happened(lost, "was a group left with one replica that lost its power");
 }
 
 /// Each machine that is gone is declared lost some time later, one after the other.
@@ -312,7 +333,7 @@ fn what_was_acknowledged_survives_on_the_one_machine_that_is_left() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
     }
-    println!("{left} groups were left with one machine");
+    assert_happened(left, "was a group left with one machine");
 }
 
 /// The metadata cluster and the clients reach every server, but nobody reaches the primary from another.

@@ -105,7 +105,7 @@ fn a_scrub_replaces_what_went_wrong_on_one_replica() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
     }
-    println!("{repaired} copies were replaced");
+    super::assert_happened(repaired, "was a copy replaced");
 }
 
 /// The primary lacks two objects, and another member's copy of the second rotted: what the primary has replaces nothing yet.
@@ -163,6 +163,7 @@ fn a_scrub_ends_where_no_copy_is_whole() {
 
 #[test]
 fn crashes_and_changes_of_the_configuration_keep_no_scrub_from_its_work() {
+    let mut spoiled = 0;
     for seed in seeds(400) {
         let (mut world, right) = world(seed);
         let ids = world.ids();
@@ -171,6 +172,7 @@ fn crashes_and_changes_of_the_configuration_keep_no_scrub_from_its_work() {
         for _ in 0..3 {
             if world.meta.is_healthy() {
                 spoil(&mut world, victim);
+                spoiled += 1;
             }
             world.scrub();
             world.run_until(2500, |_| false);
@@ -193,10 +195,12 @@ fn crashes_and_changes_of_the_configuration_keep_no_scrub_from_its_work() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
     }
+    super::assert_happened(spoiled, "was a copy damaged");
 }
 
 #[test]
 fn objects_that_are_being_written_are_made_equal_too() {
+    let mut spoiled = 0;
     for seed in seeds(200) {
         let (mut world, _) = world(seed);
         // Until it is scrubbed nobody knows that a copy with the right checksums is wrong.
@@ -209,6 +213,7 @@ fn objects_that_are_being_written_are_made_equal_too() {
             for key in objects.into_iter().filter(|_| world.rng.chance(400)).collect::<Vec<_>>() {
                 let how = if world.rng.chance(500) { Spoil::Lose } else { Spoil::Alter };
                 world.store(victim).spoil(key, how);
+                spoiled += 1;
             }
             // Clients go on meanwhile.
             world.scrub();
@@ -219,6 +224,7 @@ fn objects_that_are_being_written_are_made_equal_too() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
     }
+    super::assert_happened(spoiled, "was an object damaged");
 }
 
 #[test]

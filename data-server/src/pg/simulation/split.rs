@@ -2,7 +2,7 @@
 //! any fault, while groups move between servers and clients route by maps that are seconds old.
 
 use super::world::{Faults, World};
-use super::{check, read_everything, run, seeds, settle};
+use super::{assert_happened, check, read_everything, run, seeds, settle};
 
 /// Seeds per run of the suite.
 const SEEDS: u64 = 250;
@@ -13,7 +13,7 @@ fn faults(every_ms: u64) -> Faults {
 
 #[test]
 fn groups_are_split_among_faults_and_lose_nothing() {
-    let (mut done, mut groups) = (0, 0);
+    let (mut done, mut splits) = (0, 0);
     for seed in seeds(SEEDS) {
         let faults = Faults {
             power_loss: true,
@@ -26,13 +26,16 @@ fn groups_are_split_among_faults_and_lose_nothing() {
         settle(&mut world, seed);
         read_everything(&mut world, seed);
         done += world.clients.done();
-        groups += world.meta.groups.len();
+        // A pool begins with at most three groups.
+        splits += u64::from(world.meta.groups.len() > 3);
     }
-    println!("{done} operations completed, {groups} groups in the end");
+    assert_happened(done, "was an operation completed");
+    assert_happened(splits, "was a group split");
 }
 
 #[test]
 fn power_lost_everywhere_while_groups_are_split_keeps_what_was_synced() {
+    let mut lost = 0;
     for seed in seeds(SEEDS) {
         // From all at rest but the split to a life with many faults before.
         let eventful = seed.is_multiple_of(2);
@@ -46,11 +49,14 @@ fn power_lost_everywhere_while_groups_are_split_keeps_what_was_synced() {
         world.lose_all_power();
         settle(&mut world, seed);
         read_everything(&mut world, seed);
+        lost += world.lost_transactions;
     }
+    assert_happened(lost, "did the power loss take a transaction back");
 }
 
 #[test]
 fn all_processes_killed_while_groups_are_split_lose_nothing() {
+    let mut lost = 0;
     for seed in seeds(SEEDS / 2) {
         let mut world = run(seed, faults(0), 1500);
         split_now(&mut world, seed);
@@ -60,13 +66,16 @@ fn all_processes_killed_while_groups_are_split_lose_nothing() {
         world.kill_all();
         settle(&mut world, seed);
         read_everything(&mut world, seed);
+        lost += world.lost_transactions;
     }
+    assert_happened(lost, "was a transaction in flight at a kill");
 }
 
 /// A primary stops when it has executed a split and the others have not, again and again: with luck what it wrote is
 /// undone, and the group is split once more with what is left of the first time on its disk.
 #[test]
 fn a_primary_that_stops_in_a_split_undoes_or_completes_it() {
+    let mut lost = 0;
     for seed in seeds(SEEDS) {
         let mut world = run(seed, faults(0), 1500);
         for _ in 0..3 {
@@ -88,7 +97,9 @@ fn a_primary_that_stops_in_a_split_undoes_or_completes_it() {
         }
         settle(&mut world, seed);
         read_everything(&mut world, seed);
+        lost += world.lost_transactions;
     }
+    assert_happened(lost, "did the primary lose what it had executed");
 }
 
 /// Begins a split, and lets it come as far as it does in some milliseconds, or beyond its end, where some clients do not

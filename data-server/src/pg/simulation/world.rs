@@ -240,6 +240,8 @@ pub(super) struct World {
     /// The answer to what no client asked.
     said: Option<DataResponse>,
     pub(super) faults_seen: u64,
+    /// Store transactions that crashes have taken back.
+    pub(super) lost_transactions: u64,
     /// Of everything that happened so far: one seed is one digest.
     pub(super) digest: u64,
     /// What came in which phase.
@@ -299,6 +301,7 @@ impl World {
             problem: None,
             said: None,
             faults_seen: 0,
+            lost_transactions: 0,
             digest: 0xcbf2_9ce4_8422_2325,
             coverage: Coverage::default(),
             silent: BTreeMap::new(),

@@ -124,6 +124,8 @@ impl World {
     }
 
     fn end_data_server(&mut self, id: u32, how: End) -> Result<(), String> {
+        self.counts.power_losses += u64::from(matches!(how, End::PowerLost));
+        self.counts.lost_disks += u64::from(matches!(how, End::DiskReplaced | End::RolledBack));
         self.with_data_server(id, &format!("ends: {how:?}"), |server, stage| {
             server.end(how, stage);
             Ok(())
@@ -209,7 +211,7 @@ impl World {
         }
     }
 
-    /// What `docs/OPERATIONS.md` leaves to administrators: taking servers in again, and giving up a disk that groups wait for.
+    /// What `docs/SERVERS.md` leaves to administrators: taking servers in again, and giving up a disk that groups wait for.
     fn mend_data_servers(&mut self) -> Result<(), String> {
         let (nonce, server) = (u128::from(self.rng.next()), DataServerId(BAD));
         let (Some(leader), Some(map)) = (self.leader(), self.leaders_map()) else { return Ok(()) };

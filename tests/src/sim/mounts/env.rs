@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::history::{History, Object};
-use super::invariant::Invariant;
+use super::invariant::{Exercised, Invariant};
 use super::journal::Journal;
 use super::workloads::{Phase, Tree};
 use crate::simulation::rng::Rng;
@@ -76,6 +76,7 @@ pub(super) struct Env {
     /// The objects of the changes that have returned in this step.
     pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,
+    pub(super) exercised: RefCell<Exercised>,
     pub(super) failure: RefCell<Option<String>>,
     /// `None` if nobody reads the trace.
     pub(super) lines: Option<RefCell<Vec<String>>>,
@@ -98,6 +99,7 @@ impl Env {
             journals: RefCell::default(),
             changed: RefCell::default(),
             counts: RefCell::default(),
+            exercised: RefCell::default(),
             failure: RefCell::default(),
             lines: is_traced.then(RefCell::default),
         }
@@ -131,6 +133,11 @@ impl Env {
         if let Some(lines) = &self.lines {
             lines.borrow_mut().push(line());
         }
+    }
+
+    /// Counts a check of `invariant`, if the situation is one in which the check can fail.
+    pub(super) fn exercise(&self, invariant: Invariant, is_exercised: bool) {
+        self.exercised.borrow_mut().note(invariant, is_exercised);
     }
 
     /// Ends the world after this step.

@@ -7,7 +7,7 @@ use protocol::data::DataRequest;
 use protocol::lease::WriteMode;
 use protocol::{InodeId, MapEpoch};
 
-use super::invariant::Invariant;
+use super::invariant::{Exercised, Invariant};
 
 /// By file: the fence in the first grant since the lease was last returned.
 #[derive(Default)]
@@ -33,7 +33,12 @@ impl Grants {
     }
 
     /// The mount has sent a request to a data server.
-    pub(super) fn check(&self, mount: u32, request: &DataRequest) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        mount: u32,
+        request: &DataRequest,
+        exercised: &mut Exercised,
+    ) -> Result<(), String> {
         let (DataRequest::Write { context, .. } | DataRequest::Zero { context, .. }) = request else {
             return Ok(());
         };
@@ -43,7 +48,11 @@ impl Grants {
             Some(fence) if shown < *fence => Err(Invariant::ChunkWritesShowTheFence.violated(&format!(
                 "mount {mount} writes {inode} with {shown:?}, and was granted {fence:?}"
             ))),
-            Some(_) => Ok(()),
+            Some(fence) => {
+                exercised.note(Invariant::ChunkWritesHaveALease, true);
+                exercised.note(Invariant::ChunkWritesShowTheFence, *fence > MapEpoch::default());
+                Ok(())
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use protocol::SessionId;
 
 use super::env::STAMPS;
-use super::invariant::Invariant;
+use super::invariant::{Exercised, Invariant};
 use super::losses::{Cuts, Exposure, Losses};
 use super::models::{Op, State, Tag};
 use super::mtimes::Mtimes;
@@ -98,7 +98,7 @@ impl History {
     }
 
     /// Judges the round and begins the next. Returns the verdict and length of each history.
-    pub(super) fn judge(&mut self) -> Result<Vec<(Verdict, usize)>, String> {
+    pub(super) fn judge(&mut self, exercised: &mut Exercised) -> Result<Vec<(Verdict, usize)>, String> {
         let Self { records, mtimes, losses, ended, .. } = std::mem::take(self);
         self.ended = ended;
         let (mut verdicts, mut doubts) = (Vec::new(), BTreeMap::new());
@@ -110,15 +110,22 @@ impl History {
                 Verdict::Violated(index) => {
                     return Err(diagnose(&records).violated(&describe(object, &records, index)));
                 }
-                verdict => verdicts.push((verdict, records.len())),
+                verdict => {
+                    if verdict == Verdict::Linearizable {
+                        note_exercised(&records, exercised);
+                    }
+                    verdicts.push((verdict, records.len()));
+                }
             }
         }
         for (object, mtimes) in mtimes {
             let changed =
                 if let Object::Directory(index) = object { Object::Names(index / 2) } else { object };
-            mtimes.check(doubts.get(&changed).map_or(&[], Vec::as_slice)).map_err(|details| {
-                Invariant::ChangesShowInMtime.violated(&format!("{object:?}: {details}"))
-            })?;
+            let has_compared =
+                mtimes.check(doubts.get(&changed).map_or(&[], Vec::as_slice)).map_err(|details| {
+                    Invariant::ChangesShowInMtime.violated(&format!("{object:?}: {details}"))
+                })?;
+            exercised.note(Invariant::ChangesShowInMtime, has_compared);
         }
         Ok(verdicts)
     }
@@ -176,6 +183,23 @@ fn search(records: &[Record]) -> Verdict {
         &Default::default(),
         STEPS_MAX,
     )
+}
+
+/// Counts the invariants that the search for an order of `records` has checked.
+fn note_exercised(records: &[Record], exercised: &mut Exercised) {
+    // Whether another mount made an observation that `is_seen` accepts after a change that `is_made` accepts.
+    let follows = |is_made: fn(&Record) -> bool, is_seen: fn(&Op) -> bool| {
+        records.iter().filter(|change| !change.op.is_observation() && is_made(change)).any(|change| {
+            let is_later = |other: &&Record| other.mount != change.mount && other.invoked > change.returned;
+            records.iter().filter(is_later).any(|other| is_seen(&other.op))
+        })
+    };
+    exercised.note(Invariant::Linearizable, follows(|_| true, Op::is_observation));
+    exercised.note(Invariant::PagesBecomeFresh, follows(|_| true, |op| matches!(op, Op::Page { .. })));
+    exercised
+        .note(Invariant::WritesAreAtomic, follows(|write| write.op.pieces().len() > 1, Op::is_observation));
+    let after_fence = follows(|change| change.session.is_some(), Op::is_observation);
+    exercised.note(Invariant::FencedSessionsChangeNothing, after_fence);
 }
 
 /// Names the invariant without which a history would have an order.
@@ -257,7 +281,7 @@ mod tests {
     fn violated(records: &[Record]) -> Option<String> {
         let mut history = History { ended: [(SessionId(7), 20)].into(), ..History::default() };
         records.iter().for_each(|record| history.record(Object::File(0), record.clone()));
-        Some(history.judge().err()?.split(':').next()?.to_owned())
+        Some(history.judge(&mut Exercised::default()).err()?.split(':').next()?.to_owned())
     }
 
     fn read(offset: u64, found: &[u64], at: u64) -> Record {
@@ -298,7 +322,7 @@ mod tests {
             .into_iter()
             .for_each(|at| history.losses.note_sync(1, object, at * STAMPS..(at + 1) * STAMPS));
         history.losses.note(1, Cause::Session, 5_000 * STAMPS);
-        history.judge().is_ok()
+        history.judge(&mut Exercised::default()).is_ok()
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! What must hold of mounts. A failure begins with one of these names.
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+use std::collections::BTreeMap;
+
+use clap::ValueEnum;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum Invariant {
     /// The calls of all mounts have one order that keeps real time and explains every result.
     Linearizable,
@@ -54,5 +58,28 @@ pub(super) enum Invariant {
 impl Invariant {
     pub(super) fn violated(self, details: &str) -> String {
         format!("{self:?}: {details}")
+    }
+}
+
+/// How often each invariant was checked in a situation in which a bug could have violated it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exercised(BTreeMap<Invariant, u64>);
+
+impl Exercised {
+    pub(super) fn note(&mut self, invariant: Invariant, is_exercised: bool) {
+        if is_exercised {
+            *self.0.entry(invariant).or_default() += 1;
+        }
+    }
+
+    /// Adds another run's counts.
+    pub fn add(&mut self, other: &Self) {
+        other.0.iter().for_each(|(invariant, count)| *self.0.entry(*invariant).or_default() += count);
+    }
+
+    /// The names of the invariants that passed only because their situation never arose.
+    pub fn missing(&self) -> Vec<String> {
+        let missing = Invariant::value_variants().iter().filter(|invariant| !self.0.contains_key(invariant));
+        missing.map(|invariant| format!("{invariant:?}")).collect()
     }
 }

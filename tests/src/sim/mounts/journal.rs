@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::invariant::Invariant;
+use super::invariant::{Exercised, Invariant};
 use super::kernel::Stat;
 use super::losses::WINDOW;
 use super::models::Tag;
@@ -209,13 +209,20 @@ impl Journal {
         losses: usize,
         kills: usize,
         now: u64,
+        exercised: &mut Exercised,
     ) -> Result<usize, Violation> {
-        let checked = self.check(&tree, losses > self.losses, kills > self.kills);
+        let checked = self.check(&tree, losses > self.losses, kills > self.kills, exercised);
         *self = Self { base: tree, since: now, losses, kills, ..Self::default() };
         checked
     }
 
-    fn check(&self, tree: &Snapshot, has_lost_session: bool, was_killed: bool) -> Result<usize, Violation> {
+    fn check(
+        &self,
+        tree: &Snapshot,
+        has_lost_session: bool,
+        was_killed: bool,
+        exercised: &mut Exercised,
+    ) -> Result<usize, Violation> {
         let acknowledged = self.acknowledged_before(u64::MAX);
         let violation = |invariant, what: String| {
             Err((invariant, format!("{what}\n  found {tree:?}{}", self.describe())))
@@ -239,6 +246,12 @@ impl Journal {
             } else if self.entries[acknowledged - 1].invoked > oldest + WINDOW {
                 return violation(Invariant::LossesAreBounded, missing);
             }
+            let was_visited = self.findings.iter().any(|(_, finder, ..)| *finder == Finder::Visitor);
+            exercised.note(Invariant::CrashesLeaveAPrefix, kept > 0);
+            exercised.note(Invariant::SyncedChangesSurvive, self.durable > 0);
+            exercised.note(Invariant::SeenChangesSurvive, was_visited);
+            exercised.note(Invariant::LossesAreReported, !was_killed);
+            exercised.note(Invariant::LossesAreBounded, true);
         }
         let mut stats = BTreeMap::new();
         for (finding, finder, first, last) in &self.findings {
@@ -255,10 +268,13 @@ impl Journal {
             }
             // The end of a session raises the times of the files that it was writing.
             if let (Finding::Stat(path, stat), true) = (finding, first == last && !has_lost_session)
-                && let Some(other) = stats.insert((first, path), stat).filter(|other| *other != stat)
+                && let Some(other) = stats.insert((first, path), stat)
             {
-                let what = format!("after change {first}, {path} had {other:?} and then {stat:?}");
-                return violation(Invariant::CommitsKeepAttributes, what);
+                if other != stat {
+                    let what = format!("after change {first}, {path} had {other:?} and then {stat:?}");
+                    return violation(Invariant::CommitsKeepAttributes, what);
+                }
+                exercised.note(Invariant::CommitsKeepAttributes, true);
             }
         }
         Ok(acknowledged - kept)
@@ -329,7 +345,7 @@ mod tests {
     fn settle(mut journal: Journal, name: &str, words: &[u64]) -> Result<usize, Invariant> {
         let files = [(7, (FIRST_MODE, Contents::of(words)))].into();
         let tree = Snapshot { names: [(name.to_owned(), 7)].into(), files };
-        journal.settle(tree, 1, 0, 9_000).map_err(|(invariant, _)| invariant)
+        journal.settle(tree, 1, 0, 9_000, &mut Exercised::default()).map_err(|(invariant, _)| invariant)
     }
 
     #[test]

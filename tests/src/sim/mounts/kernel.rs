@@ -211,8 +211,12 @@ impl Kernel {
             .log(|| format!("kernel {} #{unique} is consumed in {delay} ms: {}", self.mount, brief(&reply)));
         self.executor.sleep(delay).await;
         match reply {
-            Reply::Error(errno) => Err(errno),
+            Reply::Error(errno) => {
+                self.env.exercise(Invariant::AbsentNamesAreNotCached, errno == Errno::ENOENT);
+                Err(errno)
+            }
             Reply::Entry(entry) if entry.node == 0 => {
+                self.env.exercise(Invariant::AbsentNamesAreNotCached, true);
                 if !entry.entry_valid.is_zero() {
                     self.env.fail(
                         Invariant::AbsentNamesAreNotCached,
@@ -240,6 +244,7 @@ impl Kernel {
             return Duration::ZERO;
         }
         let (expiry, horizon) = (self.clock.monotonic() + valid + TICKS, self.horizon.get());
+        self.env.exercise(Invariant::TimeoutsEndByTheHorizon, true);
         if expiry > horizon {
             let details =
                 format!("mount {} gave {valid:?}, which ends {:?} too late", self.mount, expiry - horizon);
@@ -390,6 +395,7 @@ impl simulation::Kernel for Notifier {
 
     fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known> {
         let name = String::from_utf8_lossy(name).into_owned();
+        self.0.env.exercise(Invariant::OnlyRemovedNamesAreInvalidated, parent == ROOT_NODE);
         // The workloads remove nothing from the root.
         if parent == ROOT_NODE && !expire_only {
             let details = format!("mount {} invalidated /{name}", self.0.mount);

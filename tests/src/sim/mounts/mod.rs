@@ -47,6 +47,7 @@ use super::world::{Happening, World};
 use env::Env;
 pub use env::MountCounts;
 use host::Host;
+pub use invariant::Exercised;
 use routing::{Handshake, Routes};
 pub(crate) use routing::{Inbound, is_mount};
 use workloads::Phase;
@@ -120,6 +121,10 @@ impl Mounts {
 
     pub(crate) fn counts(&self) -> MountCounts {
         *self.env.counts.borrow()
+    }
+
+    pub(crate) fn exercised(&self) -> Exercised {
+        self.env.exercised.borrow().clone()
     }
 
     /// Calls that have succeeded on each mount.
@@ -344,7 +349,8 @@ impl World {
     /// Judges the round's histories. No call is in progress.
     pub(crate) fn judge_mounts(&mut self) -> Result<(), String> {
         self.mounts.env.tree.set(None);
-        let verdicts = self.mounts.env.history.borrow_mut().judge()?;
+        let env = self.mounts.env.clone();
+        let verdicts = env.history.borrow_mut().judge(&mut env.exercised.borrow_mut())?;
         for (verdict, calls) in verdicts {
             self.mix(calls as u64);
             self.oracle.note(verdict, calls, String::new)?;

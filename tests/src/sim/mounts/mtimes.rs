@@ -24,7 +24,8 @@ impl Mtimes {
     }
 
     /// After a change, `stat` has to show a newer mtime than any before it. Calls in doubt are left out.
-    pub(super) fn check(mut self, doubts: &[Doubt]) -> Result<(), String> {
+    /// Returns whether any `stat` had an earlier one to be compared with.
+    pub(super) fn check(mut self, doubts: &[Doubt]) -> Result<bool, String> {
         let is_certain =
             |mount: u32, call: &Range<u64>| !doubts.iter().any(|doubt| doubt.covers(mount, call));
         self.changes.retain(|(mount, call)| is_certain(*mount, call));
@@ -43,7 +44,7 @@ impl Mtimes {
                 ));
             }
         }
-        Ok(())
+        Ok(self.stats.iter().any(|(_, call, _)| outdated.before(call.start).is_some()))
     }
 }
 

@@ -252,6 +252,7 @@ impl Process {
             Errno::ENOSPC => self.env.has_contents,
             _ => false,
         };
+        self.env.exercise(Invariant::NoUnexpectedError, true);
         if !has_reason {
             self.fail(Invariant::NoUnexpectedError, &format!("{what} failed with {errno:?}"));
         }

@@ -163,7 +163,7 @@ impl World {
             let is_batch =
                 matches!(&call.request, call::Request::Batch { batch, .. } if !batch.changes.is_empty());
             self.mounts.env.counts.borrow_mut().batches += u64::from(is_batch);
-            if is_batch && self.is_chaos && self.rng.chance(40) {
+            if is_batch && self.is_chaos && self.rng.chance(self.shape.strikes_per_mille) {
                 let longest = self.rng.pick(&[0, 10, 200]);
                 let after = self.rng.between(0, longest);
                 self.schedule_in(after, Happening::Mount(Event::Strike(link.endpoint.mount)));
@@ -260,7 +260,11 @@ impl World {
         }
         let asked = decode_header(&request.header)
             .map_err(|error| format!("a mount's request does not decode: {error}"))?;
-        link.endpoint.grants.borrow().check(link.endpoint.mount, &asked)?;
+        link.endpoint.grants.borrow().check(
+            link.endpoint.mount,
+            &asked,
+            &mut self.mounts.env.exercised.borrow_mut(),
+        )?;
         // Most of all where it hurts: when the session may be about to end.
         let is_cut_off =
             self.leader().is_some_and(|leader| !self.network.reaches(link.endpoint.mount, leader));

@@ -496,6 +496,8 @@ impl Kernel {
 
     fn opened(&self, dentry: Rc<Dentry>, opened: Opened, flags: i32) -> File {
         let is_direct = opened.flags & fopen::DIRECT_IO != 0;
+        self.env
+            .exercise(Invariant::WritersAreDirect, self.is_full && flags & libc::O_ACCMODE != libc::O_RDONLY);
         if !is_direct && (flags & libc::O_ACCMODE != libc::O_RDONLY || !self.is_full) {
             self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
         }

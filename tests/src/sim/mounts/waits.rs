@@ -39,6 +39,7 @@ impl World {
         let leaders = self.counts.leaders;
         let slack = self.slack_ms();
         let waits = [self.contend()?, self.write_beside_a_reader()?];
+        self.mounts.env.exercise(Invariant::WaitsAreBounded, self.counts.leaders == leaders);
         match waits.into_iter().find(|(took, bound, _)| *took > bound + slack) {
             // An election is a fault too.
             Some((took, bound, what)) if self.counts.leaders == leaders => Err(Invariant::WaitsAreBounded

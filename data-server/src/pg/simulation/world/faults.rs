@@ -313,6 +313,7 @@ impl World {
         let least = self.nodes[&server].store.least_kept(power_loss);
         let most = self.nodes[&server].store.submitted();
         let keep = least + self.rng.below(most - least + 1);
+        self.lost_transactions += most - keep;
         let node = self.node(server);
         node.store.crash(keep);
         node.alive = false;

@@ -137,6 +137,8 @@ impl Owner {
     }
 
     fn check(&self, checked: Result<(), String>) {
+        let env = &self.process.env;
+        env.exercise(Invariant::SyncedDataSurvives, env.trusts_only_syncs.get());
         if let Err(details) = checked {
             self.process.fail(
                 Invariant::SyncedDataSurvives,

@@ -24,7 +24,8 @@ pub(in crate::sim::mounts) async fn run(process: Process) {
         for _ in 0..=env.below(3) {
             match kernel.flock(*caller, &file, LockKind::Write, env.chance(500)).await {
                 Ok(()) if status.losses() == losses => hold(&process).await,
-                Ok(()) | Err(Errno::EAGAIN) => {}
+                Err(Errno::EAGAIN) => env.exercise(Invariant::LocksExclude, true),
+                Ok(()) => {}
                 Err(errno) => process.check_error("flock", errno, losses),
             }
             // Otherwise closing releases it.

@@ -78,10 +78,9 @@ pub(super) async fn look_after_suspension(process: Process, lasted_ms: u64) {
     let version = process.kernel.version.get();
     process.sleep(SOON_MS + 10).await;
     // The margin of every timeout covers a shorter one.
-    if lasted_ms > 100
-        && process.status.has_caught_up(&process.env)
-        && let Some(node) = process.kernel.unchanged_since(version)
-    {
+    let is_due = lasted_ms > 100 && process.status.has_caught_up(&process.env);
+    process.env.exercise(Invariant::SuspensionsAreNoticed, is_due);
+    if is_due && let Some(node) = process.kernel.unchanged_since(version) {
         process.fail(Invariant::SuspensionsAreNoticed, &format!("the kernel still has node {node}"));
     }
     let Some(tree) = process.env.tree.get() else { return };

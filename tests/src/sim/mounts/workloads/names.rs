@@ -256,6 +256,7 @@ pub(in crate::sim::mounts) async fn keep_open(process: Process) {
         match read.and(kernel.fstat(*caller, &file).await) {
             Ok(stat) => {
                 env.counts.borrow_mut().orphan_reads += u64::from(stat.nlink == 0);
+                env.exercise(Invariant::OpenFilesSurvive, stat.nlink == 0);
                 call.saw(Op::LinkCount(stat.gid, stat.nlink), call.names_since);
             }
             Err(_) if status.losses() > losses => {}

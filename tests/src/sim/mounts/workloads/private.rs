@@ -363,7 +363,13 @@ impl Owner {
         if status.losses() > losses {
             return Err(Errno::EIO);
         }
-        let settled = self.journal.borrow_mut().settle(tree, losses, status.kills.get(), env.stamp());
+        let settled = self.journal.borrow_mut().settle(
+            tree,
+            losses,
+            status.kills.get(),
+            env.stamp(),
+            &mut env.exercised.borrow_mut(),
+        );
         match settled {
             Ok(lost) => {
                 let mut counts = env.counts.borrow_mut();
