@@ -1,10 +1,9 @@
 //! Mappings, hashes and compiled buckets against recorded ones of `crushtool` 16.2.15.
 
-mod common;
-
-use common::{Recorded, complete, embedded, mapping_lines, sha256};
+use crate::common::{Recorded, embedded, mapping_lines, sha256};
 use crush::CrushMap;
 use serde_json::Value;
+use std::path::PathBuf;
 
 fn json(name: &str) -> Value {
     let text = std::fs::read_to_string(embedded().join(name)).expect("the vectors are in the repository");
@@ -16,34 +15,18 @@ fn word(value: &Value) -> u32 {
     u32::try_from(number).unwrap_or(number as i32 as u32)
 }
 
+/// With `CRUSH_VECTORS`, the vectors in that directory are compared too.
 #[test]
-fn the_embedded_selection_maps_as_recorded() {
+fn the_vectors_map_as_recorded() {
     let mut mappings = 0;
-    for recorded in Recorded::all(&embedded()) {
+    let further = std::env::var_os("CRUSH_VECTORS").map(PathBuf::from);
+    for recorded in std::iter::once(embedded()).chain(further).flat_map(|directory| Recorded::all(&directory))
+    {
         let map = recorded.map();
+        recorded.check_buckets(&map);
         mappings += recorded.cases().iter().map(|case| recorded.check(&map, case)).sum::<usize>();
     }
     assert!(mappings > 50_000, "only {mappings} mappings were compared");
-}
-
-#[test]
-fn the_complete_collection_maps_as_recorded() {
-    let Some(directory) = complete() else {
-        println!("no directory in CRUSH_VECTORS: compared the embedded selection only");
-        return;
-    };
-    let (mut cases, mut straw2_maps) = (0, 0);
-    for recorded in Recorded::all(&directory) {
-        let map = recorded.map();
-        recorded.check_buckets(&map);
-        recorded.cases().iter().for_each(|case| {
-            recorded.check(&map, case);
-        });
-        cases += recorded.cases().len();
-        straw2_maps += usize::from(recorded.has_tag("straw2"));
-    }
-    println!("{cases} cases compared, {straw2_maps} of the maps with straw2 buckets");
-    assert!(cases > 0 && straw2_maps > 0, "{} holds no vectors", directory.display());
 }
 
 #[test]

@@ -1,17 +1,15 @@
 //! The replicated namespace against an independent model of what POSIX and the protocol promise.
 //!
-//! [`namespace::world`] drives two replicas as the quorum would: proposals wait, commit in order, get lost with
+//! [`crate::namespace::world`] drives two replicas as the quorum would: proposals wait, commit in order, get lost with
 //! the leader's role; checkpoints freeze and thaw; a replica restarts from its last one. After every step the
-//! tables must be consistent ([`namespace::invariants`]) and equal to the model ([`namespace::model`]), and the
-//! bytes behind every view must be those that were written ([`namespace::objects`] plays the data servers).
+//! tables must be consistent ([`crate::namespace::invariants`]) and equal to the model ([`crate::namespace::model`]), and the
+//! bytes behind every view must be those that were written ([`crate::namespace::objects`] plays the data servers).
 
-mod namespace;
-
-use namespace::driver::{DATA_STEPS, Step, play};
+use crate::namespace::driver::{DATA_STEPS, Step, play};
 use proptest::prelude::*;
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 4000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
     fn the_namespace_behaves_like_its_model(steps in prop::collection::vec(any_step(), 1..90)) {
@@ -24,6 +22,11 @@ proptest! {
         let files = [[0, 0, 0, 0, 0, 0], [0, 1, 0, 1, 0, 0]].map(|with| Step { what: 0, with });
         play(&[&files[..], &steps].concat());
     }
+}
+
+/// More with `scripts/test --long`, and for `scripts/mutants`.
+fn cases() -> u32 {
+    if std::env::var("ZABFS_TEST_SIZE").is_ok_and(|size| size != "ci") { 64 } else { 24 }
 }
 
 fn any_step() -> impl Strategy<Value = Step> {

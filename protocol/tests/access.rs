@@ -2,12 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test asserts it may unwrap")]
 
-mod common;
-
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use common::{Cluster, DEADLINE, connect};
+use crate::common::{Cluster, DEADLINE, connect};
 use protocol::access::{Holder, JoinRequest, Revocations, Scope, Secret, Token};
 use protocol::identity::{Fingerprint, Identity, PendingKey, Role};
 use protocol::meta::MetaError;

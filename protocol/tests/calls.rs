@@ -2,15 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test asserts it may unwrap")]
 
-mod common;
-
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use crate::common::{Cluster, DEADLINE, Log, Pair, connect, run};
 use bytes::Bytes;
-use common::{Cluster, DEADLINE, Log, Pair, connect, run};
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::transport::rpc::{CALLS_MAX, Gate, RpcClient, RpcError, ServeLimits, serve_rpc};

@@ -2,13 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test asserts it may unwrap")]
 
-mod common;
-
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{Cluster, Log, connect, run};
+use crate::common::{Cluster, Log, connect, run};
 use protocol::identity::{Authority, ClusterId, Identity, Limits, Role, Roles};
 use protocol::transport::{Endpoint, Expect, TransportConfig, TransportError};
 

@@ -4,7 +4,7 @@
 //! Valid encodings are mutated from a seed. `cargo test` takes a few seconds for it; for a long run
 //!
 //! ```text
-//! ZABFS_FUZZ_SECONDS=3600 ZABFS_FUZZ_SEED=7 cargo test --release -p cluster-tests --test input -- --nocapture
+//! ZABFS_FUZZ_SECONDS=3600 ZABFS_FUZZ_SEED=7 cargo test --release -p cluster-tests input:: -- --nocapture
 //! ```
 //!
 //! A failure names the target and prints the input in hex.

@@ -1,6 +1,6 @@
 //! Golden scripts: each file of `tests/interaction/` is a play. Commands stand above `----`, what happened below.
 //!
-//! `UPDATE_GOLDEN=1 cargo test -p zab --test interaction` writes what happened; review the diff.
+//! `UPDATE_GOLDEN=1 cargo test -p zab interaction::` writes what happened; review the diff.
 //!
 //! | command | meaning |
 //! |---|---|
@@ -14,13 +14,10 @@
 //! | `status` | one line per peer |
 //! | `quiet` / `verbose` | whether messages are shown (they are not at first) |
 
-#[path = "simulation/mod.rs"]
-mod simulation;
-
 use std::path::PathBuf;
 
-use simulation::network::Weather;
-use simulation::world::{Happening, Shape, Trace, World};
+use crate::simulation::network::Weather;
+use crate::simulation::world::{Happening, Shape, Trace, World};
 use zab::{Config, PeerId};
 
 /// A quorum that does not settle in this time never does.

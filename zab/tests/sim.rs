@@ -1,16 +1,13 @@
 //! Seeded simulation: thousands of short lives of a quorum under faults. One seed is one world.
 //!
 //! ```text
-//! ZAB_SEED=42 cargo test -p zab --test sim seeds -- --nocapture     one seed, with a trace
-//! ZAB_RUNS=100000 cargo test -p zab --test sim seeds                more of them
+//! ZAB_SEED=42 cargo test -p zab sim::seeds -- --nocapture     one seed, with a trace
+//! ZAB_RUNS=100000 cargo test -p zab sim::seeds                more of them
 //! ```
 
-#[path = "simulation/mod.rs"]
-mod simulation;
-
-use simulation::faults::{self, Report};
-use simulation::network::Weather;
-use simulation::world::{Shape, Trace, World};
+use crate::simulation::faults::{self, Report};
+use crate::simulation::network::Weather;
+use crate::simulation::world::{Shape, Trace, World};
 use zab::{Config, PeerId};
 
 fn number(name: &str) -> Option<u64> {
@@ -21,7 +18,7 @@ fn run(seed: u64, trace: Trace) -> Report {
     match faults::run(seed, trace) {
         Ok(report) => report,
         Err(what) => panic!(
-            "seed {seed}: {what}\n  shape: {:?}\n  rerun with: ZAB_SEED={seed} cargo test -p zab --test sim seeds -- --nocapture",
+            "seed {seed}: {what}\n  shape: {:?}\n  rerun with: ZAB_SEED={seed} cargo test -p zab sim::seeds -- --nocapture",
             faults::shape(seed)
         ),
     }
@@ -33,7 +30,7 @@ fn seeds_keep_every_invariant_and_recover() {
         println!("{:?}", run(seed, Trace::Print));
         return;
     }
-    let runs = number("ZAB_RUNS").unwrap_or(10_000);
+    let runs = number("ZAB_RUNS").unwrap_or(if crate::is_long() { 10_000 } else { 1_500 });
     let start = number("ZAB_START").unwrap_or(0);
     let mut total = Report::default();
     for seed in start..start + runs {

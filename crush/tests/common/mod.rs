@@ -16,13 +16,6 @@ pub(crate) fn embedded() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors")
 }
 
-/// The complete collection, where there is one.
-pub(crate) fn complete() -> Option<PathBuf> {
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/crush-vectors");
-    let directory = std::env::var_os("CRUSH_VECTORS").map_or(beside, PathBuf::from);
-    directory.is_dir().then_some(directory)
-}
-
 /// One map with its recorded cases.
 pub(crate) struct Recorded {
     pub name: String,
@@ -56,10 +49,6 @@ impl Recorded {
 
     pub(crate) fn map(&self) -> CrushMap {
         CrushMap::parse_text(&self.text).unwrap_or_else(|error| panic!("{}: {error}", self.name))
-    }
-
-    pub(crate) fn has_tag(&self, tag: &str) -> bool {
-        self.json["tags"].as_array().is_some_and(|tags| tags.iter().any(|other| other == tag))
     }
 
     pub(crate) fn cases(&self) -> &[Value] {

@@ -1,6 +1,5 @@
 //! A cluster's certificates and endpoints on loopback.
 
-#![allow(dead_code, reason = "each test binary uses a part")]
 #![allow(clippy::unwrap_used, reason = "what a test asserts it may unwrap")]
 
 use std::sync::{Arc, Mutex};

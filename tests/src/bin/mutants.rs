@@ -129,9 +129,8 @@ type Programs = BTreeMap<(String, String), PathBuf>;
 /// Builds the simulator, and the other suites if `with_tests`.
 fn build(with_tests: bool) -> anyhow::Result<Programs> {
     let mut programs = compile(&["build", "--bin", "sim"])?;
-    let tests = ["--test=sim", "--test=paper", "--test=model", "--test=namespace_model", "--test=core"];
     if with_tests {
-        programs.extend(compile(&[&["test", "--no-run", "--lib"], &tests[..]].concat())?);
+        programs.extend(compile(&["test", "--no-run", "--lib", "--test=integration"])?);
     }
     Ok(programs)
 }
@@ -168,11 +167,11 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
     let (package, target, arguments): (_, _, &[&str]) = match suite {
         Suite::Sim => ("tests", "bin sim", &["--seeds", SIM_SEEDS]),
         Suite::Contents => ("tests", "bin sim", &["--data", "--seeds", CONTENTS_SEEDS]),
-        Suite::ZabSim => ("zab", "test sim", &["seeds"]),
-        Suite::Paper => ("zab", "test paper", &[]),
-        Suite::Model => ("zab", "test model", &["what_real"]),
-        Suite::Core => ("metadata-server", "test core", &[]),
-        Suite::Namespace => ("metadata-server", "test namespace_model", &[]),
+        Suite::ZabSim => ("zab", "test integration", &["sim::seeds"]),
+        Suite::Paper => ("zab", "test integration", &["paper::"]),
+        Suite::Model => ("zab", "test integration", &["what_real"]),
+        Suite::Core => ("metadata-server", "test integration", &["core::"]),
+        Suite::Namespace => ("metadata-server", "test integration", &["namespace"]),
         Suite::Units => ("metadata-server", "test metadata_server", &[]),
         Suite::Groups => ("data-server", "test data_server", &["pg::"]),
         Suite::Chunks => ("data-server", "test data_server", &["store::"]),
@@ -188,6 +187,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         .env(zab::mutant::VARIABLE, mutant)
         .env("ZAB_RUNS", runs)
         .env("SEEDS", GROUP_SEEDS)
+        .env("ZABFS_TEST_SIZE", "long")
         .env("PROPTEST_RNG_SEED", "1")
         .env("PROPTEST_MAX_SHRINK_ITERS", "0")
         .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")

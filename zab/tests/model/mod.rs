@@ -51,6 +51,7 @@
 //! two million for four million states.
 #![allow(dead_code, reason = "each user has its own part of the model")]
 
+mod checks;
 pub(crate) mod explore;
 pub(crate) mod mutation;
 pub(crate) mod properties;

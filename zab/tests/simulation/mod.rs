@@ -1,5 +1,4 @@
 //! A whole quorum in one thread, from one seed: peers, links, disks, clocks, faults, workload and oracles.
-#![allow(dead_code, reason = "each test binary uses its own part of the harness")]
 
 pub(crate) mod describe;
 pub(crate) mod disk;

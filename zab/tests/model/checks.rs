@@ -2,22 +2,17 @@
 //! do, as steps of that model.
 //!
 //! ```text
-//! cargo test -p zab --test model                                                        small bounds, traces
-//! ZAB_RUNS=2000 cargo test --release -p zab --test model what_real -- --nocapture       more traces of real peers
-//! ZAB_MODEL=full cargo test --release -p zab --test model every_state -- --nocapture    3 servers, 2 crashes, 3 transactions
+//! cargo test -p zab model::                                                small bounds, traces
+//! ZAB_RUNS=2000 cargo test --release -p zab what_real -- --nocapture       more traces of real peers
+//! ZAB_MODEL=full cargo test --release -p zab every_state -- --nocapture    3 servers, 2 crashes, 3 transactions
 //! ```
 
-#[path = "model/mod.rs"]
-mod model;
-#[path = "simulation/mod.rs"]
-mod simulation;
-
-use model::explore::{Bounds, Found, Zab};
-use model::mutation::Mutation;
-use model::refinement::follow;
-use simulation::facts::{Fact, Written};
-use simulation::faults;
-use simulation::world::Shape;
+use crate::model::explore::{Bounds, Found, Zab};
+use crate::model::mutation::Mutation;
+use crate::model::refinement::follow;
+use crate::simulation::facts::{Fact, Written};
+use crate::simulation::faults;
+use crate::simulation::world::Shape;
 use zab::PeerId;
 
 const SMALL: Bounds = Bounds { servers: 3, crashes: 1, transactions: 2, candidacies: 3, snapshots: true };
@@ -67,7 +62,9 @@ fn bounds_for(mutation: Mutation) -> Bounds {
 
 #[test]
 fn every_mutation_is_refuted() {
-    for mutation in Mutation::ALL {
+    // These check the model, not the code, so CI takes those with short counterexamples.
+    let is_due = |mutation: &Mutation| crate::is_long() || bounds_for(*mutation).candidacies == 2;
+    for mutation in Mutation::ALL.into_iter().filter(is_due) {
         let found = Zab::new(bounds_for(mutation)).with(mutation).refute();
         let named = found.violated.iter().find(|(name, _)| *name != "delivered_is_durable");
         let (name, steps) =
@@ -93,13 +90,14 @@ fn the_reductions_hide_nothing() {
     assert!(whole.states > 10 * reduced.states, "the other one is reduced, too");
     let bounds = Bounds { crashes: 1, ..bounds };
     let refutes = |zab: Zab| zab.find_any().violated.first().map(|(name, _)| *name);
-    for mutation in [
+    let mutations = [
         Mutation::AckBeforeDurable,
         Mutation::CommitAlone,
         Mutation::FollowOlder,
         Mutation::EpochReuse,
         Mutation::PromiseBackwards,
-    ] {
+    ];
+    for mutation in mutations.into_iter().take(if crate::is_long() { mutations.len() } else { 1 }) {
         let reduced = refutes(Zab::new(bounds.clone()).with(mutation));
         assert!(reduced.is_some(), "{mutation:?} is not noticed");
         assert_eq!(reduced, refutes(Zab::new(bounds.clone()).with(mutation).step_by_step()), "{mutation:?}");
@@ -107,6 +105,9 @@ fn the_reductions_hide_nothing() {
 }
 
 // ---- the implementation ---------------------------------------------------------------------------------------------
+
+/// Enough traces for every kind of step to appear.
+const RUNS_MIN: u64 = 80;
 
 fn trace_of(seed: u64) -> (u32, Vec<PeerId>, Vec<(PeerId, Fact)>) {
     // The model has one membership.
@@ -119,7 +120,9 @@ fn trace_of(seed: u64) -> (u32, Vec<PeerId>, Vec<(PeerId, Fact)>) {
 
 #[test]
 fn what_real_peers_do_is_explained_by_steps_of_the_model() {
-    let runs = std::env::var("ZAB_RUNS").ok().map_or(300, |text| text.parse().expect("ZAB_RUNS is a number"));
+    let usual = if crate::is_long() { 300 } else { RUNS_MIN };
+    let runs =
+        std::env::var("ZAB_RUNS").ok().map_or(usual, |text| text.parse().expect("ZAB_RUNS is a number"));
     let mut total = std::collections::BTreeMap::new();
     let mut told = 0;
     for seed in 0..runs {
@@ -131,7 +134,8 @@ fn what_real_peers_do_is_explained_by_steps_of_the_model() {
     println!("{runs} runs, {told} facts: {total:?}");
     // Traces in which little happens prove little.
     let rare = ["Crash", "Damage", "FollowEstablished", "Learn", "Recover", "Rejoin", "Snap", "Wipe"];
-    let missing: Vec<_> = rare.iter().filter(|name| runs >= 300 && !total.contains_key(**name)).collect();
+    let missing: Vec<_> =
+        rare.iter().filter(|name| runs >= RUNS_MIN && !total.contains_key(**name)).collect();
     assert!(missing.is_empty(), "no trace has {missing:?}");
 }
 
