@@ -20,6 +20,7 @@ What is measured, at --scale 1 (all sizes and counts scale linearly):
   rand_write_4k   the same with writes, fsync at the end counted in
   fsync_write_4k  append 4 KiB + fsync, one thread, 1000 times
   small_writes    write a new file 512 bytes at a time, 10 MB, fsync at the end counted in
+  medium_files    write 1000 files of 100 kB, then read them cold in random order, 1 process
   create_4k       create + write 4 KiB + close, 3000 files over 10 directories, once from
                   1 process and once from 4 processes
   stat_all        cold: lstat of all of those files in name order, 1 process
@@ -35,6 +36,8 @@ What is measured, at --scale 1 (all sizes and counts scale linearly):
   grep_tree       cold: `grep -r` of that tree (reads every byte)
   git_workload    git init, add, commit, status (twice, cold then warm) over that tree
   sqlite_txn      500 one-row transactions, default rollback journal, synchronous=FULL
+
+Creating, renaming and removing end with an fsync of the directory, which is counted in.
 
 "Cold" is: sync, --remount-cmd, `echo 3 > /proc/sys/vm/drop_caches`.  Without a remount a
 client that caches in its own memory stays warm.  On a single machine dropping caches also
@@ -73,7 +76,7 @@ BLOCK = bytes((i * 131 + 17) & 0xFF for i in range(4096))
 
 WORKLOADS = [
     "seq_write", "seq_read_cold", "seq_read_warm", "rand_read_4k", "rand_write_4k",
-    "fsync_write_4k", "small_writes", "create_4k", "stat_all", "readdir_ls_lR", "open_read_4k", "warm_files",
+    "fsync_write_4k", "small_writes", "medium_files", "create_4k", "stat_all", "readdir_ls_lR", "open_read_4k", "warm_files",
     "rename", "unlink", "mkdir_rmdir", "untar", "grep_tree", "git_workload", "sqlite_txn",
 ]
 
@@ -199,6 +202,14 @@ class Bench:
                 f.write("3\n")
         except OSError as e:
             self.note(f"caches not dropped ({e.strerror})")
+
+    def commit(self) -> None:
+        """fsync the test directory, so that deferred namespace changes are paid for."""
+        fd = os.open(self.dir, os.O_RDONLY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
 
     def deadline(self) -> float:
         return time.monotonic() + float(self.o.time_limit)
@@ -429,6 +440,25 @@ class Bench:
         self.limited(done, total)
         self.metric("writes/s", done / dt, "writes/s")
 
+    def w_medium_files(self) -> None:
+        base, body = os.path.join(self.dir, "medium"), random.Random(11).randbytes(100_000)
+        os.makedirs(base)
+        paths = [f"{base}/{i}.jpg" for i in range(self.n(1000))]
+
+        def write(path: str) -> None:
+            with open(path, "wb") as f:
+                f.write(body)
+
+        def read(path: str) -> None:
+            with open(path, "rb") as f:
+                if f.read() != body:
+                    raise Failed(f"{path} has wrong content")
+
+        paths = paths[:self.each(paths, write, "write", commit=True)]
+        random.Random(12).shuffle(paths)
+        self.cold()
+        self.each(paths, read, "read")
+
     def w_create_4k(self) -> None:
         self.make_dirs()
         count = self.n(3000)
@@ -442,12 +472,14 @@ class Bench:
                 with multiprocessing.get_context("fork").Pool(procs) as pool:
                     results = pool.map(_create_worker, jobs, chunksize=1)
             made = sum(m for m, _ in results)
-            dt = max(t for _, t in results) - start
+            before_commit = time.monotonic()
+            self.commit()
+            dt = max(t for _, t in results) - start + time.monotonic() - before_commit
             self.limited(made, count)
             self.metric(f"{procs}proc", made / dt, "files/s")
 
     def each(self, items: Sequence[T], fn: Callable[[T], object], name: str = "files/s",
-             unit: str = "files/s") -> int:
+             unit: str = "files/s", commit: bool = False) -> int:
         """Apply fn to each item up to the time limit; records the rate; returns how many."""
         end = self.deadline()
         done = 0
@@ -457,6 +489,8 @@ class Bench:
                 break
             fn(it)
             done += 1
+        if commit:
+            self.commit()
         dt = time.monotonic() - t0
         self.limited(done, len(items))
         self.metric(name, done / max(dt, 1e-9), unit)
@@ -512,17 +546,17 @@ class Bench:
         for k, (d, name) in enumerate(files):
             to = f"{self.files_root}/d{(int(d.rsplit('d', 1)[1]) + 1) % self.ndirs}" if k % 2 else d
             pairs.append((f"{d}/{name}", f"{to}/r{name}"))
-        self.each(pairs, lambda p: os.rename(*p))
+        self.each(pairs, lambda p: os.rename(*p), commit=True)
 
     def w_unlink(self) -> None:
-        self.each([f"{d}/{n}" for d, n in self.ensure_files()], os.unlink)
+        self.each([f"{d}/{n}" for d, n in self.ensure_files()], os.unlink, commit=True)
 
     def w_mkdir_rmdir(self) -> None:
         base = os.path.join(self.dir, "dirs")
         os.makedirs(base, exist_ok=True)
         names = [f"{base}/dir{i:06d}" for i in range(self.n(2000))]
-        done = self.each(names, os.mkdir, "mkdir", "ops/s")
-        self.each(names[:done], os.rmdir, "rmdir", "ops/s")
+        done = self.each(names, os.mkdir, "mkdir", "ops/s", commit=True)
+        self.each(names[:done], os.rmdir, "rmdir", "ops/s", commit=True)
 
     def w_untar(self) -> None:
         self.ensure_tar()

@@ -1,8 +1,11 @@
-"""What bench/streams and bench/scale share: a private network, and what processes have used."""
+"""What the benchmarks share: a private network, clusters, and what processes have used."""
+import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -54,3 +57,24 @@ def resident_mib(pid: int) -> float:
 def print_table(header: list[str], rows: list[list[str]]) -> None:
     for row in [header, ["---"] * len(header), *rows]:
         print(f"| {' | '.join(row)} |")
+
+
+@contextlib.contextmanager
+def started(*flags: object) -> Iterator[Path]:
+    """A new directory, with a running cluster in `c`. The flags are those of `scripts/cluster up`."""
+    work = Path(tempfile.mkdtemp(prefix="zabfs-bench-", dir="/var/tmp"))
+    try:
+        run(CLUSTER, "up", work / "c", *flags)
+        yield work
+    finally:
+        run(CLUSTER, "down", work / "c")
+        run("rm", "-rf", "--one-file-system", work)
+
+
+@contextlib.contextmanager
+def mounted(work: Path, options: str) -> Iterator[Path]:
+    """A new mount of the cluster that `started` has made."""
+    mountpoint = Path(tempfile.mkdtemp(prefix="mnt-", dir=work))
+    run(CLUSTER, "mount", work / "c", mountpoint, "-o", options)
+    yield mountpoint
+    run(CLUSTER, "umount", work / "c", mountpoint)

@@ -17,6 +17,7 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
     ("fs-client", &["protocol", "crush"]),
     ("cli", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
     ("tests", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
+    ("bench/zkload", &[]),
 ];
 
 /// Directories of pure cores: state machines without I/O, clock, randomness or tasks.
