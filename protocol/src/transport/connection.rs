@@ -429,3 +429,17 @@ fn check_greeting(
     }
     Ok(version)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preamble_is_encoded_as_in_protocol_22() {
+        for (lane, number) in [(Lane::Single, 0), (Lane::Small, 1), (Lane::Bulk, 2)] {
+            let preamble = Preamble { version: 22, cluster: ClusterId([7; 16]), kind: 200, group: 300, lane };
+            let released = [&[22][..], &[7; 16], &[200, 0xac, 2, number]].concat();
+            assert_eq!(postcard::to_stdvec(&preamble), Ok(released));
+        }
+    }
+}

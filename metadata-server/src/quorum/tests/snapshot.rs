@@ -148,3 +148,9 @@ async fn a_snapshot_that_breaks_off_is_refused_and_removed() {
     assert!(matches!(received, Err(SnapshotError::Truncated | SnapshotError::Transport(_))), "{received:?}");
     assert!(!exists, "the file is removed");
 }
+
+#[test]
+fn frames_are_encoded_as_in_protocol_22() {
+    assert_eq!(postcard::to_stdvec(&SnapshotFrame::Chunk), Ok(vec![0]));
+    assert_eq!(postcard::to_stdvec(&SnapshotFrame::End { length: 300, crc: 5 }), Ok(vec![1, 0xac, 2, 5]));
+}

@@ -1,0 +1,6 @@
+//! The crate's integration tests, as one program.
+
+mod architecture;
+mod encodings;
+mod input;
+mod simulation;
