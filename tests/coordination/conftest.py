@@ -1,4 +1,4 @@
-"""Fixtures for the tests beside this file, which `tests/src/bin/process_tests/coordination.rs` runs on a cluster.
+"""Fixtures for the tests beside this file, which `tests/tests/process/coordination.rs` runs on a cluster.
 
 The environment is that of `tests/zookeeper`, whose `support` is imported too. TEST_DIR/a and TEST_DIR/b are mounts, and
 PID_A, PID_B and PID_SERVERS their processes and the first metadata servers'. FULL is set for the sizes of a soak.

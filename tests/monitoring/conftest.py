@@ -1,4 +1,4 @@
-"""Fixtures for the tests beside this file, which `tests/src/bin/process_tests/monitoring.rs` runs on a cluster.
+"""Fixtures for the tests beside this file, which `tests/tests/process/monitoring.rs` runs on a cluster.
 
 The environment is that of `tests/zookeeper`, whose `support` is imported too. The cluster has four data servers, which are
 marked out after 3 s. TEST_DIR/a and TEST_DIR/b are mounts. CLUSTER and PROMTOOL name those programs. Metrics are on TCP

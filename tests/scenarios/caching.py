@@ -8,7 +8,7 @@ import threading
 import time
 from pathlib import Path
 
-from scenario import Actor, expect, in_parallel, main, outcome, wait_until
+from scenario import Actor, expect, in_parallel, main, outcome, sized, wait_until
 
 # In its znode, and in chunks.
 SIZES = (4096, 100_000)
@@ -109,7 +109,7 @@ def remove(directory, names):
 
 
 def two_mounts_remove_each_others_cached_names(a, b):
-    for round_number in range(10):
+    for round_number in range(sized(4, 10)):
         here, there = a / str(round_number), b / str(round_number)
         here.mkdir()
         names = [str(number) for number in range(20)]

@@ -9,7 +9,16 @@ import subprocess
 import time
 from pathlib import Path
 
-from scenario import Actor, expect, in_parallel, main, named_lock, outcome, wait_until
+from scenario import (
+    Actor,
+    expect,
+    in_parallel,
+    main,
+    named_lock,
+    outcome,
+    sized,
+    wait_until,
+)
 
 CAPABILITIES = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)
 NOBODY = 65534
@@ -26,11 +35,11 @@ def a_lock_is_free_once_close_has_returned(a, b):
     (a / "lock").touch()
     for second in (a, b):
         for how in ("flock", "ofd"):
-            for _ in range(50):
+            for _ in range(sized(20, 50)):
                 for fd in [os.open(side / "lock", os.O_RDWR) for side in (a, second)]:
                     lock_now(how, fd)
                     os.close(fd)
-        for side in (a, second) * 50:
+        for side in (a, second) * sized(20, 50):
             os.close(os.open(named_lock(side, "closed"), os.O_WRONLY | os.O_NONBLOCK))
     held = os.open(a / "lock", os.O_RDWR)
     lock_now("flock", held)

@@ -10,7 +10,7 @@ import sqlite3
 import subprocess
 from pathlib import Path
 
-from scenario import Actor, expect, in_parallel, main, named_lock, outcome
+from scenario import Actor, expect, in_parallel, main, named_lock, outcome, sized
 
 # In its znode, and in chunks.
 SIZES = (4096, 100_000)
@@ -117,10 +117,11 @@ def count(how, side, times):
 
 
 def a_counter_is_exact_under_every_kind_of_lock(a, b):
+    each = sized(15, 90)
     for how, size in (("flock", 4096), ("lockf", 100_000), ("named", 100_000), ("another-file", 4096)):
         (a / how).write_bytes(bytes(size))
-        in_parallel(*((count, how, side, 90) for side in (a, b, a)))
-        expect(int.from_bytes((b / how).read_bytes()[:8], "little"), 270, f"the counter under {how}")
+        in_parallel(*((count, how, side, each) for side in (a, b, a)))
+        expect(int.from_bytes((b / how).read_bytes()[:8], "little"), 3 * each, f"the counter under {how}")
 
 
 def a_downgrade_shows_what_was_stored(a, b):

@@ -14,6 +14,11 @@ from pathlib import Path
 TIMEOUT = 60
 
 
+def sized(ci, long):
+    """`long` with `scripts/test --long` or `--full`."""
+    return ci if os.environ.get("ZABFS_TEST_SIZE", "ci") == "ci" else long
+
+
 def main(cases):
     name, a, b, *arguments = sys.argv[1:]
     cases[name](Path(a), Path(b), *arguments)

@@ -13,6 +13,8 @@ pub mod group_writer;
 pub mod harness;
 pub mod mutants;
 pub mod programs;
+#[cfg(feature = "simulation")]
 pub mod sim;
+#[cfg(feature = "simulation")]
 mod simulation;
 pub mod workload;

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-/// Names the `zabfs` binary that tests and scripts run, instead of the release build of this tree.
+/// Names the `zabfs` binary that tests and scripts run, instead of the one beside the running
+/// program, or else the release build of this tree.
 const BINARY_VARIABLE: &str = "ZABFS_BIN";
 
 /// How often a running program is looked at.
@@ -20,7 +21,13 @@ const PAUSE: Duration = Duration::from_millis(5);
 pub fn zabfs_binary() -> anyhow::Result<PathBuf> {
     let path = match std::env::var_os(BINARY_VARIABLE) {
         Some(path) => PathBuf::from(path),
-        None => target_directory().join("release").join("zabfs"),
+        None => {
+            let beside = std::env::current_exe().map(|own| own.with_file_name("zabfs"));
+            beside
+                .ok()
+                .filter(|path| path.is_file())
+                .unwrap_or_else(|| target_directory().join("release/zabfs"))
+        }
     };
     if !path.is_file() {
         bail!(

@@ -1,4 +1,4 @@
-"""Fixtures for the tests beside this file, which `tests/src/bin/process_tests/zookeeper.rs` runs on a cluster.
+"""Fixtures for the tests beside this file, which `tests/tests/process/zookeeper.rs` runs on a cluster.
 
 ZABFS_BIN is the program, ZABFS_DIR the cluster's directory and ZK_HOSTS its connection string. TEST_DIR is a scratch
 directory; TEST_DIR/mnt is a mount, if the test has one.

@@ -46,6 +46,8 @@ pub struct Options {
     pub address: IpAddr,
     /// How its servers are started, every time.
     pub settings: Settings,
+    /// Another `zabfs` than the one under test, for everything that is done through the returned handle.
+    pub binary: Option<PathBuf>,
 }
 
 /// What servers are told at every start; kept beside the pid files.
@@ -69,7 +71,13 @@ pub struct Settings {
 
 impl Default for Options {
     fn default() -> Self {
-        Options { metadata: 3, data: 3, address: Ipv4Addr::LOCALHOST.into(), settings: Settings::default() }
+        Options {
+            metadata: 3,
+            data: 3,
+            address: Ipv4Addr::LOCALHOST.into(),
+            settings: Settings::default(),
+            binary: None,
+        }
     }
 }
 
@@ -181,11 +189,12 @@ pub struct Cluster {
 impl Cluster {
     /// Makes the certificates and the list of servers of a new cluster, on free ports. Starts nothing.
     pub fn create(dir: &Path, options: &Options) -> anyhow::Result<Cluster> {
-        let mut init = Command::new(programs::zabfs_binary()?);
+        let zabfs = options.binary.clone().map_or_else(programs::zabfs_binary, Ok)?;
+        let mut init = Command::new(&zabfs);
         init.arg("init").arg("--dir").arg(dir);
         init.args(["--metadata", &options.metadata.to_string(), "--data", &options.data.to_string()]);
         programs::run(&mut init, Duration::from_secs(30))?.success()?;
-        let cluster = Cluster::adopt(dir, &options.settings)?;
+        let cluster = Cluster { zabfs, ..Cluster::adopt(dir, &options.settings)? };
         cluster.place(options)?;
         Ok(cluster)
     }

@@ -4,8 +4,9 @@ use std::fmt::Display;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at.
+/// Between two looks at a condition. One that is costly, because it starts a program, gets a longer pause.
 const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// A condition did not come true in time.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +28,7 @@ pub fn wait_until<T, E: Display>(
 ) -> Result<T, Timeout> {
     let start = Instant::now();
     loop {
+        let looked = Instant::now();
         let missing = match condition() {
             Ok(value) => return Ok(value),
             Err(missing) => missing,
@@ -35,6 +37,6 @@ pub fn wait_until<T, E: Display>(
             let last = missing.to_string();
             return Err(Timeout { what: what.to_owned(), waited: start.elapsed(), last });
         }
-        thread::sleep(PAUSE);
+        thread::sleep((looked.elapsed() * 3).clamp(PAUSE, PAUSE_MAX));
     }
 }

@@ -22,6 +22,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("coherence::no_write_is_seen_without_those_before_it", (90, 300), ordered_writes),
     ("coherence::who_reads_in_sequence_sees_what_returned", (90, 300), sequential_reads),
     ("coherence::mapped_pages_bring_nothing_back_that_was_cut", (60, 60), mapped_pages),
+    ("coherence::a_local_disk_is_coherent_with_itself", (60, 60), local_disk),
 ];
 
 /// Bytes that lie in two chunks of 4 MiB.
@@ -35,14 +36,14 @@ fn two_machines(scene: &Scene) -> anyhow::Result<()> {
     let (a, b) = (scene.scratch("a")?, scene.scratch("b")?);
     cluster.mount(&MountCall { namespace: Some(&first), ..MountCall::at(&a) })?;
     cluster.mount(&MountCall { namespace: Some(&second), ..MountCall::at(&b) })?;
-    for round in 0..scene.size(40, 400) {
+    for round in 0..scene.sizes(6, 40, 400) {
         let (here, there) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };
         let context = || format!("round {round}, from {} to {}", here.display(), there.display());
         names(here, there, round).with_context(context)?;
         contents(here, there, round).with_context(context)?;
         open_handles(here, there, round).with_context(context)?;
     }
-    for round in 0..scene.size(3, 20) {
+    for round in 0..scene.sizes(1, 3, 20) {
         large_file(&a, &b, round)?;
         large_file(&b, &a, round)?;
         read_in_sequence(&a, &b, round)?;
@@ -67,7 +68,7 @@ fn whole_writes(scene: &Scene) -> anyhow::Result<()> {
     let mounts = [scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?];
     fs::write(mounts[0].join("border"), vec![0; 5 << 20])?;
     fs::write(mounts[0].join("end"), vec![0; 100_000])?;
-    let until = Instant::now() + Duration::from_secs(scene.size(8, 120));
+    let until = Instant::now() + Duration::from_secs(scene.sizes(4, 8, 120));
     std::thread::scope(|scope| {
         let mut running = Vec::new();
         for (number, mount) in mounts.iter().enumerate() {
@@ -142,7 +143,7 @@ fn ordered_writes(scene: &Scene) -> anyhow::Result<()> {
     let mounts = [scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?];
     fs::write(mounts[0].join("border"), vec![0; 5 << 20])?;
     fs::write(mounts[0].join("end"), vec![0; COUNTED_FROM])?;
-    let until = Instant::now() + Duration::from_secs(scene.size(8, 120));
+    let until = Instant::now() + Duration::from_secs(scene.sizes(4, 8, 120));
     std::thread::scope(|scope| {
         let mut running = vec![
             scope.spawn(|| count_in_two_chunks(&mounts[0].join("border"), until)),
@@ -213,7 +214,7 @@ fn read_appends(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()
 fn sequential_reads(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
     let mounts = [scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?];
-    for round in 0..scene.size(25, 500) {
+    for round in 0..scene.sizes(6, 25, 500) {
         let name = format!("file-{round}");
         fs::write(mounts[0].join(&name), vec![0; BLOCKS * BLOCK])?;
         let race = Race::default();
@@ -464,20 +465,15 @@ fn read_in_sequence(here: &Path, there: &Path, round: u64) -> anyhow::Result<()>
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// What is asked of two mounts holds for one local directory, or the questions are wrong.
-    #[test]
-    fn a_local_disk_is_coherent_with_itself() {
-        let dir = tempfile::tempdir().unwrap();
-        for round in 0..2 {
-            names(dir.path(), dir.path(), round).unwrap();
-            contents(dir.path(), dir.path(), round).unwrap();
-            open_handles(dir.path(), dir.path(), round).unwrap();
-            large_file(dir.path(), dir.path(), round).unwrap();
-            read_in_sequence(dir.path(), dir.path(), round).unwrap();
-        }
+/// What is asked of two mounts holds for one local directory, or the questions are wrong.
+fn local_disk(scene: &Scene) -> anyhow::Result<()> {
+    let dir = scene.scratch("local")?;
+    for round in 0..2 {
+        names(&dir, &dir, round)?;
+        contents(&dir, &dir, round)?;
+        open_handles(&dir, &dir, round)?;
+        large_file(&dir, &dir, round)?;
+        read_in_sequence(&dir, &dir, round)?;
     }
+    Ok(())
 }

@@ -2,7 +2,14 @@
 
 use std::fmt;
 
+use anyhow::ensure;
 use clap::ValueEnum;
+
+use crate::Row;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] =
+    &[("modes::every_prefix_names_a_test_that_holds_in_every_mode", (20, 20), prefixes)];
 
 /// The cache modes of a test's mounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -80,16 +87,10 @@ fn holds_in_every_mode(name: &str) -> bool {
     EVERY_MODE.iter().any(|prefix| name.starts_with(prefix))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_prefix_names_a_test_that_holds_in_every_mode() {
-        let tests = crate::all();
-        for prefix in EVERY_MODE.iter().chain(SELECTION.iter().map(|(_, prefix)| prefix)) {
-            let test = tests.iter().find(|test| test.name.starts_with(prefix));
-            assert!(test.is_some_and(|test| holds_in_every_mode(test.name)), "{prefix}");
-        }
+fn prefixes(_: &Scene) -> anyhow::Result<()> {
+    for prefix in EVERY_MODE.iter().chain(SELECTION.iter().map(|(_, prefix)| prefix)) {
+        let row = crate::rows().find(|(name, ..)| name.starts_with(prefix));
+        ensure!(row.is_some_and(|(name, ..)| holds_in_every_mode(name)), "{prefix}");
     }
+    Ok(())
 }

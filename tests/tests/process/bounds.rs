@@ -69,42 +69,27 @@ fn check_peak_memory(cluster: &Cluster, target: &Target, limit_mib: u64) -> anyh
     Ok(())
 }
 
-/// A directory, and one with ten times as many entries, in both cache modes. Only a soak, with 1,000,000 entries, compares the
-/// times.
+/// A directory of many pages of entries is listed and removed in both cache modes, within bounded memory. `bench/directory`
+/// measures the times.
 fn huge_directory(scene: &Scene) -> anyhow::Result<()> {
     // The mount's cache, its deferred work, and the inodes that the kernel remembers.
     const MOUNT_MIB: u64 = 384;
     const LEADER_MIB: u64 = 512;
-    let (most, slowdown_max) = scene.size((3_000, f64::INFINITY), (1_000_000, 2.5));
+    let entries: u64 = scene.sizes(1_200, 3_000, 1_000_000);
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 0, ..Options::default() })?;
     for mode in ["full", "strict"] {
         let mnt = scene.mount_with(&cluster, mode, &format!("cache={mode}"))?;
-        let measure = |entries: u64| {
-            let filler = scene.mount_with(&cluster, "filler", "cache=full")?;
-            fs::create_dir(filler.join("d"))?;
-            (0..entries)
-                .try_for_each(|number| fs::File::create(filler.join(format!("d/{number}"))).map(drop))?;
-            ensure!(quotas::totals(&mnt)? == [0, entries, 1], "the totals differ");
-            // While another mount caches the names, removing them is synchronous in both modes.
-            cluster.umount(&filler)?;
-            let timed = |script: &str| {
-                let start = Instant::now();
-                let printed = scene.bash(1200, script)?;
-                anyhow::Ok((printed, start.elapsed().as_secs_f64() * 1e6 / entries as f64))
-            };
-            let (listed, listing) = timed(&format!("ls -U {mode}/d | wc -l"))?;
-            ensure!(listed.trim() == entries.to_string(), "{listed} of {entries} entries were listed");
-            let (_, removal) = timed(&format!("rm -r {mode}/d && cat {mode}/.zabfs/sync"))?;
-            println!(
-                "cache={mode}, {entries} entries: {listing:.1} us each to list, {removal:.1} us to remove"
-            );
-            ensure!(quotas::totals(&mnt)? == [0; 3], "something is left");
-            Ok([listing, removal])
-        };
-        for (small, large) in measure(most / 10)?.into_iter().zip(measure(most)?) {
-            ensure!(large < small * slowdown_max, "an entry takes {large:.1} us instead of {small:.1} us");
-        }
-        check_peak_memory(&cluster, &Target::Mount(mnt.clone()), MOUNT_MIB)?;
+        let filler = scene.mount_with(&cluster, "filler", "cache=full")?;
+        fs::create_dir(filler.join("d"))?;
+        (0..entries).try_for_each(|number| fs::File::create(filler.join(format!("d/{number}"))).map(drop))?;
+        ensure!(quotas::totals(&mnt)? == [0, entries, 1], "the totals differ");
+        // While another mount caches the names, removing them is synchronous in both modes.
+        cluster.umount(&filler)?;
+        let listing = format!("ls -U {mode}/d | sort -n | cmp - <(seq 0 {})", entries - 1);
+        scene.bash(1200, &listing).context("every entry is listed once")?;
+        scene.bash(1200, &format!("rm -r {mode}/d && cat {mode}/.zabfs/sync"))?;
+        ensure!(quotas::totals(&mnt)? == [0; 3], "something is left");
+        check_peak_memory(&cluster, &Target::Mount(mnt), MOUNT_MIB)?;
     }
     check_peak_memory(&cluster, &Target::Server(cluster.leader(Duration::from_secs(30))?), LEADER_MIB)
 }

@@ -76,7 +76,7 @@ fn failover(scene: &Scene) -> anyhow::Result<()> {
     // The clients create this file whenever each of them has made progress since it was removed.
     let progress = scene.dir().join("progress");
     let mut next_kill = Instant::now();
-    for kills_left in (0..=scene.size(3, 60)).rev() {
+    for kills_left in (0..=scene.sizes(2, 3, 60)).rev() {
         let has_progressed =
             wait_until("the clients to make progress", Duration::from_secs(40) * PATIENCE, || {
                 let is_running = clients.is_running().unwrap_or(false);

@@ -26,12 +26,16 @@ pub(crate) const TESTS: &[Row] = &[
     ("locks::those_that_one_mount_keeps_to_itself_hold_on_all", (120, 300), kept),
     ("locks::a_dead_mount_frees_its_locks_after_the_session_timeout", (120, 120), dead_mount),
     ("locks::one_of_many_leads_until_its_lock_is_taken_away", (90, 90), election),
+    ("locks::a_local_disk_answers_the_questions_about_exclusion", (60, 60), local_disk),
 ];
+
+/// For a mount that a test kills, and then waits for.
+const SHORT_SESSION: &str = "session_timeout=5";
 
 fn counter(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
     let (a, b) = (scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?);
-    let per_shell = scene.size(600, 2000);
+    let per_shell = scene.sizes(100, 600, 2000);
     let total = per_shell * 8;
     let file = a.join("count");
     fs::write(&file, "0\n")?;
@@ -274,7 +278,7 @@ time.sleep(600)
 
 fn kept(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
-    let (a, b) = (scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?);
+    let (a, b) = (scene.mount_with(&cluster, "a", SHORT_SESSION)?, scene.mount(&cluster, "b")?);
     for how in ["flock", "fcntl"] {
         count_in_bursts(scene, &cluster, &a, &b, how).with_context(|| how.to_owned())?;
     }
@@ -312,7 +316,7 @@ fn kept(scene: &Scene) -> anyhow::Result<()> {
 
 /// Four programs on two mounts count exactly, while the leader is killed once.
 fn count_in_bursts(scene: &Scene, cluster: &Cluster, a: &Path, b: &Path, how: &str) -> anyhow::Result<()> {
-    let each = scene.size(300, 3000);
+    let each = scene.sizes(120, 300, 3000);
     let name = format!("bursts-{how}");
     fs::write(a.join(&name), format!("{:020}", 0))?;
     let mut counting = Vec::new();
@@ -414,7 +418,6 @@ fn killed_writer(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The script of `docs/OPERATIONS.md`.
 fn election(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
     let mounts = [scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?];
@@ -450,7 +453,7 @@ fn election(scene: &Scene) -> anyhow::Result<()> {
 
 fn dead_mount(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
-    let (a, b) = (scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?);
+    let (a, b) = (scene.mount_with(&cluster, "a", SHORT_SESSION)?, scene.mount(&cluster, "b")?);
     let _holder = hold(&a, "orphan", &scene.dir().join("said"))?;
     fs::write(b.join("f"), "x")?;
     let _flock = spawn(&mut bash_command(&a, "exec flock f sleep 600"))?;
@@ -462,18 +465,12 @@ fn dead_mount(scene: &Scene) -> anyhow::Result<()> {
     let start = Instant::now();
     bash(&b, Duration::from_secs(40), "exec 9>.zabfs/locks/orphan; flock f true")?;
     println!("granted {:?} after the mount process was killed", start.elapsed());
-    ensure!(start.elapsed() < Duration::from_secs(20), "it took {:?}", start.elapsed());
+    ensure!(start.elapsed() < Duration::from_secs(15), "it took {:?}", start.elapsed());
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_local_disk_answers_the_questions_about_exclusion() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("f"), bytes(1, 1000)).unwrap();
-        exclusion(&Scene::new(dir.path(), false, 1), dir.path(), dir.path()).unwrap();
-    }
+fn local_disk(scene: &Scene) -> anyhow::Result<()> {
+    let dir = scene.scratch("local")?;
+    fs::write(dir.join("f"), bytes(1, 1000))?;
+    exclusion(scene, &dir, &dir)
 }

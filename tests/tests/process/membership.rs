@@ -149,7 +149,7 @@ fn all_new(scene: &Scene) -> anyhow::Result<()> {
 /// A million znodes in a soak. Pauses, memory and times are printed, not judged.
 fn large(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { data: 0, ..Options::default() })?;
-    let (znodes, seconds) = scene.size((100_000, 5), (1_000_000, 60));
+    let (znodes, seconds) = scene.sizes((20_000, 2), (100_000, 5), (1_000_000, 60));
     let bench = format!(
         "bench metadata --keep --rows fill,paced_set --rate 2000 --znodes {znodes} --seconds {seconds}"
     );

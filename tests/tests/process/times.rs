@@ -67,7 +67,7 @@ fn seen_by_who_looks_next(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, here) = scene.mounted()?;
     let there = scene.mount(&cluster, "other")?;
     let mut shared = Shared::new(&here, &there, "shared")?;
-    for round in 0..scene.size(20, 200) {
+    for round in 0..scene.sizes(8, 20, 200) {
         shared.overwrite()?;
         shared.is_newer(&format!("round {round}"))?;
         shared.is_stable()?;
@@ -119,7 +119,7 @@ fn leader_dies(cluster: &Cluster, shared: &mut Shared) -> anyhow::Result<()> {
 /// Mounts that overwrote something and cannot be asked any more: one is dead, one does not answer.
 fn owners_die(scene: &Scene, cluster: &Cluster, there: &Path) -> anyhow::Result<()> {
     // Under `cache=full`, writes that were not fsynced may end with their mount.
-    let strict = |name| scene.mount_with(cluster, name, "cache=strict");
+    let strict = |name| scene.mount_with(cluster, name, "cache=strict,session_timeout=5");
     let (dead, frozen) = (strict("dead")?, strict("frozen")?);
     let mut files = [Shared::new(&dead, there, "of-dead")?, Shared::new(&frozen, there, "of-frozen")?];
     for file in &mut files {

@@ -16,7 +16,7 @@ use crate::scene::{PATIENCE, Scene};
 
 pub(crate) const TESTS: &[Row] = &[
     ("suites::pjdfstest_passes_but_for_the_listed_cases", (300, 300), pjdfstest),
-    ("suites::fsx_20000_operations", (400, 1200), fsx),
+    ("suites::fsx_finds_no_difference", (400, 1200), fsx),
 ];
 
 /// Asks pathconf for LINK_MAX, which glibc answers from a table of file system types that has no row for FUSE.
@@ -128,9 +128,10 @@ fn fsx(scene: &Scene) -> anyhow::Result<()> {
     let config = scene.dir().join("fsx.toml");
     fs::write(&config, FSX_CONFIG).context("write the configuration of fsx")?;
     // A small file stays inline for long, a large one crosses chunks of 4 MiB.
-    for (name, flen, operations) in
-        [("small", 200_000, 20_000), ("large", 12_000_000, scene.size(3_000, 20_000))]
-    {
+    for (name, flen, operations) in [
+        ("small", 200_000, scene.sizes(1_500, 20_000, 20_000)),
+        ("large", 12_000_000, scene.sizes(400, 3_000, 20_000)),
+    ] {
         let with_length = scene.dir().join(format!("fsx-{name}.toml"));
         fs::write(&with_length, format!("flen = {flen}\n{FSX_CONFIG}"))
             .context("write fsx's configuration")?;

@@ -12,6 +12,7 @@ use cluster_tests::programs;
 
 use crate::modes::Mode;
 use crate::onlooker::Onlooker;
+use crate::plan::Size;
 
 /// Limits that only end what hangs are so many times longer than an ordinary machine needs: one for CI may have a fifth of
 /// its speed.
@@ -20,20 +21,15 @@ pub(crate) const PATIENCE: u32 = 3;
 /// A test's surroundings.
 pub(crate) struct Scene {
     dir: PathBuf,
-    full: bool,
+    size: Size,
     seed: u64,
     mode: Mode,
     onlooker: Arc<Onlooker>,
 }
 
 impl Scene {
-    pub(crate) fn new(dir: &Path, full: bool, seed: u64) -> Scene {
-        Scene { dir: dir.to_owned(), full, seed, mode: Mode::Strict, onlooker: Arc::default() }
-    }
-
-    /// The same with mounts of another mode.
-    pub(crate) fn in_mode(self, mode: Mode) -> Scene {
-        Scene { mode, ..self }
+    pub(crate) fn new(dir: &Path, size: Size, seed: u64, mode: Mode) -> Scene {
+        Scene { dir: dir.to_owned(), size, seed, mode, onlooker: Arc::default() }
     }
 
     /// Runs a test. In mixed mode, the mount that reads along must meet no error either.
@@ -57,9 +53,18 @@ impl Scene {
         self.seed
     }
 
-    /// `short` in CI, `long` in a soak.
-    pub(crate) fn size<T>(&self, short: T, long: T) -> T {
-        if self.full { long } else { short }
+    /// `usual` in CI and with `--long`, `soak` with `--full`.
+    pub(crate) fn size<T>(&self, usual: T, soak: T) -> T {
+        if self.size == Size::Soak { soak } else { usual }
+    }
+
+    /// `ci` in CI, `long` with `--long`, `soak` with `--full`.
+    pub(crate) fn sizes<T>(&self, ci: T, long: T, soak: T) -> T {
+        match self.size {
+            Size::Ci => ci,
+            Size::Long => long,
+            Size::Soak => soak,
+        }
     }
 
     /// A new, empty directory beside the cluster.

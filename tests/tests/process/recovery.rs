@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, Options, Server, Settings, Signal, Status, Target, wait_until};
@@ -167,50 +167,41 @@ fn replaced_disk(scene: &Scene) -> anyhow::Result<()> {
     zabfs(&cluster, &["fsck"], HEAL_LIMIT)?.success().map(drop)
 }
 
-/// Prints how long small reads and writes take before and during a recovery.
+/// While a server is drained, scattered reads and writes succeed and none is lost. `bench/drain` measures their latency.
 fn beside_clients(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { data: 6, ..Options::default() })?;
     let mnt = scene.mount(&cluster, "mnt")?;
     let wait = || zabfs(&cluster, &["recovery", "wait"], 3 * HEAL_LIMIT)?.success();
     wait()?;
-    let (mib, seconds) = scene.size((32, 1), (1024, 8));
+    let mut contents = bytes(1, scene.size(32, 1024) << 20);
     let file = fs::File::create_new(mnt.join("file"))?;
-    let piece = bytes(1, 1 << 20);
-    (0..mib).try_for_each(|number| file.write_all_at(&piece, number << 20))?;
+    file.write_all_at(&contents, 0)?;
     file.sync_all()?;
-    let began = Instant::now();
-    println!("before: {}", latencies(&file, &piece, || began.elapsed().as_secs() >= seconds)?);
-    let held = cluster.status()?.data_server(6).map_or(0, |server| server.used);
-    zabfs(&cluster, &["data", "out", "6"], HEAL_LIMIT)?.success()?;
-    let began = Instant::now();
+    let status = cluster.status()?;
+    let fullest = status.data.iter().max_by_key(|server| server.used).context("there is no data server")?;
+    let mut served = 0;
     thread::scope(|scope| {
-        let waiting = scope.spawn(wait);
-        println!("during: {}", latencies(&file, &piece, || waiting.is_finished())?);
-        waiting.join().map_err(|_| anyhow::anyhow!("the waiting panicked"))?
+        let draining = scope.spawn(|| {
+            zabfs(&cluster, &["data", "out", &fullest.id.to_string()], HEAL_LIMIT)?.success()?;
+            wait()
+        });
+        let mut block = [0; 4096];
+        while !draining.is_finished() {
+            let offset = served * 100_003 * block.len() % contents.len();
+            let wanted = &mut contents[offset..offset + block.len()];
+            file.read_exact_at(&mut block, offset as u64)?;
+            ensure!(block == *wanted, "wrong bytes at {offset}");
+            wanted.copy_from_slice(&bytes(2 + served as u64, block.len()));
+            file.write_all_at(wanted, offset as u64)?;
+            served += 1;
+        }
+        draining.join().map_err(|_| anyhow::anyhow!("the drain panicked"))?
     })?;
-    println!("{} MiB were copied in {:.1?}", held >> 20, began.elapsed());
+    ensure!(served >= 20, "only {served} reads and writes ended during the drain");
+    cluster.kill(&Target::Server(Server::data(fullest.id)), Signal::KILL)?;
+    let found = fs::read(scene.mount(&cluster, "fresh")?.join("file"))?;
+    ensure!(found == contents, "a write during the drain is lost");
     Ok(())
-}
-
-/// Reads and writes scattered blocks of a file that repeats `piece`, one at a time, and says how long that takes.
-fn latencies(file: &fs::File, piece: &[u8], is_done: impl Fn() -> bool) -> anyhow::Result<String> {
-    let (mut reads, mut writes, mut block) = (Vec::new(), Vec::new(), [0; 4096]);
-    let size = file.metadata()?.len();
-    while reads.is_empty() || !is_done() {
-        let offset = reads.len() as u64 * 100_003 * 4096 % size;
-        let began = Instant::now();
-        file.read_exact_at(&mut block, offset)?;
-        reads.push(began.elapsed());
-        ensure!(piece[offset as usize % piece.len()..].starts_with(&block), "wrong bytes at {offset}");
-        let began = Instant::now();
-        file.write_all_at(&block, offset)?;
-        writes.push(began.elapsed());
-    }
-    let [reads, writes] = [reads, writes].map(|mut times| {
-        times.sort_unstable();
-        format!("p50 {:.2?} p99 {:.2?}", times[times.len() / 2], times[times.len() * 99 / 100])
-    });
-    Ok(format!("reads {reads}, writes {writes}"))
 }
 
 fn declare(cluster: &Cluster, id: &str, sure: bool) -> anyhow::Result<String> {
@@ -376,7 +367,7 @@ fn metadata_away(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, mnt) = scene.mounted()?;
     let server = follower(&cluster)?;
     kill(&cluster, server)?;
-    for number in 0..scene.size(3000, 30_000) {
+    for number in 0..scene.sizes(600, 3000, 30_000) {
         fs::write(mnt.join(format!("n{number}")), "x")?;
     }
     cluster.start(server)?;
@@ -385,6 +376,6 @@ fn metadata_away(scene: &Scene) -> anyhow::Result<()> {
     kill(&cluster, other)?;
     let fresh = scene.mount(&cluster, "fresh")?;
     let count = fs::read_dir(&fresh)?.count();
-    ensure!(count == scene.size(3000, 30_000), "{count} names after the catch-up");
+    ensure!(count == scene.sizes(600, 3000, 30_000), "{count} names after the catch-up");
     Ok(())
 }

@@ -40,12 +40,12 @@ fn fsynced_survives(scene: &Scene) -> anyhow::Result<()> {
     let mut power = disk.power_on()?;
     let cluster = cluster_on(&disk, scene)?;
     let mut acknowledged = Vec::new();
-    for round in 0..scene.size(3, 12) {
+    for round in 0..scene.sizes(2, 3, 12) {
         let started = cluster.start_all();
         started.with_context(|| format!("start the cluster, round {round}"))?;
         let mnt = scene.mount(&cluster, "mnt")?;
         let load = Load::start(&mnt, &scene.scratch("load")?, scene.seed() * 1000 + round)?;
-        load.wait_for_files(scene.size(60, 200), Duration::from_secs(180))?;
+        load.wait_for_files(scene.sizes(20, 60, 200), Duration::from_secs(180))?;
         let at_cut = load.freeze();
         disk.cut(round)?;
         cluster.abandon()?;
@@ -73,7 +73,7 @@ fn fsynced_appends_survive(scene: &Scene) -> anyhow::Result<()> {
     let mut power = disk.power_on()?;
     let cluster = cluster_on(&disk, scene)?;
     let mut rng = ChaCha8Rng::seed_from_u64(scene.seed());
-    for round in 0..scene.size(3, 12) {
+    for round in 0..scene.sizes(2, 3, 12) {
         cluster.start_all().with_context(|| format!("start the cluster, round {round}"))?;
         let mnt = scene.mount(&cluster, "mnt")?;
         let name = format!("log-{round}");

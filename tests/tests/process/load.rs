@@ -16,6 +16,12 @@ use cluster_tests::workload::{below, bytes};
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng;
 
+use crate::Row;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] =
+    &[("load::a_load_runs_measures_and_verifies_on_a_local_disk", (120, 120), local_disk)];
+
 /// How long a single call may take before the load itself gives up.
 const CALL_LIMIT: Duration = Duration::from_secs(180);
 /// Largest copied file.
@@ -311,21 +317,15 @@ fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_load_runs_measures_and_verifies_on_a_local_disk() {
-        let (mnt, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let load = Load::start(mnt.path(), outside.path(), 3).unwrap();
-        load.wait_for_files(5, Duration::from_secs(60)).unwrap();
-        load.wait_for_progress(Duration::from_secs(30)).unwrap();
-        assert!(load.take_stall().longest > Duration::ZERO);
-        let finished = load.finish().unwrap();
-        finished.verify().unwrap();
-        let victim = mnt.path().join(&finished.written[2].name);
-        fs::write(&victim, bytes(9, finished.written[2].len)).unwrap();
-        assert!(finished.verify().is_err());
-    }
+fn local_disk(scene: &Scene) -> anyhow::Result<()> {
+    let mnt = scene.scratch("local")?;
+    let load = Load::start(&mnt, &scene.scratch("outside")?, 3)?;
+    load.wait_for_files(5, Duration::from_secs(60))?;
+    load.wait_for_progress(Duration::from_secs(30))?;
+    ensure!(load.take_stall().longest > Duration::ZERO, "no call was timed");
+    let finished = load.finish()?;
+    finished.verify()?;
+    fs::write(mnt.join(&finished.written[2].name), bytes(9, finished.written[2].len))?;
+    ensure!(finished.verify().is_err(), "a changed file goes unnoticed");
+    Ok(())
 }

@@ -23,7 +23,7 @@ fn replaced(scene: &Scene) -> anyhow::Result<()> {
     fs::create_dir(mnt.join("d"))?;
     fs::write(mnt.join("d/f"), "0")?;
     symlink("0", mnt.join("d/link"))?;
-    let until = Instant::now() + Duration::from_secs(scene.size(8, 120));
+    let until = Instant::now() + Duration::from_secs(scene.sizes(4, 8, 120));
     let looks = thread::scope(|scope| {
         let looking = [&mnt, &other].into_iter().flat_map(|mount| {
             [stat, open_and_read, open_and_read, read_link].map(|look| {

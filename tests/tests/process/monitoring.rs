@@ -29,7 +29,7 @@ fn run(scene: &Scene, files: &[&str]) -> anyhow::Result<()> {
     scene.mount(&cluster, "b")?;
     let mut command = pytest(scene, &cluster)?;
     command.current_dir(programs::workspace().join("tests/monitoring"));
-    command.env("CLUSTER", std::env::current_exe().context("find this program")?.with_file_name("cluster"));
+    command.env("CLUSTER", env!("CARGO_BIN_EXE_cluster"));
     command.env("PROMTOOL", programs::target_directory().join("tools/bin/promtool"));
     command.arg("--durations=3").args(files.iter().map(|file| format!("test_{file}.py")));
     finish(programs::spawn(&mut command).context("`scripts/install-tools` installs pytest")?)

@@ -43,7 +43,7 @@ fn seen_by_who_looks_next(scene: &Scene) -> anyhow::Result<()> {
     let mut expected: Vec<u8> = Vec::new();
     let paths = [here.join("log"), there.join("log")];
     let mut files = [append(&paths[0])?, append(&paths[1])?];
-    for round in 0..scene.size(60, 600) {
+    for round in 0..scene.sizes(30, 60, 600) {
         let writer = usize::from(below(&mut rng, 4) == 0);
         for _ in 0..1 + below(&mut rng, 12) {
             let length = if below(&mut rng, 8) == 0 { LONGEST } else { 9_000 };
@@ -81,7 +81,7 @@ fn beside_other_calls(scene: &Scene) -> anyhow::Result<()> {
     let append_and_look = &|name: String| -> anyhow::Result<()> {
         let file = File::create(here.join(&name))?;
         let mut end = 0;
-        for round in 0..scene.size(12, 60) {
+        for round in 0..scene.sizes(5, 12, 60) {
             for _ in 0..4 {
                 file.write_all_at(&[1; 5_000], end)?;
                 end += 5_000;
@@ -117,7 +117,7 @@ fn outlive_their_mount(scene: &Scene) -> anyhow::Result<()> {
     let stream = bytes(scene.seed(), 64 << 20);
     for round in 0..scene.size(3, 20) {
         let name = format!("log-{round}");
-        let writer = scene.mount(&cluster, &format!("writer-{round}"))?;
+        let writer = scene.mount_with(&cluster, &format!("writer-{round}"), "session_timeout=5")?;
         let end = [End::Alone, End::WithServers, End::AmongSplits(40 + round)][round as usize % 3];
         let returned = write_until_killed(scene, &cluster, &writer, &name, &stream, end)?;
         let found = std::fs::read(there.join(&name))?;

@@ -12,7 +12,7 @@ use crate::Row;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
-    ("programs::git_keeps_a_tree_of_3000_files", (1200, 1200), git),
+    ("programs::git_keeps_a_tree", (1200, 1200), git),
     ("programs::tar_and_rsync_round_trips_are_exact", (900, 900), tar_and_rsync),
     ("programs::sqlite_in_both_journal_modes", (300, 300), sqlite),
     ("programs::gcc_and_cargo_build_and_run", (300, 300), compilers),
@@ -26,7 +26,7 @@ fn git(scene: &Scene) -> anyhow::Result<()> {
     make_tree(
         &outside,
         scene.seed(),
-        3000,
+        scene.sizes(150, 3000, 3000),
         Extras { symlinks: true, only_small: true, ..Extras::default() },
     )?;
     let (outside, mnt) = (outside.display(), mnt.display());
@@ -60,7 +60,7 @@ fn tar_and_rsync(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
     let outside = scene.scratch("outside")?.join("tree");
     let extras = Extras { hard_links: true, symlinks: true, sparse: true, only_small: false };
-    make_tree(&outside, scene.seed(), 800, extras)?;
+    make_tree(&outside, scene.seed(), scene.sizes(60, 800, 800), extras)?;
     let (out, m) = (outside.display(), mnt.display());
     scene.bash(
         870,
@@ -98,7 +98,7 @@ fn tar_and_rsync(scene: &Scene) -> anyhow::Result<()> {
 fn sqlite(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
     for mode in ["delete", "wal"] {
-        let rows = scene.size(300, 3000);
+        let rows = scene.sizes(40, 300, 3000);
         let script = format!(
             "(
                 echo 'PRAGMA journal_mode={mode}; PRAGMA synchronous=FULL;'
@@ -115,14 +115,15 @@ fn sqlite(scene: &Scene) -> anyhow::Result<()> {
         scene.bash(100, &script).with_context(|| format!("journal_mode={mode}"))?;
     }
     // Two processes on one database: the locks that keep them apart are ours.
+    let each = scene.sizes(15, 50, 50);
     scene.bash(
         60,
         &format!(
             "cd '{}'; sqlite3 two.db 'CREATE TABLE t(n); INSERT INTO t VALUES(0)'
-             add() {{ for _ in $(seq 50); do
+             add() {{ for _ in $(seq {each}); do
                  sqlite3 -cmd '.timeout 30000' two.db 'BEGIN IMMEDIATE; UPDATE t SET n=n+1; COMMIT'; done; }}
              add & one=$!; add & two=$!; wait $one; wait $two
-             test \"$(sqlite3 two.db 'SELECT n FROM t')\" = 100",
+             test \"$(sqlite3 two.db 'SELECT n FROM t')\" = $((2 * {each}))",
             mnt.display()
         ),
     )?;
@@ -131,16 +132,17 @@ fn sqlite(scene: &Scene) -> anyhow::Result<()> {
 
 fn compilers(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
+    let units = scene.sizes(8, 40, 40);
     scene.bash(
         280,
         &format!(
             "cd '{}'
-             for n in $(seq 1 40); do echo \"int f$n(int x) {{ return x * $n; }}\" > f$n.c; done
-             (for n in $(seq 1 40); do echo \"int f$n(int);\"; done; echo '#include <stdio.h>'
-              echo 'int main(void) {{ int s = 0;'; for n in $(seq 1 40); do echo \"s += f$n(2);\"; done
+             for n in $(seq 1 {units}); do echo \"int f$n(int x) {{ return x * $n; }}\" > f$n.c; done
+             (for n in $(seq 1 {units}); do echo \"int f$n(int);\"; done; echo '#include <stdio.h>'
+              echo 'int main(void) {{ int s = 0;'; for n in $(seq 1 {units}); do echo \"s += f$n(2);\"; done
               echo 'printf(\"%d\\n\", s); return 0; }}') > main.c
              for f in *.c; do gcc -O1 -g -c $f; done
-             ar rcs libf.a f*.o; gcc -o prog main.o libf.a; test \"$(./prog)\" = 1640
+             ar rcs libf.a f*.o; gcc -o prog main.o libf.a; test \"$(./prog)\" = $(({units} * ({units} + 1)))
              mkdir -p hello/src; cd hello
              printf '[package]\\nname = \"hello\"\\nversion = \"0.1.0\"\\nedition = \"2021\"\\n[workspace]\\n' > Cargo.toml
              echo 'fn main() {{ println!(\"built on zabfs\"); }}' > src/main.rs
@@ -156,7 +158,7 @@ fn compilers(scene: &Scene) -> anyhow::Result<()> {
 
 fn postgres(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
-    let seconds = scene.size(10, 120);
+    let (seconds, scale) = scene.sizes((3, 1), (10, 2), (120, 2));
     // Every directory above the mountpoint must let the postgres user through, hence the bind mount.
     scene.bash(
         280 + 2 * seconds,
@@ -178,7 +180,7 @@ fn postgres(scene: &Scene) -> anyhow::Result<()> {
                  as $bin/pg_ctl -D $base/m/pg -w -t 60 -l $base/m/pg/log \\
                      -o \"-c listen_addresses= -c unix_socket_directories=$base\" start > /dev/null; }}
              as $bin/createdb -h $base bench
-             as $bin/pgbench -h $base -q -i -s 2 bench
+             as $bin/pgbench -h $base -q -i -s {scale} bench
              as $bin/pgbench -h $base -c 4 -T {seconds} bench
              sums() {{ as psql -h $base -Atc \"SELECT (SELECT sum(abalance) FROM pgbench_accounts),
                  (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches),
@@ -200,7 +202,7 @@ fn postgres(scene: &Scene) -> anyhow::Result<()> {
 
 fn dbench(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
-    let seconds = scene.size(20, 120);
+    let seconds = scene.sizes(5, 20, 120);
     let output = scene.bash(seconds + 120, &format!("dbench -D '{}' -t {seconds} 4", mnt.display()))?;
     ensure!(output.contains("Throughput"), "dbench printed no throughput:\n{output}");
     let left: Vec<_> = fs::read_dir(&mnt)?.collect();

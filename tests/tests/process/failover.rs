@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use cluster_tests::group_writer::GroupWriter;
-use cluster_tests::harness::{Cluster, Outage, OutageKind, Server, Signal, Target};
+use cluster_tests::harness::{Cluster, Outage, OutageKind, Server, Signal, Status, Target};
 
 use crate::Row;
 use crate::load::Load;
@@ -29,10 +29,6 @@ const PAUSE: Duration = Duration::from_millis(600);
 const LEADER_STALL_MAX: (u64, u64) = (9, 5);
 /// The same after a data server's.
 const DATA_STALL_MAX: (u64, u64) = (9, 5);
-/// Kills of the leader are this far apart.
-const KILL_EVERY: Duration = Duration::from_secs(10);
-/// A killed leader is started again this long after.
-const DOWN_FOR: Duration = Duration::from_secs(3);
 /// Bytes of a chunk, and chunks of the file that is read: every data server leads the groups of some.
 const CHUNK: u64 = 4 << 20;
 const CHUNKS: u64 = 24;
@@ -82,7 +78,7 @@ fn keeps_its_leader(
 /// As many transactions as the machine can do, for an hour in a soak: a leader that is only busy keeps its office.
 fn full_load(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
-    let seconds = scene.size(15_u64, 3_600);
+    let seconds = scene.sizes(5_u64, 15, 3_600);
     let overload = seconds.to_string();
     let arguments = ["bench", "metadata", "--rows", "set", "--seconds", "1", "--overload", &overload];
     keeps_its_leader(scene, &cluster, || {
@@ -114,15 +110,28 @@ fn under_load(scene: &Scene) -> anyhow::Result<()> {
     finished.written.iter().try_for_each(|file| file.verify(&fresh)).context("on a fresh mount")
 }
 
+/// Waits until every call that is under way has ended, and later ones too. No call may have failed.
+fn goes_on(cluster: &Cluster, load: &Load) -> anyhow::Result<()> {
+    load.wait_for_progress(Duration::from_secs(60)).map_err(|error| cluster.with_logs(error))
+}
+
+fn wait_until_down(cluster: &Cluster, id: u32) -> anyhow::Result<()> {
+    let is_down = |status: &Status| match status.data_server(id) {
+        Some(server) if !server.up => Ok(()),
+        _ => Err("it is not shown as down".to_owned()),
+    };
+    cluster.wait_status(&format!("the session of data server {id} to end"), HEAL_LIMIT, is_down).map(drop)
+}
+
 fn leaders(scene: &Scene, cluster: &Cluster, load: &Load) -> anyhow::Result<()> {
     let mut longest = Duration::ZERO;
-    for round in 1..=scene.size(3, 12) {
+    for round in 1..=scene.sizes(2, 3, 12) {
         let leader = cluster.leader(Duration::from_secs(10))?;
         cluster.kill(&Target::Server(leader), Signal::KILL)?;
-        thread::sleep(DOWN_FOR);
+        goes_on(cluster, load)?;
         cluster.start(leader)?;
-        thread::sleep(KILL_EVERY - DOWN_FOR);
-        load.check().map_err(|error| cluster.with_logs(error))?;
+        cluster.wait_ready(HEAL_LIMIT)?;
+        goes_on(cluster, load)?;
         let stall = load.take_stall();
         println!("leader {round} ({leader}) killed: longest call {:?} ({})", stall.longest, stall.what);
         longest = longest.max(stall.longest);
@@ -136,8 +145,8 @@ fn data_server_then_one_of_each(scene: &Scene, cluster: &Cluster, load: &Load) -
     let allowed = Duration::from_secs(scene.size(DATA_STALL_MAX.0, DATA_STALL_MAX.1));
     load.take_stall();
     cluster.kill(&Target::Server(Server::data(1)), Signal::KILL)?;
-    thread::sleep(allowed + Duration::from_secs(3));
-    load.check().map_err(|error| cluster.with_logs(error))?;
+    wait_until_down(cluster, 1)?;
+    goes_on(cluster, load)?;
     let stall = load.take_stall();
     println!("data 1 killed: longest call {:?} ({})", stall.longest, stall.what);
     ensure!(stall.longest <= allowed, "a call took {:?} after the end of data 1", stall.longest);
@@ -146,7 +155,11 @@ fn data_server_then_one_of_each(scene: &Scene, cluster: &Cluster, load: &Load) -
     let leader = cluster.leader(Duration::from_secs(10))?;
     cluster.kill(&Target::Server(leader), Signal::KILL)?;
     cluster.kill(&Target::Server(Server::data(2)), Signal::KILL)?;
-    thread::sleep(Duration::from_secs(8));
+    cluster.wait_status("groups to lack replicas", HEAL_LIMIT, |status| {
+        let is_noticed =
+            status.leader.is_some() && status.groups.keys().any(|state| !state.starts_with("active"));
+        if is_noticed { Ok(()) } else { Err(format!("groups are {:?}", status.groups)) }
+    })?;
     for server in [leader, Server::data(2), Server::data(1)] {
         cluster.start(server)?;
     }
@@ -159,7 +172,6 @@ fn data_server_then_one_of_each(scene: &Scene, cluster: &Cluster, load: &Load) -
 
 fn all_six(cluster: &Cluster, load: &Load) -> anyhow::Result<()> {
     cluster.kill_all_servers()?;
-    thread::sleep(Duration::from_secs(2));
     cluster.start_all()?;
     load.wait_for_progress(Duration::from_secs(60)).map_err(|error| cluster.with_logs(error))?;
     let stall = load.take_stall();

@@ -1,0 +1,153 @@
+//! The process tests: real programs and real faults on a cluster of real processes.
+//!
+//! `scripts/test process` runs them with nextest. `.config/nextest.toml` says which of them share the machine, [`plan`]
+//! reads the sizes, seed and cache mode from the environment, and [`supervisor`] isolates a test and cleans up after it.
+
+mod appends;
+mod backup;
+mod balance;
+mod bit_rot;
+mod bounds;
+mod coherence;
+mod config;
+mod coordination;
+mod crash;
+mod deferral;
+mod disks;
+mod failover;
+mod first_day;
+mod fsck;
+mod growth;
+mod hosts;
+mod install;
+mod joining;
+mod load;
+mod local;
+mod locks;
+mod maintenance;
+mod membership;
+mod modes;
+mod monitoring;
+mod mount_command;
+mod onlooker;
+mod plan;
+mod pools;
+mod power;
+mod programs;
+mod quotas;
+mod recovery;
+mod released;
+mod scenarios;
+mod scene;
+mod security;
+mod space;
+mod suites;
+mod supervisor;
+mod times;
+mod upgrade;
+mod zookeeper;
+
+use std::process::ExitCode;
+
+use libtest_mimic::{Arguments, Trial};
+
+use modes::Mode;
+use plan::{Plan, Size};
+use scene::Scene;
+
+/// A row of a module's table: name, deadlines in seconds (CI and `--long`, soak), the test.
+type Row = (&'static str, (u64, u64), fn(&Scene) -> anyhow::Result<()>);
+
+/// One test, in one cache mode.
+#[derive(Clone, Copy)]
+struct Test {
+    /// `module::what_it_shows`
+    name: &'static str,
+    /// Deadline in seconds on an ordinary machine.
+    seconds: u64,
+    run: fn(&Scene) -> anyhow::Result<()>,
+    mode: Mode,
+}
+
+impl Test {
+    /// Its name in reports.
+    fn label(&self) -> String {
+        match self.mode {
+            Mode::Strict => self.name.to_owned(),
+            mode => format!("{}/{mode}", self.name),
+        }
+    }
+}
+
+fn main() -> anyhow::Result<ExitCode> {
+    let plan = Plan::from_environment()?;
+    let tests = planned(&plan);
+    if let Some(status) = supervisor::run_if_child(&tests, &plan) {
+        return Ok(status);
+    }
+    let trials = tests.into_iter().enumerate().map(|(number, test)| {
+        let plan = plan.clone();
+        Trial::test(test.label(), move || {
+            supervisor::run(number, &test, &plan).map_err(|error| format!("{error:#}").into())
+        })
+    });
+    Ok(libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code())
+}
+
+/// Every test, once for each cache mode in which `plan` runs it.
+fn planned(plan: &Plan) -> Vec<Test> {
+    let in_modes = |&(name, (usual, soak), run): &Row| {
+        let seconds = if plan.size == Size::Soak { soak } else { usual };
+        Mode::of(name, plan.cache).into_iter().map(move |mode| Test { name, seconds, run, mode })
+    };
+    rows().flat_map(in_modes).collect()
+}
+
+fn rows() -> impl Iterator<Item = &'static Row> {
+    [
+        programs::TESTS,
+        suites::TESTS,
+        local::TESTS,
+        install::TESTS,
+        joining::TESTS,
+        mount_command::TESTS,
+        first_day::TESTS,
+        coherence::TESTS,
+        times::TESTS,
+        appends::TESTS,
+        locks::TESTS,
+        scenarios::TESTS,
+        config::TESTS,
+        deferral::TESTS,
+        quotas::TESTS,
+        zookeeper::TESTS,
+        coordination::TESTS,
+        security::TESTS,
+        bounds::TESTS,
+        bit_rot::TESTS,
+        crash::TESTS,
+        disks::TESTS,
+        maintenance::TESTS,
+        upgrade::TESTS,
+        upgrade::release_tests(),
+        growth::TESTS,
+        monitoring::TESTS,
+        pools::TESTS,
+        balance::TESTS,
+        recovery::TESTS,
+        membership::TESTS,
+        backup::TESTS,
+        released::first::TESTS,
+        released::second::TESTS,
+        released::interface::TESTS,
+        fsck::TESTS,
+        space::TESTS,
+        failover::TESTS,
+        power::TESTS,
+        load::TESTS,
+        modes::TESTS,
+        plan::TESTS,
+    ]
+    .into_iter()
+    .flatten()
+}

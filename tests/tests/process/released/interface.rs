@@ -1,0 +1,64 @@
+//! The commands, flags, mount options, special files, JSON keys and metrics of the releases.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::process::Command;
+
+use anyhow::ensure;
+use cluster_tests::harness::{Options, Settings};
+use cluster_tests::programs::{self, zabfs_binary};
+
+use super::{FIRST, LIMIT, Release, SECOND, settings};
+use crate::Row;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] = &[
+    ("released::commands_flags_mount_options_json_keys_and_metrics_remain", (180, 180), interface),
+    ("released::only_removals_and_new_requirements_are_breaks", (20, 20), comparison),
+];
+
+fn interface(scene: &Scene) -> anyhow::Result<()> {
+    let settings = Settings { metrics_port: Some(9100), ..settings() };
+    let cluster = scene.cluster_with(&Options { data: 4, settings, ..Options::default() })?;
+    // Each release's script describes what that release added.
+    let describe = |release: Release| {
+        let mut script = Command::new(release.recorded("describe-interface"));
+        script.arg(zabfs_binary()?).arg(cluster.layout().dir()).env("PYTHONPATH", FIRST.recorded(""));
+        programs::run(&mut script, 2 * LIMIT)?.success()
+    };
+    let mut today = describe(FIRST)?;
+    cluster.set_zookeeper_port(2181)?;
+    cluster.start_all()?;
+    today += &describe(SECOND)?;
+    fs::write(scene.dir().join("interface.txt"), &today)?;
+    for release in [FIRST, SECOND] {
+        let breaks = breaks(&fs::read_to_string(release.recorded("interface.txt"))?, &today);
+        ensure!(breaks.is_empty(), "the released interface is broken:\n{}", breaks.join("\n"));
+    }
+    Ok(())
+}
+
+/// Released facts that no longer hold, and new requirements of released commands. Dropping a requirement is no break.
+fn breaks(released: &str, today: &str) -> Vec<String> {
+    const REQUIRES: &str = ": requires ";
+    let released: BTreeSet<&str> = released.lines().collect();
+    let today: BTreeSet<&str> = today.lines().collect();
+    let gone = released.difference(&today).filter(|fact| !fact.contains(REQUIRES));
+    let is_released = |command: &str| released.contains(format!("{command}: exists").as_str());
+    let required = today
+        .difference(&released)
+        .filter(|fact| fact.split_once(REQUIRES).is_some_and(|(command, _)| is_released(command)));
+    gone.map(|fact| format!("gone: {fact}")).chain(required.map(|fact| format!("new: {fact}"))).collect()
+}
+
+fn comparison(_: &Scene) -> anyhow::Result<()> {
+    const RELEASED: &str = "zabfs init: exists\nzabfs init: --dir VALUE\nzabfs init: requires --dir";
+    let grown = "zabfs init: exists\nzabfs init: --dir VALUE\nzabfs up: exists\nzabfs up: requires --id";
+    assert_eq!(breaks(RELEASED, grown), [""; 0]);
+    let broken = "zabfs init: exists\nzabfs init: requires --path";
+    assert_eq!(
+        breaks(RELEASED, broken),
+        ["gone: zabfs init: --dir VALUE", "new: zabfs init: requires --path"]
+    );
+    Ok(())
+}
