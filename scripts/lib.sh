@@ -13,21 +13,29 @@ is_stale() {
         -type f \( -name '*.rs' -o -name Cargo.toml -o -name Cargo.lock \) -newer "$1" -print -quit)" ]
 }
 
-# Sets ZABFS_BIN to the release build of this tree, building it and the helpers of `tests/` if they are
-# stale. A ZABFS_BIN that is set already is used as it is.
-build_release() {
+# build_tools PROFILE [TOOL...]: builds zabfs, `cluster` and further binaries of `tests/`, if they are stale, and sets
+# ZABFS_BIN. A ZABFS_BIN that is set already is used as it is.
+build_tools() {
+    local profile=$1 name stale=()
+    shift
     command -v cargo > /dev/null || die "cargo is missing; install Rust from https://rustup.rs"
-    if [ -n "${ZABFS_BIN:-}" ]; then
-        [ -x "$release/cluster" ] || build_all
-    elif is_stale "$release/zabfs" || is_stale "$release/cluster"; then
-        build_all
+    for name in zabfs cluster "$@"; do
+        if [ -n "${ZABFS_BIN:-}" ]; then
+            [ "$name" = zabfs ] || [ -x "$target/$profile/$name" ] || stale+=("$name")
+        elif is_stale "$target/$profile/$name"; then
+            stale+=("$name")
+        fi
+    done
+    if [ ${#stale[@]} -gt 0 ]; then
+        say "building (the first time takes some minutes) ..."
+        # Without the simulator, which takes long to compile.
+        (cd "$root" && cargo build --profile "$profile" --locked -p zabfs -p cluster-tests --no-default-features \
+            "${stale[@]/#/--bin=}") >&2 || die "the build failed"
+        # A build with nothing to do leaves the files as old as they are.
+        (cd "$target/$profile" && touch "${stale[@]}")
     fi
-    export ZABFS_BIN=${ZABFS_BIN:-$release/zabfs}
+    export ZABFS_BIN=${ZABFS_BIN:-$target/$profile/zabfs}
 }
 
-build_all() {
-    say "building (the first time takes some minutes) ..."
-    (cd "$root" && cargo build --release --locked --bins) >&2 || die "the build failed"
-    # A build with nothing to do leaves the files as old as they are.
-    touch "$release/zabfs" "$release/cluster"
-}
+# The same with the profile of packages and benchmarks.
+build_release() { build_tools release; }
