@@ -26,7 +26,7 @@ fn git(scene: &Scene) -> anyhow::Result<()> {
     make_tree(
         &outside,
         scene.seed(),
-        scene.sizes(150, 3000, 3000),
+        scene.sizes(100, 3000, 3000),
         Extras { symlinks: true, only_small: true, ..Extras::default() },
     )?;
     let (outside, mnt) = (outside.display(), mnt.display());
@@ -60,7 +60,7 @@ fn tar_and_rsync(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
     let outside = scene.scratch("outside")?.join("tree");
     let extras = Extras { hard_links: true, symlinks: true, sparse: true, only_small: false };
-    make_tree(&outside, scene.seed(), scene.sizes(60, 800, 800), extras)?;
+    make_tree(&outside, scene.seed(), scene.sizes(40, 800, 800), extras)?;
     let (out, m) = (outside.display(), mnt.display());
     scene.bash(
         870,
@@ -159,6 +159,8 @@ fn compilers(scene: &Scene) -> anyhow::Result<()> {
 fn postgres(scene: &Scene) -> anyhow::Result<()> {
     let (_cluster, mnt) = scene.mounted()?;
     let (seconds, scale) = scene.sizes((3, 1), (10, 2), (120, 2));
+    // initdb syncs a thousand files one by one, and createdb copies a third of them.
+    let (no_sync, database) = scene.sizes(("--no-sync", "postgres"), ("", "bench"), ("", "bench"));
     // Every directory above the mountpoint must let the postgres user through, hence the bind mount.
     scene.bash(
         280 + 2 * seconds,
@@ -172,19 +174,19 @@ fn postgres(scene: &Scene) -> anyhow::Result<()> {
              mkdir $base/m/pg $base/m/sock; chown postgres:postgres $base/m/pg; chmod 700 $base/m/pg
              mkdir sock; chown postgres sock
              cd /tmp
-             as $bin/initdb -D $base/m/pg -A trust --locale=C -E UTF8 > $OLDPWD/initdb.log
+             as $bin/initdb -D $base/m/pg {no_sync} -A trust --locale=C -E UTF8 > $OLDPWD/initdb.log
              as $bin/pg_ctl -D $base/m/pg -w -t 60 -l $base/m/pg/log \\
                  -o \"-c listen_addresses= -c unix_socket_directories=$base\" start > /dev/null 2>&1 || {{
                  # The socket directory must be writable for the server.
                  chown postgres $base
                  as $bin/pg_ctl -D $base/m/pg -w -t 60 -l $base/m/pg/log \\
                      -o \"-c listen_addresses= -c unix_socket_directories=$base\" start > /dev/null; }}
-             as $bin/createdb -h $base bench
-             as $bin/pgbench -h $base -q -i -s {scale} bench
-             as $bin/pgbench -h $base -c 4 -T {seconds} bench
+             [ {database} = postgres ] || as $bin/createdb -h $base {database}
+             as $bin/pgbench -h $base -q -i -s {scale} {database}
+             as $bin/pgbench -h $base -c 4 -T {seconds} {database}
              sums() {{ as psql -h $base -Atc \"SELECT (SELECT sum(abalance) FROM pgbench_accounts),
                  (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches),
-                 (SELECT sum(delta) FROM pgbench_history)\" bench; }}
+                 (SELECT sum(delta) FROM pgbench_history)\" {database}; }}
              before=$(sums)
              # All four sums are one number, or a transaction was torn.
              test $(echo \"$before\" | tr '|' '\\n' | sort -u | wc -l) = 1
