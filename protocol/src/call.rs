@@ -20,7 +20,7 @@ pub struct Call {
     pub request: Request,
     /// From [`Reply::Queued`].
     pub ticket: Option<QueueTicket>,
-    /// Refines the operation of a [`MetaRequest::Write`].
+    /// Refines the operation of a [`MetaRequest::Write`] or a [`Request::ChangeLease`].
     pub qualifier: Option<Qualifier>,
 }
 
@@ -34,6 +34,21 @@ impl Call {
     #[must_use]
     pub fn qualified(self, qualifier: Option<Qualifier>) -> Self {
         Self { qualifier, ..self }
+    }
+
+    /// The call without the refinements that a connection of this version cannot carry; `None` if it has none.
+    pub fn reduced_to(&self, version: u16) -> Option<Self> {
+        let qualifier = self.qualifier.filter(|qualifier| qualifier.since() <= version);
+        let request = match &self.request {
+            Request::BatchWithRemovals { sequence, low_water, batch, .. }
+                if version < crate::version::REMOVALS =>
+            {
+                Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
+            }
+            _ if qualifier == self.qualifier => return None,
+            request => request.clone(),
+        };
+        Some(Self { request, ticket: self.ticket, qualifier })
     }
 }
 
@@ -130,6 +145,20 @@ pub enum Request {
     /// A data server's heartbeat without a report; since [`PRIMARY_LEASES`](crate::version::PRIMARY_LEASES) →
     /// [`Reply::PrimaryLease`]
     RenewPrimaryLease,
+    /// The session is a mount's. It may be repeated. Since [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) →
+    /// [`Reply::Announced`]
+    Announce(crate::presence::Presence),
+    /// [`Self::Batch`], which says who removes names. Since [`REMOVALS`](crate::version::REMOVALS).
+    BatchWithRemovals {
+        /// As there.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The batch.
+        batch: Batch,
+        /// Each with the index of its change, in rising order.
+        removals: Vec<(u32, crate::trash::Removal)>,
+    },
 }
 
 /// A successful answer to a [`Call`].
@@ -174,6 +203,8 @@ pub enum Reply {
     Trash(crate::trash::Reply),
     /// A data server's session and primary lease go on.
     PrimaryLease(crate::failover::PrimaryLease),
+    /// Whether the session may become stale. It may not before the cluster's upgrade is finished.
+    Announced(bool),
 }
 
 /// What travels back.

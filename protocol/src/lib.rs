@@ -58,6 +58,7 @@ pub mod monitor;
 pub mod mutant;
 pub mod name;
 pub mod posix_acl;
+pub mod presence;
 pub mod qualifier;
 pub mod quota;
 pub mod ranges;

@@ -57,6 +57,9 @@ pub enum Request {
     /// Raises the cluster's protocol version to the leader's, unless the answer lists obstacles; for administrators. It may
     /// be repeated. Since [`UPGRADES`](crate::version::UPGRADES) → [`Reply::Versions`]
     FinishUpgrade,
+    /// The [stale](crate::presence) sessions, which the status leaves out. Since
+    /// [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) → [`Reply::StaleSessions`]
+    StaleSessions,
 }
 
 /// A successful answer.
@@ -68,6 +71,7 @@ pub enum Reply {
     Overview(Box<Overview>),
     Clock(Timestamp),
     Versions(crate::version::Versions),
+    StaleSessions(Vec<crate::meta::SessionStatus>),
 }
 
 /// The requests that one mount has answered, per second.

@@ -22,9 +22,24 @@ pub enum Qualifier {
     /// Of a change of attributes, which it replaces: the inode was read. Only the access time changes, and only if it
     /// [is due](crate::attr_rules::is_atime_due).
     Access,
+    /// Of the commit of writes that have returned already: the time of the last one.
+    Written(crate::Timestamp),
+    /// Of an unlink, rmdir or rename: who removes the name.
+    Removal(crate::trash::Removal),
 }
 
 impl Qualifier {
+    /// The protocol version that a connection needs for it.
+    pub fn since(self) -> u16 {
+        match self {
+            Self::Unmasked(_) | Self::ClearSetgid | Self::Whiteout { .. } | Self::Access => {
+                crate::version::OLDEST
+            }
+            Self::Written(_) => crate::version::WRITE_TIMES,
+            Self::Removal(_) => crate::version::REMOVALS,
+        }
+    }
+
     /// The creation that follows `op` in the same transaction.
     pub fn whiteout(self, op: &WriteOp) -> Option<WriteOp> {
         let (Self::Whiteout { uid, gid }, WriteOp::Rename { parent, name, .. }) = (self, op) else {

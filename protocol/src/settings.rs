@@ -16,6 +16,13 @@ pub const PG_AUTOSCALE: &str = "pg_autoscale";
 
 /// For how long removed and replaced files stay in the [trash](crate::trash).
 pub const TRASH: &str = "trash";
+/// The size beyond which the oldest entries leave the trash.
+pub const TRASH_LIMIT: &str = "trash_limit";
+/// For how long a [stale](crate::presence) session is kept.
+pub const STALE_TIMEOUT: &str = "stale_timeout";
+/// Whether mounts have the type `fuseblk`, to which kernels forward `sync` and `umount`.
+pub const FUSEBLK: &str = "fuseblk";
+
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
@@ -30,6 +37,14 @@ pub const SETTINGS: &[Setting] = &[
         parse: |text| one_of(&["strict", "full"], text),
     },
     Setting {
+        name: FUSEBLK,
+        default: "off",
+        accepted: "on or off",
+        description: "whether new mounts have the type fuseblk, so that sync and umount wait for them",
+        since: version::BLOCK_MOUNTS,
+        parse: canonical_switch,
+    },
+    Setting {
         name: PG_AUTOSCALE,
         default: "off",
         accepted: "on or off",
@@ -38,12 +53,31 @@ pub const SETTINGS: &[Setting] = &[
         parse: canonical_switch,
     },
     Setting {
+        name: STALE_TIMEOUT,
+        default: "1d",
+        accepted: "off, or a duration with a unit from 1s to 3650d, such as 30m or 1d",
+        description: "how long a silent mount keeps what no other client needs",
+        since: version::STALE_SESSIONS,
+        // A bare number would count days here and seconds in the option session_timeout.
+        parse: |text| {
+            canonical_retention(text).filter(|value| value == "off" || text.parse::<f64>().is_err())
+        },
+    },
+    Setting {
         name: TRASH,
         default: "off",
         accepted: "off, or a duration from 1s to 3650d, such as 12h or 7d",
         description: "how long deleted and replaced files can be restored",
         since: version::OLDEST,
         parse: canonical_retention,
+    },
+    Setting {
+        name: TRASH_LIMIT,
+        default: "off",
+        accepted: "off, or a size with a unit from 1K on, such as 500M or 2T",
+        description: "the size beyond which the oldest entries leave the trash early",
+        since: version::REMOVALS,
+        parse: canonical_limit,
     },
 ];
 
@@ -150,6 +184,22 @@ fn canonical_retention(text: &str) -> Option<String> {
     let units = [(86_400, 'd'), (3600, 'h'), (60, 'm'), (1, 's')];
     let (unit, suffix) = units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit))?;
     Some(format!("{}{suffix}", seconds / unit))
+}
+
+/// A value of [`TRASH_LIMIT`] in bytes; `None` if there is no limit.
+pub fn limit_bytes(value: &str) -> Option<u64> {
+    units::size(value, 1).ok().filter(|bytes| *bytes > 0)
+}
+
+/// A bare number is refused: taken for bytes, it would empty the trash. The result has the largest unit that divides it.
+fn canonical_limit(text: &str) -> Option<String> {
+    if text == "0" || text.eq_ignore_ascii_case("off") {
+        return Some("off".to_owned());
+    }
+    let bytes = limit_bytes(text).filter(|bytes| *bytes >= units::KIB && text.parse::<f64>().is_err())?;
+    let units = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K'), (0, 'B')];
+    let (shift, suffix) = units.into_iter().find(|(shift, _)| bytes.is_multiple_of(1 << shift))?;
+    Some(format!("{}{suffix}", bytes >> shift))
 }
 
 fn canonical_switch(text: &str) -> Option<String> {

@@ -81,6 +81,13 @@ pub enum Action {
     },
     /// Removes entries for good → [`Reply::Purged`]
     Purge(Vec<u64>),
+    /// As [`Self::List`], with the entries' origins. Since [`REMOVALS`](crate::version::REMOVALS) → [`Reply::Surveyed`]
+    Survey {
+        /// As there.
+        path: Vec<u8>,
+        /// As there.
+        after: u64,
+    },
 }
 
 /// The answer to a [`Request`].
@@ -98,4 +105,66 @@ pub enum Reply {
         /// These did not fit into the transaction.
         postponed: Vec<u64>,
     },
+    /// A page of a survey.
+    Surveyed(Survey),
+}
+
+/// What a mount knows of the process that removes a name. It tells `rm -r` from a program that deletes its journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Removal {
+    /// Within a session, equal for the removals that one process makes in a row.
+    pub run: u64,
+    /// Why the name is removed, by the look of it.
+    pub motive: Motive,
+}
+
+impl Removal {
+    /// A removal with these fields.
+    pub fn new(run: u64, motive: Motive) -> Self {
+        Self { run, motive }
+    }
+}
+
+/// Why a name is removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Motive {
+    /// It is replaced, or removed by a program that also writes.
+    Incidental,
+    /// The process removes and does nothing else, as `rm FILE` does.
+    Named,
+    /// The process has listed the name's directory, as `rm -r` does.
+    Listed,
+}
+
+/// Who removed the name of an entry.
+pub type Origin = (crate::SessionId, Removal);
+
+/// A page of entries with their origins, and what keeps a removal from being restored completely.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Survey {
+    /// Oldest first. An entry has no origin unless a mount made it in a cluster of [`REMOVALS`](crate::version::REMOVALS).
+    pub entries: Vec<(Entry, Option<Origin>)>,
+    /// The origins of entries whose names the user could see, but which the user may not read.
+    pub hidden: Vec<Origin>,
+    /// Entries that do not decode. Their paths are not known.
+    pub damaged: Vec<u64>,
+    /// The origins of the last entries that expired, or gave way to the limit.
+    pub expired: Vec<Origin>,
+    /// Where the next page starts, if there is one.
+    pub next: Option<u64>,
+    /// The size of the whole trash; `None` for a limited client, and while it is being counted.
+    pub size: Option<Size>,
+}
+
+/// How much is in the trash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Size {
+    /// Removed names.
+    pub entries: u64,
+    /// The space of the files that have no other name, without holes and replicas.
+    pub bytes: u64,
 }

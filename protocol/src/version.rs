@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The oldest protocol version that this build speaks. A cluster that has recorded no version is at this one.
 pub const OLDEST: u16 = 22;
 /// The newest.
-pub const NEWEST: u16 = 23;
+pub const NEWEST: u16 = 24;
 
 /// From this version on a connection carries [`Request::Versions`](crate::monitor::Request::Versions) and
 /// [`Request::FinishUpgrade`](crate::monitor::Request::FinishUpgrade).
@@ -21,6 +21,16 @@ pub const UPGRADES: u16 = 23;
 pub const PRIMARY_LEASES: u16 = 23;
 /// From this version on a cluster has the setting [`PG_AUTOSCALE`](crate::settings::PG_AUTOSCALE).
 pub const AUTOSCALING: u16 = 23;
+/// From this version on a connection carries the requests of [`presence`](crate::presence), and a cluster keeps stale
+/// sessions.
+pub const STALE_SESSIONS: u16 = 24;
+/// From this version on a connection carries [`Qualifier::Written`](crate::qualifier::Qualifier::Written).
+pub const WRITE_TIMES: u16 = 24;
+/// From this version on a connection carries [`Removal`](crate::trash::Removal)s and surveys of the trash, and a cluster
+/// records the former and counts the size of its trash.
+pub const REMOVALS: u16 = 24;
+/// From this version on a cluster has the setting [`FUSEBLK`](crate::settings::FUSEBLK).
+pub const BLOCK_MOUNTS: u16 = 24;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;
