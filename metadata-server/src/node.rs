@@ -190,6 +190,14 @@ impl Node {
         if self.core.is_leader() {
             let status = self.core.cluster_status(&mut self.quorum, now);
             metrics::add_cluster(&mut all, &status, &self.core.servers_in_maintenance());
+            let (stale, stopped) = self.core.mount_counts();
+            all.gauge("zabfs_cluster_stale_sessions", "Sessions that silent mounts still have.")
+                .set(stale as u64);
+            all.gauge("zabfs_cluster_stopped_mounts", "Mounts that lost deferred work and refuse changes.")
+                .set(stopped as u64);
+            let trash = self.core.trash_size().unwrap_or_default();
+            all.gauge("zabfs_cluster_trash_entries", "Names in the trash.").set(trash.entries);
+            all.gauge("zabfs_cluster_trash_bytes", "Space of the files in the trash.").set(trash.bytes);
         }
         // A read may have found the state damaged.
         self.carry_out();

@@ -89,12 +89,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
             // Not leading any more is no failure: the next leader does it.
             let _ = self.form_cluster();
             self.expire();
+            let _ = self.watch_space();
+            self.end_stale_sessions();
             self.watch_data_servers();
             self.release();
             self.tend_znodes();
             self.tend_change_log();
             self.tend_totals();
             self.tend_trash();
+            self.audit();
             self.grow();
             self.take_out();
         }
@@ -108,8 +111,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn expire(&mut self) {
         for session in self.core.leader.expired(self.now.ms) {
-            tracing::info!("session {session} was silent for its timeout and ends");
-            if let (_, Err(error)) = self.propose_for(Some(session), |prep| prep.end_session(session, true)) {
+            let ended = self.keep_silent(session).and_then(|is_kept| {
+                if is_kept {
+                    return Ok(());
+                }
+                tracing::info!("session {session} was silent for its timeout and ends");
+                self.propose_for(Some(session), |prep| prep.end_session(session, true)).1.map(drop)
+            });
+            if let Err(error) = ended {
                 tracing::warn!("session {session} cannot be ended now: {error}; trying again");
                 self.core.leader.expiry_failed(session);
             }

@@ -60,7 +60,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.write(client, (sequence, low_water), Change::Called(&op, ticket, qualifier))
             }
             Request::ChangeLease { sequence, low_water, change } => {
-                self.write(client, (sequence, low_water), Change::Lease(&change, ticket))
+                self.write(client, (sequence, low_water), Change::Lease(&change, ticket, qualifier))
             }
             Request::Reassert(mut leases) => {
                 if leases.len() <= SESSION_LEASES_MAX {
@@ -81,8 +81,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.write(client, (sequence, low_water), Change::Znodes(&ops, ticket))
             }
             Request::Batch { sequence, low_water, batch } => {
-                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket))
+                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, &[]))
             }
+            Request::BatchWithRemovals { sequence, low_water, batch, removals } => {
+                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, &removals))
+            }
+            Request::Announce(presence) => self.announce(client, presence),
             Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),
             Request::ZnodeEvents(after) => self.confirm_read(client, Step::ZnodeEvents(after)),
             Request::Export(step) => self.export(client, &step, ticket),

@@ -22,6 +22,7 @@ use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
 use protocol::qualifier::Qualifier;
+use protocol::trash::Removal;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
 use protocol::{Errno, FileView, InodeId, SessionId};
 use serde::de::DeserializeOwned;
@@ -37,11 +38,11 @@ pub(super) enum Change<'a> {
     /// A plain request: it is told *busy* while a lease is in its way.
     Plain(&'a WriteOp),
     Called(&'a WriteOp, Option<QueueTicket>, Option<Qualifier>),
-    Lease(&'a LeaseChange, Option<QueueTicket>),
+    Lease(&'a LeaseChange, Option<QueueTicket>, Option<Qualifier>),
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
     /// Likewise.
-    Batch(&'a Batch, Option<QueueTicket>),
+    Batch(&'a Batch, Option<QueueTicket>, &'a [(u32, Removal)]),
     Coordination(&'a coordination::Op, Option<QueueTicket>),
 }
 
@@ -56,7 +57,7 @@ impl<'a> Change<'a> {
     fn subjects(self) -> Subjects<'a> {
         match self {
             Self::Plain(op) | Self::Called(op, ..) => Subjects::of_change(op),
-            Self::Lease(change, _) if change.mode != WriteMode::None => Subjects::inode(change.inode),
+            Self::Lease(change, ..) if change.mode != WriteMode::None => Subjects::inode(change.inode),
             _ => Subjects::default(),
         }
     }
@@ -69,7 +70,7 @@ impl<'a> Change<'a> {
                 return with_outcome(reply, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
             }
             (Self::Batch(..), reply) => return with_outcome(reply, Step::Batched),
-            (Self::Lease(change, _), _) => (Some(change.inode), None),
+            (Self::Lease(change, ..), _) => (Some(change.inode), None),
             (
                 Self::Called(WriteOp::Create { .. }, ..),
                 MetaReply::Entry(attr) | MetaReply::Opened(FileView { attr, .. }),
@@ -105,9 +106,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Err(error) => (self.core.last_proposed, Err(error)),
         };
         if let Change::Called(_, ticket, _)
-        | Change::Lease(_, ticket)
+        | Change::Lease(_, ticket, _)
         | Change::Znodes(_, ticket)
-        | Change::Batch(_, ticket)
+        | Change::Batch(_, ticket, _)
         | Change::Coordination(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket)
         {
@@ -158,11 +159,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let (is_read_only, write) = (!write, self.guard_change(client, change)? && write);
         self.check_change(session, change.subjects())?;
+        if let Some(WriteOp::Lock { resource, request, wait, .. }) = change.op() {
+            self.clear_stale_locks(resource, request, (true, *wait))?;
+        }
         change.op().map_or(Ok(()), |op| self.check_entering_quota(op))?;
         if let Change::Coordination(coordination::Op::Transact(steps), _) = change {
             self.check_steps(session, steps)?;
         }
-        let Change::Lease(change, ticket) = change else {
+        let Change::Lease(change, ticket, _) = change else {
             return Ok(Allowed { upgrade: false, write, reserve: false });
         };
         if is_read_only && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
@@ -194,7 +198,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
         let (mut granted, mut is_watched) = (Vec::new(), false);
         let client = self.core.attached.get(&session).copied().unwrap_or_default();
-        if let Change::Batch(batch, _) = change {
+        if let Change::Batch(batch, ..) = change {
             let chosen =
                 self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
             let chosen = self.core.stored(chosen).and_then(|chosen| {
@@ -212,7 +216,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _, None) => prep.execute(session, op)?,
                 Change::Called(op, _, Some(qualifier)) => prep.execute_qualified(session, op, qualifier)?,
-                Change::Lease(change, _) => {
+                Change::Lease(change, _, qualifier) => {
+                    prep.qualifier = qualifier;
                     prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?
                 }
                 Change::Znodes(ops, _) => {
@@ -220,8 +225,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
                     MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
                 }
-                Change::Batch(batch, _) => {
-                    let outcome = prep.execute_batch(session, batch, granted)?;
+                Change::Batch(batch, _, removals) => {
+                    let outcome = prep.execute_batch(session, (batch, removals), granted)?;
                     is_watched = prep.has_followed_steps()?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }

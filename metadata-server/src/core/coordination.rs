@@ -62,7 +62,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
         }
         let reading = coordination::read(&self.core.machine.committed(), self.revision().0, session, &read);
-        let reading = reading.map_err(|error| self.refuse_read(error))?;
+        let mut reading = reading.map_err(|error| self.refuse_read(error))?;
+        if let Reading::Lock(report) = &mut reading {
+            self.core.leader.mounts.hide_stale(report);
+        }
         if matches!(&reading, Reading::Changes(page) if page.is_last) {
             self.core.leader.watchers.insert(client);
         }

@@ -46,6 +46,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let mut status = self.status();
             if !self.is_in_scope(client, |guard| guard.global())? {
                 status.sessions.clear();
+                let stops = self.stop_warnings();
+                status.warnings.retain(|warning| !stops.contains(warning));
             }
             return Ok(Next::Reply(MetaReply::Status(status)));
         }
@@ -283,6 +285,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let session = session.unwrap_or_default();
         self.guard(client, Basis::Committed, |guard| guard.read(op))?;
         self.check_read(session, Subjects::of_read(op))?;
+        if let ReadOp::TestLock { resource, request } = op {
+            self.clear_stale_locks(resource, request, (false, false))?;
+        }
         let space = match op {
             ReadOp::Statfs => self.space_of(DEFAULT_POOL),
             ReadOp::StatfsAt(inode) => self.space_at(*inode),

@@ -100,7 +100,12 @@ pub(super) enum Step {
     ShowSettings,
     ReadQuota(protocol::quota::Request),
     /// For this user, at and below this path, after this entry.
-    ListTrash(crate::state::trash::Viewer, Vec<u8>, u64),
+    ListTrash {
+        user: crate::state::trash::Viewer,
+        path: Vec<u8>,
+        after: u64,
+        is_survey: bool,
+    },
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
     Join(Box<protocol::access::JoinRequest>),
@@ -354,7 +359,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
             Step::ReadQuota(request) => self.read_quota(client, &request),
-            Step::ListTrash(user, path, after) => self.list_trash(client, &user, &path, after),
+            Step::ListTrash { user, path, after, is_survey } => {
+                self.list_trash(client, &user, &path, (after, is_survey))
+            }
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::ReadAccess(request) => self.read_access(&request),
             Step::Join(request) => self.join(&request),

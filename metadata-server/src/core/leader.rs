@@ -30,7 +30,7 @@ pub struct Clock {
     pub session: Session,
     /// When it was last heard of.
     pub heard: u64,
-    /// Its expiry has been proposed.
+    /// Its expiry has been proposed, or it is stale.
     pub expiring: bool,
     /// Sequences whose replies are stored.
     pub replies: BTreeSet<u64>,
@@ -98,6 +98,9 @@ pub struct LeaderMemory {
     pub(super) inquiries: Inquiries,
     pub(super) failovers: super::failover::Failovers,
     pub(super) activities: super::monitor::Activities,
+    pub(super) mounts: super::stale::Mounts,
+    pub(super) scarcity: super::scarcity::Scarcity,
+    pub(super) audit: super::audit::Audit,
     pub(super) znodes: Znodes,
     /// Connections that have read the change log to its end.
     pub(super) watchers: BTreeSet<super::ClientId>,

@@ -35,7 +35,9 @@
 //! | `autoscale` | more placement groups for more data servers |
 //! | `upgrade` | the versions of all processes, and the cluster's |
 //! | `purge` | which objects are to be cut next |
-//! | `room` | what may still be made when the disk is nearly full |
+//! | `room`, `scarcity` | what may still be made when the disk is nearly full; and deferred, when a pool is |
+//! | `stale` | silent mounts that keep their sessions, and stopped ones |
+//! | `audit` | rows of totals, quotas and the trash that do not decode |
 //! | [`leader`] | what a leader knows beyond the replicated state |
 //! | `lease` | read leases, their recalls, and the calls that wait for a lease |
 //! | `znode` | znodes for ZooKeeper's clients and the client library |
@@ -49,6 +51,7 @@
 //! * A heartbeat is answered after a quorum round that began after it arrived: a deposed leader confirms nothing.
 
 mod access;
+mod audit;
 mod autoscale;
 mod background;
 mod balance;
@@ -73,10 +76,12 @@ mod quota;
 mod read_at;
 mod role;
 mod room;
+mod scarcity;
 mod scope;
 mod session;
 mod settings;
 mod setup;
+mod stale;
 mod status;
 mod trash;
 mod upgrade;

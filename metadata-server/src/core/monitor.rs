@@ -93,6 +93,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Maintain { .. } => {
                 Err(MetaError::Refused("only administrators start and end maintenance".into()))
             }
+            Request::StaleSessions => {
+                self.guard(client, Basis::Committed, |guard| guard.global())?;
+                answer(Reply::StaleSessions(self.stale_sessions()?))
+            }
             Request::Versions => self.show_versions(client),
             Request::FinishUpgrade if is_admin => self.settle(Step::FinishUpgrade),
             Request::FinishUpgrade => Err(MetaError::Refused("only administrators finish an upgrade".into())),
@@ -118,7 +122,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
         }
         if query.locks {
-            (overview.locks, overview.has_more_locks) = locks(&state)?;
+            (overview.locks, overview.has_more_locks) = locks(&state, &self.core.leader.mounts)?;
         }
         Ok(overview)
     }
@@ -138,6 +142,11 @@ impl<D: Disk, T> Core<D, T> {
         now: super::Now,
     ) -> ClusterStatus {
         self.turn(quorum, now).status()
+    }
+
+    /// How many sessions are stale, and how many mounts are stopped.
+    pub(crate) fn mount_counts(&self) -> (usize, usize) {
+        self.leader.mounts.counts()
     }
 
     /// Read leases of all sessions.
@@ -172,12 +181,16 @@ fn path(state: &dyn View, inode: InodeId) -> Result<Option<Vec<u8>>, ReadError> 
 }
 
 /// Of the first page of locks, those with the longest queues; and whether there are more.
-fn locks(state: &dyn View) -> Result<(Vec<Lock>, bool), ReadError> {
+fn locks(state: &dyn View, mounts: &super::stale::Mounts) -> Result<(Vec<Lock>, bool), ReadError> {
     let ask = |read| coordination::read(state, 0, SessionId(0), &read);
     let Reading::Locks(resources) = ask(Read::Locks(None))? else { return Ok(Default::default()) };
     let mut locks = Vec::new();
     for resource in resources {
-        if let Reading::Lock(report) = ask(Read::Lock(resource.clone()))? {
+        if let Reading::Lock(mut report) = ask(Read::Lock(resource.clone()))? {
+            mounts.hide_stale(&mut report);
+            if report == Default::default() {
+                continue;
+            }
             let mut lock = Lock::new(resource, report);
             lock.report.holders.truncate(CONTENDERS_MAX);
             lock.report.waiters.truncate(CONTENDERS_MAX);

@@ -12,6 +12,10 @@ use protocol::version::AUTOSCALING;
 use protocol::{Errno, SessionId};
 use zab::{ProposeError, Zxid};
 
+fn is_recall(push: &Push) -> bool {
+    matches!(push, Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_))
+}
+
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Makes and proposes a transaction; `then` comes when it is applied. A refusal is answered when everything that
     /// it rests on is applied.
@@ -53,8 +57,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Err(error) => (before, Err(error)),
             },
             Err((PrepError::Refused(error), pushes)) => {
-                let is_recall =
-                    |p: &Push| matches!(p, Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_));
                 self.recall_writers(pushes.into_iter().filter(|(_, p)| is_recall(p)));
                 (before, Err(error))
             }
@@ -120,6 +122,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Sends pushes to the connections of their sessions. Who is away asks again on return.
     pub(super) fn send_pushes(&mut self, pushes: impl IntoIterator<Item = (SessionId, Push)>) {
         for (session, push) in pushes {
+            if is_recall(&push) {
+                self.need(session);
+            }
             if let Some(client) = self.core.attached.get(&session) {
                 self.core.push(*client, push);
             }

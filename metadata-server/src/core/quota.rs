@@ -4,12 +4,13 @@ use super::flow::{Flow, Next, Step};
 use super::lease::Deferrals;
 use super::scope::Basis;
 use super::{ClientId, Turn};
+use crate::state::examine::{Found, find};
 use crate::state::guard::{READ, is_allowed};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::read::{self, ReadError};
 use crate::state::usage::read::{allowances, list};
-use crate::state::usage::{Ledger, Phase, Quota, fold, row};
+use crate::state::usage::{Ledger, Phase, Quota, fold};
 use protocol::call;
 use protocol::identity::Role;
 use protocol::meta::{MetaError, Space};
@@ -27,9 +28,13 @@ fn answer(reply: Reply) -> Flow {
 fn report(state: &dyn View, directory: InodeId) -> Result<Option<Report>, ReadError> {
     let mut report = Report::default();
     report.directory = directory;
-    if let Some(quota) = row::<Quota>(state, &key::quota(directory))? {
-        (report.limits, report.totals) = (quota.limits, quota.used.totals());
-        return Ok(Some(report));
+    match find::<Quota>(state, &key::quota(directory))? {
+        Found::Value(quota) => {
+            (report.limits, report.totals) = (quota.limits, quota.used.totals());
+            return Ok(Some(report));
+        }
+        Found::Broken => return Err(Errno::EIO.into()),
+        Found::Absent => {}
     }
     if Ledger::load(state)?.phase != Phase::Complete {
         return Err(Errno::EAGAIN.into());
@@ -38,7 +43,7 @@ fn report(state: &dyn View, directory: InodeId) -> Result<Option<Report>, ReadEr
     if !fold.is_complete {
         return Ok(None);
     }
-    report.totals = fold.usage(state, directory)?.totals();
+    report.totals = fold.usage(state, directory)?.ok_or(Errno::EIO)?.totals();
     Ok(Some(report))
 }
 
@@ -97,6 +102,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.retain_in_scope(client, &mut reports, |guard, report| {
             Ok(is_allowed(guard.check(report.directory, READ))?)
         })?;
+        if let Some(damaged) = reports.iter().find(|report| report.limits == Default::default()) {
+            let path = protocol::text::escape(damaged.path.as_deref().unwrap_or_default());
+            let why = format!(
+                "the quota of {path} (inode {}) does not decode: set it anew, or remove it",
+                damaged.directory
+            );
+            return Err(MetaError::Refused(why));
+        }
         answer(Reply::Quotas(reports, next))
     }
 

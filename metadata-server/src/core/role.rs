@@ -37,6 +37,7 @@ impl<D: Disk, T> Core<D, T> {
             sessions.iter().filter(|(_, s)| s.kind == SessionKind::Client).map(|(id, _)| *id).collect();
         self.machine.open = OpenTable::new(clients);
         self.leader = LeaderMemory::new(now.ms, sessions);
+        self.load_stale_sessions()?;
         self.leader.znodes = Znodes::load(&self.machine.committed(), now.ms)?;
         for (id, clock) in self.leader.clocks.iter_mut().filter(|_| !mutant!("new-leader-forgets-replies")) {
             let prefix = key::prefix1(key::REPLY, id.0);
@@ -118,6 +119,7 @@ impl<D: Disk, T> Core<D, T> {
                 None => {
                     self.leader.clocks.remove(id);
                     self.leader.activities.forget(*id);
+                    self.leader.mounts.forget(*id);
                     self.machine.open.forget(*id);
                 }
             }

@@ -117,11 +117,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn guard_change(&mut self, client: ClientId, change: Change<'_>) -> Result<bool, MetaError> {
         let check = |guard: &Guard<'_>| {
             match change {
-                Change::Lease(change, _) => return guard.lease(change),
+                Change::Lease(change, ..) => return guard.lease(change),
                 Change::Plain(op) | Change::Called(op, _, None) => guard.change(op)?,
                 Change::Called(op, _, Some(qualifier)) => guard.qualified_change(op, qualifier)?,
                 Change::Znodes(..) => guard.superuser()?,
-                Change::Batch(batch, _) => guard.batch(batch)?,
+                Change::Batch(batch, ..) => guard.batch(batch)?,
                 Change::Coordination(op, _) => guard.coordinate(op)?,
             }
             Ok(true)

@@ -48,6 +48,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn opened(&mut self, client: ClientId, session: SessionId) -> Flow {
+        self.end_return(session)?;
         self.bind(client, session);
         self.session_reply(session).map(Next::Reply)
     }
@@ -62,7 +63,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             None => return Err(MetaError::SessionExpired),
         }
-        if !self.renew(*session)? {
+        self.begin_return(*session)?;
+        if !self.hear(*session)? {
             return self.settle(Step::Say(Err(MetaError::SessionExpired)));
         }
         self.bind(client, *session);
@@ -75,6 +77,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Gives back pins that were taken while nobody knew what the session has open.
     pub(super) fn drop_needless_pins(&mut self, session: SessionId) -> Flow {
+        self.end_return(session)?;
         let machine = &self.core.machine;
         let pins = machine.prepare(self.now.wall, |prep| prep.pins(session));
         let pins = pins.map(|(_, pins)| pins).unwrap_or_default();
@@ -104,6 +107,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// The session was heard of. `false` if its end is under way, which is to be decided first: nobody may be told
     /// that a session goes on which ends at the next moment.
     pub(super) fn renew(&mut self, session: SessionId) -> Result<bool, MetaError> {
+        if self.core.leader.mounts.is_live(session) {
+            self.hear(session)
+        } else {
+            Err(MetaError::NotAttached)
+        }
+    }
+
+    /// Likewise, for a session that may be returning.
+    fn hear(&mut self, session: SessionId) -> Result<bool, MetaError> {
         let record = if mutant!("renewal-of-an-ending-session") {
             self.core.machine.committed().get(&key::session(session))
         } else {
@@ -150,6 +162,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn session_reply(&mut self, session: SessionId) -> MetaResponse {
+        assert!(self.core.leader.mounts.is_live(session), "a stale session would be trusted");
         let clock = self.core.leader.clocks.get(&session).ok_or(MetaError::SessionExpired)?;
         let timeout_ms = clock.session.timeout_ms;
         let fence = load::<MapEpoch>(&self.core.machine.committed(), &key::system("fence"));

@@ -83,6 +83,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.maintenance_warnings(),
                 self.failover_warnings(),
                 self.autoscale_warnings(&crush),
+                self.stop_warnings(),
+                core.leader.audit.warnings.clone(),
             ]
             .concat(),
             balance: self.balance_status(),
@@ -261,6 +263,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let now = self.now.ms;
         let clients = self.core.leader.clocks.iter().filter(|(_, c)| c.session.kind == SessionKind::Client);
         clients
+            .filter(|(id, _)| !self.core.leader.mounts.is_stale(**id))
             .map(|(id, clock)| SessionStatus {
                 session: *id,
                 info: clock.session.info.clone(),

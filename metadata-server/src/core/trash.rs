@@ -1,18 +1,25 @@
 //! The leader serves the calls about the trash, and removes what has expired.
 
+use super::Core;
 use super::flow::{Flow, Next, Step};
 use super::lease::{Deferrals, Subjects};
 use super::scope::Basis;
 use super::{ClientId, Turn};
 use crate::state::guard::nearest_directory;
+use crate::state::key;
 use crate::state::layers::Disk;
+use crate::state::layers::{StoreError, View};
+use crate::state::prep::settings::trash_limit;
+use crate::state::prep::version::cluster_version;
 use crate::state::prep::{Prep, PrepError};
-use crate::state::trash::{Viewer, due, list};
+use crate::state::trash::{Ledger, Page, Viewer, due, list};
 use protocol::Errno;
 use protocol::call::{self, QueueTicket};
 use protocol::coordination::watch::{is_within, normalize};
 use protocol::meta::MetaError;
 use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request};
+use protocol::trash::{Size, Survey};
+use protocol::version::REMOVALS;
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn trash(&mut self, client: ClientId, request: Request, ticket: Option<QueueTicket>) -> Flow {
@@ -29,9 +36,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let user = Viewer::new(user, scope.as_deref());
         let is_read_only = self.core.clients.get(&client).is_none_or(|client| client.peer.limits.read_only);
         let (zxid, result) = match action {
-            Action::List { path, after } => {
-                let path = normalize(&path).ok_or(Errno::EINVAL)?;
-                return self.confirm_read(client, Step::ListTrash(user, path, after));
+            Action::List { ref path, after } | Action::Survey { ref path, after } => {
+                let (path, is_survey) =
+                    (normalize(path).ok_or(Errno::EINVAL)?, matches!(action, Action::Survey { .. }));
+                return self.confirm_read(client, Step::ListTrash { user, path, after, is_survey });
             }
             _ if is_read_only => return Err(Errno::EROFS.into()),
             Action::Restore { id, inode, parent, name } => {
@@ -61,7 +69,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Once a read of committed state is linearizable. The first page waits for removals that mounts have deferred.
-    pub(super) fn list_trash(&mut self, client: ClientId, user: &Viewer, path: &[u8], after: u64) -> Flow {
+    pub(super) fn list_trash(
+        &mut self,
+        client: ClientId,
+        user: &Viewer,
+        path: &[u8],
+        (after, is_survey): (u64, bool),
+    ) -> Flow {
         let subtree = self.core.scope(client).and_then(|scope| scope.subtree.clone()).map(String::into_bytes);
         let path = subtree.as_deref().filter(|subtree| is_within(subtree, path)).unwrap_or(path);
         self.guard(client, Basis::Committed, |guard| guard.path(path))?;
@@ -73,18 +87,55 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
         }
         let page = list(&self.core.machine.committed(), user, path, after);
-        let (mut page, next) = self.core.stored(page)?;
-        self.retain_in_scope(client, &mut page, |guard, trashed| Ok(guard.covers_trashed(trashed)))?;
-        let entries = page.into_iter().map(|trashed| trashed.entry).collect();
-        Ok(Next::Answer(call::Reply::Trash(Reply::Entries(entries, next))))
+        let Page { mut entries, mut hidden, damaged, next } = self.core.stored(page)?;
+        for some in [&mut entries, &mut hidden] {
+            self.retain_in_scope(client, some, |guard, (trashed, _)| Ok(guard.covers_trashed(trashed)))?;
+        }
+        let entries = entries.into_iter().map(|(trashed, origin)| (trashed.entry, origin));
+        if !is_survey {
+            return Ok(Next::Answer(call::Reply::Trash(Reply::Entries(
+                entries.map(|(entry, _)| entry).collect(),
+                next,
+            ))));
+        }
+        let ledger = Ledger::load(&self.core.machine.committed());
+        let ledger = self.core.stored(ledger)?;
+        let mut survey = Survey::default();
+        survey.entries = entries.collect();
+        survey.hidden = hidden.into_iter().filter_map(|(_, origin)| origin).collect();
+        survey.size = self.core.trash_size().filter(|_| subtree.is_none());
+        (survey.damaged, survey.expired, survey.next) = (damaged, ledger.expired, next);
+        Ok(Next::Answer(call::Reply::Trash(Reply::Surveyed(survey))))
     }
 
     /// What fails is tried at the next tick.
     pub(super) fn tend_trash(&mut self) {
         let machine = &self.core.machine;
-        let first = due(&machine.proposed(), machine.time(self.now.wall).seconds, 1);
-        if self.core.stored(first).is_ok_and(|rows| !rows.is_empty()) {
-            let _ = self.propose(|prep| prep.expire_trash());
-        }
+        let look = |state: &dyn View| -> Result<_, StoreError> {
+            let is_due = !due(state, machine.time(self.now.wall).seconds, 1)?.is_empty();
+
+            let size = Ledger::load(state)?.size();
+            let is_uncounted = size.is_none()
+                && cluster_version(state)? >= REMOVALS
+                && !state.scan(&[key::TRASH], &[key::TRASH + 1], 1)?.is_empty();
+            let exceeded = trash_limit(state)?.filter(|limit| size.is_some_and(|size| size.bytes > *limit));
+            Ok((is_due, is_uncounted, exceeded))
+        };
+        let found = look(&machine.proposed());
+        let _ = match self.core.stored(found) {
+            Ok((true, ..)) => self.propose(|prep| prep.expire_trash()),
+            Ok((_, true, _)) => self.propose(|prep| prep.count_trash()),
+            Ok((.., Some(limit))) => self.propose(|prep| prep.shrink_trash(limit)),
+            _ => return,
+        };
+    }
+}
+
+impl<D: Disk, T> Core<D, T> {
+    /// `None` while it is not counted.
+    pub(crate) fn trash_size(&self) -> Option<Size> {
+        let state = self.machine.committed();
+        let is_empty = state.scan(&[key::TRASH], &[key::TRASH + 1], 1).ok()?.is_empty();
+        if is_empty { Some(Size::default()) } else { Ledger::load(&state).ok()?.size() }
     }
 }

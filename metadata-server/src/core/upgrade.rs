@@ -113,7 +113,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let sessions =
             core.leader.clocks.iter().filter(|(_, clock)| clock.session.kind == SessionKind::Client);
-        for (session, _) in sessions.filter(|_| with_sessions) {
+        for (session, _) in sessions.filter(|(id, _)| with_sessions && !core.leader.mounts.is_stale(**id)) {
             let client = core.attached.get(session).and_then(|client| core.clients.get(client));
             versions.processes.push(process(ProcessKind::Client, session.0, client));
         }

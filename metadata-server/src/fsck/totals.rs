@@ -61,7 +61,10 @@ impl TotalsChecker {
                 _ => _ = self.wrong.insert(InodeId::ROOT.0),
             },
             Some(&table @ (key::TOTALS | key::PENDING)) => {
-                let usage: Usage = postcard::from_bytes(value).unwrap_or_default();
+                let Ok(usage) = postcard::from_bytes::<Usage>(value) else {
+                    self.wrong.insert(id);
+                    return;
+                };
                 let directory = self.directories.entry(id).or_default();
                 directory.excess += usage;
                 match table {

@@ -41,6 +41,7 @@
 //! | 23 | change log | revision | changes |
 //! | 28 | write-behind leases | inode | session |
 //! | 29 | reserved inode numbers | session | `Reserved` |
+//! | 2a | sessions that may become stale | session | since when it is, if so |
 //! | 30 | the authority | – | `AuthorityRow` |
 //! | 31 | join tokens | hash | `TokenRow` |
 //! | 32 | certificates | name | `Holder` |
@@ -141,6 +142,8 @@ tables! {
     WRITE_BEHIND = 0x28,
     /// session → Reserved
     RESERVED = 0x29,
+    /// session → since when it is stale, if so
+    GRACE = 0x2a,
     /// → AuthorityRow
     AUTHORITY = 0x30,
     /// hash → TokenRow
@@ -231,6 +234,16 @@ pub(crate) fn write_behind(inode: InodeId) -> Key {
 /// Key of a session's reserved inode numbers.
 pub(crate) fn reserved(session: SessionId) -> Key {
     table1(RESERVED, session.0)
+}
+
+/// Key that says that a session may become stale.
+pub(crate) fn grace(session: SessionId) -> Key {
+    table1(GRACE, session.0)
+}
+
+/// Key of the size of the trash.
+pub(crate) fn trash_ledger() -> Key {
+    system("trash")
 }
 
 /// Key of an inode.
@@ -356,7 +369,7 @@ pub(crate) fn trash(id: u64) -> Key {
 }
 
 /// Key that says that the trash keeps an inode.
-pub(crate) fn trashed(inode: InodeId) -> Key {
+pub fn trashed(inode: InodeId) -> Key {
     table1(TRASHED, inode.0)
 }
 

@@ -7,7 +7,28 @@
 
 use protocol::handle::Purpose;
 use protocol::{InodeId, SessionId};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Most inodes that all stale sessions together may have opened unannounced.
+const GUESSES_MAX: usize = 1 << 20;
+
+/// How many bytes of removed files are still kept for a stale session that probably does not have them open.
+#[derive(Debug)]
+pub(crate) struct Allowance(Cell<u64>);
+
+impl Default for Allowance {
+    fn default() -> Self {
+        Self(Cell::new(64 << 20))
+    }
+}
+
+impl Allowance {
+    /// Charges a file, if it fits. Small ones count as 64 KiB, which limits their number.
+    pub(crate) fn take(&self, size: u64) -> bool {
+        self.0.get().checked_sub(size.max(64 << 10)).map(|left| self.0.set(left)).is_some()
+    }
+}
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -17,6 +38,8 @@ pub struct OpenTable {
     unknown: BTreeSet<SessionId>,
     /// Inodes that replies opened, by the sequence of the request. Bounded by the stored replies.
     unseen: BTreeMap<SessionId, BTreeMap<u64, InodeId>>,
+    /// What stale sessions may have opened under a name lease, too late to announce it.
+    guesses: BTreeMap<SessionId, (BTreeSet<InodeId>, Allowance)>,
 }
 
 impl OpenTable {
@@ -91,6 +114,7 @@ impl OpenTable {
     /// A session ended.
     pub fn forget(&mut self, session: SessionId) {
         self.unknown.remove(&session);
+        self.guesses.remove(&session);
         self.unseen.remove(&session);
         for inode in self.by_session.remove(&session).unwrap_or_default() {
             if let Some(sessions) = self.by_inode.get_mut(&inode) {
@@ -109,6 +133,31 @@ impl OpenTable {
                 .unseen
                 .get(&session)
                 .is_some_and(|replies| replies.values().any(|opened| *opened == inode))
+    }
+
+    /// The inodes that a session has open under other handles than `except`; `None` if that is not known.
+    pub(crate) fn inodes_of(&self, session: SessionId, except: u64) -> Option<BTreeSet<InodeId>> {
+        let has_other =
+            |inode: &InodeId| self.by_inode[inode][&session].iter().any(|handle| *handle != except);
+        let handled = self.by_session.get(&session).into_iter().flatten().copied().filter(has_other);
+        let unseen = self.unseen.get(&session).into_iter().flat_map(|replies| replies.values().copied());
+        self.is_known(session).then(|| handled.chain(unseen).collect())
+    }
+
+    /// The session has become stale while it had leases on the names of `inodes`.
+    pub(crate) fn guess(&mut self, session: SessionId, inodes: BTreeSet<InodeId>) {
+        let count: usize = self.guesses.values().map(|(inodes, _)| inodes.len()).sum();
+        if !inodes.is_empty() && count + inodes.len() <= GUESSES_MAX {
+            self.guesses.insert(session, (inodes, Allowance::default()));
+        }
+    }
+
+    /// The stale sessions for which a file that loses its last name is kept on a guess. Charges their allowances.
+    pub(crate) fn guessers(&self, inode: InodeId, size: u64) -> Vec<SessionId> {
+        let keeps = |(inodes, allowance): &(BTreeSet<InodeId>, Allowance)| {
+            inodes.contains(&inode) && allowance.take(size)
+        };
+        self.guesses.iter().filter(|(_, guess)| keeps(guess)).map(|(session, _)| *session).collect()
     }
 
     /// Whether a session other than this one executes the file.

@@ -11,8 +11,8 @@ use zab::mutant;
 /// CRUSH map may be an administrator's. 4: there may be shared-write leases. 5: there may be znodes. 6: there may be
 /// settings and write-behind leases. 7: there may be rows of coordination. 8: there may be rows of access control.
 /// 9: there are recursive totals, and there may be quotas, a trash, POSIX ACLs and inode flags. 10: the cluster's
-/// protocol version is recorded.
-pub const FORMAT_VERSION: u32 = 10;
+/// protocol version is recorded. 11: there may be stale sessions, and the trash has a size and origins.
+pub const FORMAT_VERSION: u32 = 11;
 /// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
 /// that needs it.
 pub const FORMAT_VERSION_OLDEST: u32 = 2;

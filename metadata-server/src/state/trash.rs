@@ -2,13 +2,15 @@
 //!
 //! An entry stands for one removed name. It keeps the inode as a pin does, with contents and extended attributes.
 
+use super::examine::find;
 use super::key;
 use super::layers::{StoreError, View};
+use protocol::FileKind;
 use protocol::InodeId;
 use protocol::access::Scope;
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{User, is_within};
-use protocol::trash::Entry;
+use protocol::trash::{Entry, Origin, Size};
 use serde::{Deserialize, Serialize};
 
 /// Rows that one page of a list examines, and bytes of paths after which it ends.
@@ -91,28 +93,83 @@ impl Trashed {
     }
 }
 
-/// A page of the entries at and below `path` that the user can read, and where the next one starts.
-pub(crate) fn list(
-    state: &dyn View,
-    user: &Viewer,
-    path: &[u8],
-    after: u64,
-) -> Result<(Vec<Trashed>, Option<u64>), StoreError> {
+/// What follows [`Trashed`] in the rows of a cluster of [`REMOVALS`](protocol::version::REMOVALS).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Details {
+    pub(crate) origin: Option<Origin>,
+    /// What the entry counts for in the size of the trash.
+    pub(crate) bytes: u64,
+}
+
+/// A row of [`key::TRASH`]; `None` if it is damaged.
+pub(crate) fn decode(value: &[u8]) -> Option<(Trashed, Details)> {
+    let (trashed, rest) = postcard::take_from_bytes::<Trashed>(value).ok()?;
+    let bytes = if trashed.entry.kind == FileKind::File { trashed.entry.size } else { 0 };
+    let details =
+        if rest.is_empty() { Details { origin: None, bytes } } else { postcard::from_bytes(rest).ok()? };
+    Some((trashed, details))
+}
+
+/// The value of [`key::trash_ledger`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Ledger {
+    pub(crate) entries: u64,
+    /// Two sparse files can exceed 64 bits.
+    pub(crate) bytes: u128,
+    /// The entries below this id are counted; `u64::MAX` once all are.
+    pub(crate) counted_below: u64,
+    /// The origins of the last entries that left by themselves.
+    pub(crate) expired: Vec<Origin>,
+}
+
+impl Ledger {
+    /// One that is missing or damaged is counted anew.
+    pub(crate) fn load(state: &dyn View) -> Result<Self, StoreError> {
+        Ok(find(state, &key::trash_ledger())?.value().unwrap_or_default())
+    }
+
+    /// `None` while the trash is being counted.
+    pub(crate) fn size(&self) -> Option<Size> {
+        let mut size = Size::default();
+        (size.entries, size.bytes) = (self.entries, self.bytes.try_into().unwrap_or(u64::MAX));
+        (self.counted_below == u64::MAX).then_some(size)
+    }
+}
+
+/// The entries at and below a path.
+#[derive(Default)]
+pub(crate) struct Page {
+    /// Those that the user can read.
+    pub(crate) entries: Vec<(Trashed, Option<Origin>)>,
+    /// Those of which the user could see only the name.
+    pub(crate) hidden: Vec<(Trashed, Option<Origin>)>,
+    pub(crate) damaged: Vec<u64>,
+    /// Where the next page starts.
+    pub(crate) next: Option<u64>,
+}
+
+pub(crate) fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> Result<Page, StoreError> {
     let rows = state.scan(&key::trash(after.saturating_add(1)), &[key::TRASH + 1], PAGE_ROWS_MAX)?;
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let (mut page, mut bytes) = (Page::default(), 0);
     for (index, (row, value)) in rows.iter().enumerate() {
-        if let Ok(trashed) = postcard::from_bytes::<Trashed>(value)
-            && is_within(&trashed.entry.path, path)
-            && trashed.is_readable_by(user)
-        {
-            bytes += trashed.entry.path.len();
-            page.push(trashed);
+        match decode(value) {
+            None => page.damaged.extend(key::number_at(row, 1)),
+            Some((trashed, _)) if !is_within(&trashed.entry.path, path) => {}
+            Some((trashed, details)) if trashed.is_readable_by(user) => {
+                bytes += trashed.entry.path.len();
+                page.entries.push((trashed, details.origin));
+            }
+            Some((trashed, details)) if reaches(user, &trashed.directories, READ) => {
+                page.hidden.push((trashed, details.origin));
+            }
+            Some(_) => {}
         }
         if bytes > PAGE_BYTES_MAX || index + 1 == PAGE_ROWS_MAX {
-            return Ok((page, key::number_at(row, 1)));
+            page.next = key::number_at(row, 1);
+            break;
         }
     }
-    Ok((page, None))
+    Ok(page)
 }
 
 /// At most `limit` rows of [`key::TRASH_DUE`] whose time has come.

@@ -110,6 +110,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (leases, now) = (&self.core.leader.leases, self.now.ms);
         let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
         let is_unused = inode.attr.nlink > 0
+            && !self.core.leader.scarcity.has(inode.pool)
             && leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
             && leases.table.recalled(id, session) == Parts::NONE
             && leases.queues.ahead(id, None).is_none()

@@ -8,7 +8,7 @@ use super::{Blocked, Effects, Obstacle};
 use crate::core::{Core, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View, Writes};
-use crate::state::prep::batch::{holder, holders};
+use crate::state::prep::batch::{creator, holder, holders};
 use crate::state::prep::load;
 use crate::state::record::Dentry;
 use protocol::call::Notice;
@@ -126,6 +126,23 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.wake_after_proposals(inode);
         }
         Err(self.recall_write_behind(inode, holder))
+    }
+
+    /// *Busy*, with a recall, if another session may have deferred the creation of an inode that is not there. Its number can
+    /// be known all the same, as part of a file handle.
+    pub(super) fn check_creation(&mut self, asking: SessionId, inode: InodeId) -> Result<(), MetaError> {
+        let state = self.core.machine.committed();
+        if !self.core.machine.has_write_behind() || !matches!(state.get(&key::inode(inode)), Ok(None)) {
+            return Ok(());
+        }
+        let found = creator(&state, inode);
+        drop(state);
+        let Some(session) = self.core.stored(found)?.filter(|session| *session != asking) else {
+            return Ok(());
+        };
+        self.core.leader.leases.write_behind_from = self.now.ms + PAUSE_MS;
+        self.notify(session, Notice::ReturnWriteBehind(None));
+        Err(MetaError::Busy)
     }
 
     /// Likewise for a change.

@@ -60,6 +60,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         table.reassert(session, horizon, leases);
         self.wake_readers([HOLD_BACK]);
+        self.spare_space(session);
         self.confirm(Step::Renew { low_water: 0 })
     }
 
@@ -120,6 +121,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
     pub(crate) fn fetch(&mut self, client: ClientId, fetching: Box<Fetching>) -> Flow {
         let (session, ticket) = (self.session(client)?, fetching.ticket);
+        if let Fetch::Attributes(inode) = fetching.fetch {
+            self.check_creation(session, inode)?;
+        }
         let prepared = match self.guard(client, Basis::Committed, |guard| guard.fetch(&fetching.fetch)) {
             Ok(_) if fetching.is_settled => Ok(true),
             Ok(_) => self.prepare_fetch(session, &fetching),

@@ -30,7 +30,7 @@ pub(super) use behind::Subjects;
 pub(super) use effects::Effects;
 pub(super) use grant::Fetching;
 use queue::Obstacle;
-pub(super) use recall::Blocked;
+pub(super) use recall::{ASSUMED_HANDLE, Blocked};
 pub(super) use subtree::Deferrals;
 
 use contention::Contention;
@@ -78,6 +78,16 @@ impl Leases {
     /// Whether a change of these inodes has to wait for such leases of other sessions. If not, it counts as made.
     pub fn are_in_the_way(&mut self, now: u64, session: SessionId, changed: &[InodeId]) -> bool {
         self.timed.are_in_the_way(now, session, changed)
+    }
+
+    /// The session relies on no read lease, and no call waits yet.
+    pub(super) fn forget_readers(&mut self, session: SessionId) {
+        self.table.forget(session);
+    }
+
+    /// The inodes that the session can open without asking.
+    pub(super) fn names(&self, session: SessionId) -> std::collections::BTreeSet<InodeId> {
+        self.table.names(session)
     }
 
     /// The read leases of a session.

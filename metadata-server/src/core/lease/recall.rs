@@ -11,7 +11,7 @@ use protocol::{InodeId, SessionId};
 use zab::Zxid;
 
 /// The handle that stands for whatever a session has opened under a name lease that is being recalled.
-pub(super) const ASSUMED_HANDLE: u64 = u64::MAX;
+pub(crate) const ASSUMED_HANDLE: u64 = u64::MAX;
 
 /// What is in a request's way.
 #[derive(Clone, Copy, Debug)]
@@ -220,6 +220,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// A session that is away reasserts and retries when it returns.
     pub(crate) fn notify(&mut self, session: SessionId, notice: Notice) {
+        if let Notice::ReturnWriteBehind(_) = notice {
+            self.need(session);
+        }
         if let Some(client) = self.core.attached.get(&session) {
             self.core.outputs.push_back(Action::Notice { client: *client, notice });
         }

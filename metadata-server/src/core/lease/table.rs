@@ -69,6 +69,16 @@ impl Table {
         recalled
     }
 
+    /// The inodes whose names the session has leased.
+    pub(super) fn names(&self, session: SessionId) -> BTreeSet<InodeId> {
+        let inodes = self.holders.get(&session).into_iter().flat_map(|holder| &holder.inodes).copied();
+        inodes
+            .filter(|inode| {
+                self.leases.get(&(*inode, session)).is_some_and(|lease| lease.parts.has(Parts::NAME))
+            })
+            .collect()
+    }
+
     /// The session has ended, or relies on no lease. Returns the inodes whose recalls that ends.
     pub(super) fn forget(&mut self, session: SessionId) -> Vec<InodeId> {
         let recalled = self.expect(session);

@@ -12,6 +12,8 @@ use crate::state::machine::AHEAD_MAX_S;
 use crate::state::record::encode;
 use protocol::batch::{self, Batch, Deferred};
 use protocol::meta::{MetaError, WriteOp};
+use protocol::qualifier::Qualifier;
+use protocol::trash::Removal;
 use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -68,11 +70,22 @@ pub(crate) fn holders(state: &dyn View) -> std::result::Result<Vec<SessionId>, S
     Ok(holders)
 }
 
+/// The session that may have created the inode without saying so.
+pub(crate) fn creator(state: &dyn View, id: InodeId) -> std::result::Result<Option<SessionId>, StoreError> {
+    for session in holders(state)? {
+        let reserved = load::<Reserved>(state, &key::reserved(session))?.unwrap_or_default();
+        if reserved.numbers.iter().any(|range| range.contains(&id.0)) {
+            return Ok(Some(session));
+        }
+    }
+    Ok(None)
+}
+
 impl Prep<'_> {
     pub(crate) fn execute_batch(
         &mut self,
         session: SessionId,
-        batch: &Batch,
+        (batch, removals): (&Batch, &[(u32, Removal)]),
         mut granted: Vec<Granted>,
     ) -> Result<Outcome> {
         self.check_open(session)?;
@@ -84,8 +97,11 @@ impl Prep<'_> {
         let is_first = stored.is_none();
         let (mut reserved, time) = (stored.unwrap_or_default(), self.time);
         self.is_deferred = true;
-        for change in &batch.changes {
+        let mut removals = removals.iter().peekable();
+        for (index, change) in (0..).zip(&batch.changes) {
             self.time = change.time;
+            self.qualifier =
+                removals.next_if(|(of, _)| *of == index).map(|(_, removal)| Qualifier::Removal(*removal));
             self.step(|prep| prep.execute_deferred(session, change, &mut reserved))?;
         }
         (self.is_deferred, self.time) =

@@ -15,7 +15,8 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::Inode;
 use protocol::meta::{MetaError, MetaReply, Push, REACH_MAX, WriteOp};
-use protocol::{Errno, InodeId, SessionId};
+use protocol::qualifier::Qualifier;
+use protocol::{Errno, InodeId, SessionId, Timestamp};
 use zab::mutant;
 
 impl Prep<'_> {
@@ -130,8 +131,18 @@ impl Prep<'_> {
 
     /// Its bytes changed.
     pub(super) fn touch(&self, inode: &mut Inode) {
-        inode.attr.mtime = self.time;
-        inode.attr.ctime = self.time;
+        let attr = &mut inode.attr;
+        // A mount tells the time by estimate, and the file has to look changed all the same.
+        let after = |written: Timestamp, old: Timestamp| match old < self.time {
+            true => written.clamp(old.next(), self.time),
+            false => self.time,
+        };
+        (attr.mtime, attr.ctime) = match self.qualifier {
+            Some(Qualifier::Written(at)) if at.nanoseconds < 1_000_000_000 => {
+                (after(at, attr.mtime), after(at, attr.ctime))
+            }
+            _ => (self.time, self.time),
+        };
         inode.modified = self.revision;
         inode.data_version += 1;
     }

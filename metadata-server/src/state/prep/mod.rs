@@ -25,6 +25,7 @@ mod qualified;
 mod restore;
 mod session;
 pub(crate) mod settings;
+pub(crate) mod stale;
 mod system;
 mod trash;
 mod usage;
@@ -95,7 +96,7 @@ pub struct Prep<'a> {
     /// The number that the next new inode gets, if not the counter's.
     reserved_number: Option<InodeId>,
     /// Of the change that is being executed.
-    qualifier: Option<Qualifier>,
+    pub(crate) qualifier: Option<Qualifier>,
     /// The new inodes, which need not be looked for in the state below the draft.
     created: BTreeSet<InodeId>,
     /// A name has gone into the trash.

@@ -406,7 +406,8 @@ impl Prep<'_> {
     /// be pinned already.
     fn orphan(&mut self, inode: Inode) -> Result<()> {
         let mut is_pinned = self.is_pinned(inode.attr.inode)?;
-        for session in self.open.holders(inode.attr.inode) {
+        let guessers = self.open.guessers(inode.attr.inode, inode.attr.size);
+        for session in self.open.holders(inode.attr.inode).into_iter().chain(guessers) {
             // The end of a session may be proposed and not yet known to the table.
             if self.is_open(session)? && self.may_pin(session, self.removed_from)? {
                 self.pin(session, inode.attr.inode);

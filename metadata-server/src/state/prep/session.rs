@@ -61,6 +61,9 @@ impl Prep<'_> {
             SessionKind::Client => {}
         }
         self.draft.delete(key::session(id));
+        if self.draft.get(&key::grace(id))?.is_some() {
+            self.draft.delete(key::grace(id));
+        }
         let prefix = key::prefix1(key::REPLY, id.0);
         for (reply, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.delete(reply);

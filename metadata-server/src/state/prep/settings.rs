@@ -6,7 +6,10 @@ use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
 use crate::state::record::encode;
 use protocol::meta::MetaError;
-use protocol::settings::{SETTINGS, Setting, SettingError, TRASH, Values, retention_seconds};
+use protocol::settings::{
+    SETTINGS, STALE_TIMEOUT, Setting, SettingError, TRASH, TRASH_LIMIT, Values, limit_bytes,
+    retention_seconds,
+};
 
 fn row(name: &str) -> Key {
     key::system(&format!("setting_{name}"))
@@ -15,6 +18,17 @@ fn row(name: &str) -> Key {
 /// For how long removed names are kept; `None` if the trash is off.
 pub(super) fn trash_seconds(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
     Ok(load::<String>(view, &row(TRASH))?.and_then(|value| retention_seconds(&value)))
+}
+
+/// The size beyond which the oldest entries leave the trash.
+pub(crate) fn trash_limit(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
+    Ok(load::<String>(view, &row(TRASH_LIMIT))?.and_then(|value| limit_bytes(&value)))
+}
+
+/// For how long a stale session is kept; `None` if no session becomes stale.
+pub(crate) fn stale_seconds(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
+    let default = Setting::named(STALE_TIMEOUT).expect("it is in the table").default;
+    Ok(retention_seconds(load::<String>(view, &row(STALE_TIMEOUT))?.as_deref().unwrap_or(default)))
 }
 
 /// The settings that are set in `view`.

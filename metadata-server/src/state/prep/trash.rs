@@ -1,19 +1,25 @@
 //! Moving removed names into the trash, and out of it.
 
+use super::version::cluster_version;
 use super::{Prep, Result, settings};
+use crate::state::examine::{Found, find};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::location::{Location, locate, permissions};
 use crate::state::record::{Dentry, Inode, encode};
-use crate::state::trash::{Kept, Trashed, Viewer, due, may_create};
+use crate::state::trash::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create};
 use crate::state::usage::{oldest_link, row};
 use crate::state::znode::{Tree, export};
 use protocol::coordination::watch::join;
+use protocol::qualifier::Qualifier;
 use protocol::trash::{Entry, Reply};
+use protocol::version::REMOVALS;
 use protocol::{EntryName, Errno, FileKind, InodeId};
 
 /// Entries that expire in one transaction.
 const EXPIRED_MAX: usize = 1024;
+/// Most runs of which the ledger says that they have lost entries. Entries leave in order, so few are left in part.
+const EXPIRED_ORIGINS_MAX: usize = 32;
 
 impl Prep<'_> {
     /// A name is about to be removed. If the trash is on, it gets an entry, which keeps the inode.
@@ -28,10 +34,50 @@ impl Prep<'_> {
         let entry = Entry::new(self.next_cookie()?, path, &attr, self.leader_time, seconds);
         self.has_filled_trash = true;
         let permissions = permissions(&self.draft, attr)?;
-        let Kept { entries, .. } = row(&self.draft, &key::trashed(id))?.unwrap_or_default();
-        self.draft.put(key::trashed(id), encode(&Kept { entries: entries + 1, last: entry.id }));
+        let kept = match find(&self.draft, &key::trashed(id))? {
+            Found::Absent => Some(Kept::default()),
+            found => found.value(),
+        };
+        if let Some(Kept { entries, .. }) = kept {
+            self.draft.put(key::trashed(id), encode(&Kept { entries: entries + 1, last: entry.id }));
+        }
         self.draft.put(key::trash_due(entry.expires, entry.id), bytes::Bytes::new());
-        self.draft.put(key::trash(entry.id), encode(&Trashed { entry, permissions, directories }));
+        let (number, trashed) = (entry.id, Trashed { entry, permissions, directories });
+        if cluster_version(&self.draft)? < REMOVALS {
+            self.draft.put(key::trash(number), encode(&trashed));
+            return Ok(());
+        }
+        let removal =
+            if let Some(Qualifier::Removal(removal)) = self.qualifier { Some(removal) } else { None };
+        let frees_space = attr.kind == FileKind::File && attr.nlink == 1;
+        let bytes = if frees_space { attr.size.min(attr.blocks.saturating_mul(512)) } else { 0 };
+        self.draft
+            .put(key::trash(number), encode(&(trashed, Details { origin: self.origin.zip(removal), bytes })));
+        self.change_trash_ledger(number, |ledger| {
+            (ledger.entries, ledger.bytes) = (ledger.entries + 1, ledger.bytes + u128::from(bytes));
+        })
+    }
+
+    /// Changes the ledger, if it counts this entry.
+    fn change_trash_ledger(&mut self, id: u64, change: impl FnOnce(&mut Ledger)) -> Result<()> {
+        let mut ledger = Ledger::load(&self.draft)?;
+        if id < ledger.counted_below {
+            change(&mut ledger);
+            self.draft.put(key::trash_ledger(), encode(&ledger));
+        }
+        Ok(())
+    }
+
+    /// The next step of counting the entries that are older than the ledger.
+    pub(crate) fn count_trash(&mut self) -> Result<()> {
+        let mut ledger = Ledger::load(&self.draft)?;
+        let rows = self.draft.scan(&key::trash(ledger.counted_below), &[key::TRASH + 1], EXPIRED_MAX)?;
+        for (_, details) in rows.iter().filter_map(|(_, value)| decode(value)) {
+            (ledger.entries, ledger.bytes) = (ledger.entries + 1, ledger.bytes + u128::from(details.bytes));
+        }
+        let last = rows.get(EXPIRED_MAX - 1).and_then(|(row, _)| key::number_at(row, 1));
+        ledger.counted_below = last.map_or(u64::MAX, |last| last + 1);
+        self.draft.put(key::trash_ledger(), encode(&ledger));
         Ok(())
     }
 
@@ -40,8 +86,10 @@ impl Prep<'_> {
         Ok(Tree { state: &self.draft, top: export.directory }.contains(directory)?)
     }
 
-    fn readable_entry(&self, user: &Viewer, id: u64) -> Result<Option<Trashed>> {
-        Ok(row::<Trashed>(&self.draft, &key::trash(id))?.filter(|trashed| trashed.is_readable_by(user)))
+    /// EIO if it is damaged.
+    fn readable_entry(&self, user: &Viewer, id: u64) -> Result<Option<(Trashed, Details)>> {
+        let found = self.draft.get(&key::trash(id))?.map(|value| decode(&value).ok_or(Errno::EIO));
+        Ok(found.transpose()?.filter(|(trashed, _)| trashed.is_readable_by(user)))
     }
 
     /// Gives the inode of an entry a name again.
@@ -57,7 +105,8 @@ impl Prep<'_> {
         if !may_create(user, &way.unwrap_or_default()) {
             return Err(Errno::EACCES.into());
         }
-        let Some(trashed) = self.readable_entry(user, id)?.filter(|trashed| trashed.entry.inode == inode)
+        let Some((trashed, details)) =
+            self.readable_entry(user, id)?.filter(|(trashed, _)| trashed.entry.inode == inode)
         else {
             let is_it = |entry: Dentry| entry.inode == inode || entry.kind == FileKind::Directory;
             let is_repeated = self.dentry(parent, name)?.is_some_and(is_it);
@@ -76,7 +125,7 @@ impl Prep<'_> {
         }
         let inode = if inode.is_directory() { self.copy_directory(inode)? } else { inode };
         self.relink(inode, parent, name)?;
-        self.drop_from_trash(&trashed.entry)?;
+        self.drop_from_trash(&trashed.entry, details)?;
         self.check_quotas()
     }
 
@@ -106,7 +155,10 @@ impl Prep<'_> {
         for (row, value) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.put(key::xattr(new, &row[prefix.len()..]), value);
         }
-        let quota = row(&self.draft, &key::quota(old))?;
+        let quota = match find(&self.draft, &key::quota(old))? {
+            Found::Broken => return Err(Errno::EIO.into()),
+            found => found.value(),
+        };
         self.put_quota(old, None)?;
         self.put_quota(new, quota)?;
         Ok(directory)
@@ -117,9 +169,9 @@ impl Prep<'_> {
         let (mut denied, mut postponed) = (Vec::new(), Vec::new());
         for id in ids {
             match self.readable_entry(user, *id)? {
-                Some(trashed) if !trashed.is_changeable_by(user) => denied.push(*id),
+                Some((trashed, _)) if !trashed.is_changeable_by(user) => denied.push(*id),
                 Some(_) if self.is_release_full() => postponed.push(*id),
-                Some(trashed) => self.drop_from_trash(&trashed.entry)?,
+                Some((trashed, details)) => self.drop_from_trash(&trashed.entry, details)?,
                 None => {}
             }
         }
@@ -133,22 +185,53 @@ impl Prep<'_> {
                 break;
             }
             let at = key::trash(key::number_at(&due, 9).unwrap_or_default());
-            if let Some(trashed) = row::<Trashed>(&self.draft, &at)? {
-                self.drop_from_trash(&trashed.entry)?;
+            // One that is damaged stays, and the audit reports it.
+            if let Some((trashed, details)) = self.draft.get(&at)?.and_then(|value| decode(&value)) {
+                self.expire_entry(&trashed.entry, details)?;
             }
             self.draft.delete(due);
         }
         Ok(())
     }
 
+    /// Removes the oldest entries while the trash has more than `limit` bytes, as many as fit into one transaction.
+    pub(crate) fn shrink_trash(&mut self, limit: u64) -> Result<()> {
+        for (_, value) in self.draft.scan(&[key::TRASH], &[key::TRASH + 1], EXPIRED_MAX)? {
+            if self.is_release_full() || Ledger::load(&self.draft)?.bytes <= limit.into() {
+                break;
+            }
+            if let Some((trashed, details)) = decode(&value) {
+                self.expire_entry(&trashed.entry, details)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn expire_entry(&mut self, entry: &Entry, details: Details) -> Result<()> {
+        if let Some((session, removal)) = details.origin {
+            self.change_trash_ledger(entry.id, |ledger| {
+                ledger.expired.retain(|(other, known)| (*other, known.run) != (session, removal.run));
+                ledger.expired.truncate(EXPIRED_ORIGINS_MAX - 1);
+                ledger.expired.insert(0, (session, removal));
+            })?;
+        }
+        self.drop_from_trash(entry, details)
+    }
+
     /// With its last entry an inode without a name is destroyed, unless it is open.
-    fn drop_from_trash(&mut self, entry: &Entry) -> Result<()> {
+    fn drop_from_trash(&mut self, entry: &Entry, details: Details) -> Result<()> {
         self.draft.delete(key::trash(entry.id));
         self.draft.delete(key::trash_due(entry.expires, entry.id));
-        match row(&self.draft, &key::trashed(entry.inode))? {
-            Some(Kept { entries: entries @ 2.., last }) => {
+        self.change_trash_ledger(entry.id, |ledger| {
+            ledger.entries = ledger.entries.saturating_sub(1);
+            ledger.bytes = ledger.bytes.saturating_sub(details.bytes.into());
+        })?;
+        match find(&self.draft, &key::trashed(entry.inode))? {
+            Found::Value(Kept { entries: entries @ 2.., last }) => {
                 self.draft.put(key::trashed(entry.inode), encode(&Kept { entries: entries - 1, last }));
             }
+            // Other entries may need the inode.
+            Found::Broken => {}
             _ => self.draft.delete(key::trashed(entry.inode)),
         }
         self.destroy_if_unused(entry.inode)

@@ -9,8 +9,14 @@ use crate::state::layers::{StoreError, View};
 use crate::state::record::{FORMAT_VERSION, encode};
 use protocol::version;
 
-/// The format of a cluster that has recorded no version.
-const FORMAT_UNRECORDED: u32 = 9;
+/// The newest format that a cluster of this protocol version may have.
+fn format_of(version: u16) -> u32 {
+    match version {
+        ..=22 => 9,
+        23 => 10,
+        _ => FORMAT_VERSION,
+    }
+}
 
 /// Where the version is.
 pub(crate) fn row() -> Key {
@@ -39,8 +45,7 @@ impl Prep<'_> {
 
     pub(super) fn finish_format(&mut self) -> Result<()> {
         if self.needs_format {
-            let is_recorded = self.draft.get(&row())?.is_some();
-            let format = if is_recorded { FORMAT_VERSION } else { FORMAT_UNRECORDED };
+            let format = format_of(cluster_version(&self.draft)?);
             if self.load(&key::system("format_version"))? != Some(format) {
                 self.draft.put(key::system("format_version"), encode(&format));
             }

@@ -23,7 +23,7 @@ mod tree;
 pub(crate) use pending::fold;
 pub(crate) use tree::{Ancestors, LINKS_MAX, home, is_within, oldest_link, quotas_above};
 
-use super::examine::find;
+use super::examine::{Found, find};
 use super::key;
 use super::layers::{StoreError, View};
 use super::record::Inode;
@@ -148,7 +148,15 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn load(state: &dyn View) -> Result<Self> {
-        Ok(row(state, &key::ledger())?.unwrap_or_default())
+        Ok(match find(state, &key::ledger())? {
+            Found::Value(ledger) => ledger,
+            Found::Absent => Self::default(),
+            // Counting the tree rebuilds it. Quotas stay in force meanwhile.
+            Found::Broken => {
+                tracing::error!("the ledger of totals and quotas does not decode; the tree is counted again");
+                Self { phase: Phase::Clearing, quotas: protocol::quota::QUOTAS_MAX }
+            }
+        })
     }
 
     /// Whether the totals include the inode.
@@ -161,7 +169,8 @@ impl Ledger {
     }
 }
 
-/// A row that does not decode counts as absent: `zabfs fsck` must be able to repair around it.
+/// A row that does not decode counts as absent: `zabfs fsck` must be able to repair around it. Not for rows that are
+/// rewritten, or that an answer rests on.
 pub(crate) fn row<T: DeserializeOwned>(state: &dyn View, key: &[u8]) -> Result<Option<T>> {
     Ok(find(state, key)?.value())
 }

@@ -1,7 +1,8 @@
 //! Adding up pending rows, for a read or to move them into the totals.
 
 use super::tree::parent;
-use super::{Result, Usage, row};
+use super::{Result, Usage};
+use crate::state::examine::{Found, find};
 use crate::state::key;
 use crate::state::layers::View;
 use protocol::InodeId;
@@ -23,14 +24,20 @@ pub(crate) struct Fold {
     pub(crate) rest: BTreeMap<InodeId, Usage>,
     /// Every pending row was taken and has reached the root.
     pub(crate) is_complete: bool,
+    /// A pending row does not decode. It is not taken.
+    is_damaged: bool,
 }
 
 impl Fold {
-    /// The true totals of a directory. The fold must be complete.
-    pub(crate) fn usage(&self, state: &dyn View, directory: InodeId) -> Result<Usage> {
+    /// The true totals of a directory; `None` if a row that they rest on does not decode. The fold must be complete.
+    pub(crate) fn usage(&self, state: &dyn View, directory: InodeId) -> Result<Option<Usage>> {
         assert!(self.is_complete, "pending rows are missing");
-        let stored: Usage = row(state, &key::totals(directory))?.unwrap_or_default();
-        Ok(stored + self.gains.get(&directory).copied().unwrap_or_default())
+        let stored = match find(state, &key::totals(directory))? {
+            Found::Absent => Some(Usage::ZERO),
+            found => found.value(),
+        };
+        let gain = self.gains.get(&directory).copied().unwrap_or_default();
+        Ok(stored.filter(|_| !self.is_damaged).map(|stored| stored + gain))
     }
 }
 
@@ -39,8 +46,12 @@ pub(crate) fn fold(state: &dyn View) -> Result<Fold> {
     let mut fold = Fold::default();
     for (row, value) in state.scan(&[key::PENDING], &[key::PENDING + 1], ROWS_MAX)? {
         let directory = InodeId(key::number_at(&row, 1).unwrap_or_default());
+        let Ok(pending) = postcard::from_bytes(&value) else {
+            fold.is_damaged = true;
+            continue;
+        };
         fold.taken.push(directory);
-        fold.rest.insert(directory, postcard::from_bytes(&value).unwrap_or_default());
+        fold.rest.insert(directory, pending);
     }
     let parents = parents(state, &fold.taken)?;
     let mut children = BTreeMap::<InodeId, usize>::new();

@@ -22,7 +22,8 @@ pub(crate) fn allowances(state: &dyn View, id: InodeId) -> Result<(Option<Allowa
     Ok((Allowance::of(bytes), Allowance::of(inodes)))
 }
 
-/// A page of the quotas of directories that have a name, and where the next one starts.
+/// A page of the quotas of directories that have a name, and where the next one starts. One that does not decode has no
+/// limits.
 pub(crate) fn list(state: &dyn View, after: InodeId) -> Result<(Vec<Report>, Option<InodeId>)> {
     let from = key::quota(InodeId(after.0.saturating_add(1)));
     let rows = state.scan(&from, &[key::QUOTA + 1], PAGE_MAX)?;
@@ -32,11 +33,11 @@ pub(crate) fn list(state: &dyn View, after: InodeId) -> Result<(Vec<Report>, Opt
         let mut report = Report::default();
         report.directory = directory(at);
         let inode = row::<Inode>(state, &key::inode(report.directory))?;
-        if let Ok(Quota { limits, used }) = postcard::from_bytes(value)
-            && inode.is_some_and(|inode| inode.attr.nlink > 0)
-        {
+        if inode.is_some_and(|inode| inode.attr.nlink > 0) {
             report.path = locate(state, report.directory)?.map(|location| location.path);
-            (report.limits, report.totals) = (limits, used.totals());
+            if let Ok(Quota { limits, used }) = postcard::from_bytes(value) {
+                (report.limits, report.totals) = (limits, used.totals());
+            }
             reports.push(report);
         }
     }

@@ -86,16 +86,13 @@ impl Prep<'_> {
         }
         let mut count = 0;
         for (row, value) in self.draft.scan(&[key::QUOTA], &[key::QUOTA + 1], usize::MAX)? {
-            let (Some(id), Ok(quota)) = (key::number_at(&row, 1), postcard::from_bytes::<Quota>(&value))
-            else {
-                self.draft.delete(row);
-                continue;
-            };
-            let used = fold.usage(&self.draft, InodeId(id))?;
-            if used != quota.used {
+            count += 1;
+            // One that does not decode stays until an administrator replaces it.
+            if let (Some(id), Ok(quota)) = (key::number_at(&row, 1), postcard::from_bytes::<Quota>(&value))
+                && let Some(used) = fold.usage(&self.draft, InodeId(id))?.filter(|used| *used != quota.used)
+            {
                 self.draft.put(row, encode(&Quota { used, ..quota }));
             }
-            count += 1;
         }
         Ok(Some(count))
     }

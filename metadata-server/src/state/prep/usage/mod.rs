@@ -9,8 +9,8 @@ mod background;
 mod quota;
 
 use super::{Prep, Result};
+use crate::state::examine::{Found, find};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
 use crate::state::record::{Inode, encode};
 use crate::state::usage::{Ancestors, Ledger, Quota, Usage, home, oldest_link, row};
 use protocol::{EntryName, InodeId};
@@ -163,20 +163,22 @@ impl Prep<'_> {
             self.add_usage(key::pending(directory), gain)?;
         }
         for row in removed.into_iter().flat_map(|id| [key::totals(id), key::pending(id)]) {
-            if self.draft.get(&row)?.is_some() {
+            if let Found::Value(_) = find::<Usage>(&self.draft, &row)? {
                 self.draft.delete(row);
             }
         }
         Ok(())
     }
 
-    /// A row with zero is absent.
+    /// A row with zero is absent. One that does not decode stays as it is, until the tree is counted again.
     fn add_usage(&mut self, at: Key, gain: Usage) -> Result<()> {
-        if gain != Usage::ZERO {
-            match row::<Usage>(&self.draft, &at)?.unwrap_or_default() + gain {
-                Usage::ZERO => self.draft.delete(at),
-                sum => self.draft.put(at, encode(&sum)),
-            }
+        if gain == Usage::ZERO {
+            return Ok(());
+        }
+        match find::<Usage>(&self.draft, &at)? {
+            Found::Broken => {}
+            Found::Value(old) if old + gain == Usage::ZERO => self.draft.delete(at),
+            found => self.draft.put(at, encode(&(found.value().unwrap_or_default() + gain))),
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Setting quotas, and refusing what exceeds them.
 
+use crate::state::examine::{Found, find};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::prep::{Prep, Result};
@@ -31,7 +32,7 @@ impl Prep<'_> {
             return Err(MetaError::Refused(format!("a cluster has at most {QUOTAS_MAX} quotas")).into());
         }
         let fold = Some(fold(&self.draft)?).filter(|fold| fold.is_complete).ok_or(MetaError::Busy)?;
-        let used = fold.usage(&self.draft, directory)?;
+        let used = fold.usage(&self.draft, directory)?.ok_or(Errno::EIO)?;
         self.put_quota(directory, Some(Quota { limits, used }))
     }
 
@@ -63,7 +64,11 @@ impl Prep<'_> {
         }
         let mut crowded = None;
         for (directory, gain) in self.quota_gains(&self.recharges(ledger)?)? {
-            let Some(Quota { limits, used }) = row(&self.draft, &key::quota(directory))? else { continue };
+            let Quota { limits, used } = match find(&self.draft, &key::quota(directory))? {
+                Found::Value(quota) => quota,
+                Found::Broken if gain.inodes() > 0 || gain.charged() > 0 => return Err(Errno::EIO.into()),
+                _ => continue,
+            };
             let exceeds = |limit: Option<u64>, count: i128| limit.is_some_and(|limit| count > limit.into());
             let (used, adds_bytes) = (used + gain, gain.charged() > 0);
             if (gain.inodes() > 0 && exceeds(limits.inodes, used.inodes()))

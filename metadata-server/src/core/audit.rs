@@ -1,0 +1,66 @@
+//! Finds rows of totals, quotas and the trash that do not decode. Requests work around such rows or fail on them, so
+//! nothing else would tell an administrator.
+
+use super::Turn;
+use crate::state::key::{self, Key};
+use crate::state::layers::{Disk, View};
+use crate::state::trash::{Kept, Trashed};
+use crate::state::usage::{Quota, Usage};
+use protocol::InodeId;
+use serde::de::DeserializeOwned;
+
+/// Rows that one tick reads.
+const STEP_ROWS: usize = 128;
+const PAUSE_MS: u64 = 10_000;
+/// Most findings that are reported.
+const FINDINGS_MAX: usize = 16;
+
+/// Leader memory.
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    /// Where the pass that is under way goes on, and what it has found.
+    next: Option<Key>,
+    found: Vec<String>,
+    begins_at: u64,
+    /// What the last pass found.
+    pub(super) warnings: Vec<String>,
+}
+
+fn finding(row: &[u8], value: &[u8]) -> Option<String> {
+    fn is_damaged<T: DeserializeOwned>(value: &[u8]) -> bool {
+        postcard::from_bytes::<T>(value).is_err()
+    }
+    let id = key::number_at(row, 1)?;
+    let recount = || format!("the totals of inode {id} do not decode: run 'zabfs fsck --repair'");
+    match row[0] {
+        key::TOTALS | key::PENDING => is_damaged::<Usage>(value).then(recount),
+        key::HOME => is_damaged::<InodeId>(value).then(recount),
+        key::QUOTA => is_damaged::<Quota>(value).then(|| {
+            format!("the quota of inode {id} does not decode, so nothing can grow there: 'zabfs quota list' names it")
+        }),
+        key::TRASH => is_damaged::<Trashed>(value).then(|| format!("entry {id} of the trash does not decode, and is kept")),
+        key::TRASHED => is_damaged::<Kept>(value)
+            .then(|| format!("the trash's count of the names of inode {id} does not decode, so the inode is kept")),
+        _ => None,
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn audit(&mut self) {
+        if self.now.ms < self.core.leader.audit.begins_at {
+            return;
+        }
+        let from = self.core.leader.audit.next.take().unwrap_or(vec![key::TOTALS]);
+        let rows = self.core.machine.committed().scan(&from, &[key::TRASHED + 1], STEP_ROWS);
+        let Ok(rows) = self.core.stored(rows) else { return };
+        let audit = &mut self.core.leader.audit;
+        audit.found.extend(rows.iter().filter_map(|(row, value)| finding(row, value)));
+        audit.found.truncate(FINDINGS_MAX);
+        audit.next = rows.get(STEP_ROWS - 1).map(|(row, _)| [row, &[0][..]].concat());
+        if audit.next.is_none() {
+            let found = std::mem::take(&mut audit.found);
+            found.iter().filter(|new| !audit.warnings.contains(new)).for_each(|new| tracing::error!("{new}"));
+            (audit.warnings, audit.begins_at) = (found, self.now.ms + PAUSE_MS);
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Silent mounts keep their sessions until somebody needs what they have ([`protocol::presence`]).
+//!
+//! ```text
+//!            timeout              recalled, or in a lock's way, or too old
+//!   live ─────────────► stale ───────────────────────────────────────────► fenced
+//!     ▲                   │
+//!     └──── returning ◄───┘ attaches
+//! ```
+//!
+//! Invariant: no session is told that it lives while the committed or proposed state calls it stale. So its mount has
+//! stopped trusting it, and any leader may end it at once.
+
+use super::flow::{Flow, Next, Step};
+use super::lease::ASSUMED_HANDLE;
+use super::{ClientId, Core, Output, Turn};
+use crate::state::key;
+use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::load;
+use crate::state::prep::settings::stale_seconds;
+use crate::state::prep::stale::{grace, is_awaited};
+use crate::state::prep::version::cluster_version;
+use crate::state::record::Inode;
+use protocol::call::Reply;
+use protocol::coordination::LockReport;
+use protocol::locks::LockTable;
+use protocol::meta::{LockEntry, LockRequest, LockResource, MetaError, SessionStatus};
+use protocol::presence::{PLACE_BYTES_MAX, Presence, Stop};
+use protocol::text::escape;
+use protocol::version::STALE_SESSIONS;
+use protocol::{SessionId, Timestamp, mutant};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most stale sessions. Beyond it, the oldest ends.
+const STALE_MAX: usize = 4096;
+/// Most stale sessions that end in one tick.
+const ENDED_AT_ONCE: usize = 16;
+/// Most pins of a stale session that are looked at for space to free.
+const PINS_SEEN_MAX: usize = 256;
+
+/// Leader memory about mounts.
+#[derive(Debug, Default)]
+pub(super) struct Mounts {
+    /// Stale in the proposed state, and since when.
+    stale: BTreeMap<SessionId, Timestamp>,
+    /// Stale in the committed state alone.
+    returning: BTreeSet<SessionId>,
+    /// Stale, and to be ended.
+    needed: BTreeSet<SessionId>,
+    stopped: BTreeMap<SessionId, Stop>,
+}
+
+impl Mounts {
+    pub(super) fn is_stale(&self, session: SessionId) -> bool {
+        self.stale.contains_key(&session)
+    }
+
+    /// Whether the session may be told that it lives.
+    pub(super) fn is_live(&self, session: SessionId) -> bool {
+        !self.is_stale(session) && !self.returning.contains(&session)
+    }
+
+    /// The session has ended.
+    pub(super) fn forget(&mut self, session: SessionId) {
+        self.stale.remove(&session);
+        self.returning.remove(&session);
+        self.needed.remove(&session);
+        self.stopped.remove(&session);
+    }
+
+    /// Leaves out what stale sessions have: it ends when anybody asks for it.
+    pub(super) fn hide_stale(&self, report: &mut LockReport) {
+        report.holders.retain(|holder| !self.is_stale(holder.entry.session));
+        report.waiters.retain(|waiter| !self.is_stale(waiter.entry.session));
+        report.delegate = report.delegate.filter(|delegate| !self.is_stale(*delegate));
+    }
+
+    /// How many sessions are stale, and how many mounts are stopped.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.stale.len(), self.stopped.len())
+    }
+}
+
+impl<D: Disk, T> Core<D, T> {
+    /// A new leader waits for no stale session.
+    pub(super) fn load_stale_sessions(&mut self) -> Result<(), StoreError> {
+        for (id, clock) in &mut self.leader.clocks {
+            let since = grace(&self.machine.committed(), *id)?.flatten();
+            if let Some(since) = since {
+                clock.expiring = true;
+                self.leader.mounts.stale.insert(*id, since);
+                self.leader.leases.forget_readers(*id);
+                self.machine.open.forget(*id);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn announce(&mut self, client: ClientId, presence: Presence) -> Flow {
+        let session = self.session(client)?;
+        let stopped = &mut self.core.leader.mounts.stopped;
+        match presence.stop {
+            Some(Stop { saved_in: Some(place), .. }) if place.len() > PLACE_BYTES_MAX => {
+                return Err(MetaError::Refused(format!("a path has at most {PLACE_BYTES_MAX} bytes")));
+            }
+            Some(stop) => drop(stopped.insert(session, stop)),
+            None => drop(stopped.remove(&session)),
+        }
+        let state = self.core.machine.proposed();
+        let found = cluster_version(&state).and_then(|version| Ok((version, grace(&state, session)?)));
+        drop(state);
+        match self.core.stored(found)? {
+            (..STALE_SESSIONS, _) => Ok(Next::Answer(Reply::Announced(false))),
+            (_, Some(_)) => self.settle(Step::Answer(Reply::Announced(true))),
+            (_, None) => {
+                self.change(|prep| prep.grant_grace(session), |()| Step::Answer(Reply::Announced(true)))
+            }
+        }
+    }
+
+    /// A session was silent for its timeout. `false` if it has to end.
+    pub(super) fn keep_silent(&mut self, session: SessionId) -> Result<bool, MetaError> {
+        let state = self.core.machine.proposed();
+        let may_stay = || {
+            Ok(grace(&state, session)?.is_some()
+                && stale_seconds(&state)?.is_some()
+                && !is_awaited(&state, session)?)
+        };
+        let may_stay = may_stay();
+        drop(state);
+        if !self.core.stored(may_stay)? || mutant!("silence-ends-a-session") {
+            return Ok(false);
+        }
+        let open = self.core.machine.open.inodes_of(session, ASSUMED_HANDLE);
+        let Some(since) = self.propose_for(Some(session), |prep| prep.make_stale(session, open)).1?.0 else {
+            // The next tick goes on.
+            self.core.leader.expiry_failed(session);
+            return Ok(true);
+        };
+        tracing::info!(
+            "session {session} was silent for its timeout; it is stale, and ends if it is in the way"
+        );
+        let mounts = &mut self.core.leader.mounts;
+        mounts.stale.insert(session, since);
+        mounts.returning.remove(&session);
+        mounts.stopped.remove(&session);
+        self.core.machine.open.forget(session);
+        self.core.machine.open.guess(session, self.core.leader.leases.names(session));
+        if let Some(client) = self.core.attached.remove(&session) {
+            self.core.emit(Output::Close { client, why: "the session was silent for its timeout" });
+        }
+        // Those who wait for its leases recall them again.
+        self.reset_leases(session, false);
+        Ok(true)
+    }
+
+    /// A session attaches. If it is stale, it lives again once the proposals are applied.
+    pub(super) fn begin_return(&mut self, session: SessionId) -> Result<(), MetaError> {
+        if !self.core.leader.mounts.is_stale(session) {
+            return Ok(());
+        }
+        match self.propose(|prep| prep.grant_grace(session)).1 {
+            // The caller says so, once that is applied.
+            Err(MetaError::SessionExpired) => return Ok(()),
+            proposed => proposed?,
+        }
+        tracing::info!("the stale session {session} is back");
+        let mounts = &mut self.core.leader.mounts;
+        mounts.stale.remove(&session);
+        mounts.needed.remove(&session);
+        mounts.returning.insert(session);
+        self.core.leader.expiry_failed(session);
+        Ok(())
+    }
+
+    /// Everything that was proposed when the session attached is applied.
+    pub(super) fn end_return(&mut self, session: SessionId) -> Result<(), MetaError> {
+        let committed = grace(&self.core.machine.committed(), session);
+        if self.core.stored(committed)?.flatten().is_none() {
+            self.core.leader.mounts.returning.remove(&session);
+        }
+        if self.core.leader.mounts.is_live(session) { Ok(()) } else { Err(MetaError::NotAttached) }
+    }
+
+    /// Somebody needs something that the session has. If it is stale, it ends at once.
+    pub(super) fn need(&mut self, session: SessionId) {
+        let mounts = &mut self.core.leader.mounts;
+        if mounts.is_stale(session) && mounts.needed.insert(session) {
+            self.core.tick_at = self.now.ms;
+        }
+    }
+
+    /// *Busy* while stale sessions are in the way of a lock. `may_take`: it is not only tested.
+    pub(super) fn clear_stale_locks(
+        &mut self,
+        resource: &LockResource,
+        wish: &LockRequest,
+        (may_take, waits): (bool, bool),
+    ) -> Result<(), MetaError> {
+        if self.core.leader.mounts.stale.is_empty() {
+            return Ok(());
+        }
+        let table = match may_take {
+            true => load::<LockTable>(&self.core.machine.proposed(), &key::lock(resource)),
+            false => load(&self.core.machine.committed(), &key::lock(resource)),
+        };
+        let table = self.core.stored(table)?.unwrap_or_default();
+        let is_whole = !matches!(resource, LockResource::Posix(_));
+        let conflicts = |entry: &&LockEntry| {
+            let other = entry.request;
+            (is_whole || (other.start <= wish.end && wish.start <= other.end))
+                && (other.exclusive || wish.exclusive)
+        };
+        let mut others: Vec<_> = table.holders.iter().filter(conflicts).collect();
+        if waits || (may_take && others.is_empty()) {
+            others.extend(table.waiters.iter().filter(conflicts));
+        }
+        others.retain(|entry| self.core.leader.mounts.is_stale(entry.session));
+        others.iter().for_each(|entry| self.need(entry.session));
+        if others.is_empty() { Ok(()) } else { Err(MetaError::Busy) }
+    }
+
+    /// A pool is nearly full. Stale sessions that keep removed files in it end, if another client could use the space.
+    pub(super) fn free_stale_pins(&mut self) -> Result<(), MetaError> {
+        let core = &*self.core;
+        let is_client = |client: &ClientId| core.clients.get(client).is_some_and(|client| client.makes_calls);
+        if !core.attached.values().any(is_client) {
+            return Ok(());
+        }
+        let state = core.machine.committed();
+        let keeps_space = |session: SessionId| -> Result<bool, StoreError> {
+            let prefix = [&key::prefix1(key::OWNED, session.0)[..], &[key::OWNED_PIN]].concat();
+            for (row, _) in state.scan(&prefix, &key::prefix_end(&prefix), PINS_SEEN_MAX)? {
+                let id = protocol::InodeId(key::number_at(&row, prefix.len()).unwrap_or_default());
+                if let Some(file) = load::<Inode>(&state, &key::inode(id))?
+                    && file.attr.nlink == 0
+                    && file.chunked
+                    && core.leader.scarcity.has(file.pool)
+                    && state.get(&key::trashed(id))?.is_none()
+                {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        // A few at a time, and each in its turn.
+        let stale = core.leader.mounts.stale.keys().copied();
+        let skipped = (self.now.ms as usize / 1000 * ENDED_AT_ONCE) % stale.len().max(1);
+        let some = stale.clone().cycle().skip(skipped).take(stale.len().min(ENDED_AT_ONCE));
+        let found: Result<Vec<_>, _> = some.map(|session| Ok((session, keeps_space(session)?))).collect();
+        drop(state);
+        for (session, _) in self.core.stored(found)?.into_iter().filter(|(_, keeps)| *keeps) {
+            self.need(session);
+        }
+        Ok(())
+    }
+
+    /// Ends the stale sessions that are needed or too old. What fails is tried at the next tick.
+    pub(super) fn end_stale_sessions(&mut self) {
+        if self.core.leader.mounts.stale.is_empty() {
+            return;
+        }
+        let limit = stale_seconds(&self.core.machine.proposed());
+        let Ok(limit) = self.core.stored(limit) else { return };
+        let (now, mounts) = (self.core.machine.time(self.now.wall), &mut self.core.leader.mounts);
+        let is_old = |since: &Timestamp| {
+            limit.is_none_or(|limit| now.seconds.saturating_sub_unsigned(limit) > since.seconds)
+        };
+        mounts
+            .needed
+            .extend(mounts.stale.iter().filter(|(_, since)| is_old(since)).map(|(session, _)| *session));
+        if mounts.stale.len() > STALE_MAX {
+            mounts
+                .needed
+                .extend(mounts.stale.iter().min_by_key(|(_, since)| **since).map(|(session, _)| *session));
+        }
+        for session in mounts.needed.iter().copied().take(ENDED_AT_ONCE).collect::<Vec<_>>() {
+            match self.propose_for(Some(session), |prep| prep.end_session(session, true)).1 {
+                Ok(_) => tracing::info!("the stale session {session} ends: it is in the way, or too old"),
+                Err(MetaError::SessionExpired) => {}
+                Err(error) => tracing::debug!("the stale session {session} ends later: {error}"),
+            }
+        }
+    }
+
+    pub(super) fn stale_sessions(&mut self) -> Result<Vec<SessionStatus>, MetaError> {
+        let limit = stale_seconds(&self.core.machine.committed());
+        let (limit, now) = (self.core.stored(limit)?.unwrap_or(0), self.core.machine.time(self.now.wall));
+        let status = |(id, since): (&SessionId, &Timestamp)| {
+            let session = &self.core.leader.clocks.get(id)?.session;
+            let left = limit.saturating_sub(now.seconds.saturating_sub(since.seconds).max(0) as u64);
+            let (info, certificate) = (session.info.clone(), session.certificate.clone());
+            Some(SessionStatus { session: *id, info, certificate, expires_in_ms: left * 1000 })
+        };
+        Ok(self.core.leader.mounts.stale.iter().filter_map(status).collect())
+    }
+
+    /// One warning for each stopped mount.
+    pub(super) fn stop_warnings(&self) -> Vec<String> {
+        let warning = |(id, stop): (&SessionId, &Stop)| {
+            let info = &self.core.leader.clocks.get(id)?.session.info;
+            Some(format!(
+                "the mount of session {id} on host {} has {}",
+                escape(&info.host),
+                stop.describe(&info.mountpoint)
+            ))
+        };
+        self.core.leader.mounts.stopped.iter().filter_map(warning).collect()
+    }
+}
