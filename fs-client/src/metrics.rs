@@ -23,6 +23,12 @@ impl ZabFs {
         metrics
             .counter("zabfs_mount_sessions_lost_total", "Sessions that expired, with their locks.")
             .set(self.meta.generation());
+        metrics
+            .gauge(
+                "zabfs_mount_stopped",
+                "1 if it has lost deferred work, and refuses changes until 'zabfs resume'.",
+            )
+            .set(self.meta.is_stopped());
         let reads = self.data.read_counts();
         metrics
             .counter("zabfs_mount_chunk_reads_total", "Reads of chunks, by the replica that answered.")

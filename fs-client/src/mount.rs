@@ -15,7 +15,7 @@ use crate::mount_options::{CacheMode, CacheOptions, MountConfig, START_PATIENCE}
 use crate::os;
 use protocol::identity::{Identity, Role};
 use protocol::meta::{ClientInfo, MetaReply, ReadOp};
-use protocol::settings::{CACHE, Setting};
+use protocol::settings::{CACHE, FUSEBLK, Setting};
 use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
 use protocol::{EntryName, FileKind, InodeId};
 use std::net::SocketAddr;
@@ -104,6 +104,10 @@ pub struct RunOptions {
     /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead. `relatime`
     /// counts here for every user.
     pub user_flags: FlagChanges,
+    /// Where what is left of dropped work is saved, instead of the default.
+    pub rescue_dir: Option<PathBuf>,
+    /// Whether to mount with the type `fuseblk` if that is possible. `None` stands for the cluster's setting.
+    pub fuseblk: Option<bool>,
 }
 
 /// As [`run`], with further settings.
@@ -112,7 +116,7 @@ pub struct RunOptions {
 /// As there.
 pub async fn run_with_options(
     config: MountConfig,
-    RunOptions { resolver, mut cache, user_flags }: RunOptions,
+    RunOptions { resolver, mut cache, user_flags, rescue_dir, fuseblk }: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
@@ -137,9 +141,14 @@ pub async fn run_with_options(
             return Err(error);
         }
     };
+    let settings = meta.settings().await;
+    let settings =
+        settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
+    let setting = |name| settings.get(Setting::named(name).expect("it is in the table"));
+    let as_block = fuseblk.unwrap_or(setting(FUSEBLK) == "on");
     let (mode, chosen_by) = match cache.mode {
         Some(mode) => (mode, "mount options"),
-        None => (default_cache_mode(&meta).await.map_err(RunError::Cluster)?, "cluster setting"),
+        None => (default_cache_mode(setting(CACHE)).map_err(RunError::Cluster)?, "cluster setting"),
     };
     tracing::info!(chosen_by, "cache={mode}");
     cache.mode = Some(mode);
@@ -156,13 +165,14 @@ pub async fn run_with_options(
     };
     let fs = ZabFs::new(meta.clone(), data, fs_config, waiting.clone());
     fs.set_cache_options(&cache);
+    fs.set_rescue_directories(rescue_directories(rescue_dir));
     let timeout = options.request_timeout;
     fs.set_behavior(Behavior { relatime: user_flags.has_relatime(), timeout });
     tokio::task::spawn_local(fs.clone().keep_last_known());
     let mountpoint = config.mountpoint.clone();
     // On a thread of its own: looking at a mount that is there already may take seconds.
     let mounting = tokio::task::spawn_blocking(move || {
-        Mount::establish_with(&mountpoint, &options, &user_flags.options())
+        Mount::establish_with(&mountpoint, &options, user_flags, as_block)
     });
     let mount = mounting.await.map_err(std::io::Error::other)??;
     fs.set_mount(&mount)?;
@@ -173,9 +183,14 @@ pub async fn run_with_options(
     let monitoring = [
         tokio::task::spawn_local(fs.clone().report_activity()),
         tokio::task::spawn_local(fs.clone().take_censuses()),
+        tokio::task::spawn_local(fs.clone().keep_within(meta.cache_usage().bytes_max)),
         tokio::task::spawn_local(protocol::metrics::offer(move || scraped.metrics())),
     ];
-    let ended = serve(&mount, dispatcher, shutdown).await;
+    let leaving = async {
+        shutdown.await;
+        fs.is_leaving.set(true);
+    };
+    let ended = serve(&mount, dispatcher, leaving).await;
     monitoring.iter().for_each(tokio::task::JoinHandle::abort);
     let settled = settle(&fs, &meta).await;
     drop(mount);
@@ -208,10 +223,18 @@ fn meta_config(config: &MountConfig) -> MetaConfig {
 }
 
 /// The mode that the cluster's setting gives to mounts that do not choose one.
-async fn default_cache_mode(meta: &MetaClient) -> Result<CacheMode, String> {
-    let values = meta.settings().await.map_err(|failure| format!("cannot read its settings: {failure}"))?;
-    let setting = Setting::named(CACHE).expect("it is in the table");
-    values.get(setting).parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
+fn default_cache_mode(setting: &str) -> Result<CacheMode, String> {
+    setting.parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
+}
+
+/// Where dropped work is saved: the first of these that takes it.
+fn rescue_directories(chosen: Option<PathBuf>) -> Vec<PathBuf> {
+    let user = os::own_ids().0;
+    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
+    let state = if user == 0 { Some("/var/lib".into()) } else { state };
+    let first = chosen.or(state.map(|state| state.join("zabfs-rescue")));
+    first.into_iter().chain([format!("/var/tmp/zabfs-rescue-{user}").into()]).collect()
 }
 
 /// As [`resolve`]. A certificate with a subtree can look up the directories above it, but not use them.
@@ -306,6 +329,7 @@ async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) -> std::io::Result<()> {
         );
     }
     let (changes, bytes) = (meta.behind_usage().map_or(0, |usage| usage.changes), fs.buffered_bytes());
+    fs.finish_rescues().await;
     meta.close(CLOSE_PATIENCE).await;
     let loss = match synced {
         _ if changes > 0 || bytes > 0 => {

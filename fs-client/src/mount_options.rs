@@ -16,7 +16,11 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 13] = [
+const FIXED_AT_MOUNT: [&str; 17] = [
+    "errors",
+    "rescue_dir",
+    "fuseblk",
+    "nofuseblk",
     "network_threads",
     "metrics_listen",
     "cache",
@@ -56,7 +60,7 @@ pub enum OptionError {
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
          subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, allow_other, noallow_other, \
-         fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
+         errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
     /// A value that makes no sense.
@@ -165,6 +169,10 @@ pub struct Remainder {
     pub metrics_listen: Option<String>,
     /// For [`set_network_threads`](protocol::transport::set_network_threads), as it was typed.
     pub network_threads: Option<String>,
+    /// For [`RunOptions`](crate::mount::RunOptions).
+    pub rescue_dir: Option<PathBuf>,
+    /// Likewise.
+    pub fuseblk: Option<bool>,
 }
 
 /// Whether a mount may defer work (`docs/CACHING.md`).
@@ -175,6 +183,17 @@ pub enum CacheMode {
     Strict,
     /// As on a local disk: a change returns when the mount has it, and is durable after `fsync`.
     Full,
+}
+
+/// What a mount does when deferred work is dropped with its session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorMode {
+    /// It refuses changes and syncs until it is resumed, as ext4 does after an error in its journal.
+    #[default]
+    RemountRo,
+    /// It reports the loss, and goes on.
+    Continue,
 }
 
 /// A text that names no [`CacheMode`].
@@ -217,11 +236,18 @@ pub struct CacheOptions {
     pub kernel: bool,
     /// `None` stands for the cluster's setting `cache`.
     pub mode: Option<CacheMode>,
+    /// What follows a loss of deferred work.
+    pub errors: ErrorMode,
 }
 
 impl Default for CacheOptions {
     fn default() -> Self {
-        Self { memory_bytes: 2 * crate::core::cache::BYTES_MAX_DEFAULT as u64, kernel: true, mode: None }
+        Self {
+            memory_bytes: 2 * crate::core::cache::BYTES_MAX_DEFAULT as u64,
+            kernel: true,
+            mode: None,
+            errors: ErrorMode::default(),
+        }
     }
 }
 
@@ -236,6 +262,14 @@ impl CacheOptions {
                 let wanted = "strict or full";
                 self.mode =
                     Some(mode.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?);
+            }
+            ("errors", Some("remount-ro")) => self.errors = ErrorMode::RemountRo,
+            ("errors", Some("continue")) => self.errors = ErrorMode::Continue,
+            ("errors", _) => {
+                return Err(OptionError::Value {
+                    option: option.to_owned(),
+                    wanted: "remount-ro or continue",
+                });
             }
             ("memory", value) => {
                 let mib = value
@@ -326,6 +360,18 @@ impl<'a> OptionList<'a> {
         }
         if let Some(count) = option.strip_prefix("network_threads=") {
             remainder.network_threads = Some(count.to_owned());
+            return Ok(());
+        }
+        if let "fuseblk" | "nofuseblk" = option {
+            remainder.fuseblk = Some(option == "fuseblk");
+            return Ok(());
+        }
+        if let Some(path) = option.strip_prefix("rescue_dir=") {
+            let wrong = || OptionError::Value {
+                option: option.to_owned(),
+                wanted: "an absolute path on a local disk",
+            };
+            remainder.rescue_dir = Some(path.starts_with('/').then(|| path.into()).ok_or_else(wrong)?);
             return Ok(());
         }
         match config.apply_one(option) {
@@ -434,10 +480,23 @@ mod tests {
     fn cache_options_are_beside_the_configuration() {
         let cache =
             |text| OptionList::new([text], false).for_mount(&mut config()).map(|remainder| remainder.cache);
-        assert_eq!(cache("ro"), Ok(CacheOptions { memory_bytes: 256 << 20, kernel: true, mode: None }));
+        assert_eq!(
+            cache("ro"),
+            Ok(CacheOptions {
+                memory_bytes: 256 << 20,
+                kernel: true,
+                mode: None,
+                errors: ErrorMode::default()
+            })
+        );
         assert_eq!(
             cache("memory=1G,nokernel_cache,cache=strict,cache=Full"),
-            Ok(CacheOptions { memory_bytes: 1 << 30, kernel: false, mode: Some(CacheMode::Full) })
+            Ok(CacheOptions {
+                memory_bytes: 1 << 30,
+                kernel: false,
+                mode: Some(CacheMode::Full),
+                errors: ErrorMode::default()
+            })
         );
         assert!(cache("memory=1").is_err_and(|error| error.to_string().contains("at least 64 MiB")));
         for wrong in ["cache", "cache=", "cache=loose"] {

@@ -64,6 +64,11 @@ pub(crate) fn process_of(thread: u32) -> u32 {
     status_field(thread, "Tgid:").and_then(|value| value.parse().ok()).unwrap_or(thread)
 }
 
+/// Whether the thread is one of this process.
+pub(crate) fn is_own(thread: u32) -> bool {
+    process_of(thread) == machine().map_or_else(std::process::id, |_| crate::simulation::DAEMON_PID)
+}
+
 /// Whether the thread still runs: neither gone nor a zombie.
 pub(crate) fn is_running(thread: u32) -> bool {
     status_field(thread, "State:").is_some_and(|state| !state.starts_with(['Z', 'X']))

@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, openat, statx};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
 /// Major and minor number of a mount.
@@ -63,12 +63,49 @@ pub(crate) fn look_up(mountpoint: &Path, device: Device, path: &[u8]) -> Option<
     Some(())
 }
 
+/// An `O_PATH` descriptor of a file of the mount on `device`: through one that `reader` has, or else by its file handle,
+/// which takes root.
+pub(crate) fn refer_to(
+    inode: InodeId,
+    reader: u32,
+    (mountpoint, device): (&Path, Device),
+) -> Option<OwnedFd> {
+    let through = |(fd, _): (u32, InodeId)| {
+        openat(CWD, format!("/proc/{reader}/fd/{fd}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+    };
+    let found = descriptors(reader, device).into_iter().find(|(_, open)| *open == inode).and_then(through);
+    found
+        .or_else(|| open_by_number(mountpoint, inode))
+        .filter(|file| inode_on(device, file, "") == Some(inode))
+}
+
+fn open_by_number(mountpoint: &Path, inode: InodeId) -> Option<OwnedFd> {
+    // A `struct file_handle` of FUSE: its length, its type, the two halves of the node id, and the generation.
+    let handle: [u32; 5] = [12, 0x81, (inode.0 >> 32) as u32, inode.0 as u32, 0];
+    let mount = openat(CWD, mountpoint, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    #[allow(unsafe_code, reason = "open_by_handle_at(2) has no safe wrapper in our dependencies")]
+    // SAFETY: the handle is as long as it says, and a result that is not negative is a new descriptor.
+    unsafe {
+        let flags = libc::O_PATH | libc::O_CLOEXEC;
+        let file = libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), handle.as_ptr(), flags);
+        (file >= 0).then(|| OwnedFd::from_raw_fd(file as i32))
+    }
+}
+
+/// The size that the kernel has for a file; with `ask`, after a GETATTR.
+pub(crate) fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
+    let sync = if ask { AtFlags::STATX_FORCE_SYNC } else { AtFlags::STATX_DONT_SYNC };
+    Some(statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::SIZE).ok()?.stx_size)
+}
+
 /// What a system call does with the name that it looks up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// It keeps the inode without opening it: `O_PATH`, or a bind mount.
     Refer,
     Rename,
+    /// sync(2).
+    SyncAll,
     /// The thread has not gone to sleep yet, so the kernel does not tell.
     Unknown,
     Other,
@@ -76,10 +113,15 @@ pub(crate) enum Intent {
 
 /// The intent of a thread that waits for a LOOKUP. This does not block as long as that is unanswered.
 pub(crate) fn intent(thread: u32) -> Intent {
+    visible_intent(thread).unwrap_or(Intent::Other)
+}
+
+/// The same; `None` if the thread cannot be seen.
+pub(crate) fn visible_intent(thread: u32) -> Option<Intent> {
     // For other users the kernel would log a refused attempt to trace.
     let is_root = rustix::process::geteuid().is_root();
     let call = is_root.then(|| std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()).flatten();
-    call.and_then(|call| parse_intent(&call)).unwrap_or(Intent::Other)
+    call.map(|call| parse_intent(&call).unwrap_or(Intent::Other))
 }
 
 /// proc_pid_syscall(5): the call's number, then its arguments in hexadecimal.
@@ -97,6 +139,7 @@ fn parse_intent(call: &str) -> Option<Intent> {
         libc::SYS_openat => has_path_flag(2),
         libc::SYS_openat2 | libc::SYS_open_tree | libc::SYS_mount => Some(Intent::Refer),
         libc::SYS_renameat2 => Some(Intent::Rename),
+        libc::SYS_sync => Some(Intent::SyncAll),
         #[cfg(target_arch = "x86_64")]
         libc::SYS_open => has_path_flag(1),
         #[cfg(target_arch = "x86_64")]
@@ -138,10 +181,20 @@ pub(crate) fn shared_mappings(pid: u32, device: Device) -> Option<BTreeSet<Inode
 /// Whether the thread has `CAP_SYS_ADMIN` in this process's user namespace; `None` if it cannot be seen.
 pub(crate) fn is_administrator(thread: u32) -> Option<bool> {
     const CAP_SYS_ADMIN: u64 = 1 << 21;
+    has_capability(thread, CAP_SYS_ADMIN)
+}
+
+/// Likewise for `CAP_FSETID`, with which a write leaves setuid and setgid alone.
+pub(crate) fn keeps_set_id(thread: u32) -> Option<bool> {
+    const CAP_FSETID: u64 = 1 << 4;
+    has_capability(thread, CAP_FSETID)
+}
+
+fn has_capability(thread: u32, capability: u64) -> Option<bool> {
     let effective = u64::from_str_radix(&crate::os::status_field(thread, "CapEff:")?, 16).ok()?;
     // Readable by everyone, unlike the link to the namespace itself.
     let users = |pid: &str| std::fs::read(format!("/proc/{pid}/uid_map")).ok();
-    Some(effective & CAP_SYS_ADMIN != 0 && users(&thread.to_string()) == users("self"))
+    Some(effective & capability != 0 && users(&thread.to_string()) == users("self"))
 }
 
 fn numbered_entries(directory: &str) -> Vec<u32> {

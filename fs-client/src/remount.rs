@@ -1,7 +1,7 @@
 //! Changing the flags of a live mount. These calls block, and must not run on the thread that serves the mount.
 
 use crate::fuse::MountError;
-use crate::fuse::mount::{FILE_SYSTEM_TYPE, mount_syscall, resolve};
+use crate::fuse::mount::{mount_syscall, resolve};
 use crate::fuse::mountinfo::{options_at, top_at};
 use crate::mount_flags::FlagChanges;
 use crate::mount_options::{OptionError, OptionList};
@@ -74,17 +74,22 @@ pub fn remount(mountpoint: &Path, options: &OptionList<'_>) -> Result<Vec<String
     Ok(remainder.warnings)
 }
 
-/// Changes flags without sending the mount any request.
+/// Changes flags. The mount gets no request but, if the kernel forwards that, a SYNCFS.
 pub fn set_flags(mountpoint: &Path, flags: FlagChanges) -> Result<(), RemountError> {
     let (mountpoint, current) = find(mountpoint)?;
-    replace_flags(&mountpoint, flags.applied_to(&current))
+    let wanted = flags.applied_to(&current);
+    if wanted == FlagChanges::default().applied_to(&current) {
+        Ok(())
+    } else {
+        replace_flags(&mountpoint, wanted)
+    }
 }
 
 /// The resolved mountpoint of a zabfs mount, and the options that the kernel lists for it.
 fn find(mountpoint: &Path) -> Result<(PathBuf, Vec<String>), RemountError> {
     let mountpoint = resolve(mountpoint)?;
     let failed = |error| RemountError::Failed(mountpoint.clone(), error);
-    if top_at(&mountpoint).map_err(failed)?.is_none_or(|top| top.kind != FILE_SYSTEM_TYPE) {
+    if top_at(&mountpoint).map_err(failed)?.is_none_or(|top| !top.is_zabfs()) {
         return Err(RemountError::NotMounted(mountpoint));
     }
     let options = options_at(&mountpoint).map_err(failed)?;

@@ -14,10 +14,13 @@ use bytes::Bytes;
 use protocol::transport::{Lost, TransportError};
 use std::cell::RefCell;
 use std::net::SocketAddr;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
+
+/// The caller of the requests that a simulated mount causes itself.
+pub const DAEMON_PID: u32 = u32::MAX;
 
 /// A future that stays on its thread.
 pub type LocalFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -71,6 +74,16 @@ pub trait Kernel {
     fn invalidate_attributes(&self, node: u64) -> Known;
     /// INVAL_ENTRY, with or without EXPIRE_ONLY.
     fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known>;
+    /// A GETATTR by the mount itself, unless the node's size is `wanted`. Resolves to the size when that holds, or after
+    /// `patience`.
+    fn correct_size(
+        &self,
+        _node: u64,
+        _wanted: RangeInclusive<u64>,
+        _patience: Duration,
+    ) -> LocalFuture<Option<u64>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 thread_local! {
@@ -107,6 +120,16 @@ pub fn start(
     let fs = ZabFs::new(meta, data, config, Waiting::default());
     fs.kernel.set_model(kernel);
     fs
+}
+
+/// Whether the mount has dropped work, and refuses changes.
+pub fn is_stopped(fs: &ZabFs) -> bool {
+    fs.meta.is_stopped()
+}
+
+/// `zabfs resume`
+pub fn resume(fs: &ZabFs) {
+    fs.resume();
 }
 
 /// The session of a mount.

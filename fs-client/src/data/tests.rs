@@ -459,7 +459,7 @@ fn under_a_read_lease_bytes_that_were_read_ahead_are_not_confirmed() {
         assert_eq!(questions(false).await, 1, "the caller does not rely on it");
         client.read_ahead(&basis(), &file, (0, 4096), 4096, 4096, true);
         let change = protocol::lease::LeaseChange::new(InodeId(9), WriteMode::Shared);
-        client.meta().change_lease(0, change, None).await.map(drop).expect("a write lease");
+        client.meta().change_lease(0, (change, None), None).await.map(drop).expect("a write lease");
         assert_eq!(questions(true).await, 1, "this client may write");
     });
 }

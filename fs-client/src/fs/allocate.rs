@@ -79,6 +79,7 @@ impl ZabFs {
             let attr = self.meta.attr(self.inode(id)).await?;
             self.check_space(self.inode(id), missing(&attr, offset, end)).await?;
         }
+        self.drop_set_id(request, self.inode(id), generation).await?;
         file.dirty.set(true);
         let node = self.nodes.get(self.inode(id));
         if wish.zero {

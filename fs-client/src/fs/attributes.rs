@@ -24,8 +24,6 @@ const STATFS_PATIENCE: Duration = Duration::from_secs(1);
 /// Without a metadata server, the root's attributes are answered from memory after this time: a little more than
 /// it takes to find out, or a quarter of it once that is known.
 const ROOT_PATIENCE: Duration = Duration::from_millis(420);
-/// A change of times waits this long for pages of mappings.
-const PAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unit in which space is shown.
 const BLOCK_SIZE: u32 = 4096;
 
@@ -34,7 +32,12 @@ impl ZabFs {
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
         self.lending.note_acl_copy(request.node, false);
-        let attr = self.attr(request.node).await?;
+        let mut attr = self.attr(request.node).await?;
+        self.lending.note_size(request.node, attr.size);
+        self.count_mapped_blocks(&mut attr);
+        if self.is_correcting_size(request) {
+            return Ok(attr);
+        }
         self.truncations.wait(request.node, request.pid).await;
         if let Some(node) = self.nodes.find(attr.inode) {
             node.cached_pages.wait_fresh().await;
@@ -126,6 +129,7 @@ impl ZabFs {
         if gives_mode {
             self.nodes.get(self.inode(node)).privileges.given();
         }
+        self.lending.note_size(node, attr.size);
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
     }
@@ -141,7 +145,10 @@ impl ZabFs {
         else {
             return Ok(());
         };
-        let _ = tokio::time::timeout(PAGES_TIMEOUT, self.refresh_pages(&node, WHOLE_FILE, caller)).await;
+        self.refresh_pages(&node, WHOLE_FILE, caller).await;
+        if node.mappers.get() > 0 && !caller.is_abandoned() {
+            self.settle_invalidated(&node).await;
+        }
         // Whoever is gone waits for nothing: what comes later, and these pages, would wait for him.
         if caller.is_abandoned() { Err(Errno::EINTR) } else { Ok(()) }
     }

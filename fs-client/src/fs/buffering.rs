@@ -8,13 +8,13 @@ use super::node::Node;
 use super::write::Job;
 use super::write_plan::Range;
 use super::{FileHandle, ZabFs};
-use crate::core::behind::{Extents, Unsent};
+use crate::core::behind::Extents;
 use crate::fuse::operation::Write;
 use crate::os;
 use bytes::Bytes;
-use protocol::{EntryName, Errno, InodeId};
+use protocol::{EntryName, Errno, InodeId, Timestamp};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -47,6 +47,11 @@ pub(crate) struct Buffer {
     wanted: Cell<u64>,
     drained: Cell<u64>,
     is_in_round: Cell<bool>,
+    /// The runs of the running round.
+    sent: RefCell<Vec<(u64, Bytes)>>,
+    /// The cluster's time at the last write, and at the last one of the running round.
+    written_at: Cell<Option<Timestamp>>,
+    round_written_at: Cell<Option<Timestamp>>,
     round_ended: Notify,
     /// Truncations that are under way. The end of the file is not known meanwhile.
     resizes: Cell<u32>,
@@ -62,6 +67,16 @@ impl Drop for Resizing<'_> {
 }
 
 impl Buffer {
+    /// The time that a commit of the file's bytes has to give them, if they were buffered.
+    pub(super) fn time_of_round(&self) -> Option<Timestamp> {
+        self.round_written_at.get().filter(|_| self.is_in_round.get())
+    }
+
+    /// Everything that no server is known to have, oldest first.
+    pub(super) fn runs(&self) -> Vec<(u64, Bytes)> {
+        self.sent.borrow().iter().cloned().chain(self.extents.borrow().runs()).collect()
+    }
+
     pub(super) fn begin_resize(&self) -> Resizing<'_> {
         self.resizes.set(self.resizes.get() + 1);
         Resizing(self)
@@ -135,6 +150,7 @@ impl ZabFs {
         buffers.bytes.set(buffers.bytes() + cost - before);
         buffer.end.set(buffer.size(offset + data.len() as u64));
         buffer.written.set(buffer.written.get() + 1);
+        buffer.written_at.set(self.meta.write_time());
         if buffer.since.get().is_none() {
             buffer.since.set(Some(os::boottime()));
             if buffers.files.borrow_mut().insert(node.inode, node.clone()).is_none() {
@@ -223,7 +239,7 @@ impl ZabFs {
     }
 
     /// A caller that may have held a lock must not go on in the next session.
-    fn check_binding(&self, binding: Option<u64>) -> Result<(), Errno> {
+    pub(super) fn check_binding(&self, binding: Option<u64>) -> Result<(), Errno> {
         if binding.is_some_and(|generation| generation != self.meta.generation()) {
             Err(Errno::EIO)
         } else {
@@ -238,14 +254,17 @@ impl ZabFs {
         }
         let (mut extents, writes) = (buffer.extents.take(), buffer.written.get());
         let cost = extents.cost();
-        if self.meta.defer_inline(node.inode, &mut extents) {
+        if self.meta.defer_inline(node.inode, &mut extents, buffer.written_at.get()) {
             node.forget_view();
             return self.end_round(node, writes, cost);
         }
         buffer.is_in_round.set(true);
+        buffer.round_written_at.set(buffer.written_at.get());
+        let runs: Vec<_> = extents.into_runs().map(|(offset, run)| (offset, Bytes::from(run))).collect();
+        buffer.sent.replace(runs.clone());
         let (fs, node, generation) = (self.clone(), node.clone(), self.meta.generation());
         spawn_local(async move {
-            let written = fs.write_extents(&node, extents, generation).await;
+            let written = fs.write_extents(&node, runs, generation).await;
             // A lost session has been reported.
             if let Err(errno) = written
                 && fs.meta.generation() == generation
@@ -255,6 +274,7 @@ impl ZabFs {
                 fs.fail_writes(node.inode, errno);
             }
             node.buffer.is_in_round.set(false);
+            node.buffer.sent.take();
             fs.end_round(&node, writes, cost);
         });
     }
@@ -277,7 +297,7 @@ impl ZabFs {
     async fn write_extents(
         self: &Rc<Self>,
         node: &Rc<Node>,
-        extents: Extents,
+        runs: Vec<(u64, Bytes)>,
         generation: u64,
     ) -> Result<(), Errno> {
         let size = node
@@ -285,16 +305,16 @@ impl ZabFs {
             .filter(|view| view.layout == protocol::Layout::Chunks)
             .map_or(0, |view| view.attr.size);
         let (mut running, mut written) = (JoinSet::new(), Ok(()));
-        let mut runs = extents.into_runs().peekable();
+        let mut runs = runs.into_iter().peekable();
         while (runs.peek().is_some() && written.is_ok()) || !running.is_empty() {
-            let may_begin = |(offset, run): &(u64, Vec<u8>)| {
+            let may_begin = |(offset, run): &(u64, Bytes)| {
                 let is_overwrite = offset + run.len() as u64 <= size;
                 written.is_ok() && running.len() < if is_overwrite { PARALLEL_MAX } else { 1 }
             };
             if let Some((offset, run)) = runs.next_if(may_begin) {
                 let mut job = Job {
                     range: Range { offset, length: run.len() as u64, append: false },
-                    data: Bytes::from(run).into(),
+                    data: run.into(),
                     kill_privileges: false,
                     generation,
                     allocated: 0,
@@ -334,28 +354,17 @@ impl ZabFs {
         });
     }
 
-    /// The session is lost, and with it these changes and everything that is buffered.
-    pub(super) fn lose_buffers(self: &Rc<Self>, unsent: Vec<Unsent>) {
+    /// The session is lost.
+    pub(super) fn discard_buffers(self: &Rc<Self>) {
         for node in self.buffers.nodes() {
             self.discard_buffer(&node);
             if node.buffer.is_in_round.get() {
                 node.buffer.end.set(0);
+                node.buffer.sent.take();
                 self.buffers.files.borrow_mut().remove(&node.inode);
             } else {
                 self.end_round(&node, node.buffer.written.get(), 0);
             }
         }
-        let inodes: BTreeSet<_> = unsent.iter().map(|unsent| unsent.inode).collect();
-        for file in
-            self.handles.files().iter().filter(|file| file.may_write() && inodes.contains(&file.node.inode))
-        {
-            file.late_error.set(Some(Errno::EIO));
-        }
-        for directory in self.handles.directories().iter().filter(|open| inodes.contains(&open.inode)) {
-            directory.has_lost.set(true);
-        }
-        self.note_losses(inodes);
-        self.refuse_removals();
-        spawn_local(self.meta.clone().log_unsent(unsent));
     }
 }

@@ -83,6 +83,7 @@ impl ZabFs {
             to.offset.checked_add(length).and(from.offset.checked_add(length)).ok_or(Errno::EOVERFLOW)?;
         self.outlast_changes(from.node).await;
         self.outlast_changes(to.node).await;
+        self.drop_set_id(request, target.inode(), generation).await?;
         let mut copy = Copying {
             request,
             caller,

@@ -9,7 +9,7 @@ use super::{Answer, ZabFs};
 use crate::core::cache::Listed;
 use crate::fuse::{Directory, DirectoryEntry, Reply};
 use crate::meta::MetaFailure;
-use protocol::{Errno, FileKind, InodeId};
+use protocol::{Errno, FileKind, InodeId, Timestamp};
 use std::rc::Rc;
 
 const AFTER_DOT: u64 = 1;
@@ -19,6 +19,18 @@ const BATCH: u32 = 1024;
 /// Bytes of an entry in the kernel's form, about: to ask for no more than an answer takes, and some.
 const ENTRY_BYTES_PLAIN: u32 = 32;
 const ENTRY_BYTES_PLUS: u32 = 160;
+
+/// How far a listing may go on.
+///
+/// A name that is added or renamed gets a place behind all others, so a program that renames what it lists would never come to
+/// an end. But a directory that had N entries at the start has shown all that are left of them after N.
+#[derive(Default)]
+pub(crate) struct Course {
+    /// The directory's ctime when its entries were counted.
+    counted_at: Timestamp,
+    /// How many may follow each offset of the last answer. The kernel goes on at one of them.
+    left: Vec<(u64, u64)>,
+}
 
 impl ZabFs {
     pub(super) async fn readdir(
@@ -32,10 +44,22 @@ impl ZabFs {
         let Some(Handle::Directory(open)) = self.handles.get(handle) else { return Err(Errno::EBADF) };
         let inode = self.inode(node);
         let mut listing = Directory::new(size);
-        if offset < AFTER_DOTS && !self.list_dots(inode, offset, plus, &mut listing).await {
+        let mut position = offset.max(AFTER_DOTS);
+        let course = open.course.take();
+        let known = course.left.iter().find(|(at, _)| *at == offset && offset >= AFTER_DOTS);
+        let (counted_at, mut left, parent) = match known {
+            Some((_, left)) => (course.counted_at, *left, inode),
+            None => match self.meta.attr_and_parent(inode).await {
+                Ok((attr, parent)) => {
+                    (attr.ctime, attr.size, if inode == self.config.root { inode } else { parent })
+                }
+                // Fetching the entries meets the same error.
+                Err(_) => (Timestamp::default(), u64::MAX, inode),
+            },
+        };
+        if offset < AFTER_DOTS && !list_dots((inode, parent), offset, plus, &mut listing) {
             return Ok(Reply::Directory(listing));
         }
-        let mut position = offset.max(AFTER_DOTS);
         let is_next = |ahead: &Ahead| ahead.offset == position && offset >= AFTER_DOTS && !plus;
         let ahead = open.ahead.take().filter(is_next);
         let limit = (size / if plus { ENTRY_BYTES_PLUS } else { ENTRY_BYTES_PLAIN }).clamp(16, BATCH);
@@ -44,7 +68,17 @@ impl ZabFs {
             Some(batch) => batch,
             None => self.fetch_entries(inode, position, limit).await?,
         };
-        while let Some(entry) = batch.entries.front() {
+        if left == 0 && !batch.entries.is_empty() {
+            // A directory that has not changed has a wrong count, which must not hide names.
+            if self.meta.attr(inode).await.is_ok_and(|attr| attr.ctime != counted_at) {
+                batch.entries.clear();
+            } else {
+                left = u64::MAX;
+                batch = self.fetch_entries(inode, position, limit).await?;
+            }
+        }
+        let mut course = Course { counted_at, left: vec![(position, left)] };
+        while let Some(entry) = batch.entries.front().filter(|_| left > 0) {
             if !self.list(inode, entry, plus, &mut listing) {
                 batch.offset = position;
                 // In the next answer old attributes would pass for new ones, and the kernel would cut what was written
@@ -54,7 +88,10 @@ impl ZabFs {
             }
             position = offset_after(entry);
             batch.entries.pop_front();
+            left -= 1;
+            course.left.push((position, left));
         }
+        open.course.replace(course);
         Ok(Reply::Directory(listing))
     }
 
@@ -85,25 +122,14 @@ impl ZabFs {
             entry.attr.map(|attr| self.entry(attr, Some((directory, &entry.name)))).as_ref(),
         )
     }
+}
 
-    async fn list_dots(&self, inode: InodeId, offset: u64, plus: bool, listing: &mut Directory) -> bool {
-        let mut dot = |inode: InodeId, offset, name: &[u8]| {
-            let entry = DirectoryEntry { inode: inode.0, offset, kind: FileKind::Directory, name };
-            if plus { listing.push_plus(&entry, None) } else { listing.push(&entry) }
-        };
-        if offset < AFTER_DOT && !dot(inode, AFTER_DOT, b".") {
-            return false;
-        }
-        let parent = self.parent_of(inode).await.unwrap_or(inode);
-        dot(parent, AFTER_DOTS, b"..")
-    }
-
-    async fn parent_of(&self, inode: InodeId) -> Result<InodeId, Errno> {
-        if inode == self.config.root {
-            return Ok(inode);
-        }
-        Ok(self.meta.attr_and_parent(inode).await?.1)
-    }
+fn list_dots((inode, parent): (InodeId, InodeId), offset: u64, plus: bool, listing: &mut Directory) -> bool {
+    let mut dot = |inode: InodeId, offset, name: &[u8]| {
+        let entry = DirectoryEntry { inode: inode.0, offset, kind: FileKind::Directory, name };
+        if plus { listing.push_plus(&entry, None) } else { listing.push(&entry) }
+    };
+    (offset >= AFTER_DOT || dot(inode, AFTER_DOT, b".")) && dot(parent, AFTER_DOTS, b"..")
 }
 
 fn offset_after(entry: &Listed) -> u64 {

@@ -119,12 +119,16 @@ impl ZabFs {
         if !closes {
             self.views.check_open(view)?;
         }
-        let _passed = (Effect::of(&operation) == Effect::Changes).then(|| {
+        let passed = (Effect::of(&operation) == Effect::Changes).then(|| {
             self.views.changes.send_modify(|changes| _ = changes.insert(request.unique, view));
             Passed(&self.views, request.unique)
         });
         let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
         let answer = self.answer_here(request, operation, interrupt).await;
+        if passed.is_some() {
+            // The kernel has another inode for the ordinary path, and does not know that this one has changed.
+            self.kernel.invalidate_attributes(request.node);
+        }
         let reply = self.vanished.judge(request.pid, named, answer)?;
         // The kernel does not know that its names outside the view are the same ones.
         for (parent, name) in removed {

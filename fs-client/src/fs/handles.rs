@@ -139,7 +139,7 @@ impl FileHandle {
         if is_of_use { offset - from } else { 0 }
     }
 
-    /// Data servers lost writes that were not synced, perhaps some of this file.
+    /// Writes that were not synced are lost, perhaps some of this file.
     pub(crate) fn lose_writes(&self) {
         match self.lost.get() {
             Lost::Nothing => self.lost.set(Lost::Writes),
@@ -153,12 +153,11 @@ impl FileHandle {
         let owners = self.lock_owners.take();
         let locked =
             self.flocked.replace(false) || owners.iter().any(|owner| self.node.posix_owners.holds(*owner));
-        if self.lost.get() == Lost::Nothing {
-            match (locked, self.dirty.get()) {
-                (true, _) => self.lost.set(Lost::Locks),
-                (false, true) if !mutant!("lost-writes-are-not-reported") => self.lost.set(Lost::Writes),
-                (false, _) => {}
+        match self.lost.get() {
+            Lost::Nothing | Lost::Writes if locked => {
+                self.lost_bytes.set(self.lost.replace(Lost::Locks) == Lost::Writes || self.lost_bytes.get());
             }
+            _ => {}
         }
         locked.then(|| Loss { handle: self.number, inode: self.node.inode, users: self.users.get().to_vec() })
     }
@@ -173,6 +172,7 @@ pub(crate) struct DirectoryHandle {
     pub(crate) keeps_atime: bool,
     /// Entries that were fetched and did not fit into the last answer.
     pub(crate) ahead: RefCell<Option<Ahead>>,
+    pub(super) course: RefCell<super::directory::Course>,
 }
 
 /// Entries to be answered next.
@@ -204,6 +204,10 @@ impl Handles {
 
     pub(crate) fn insert(&self, number: u64, handle: Handle) {
         self.table.borrow_mut().insert(number, handle);
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.table.borrow().len()
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<Handle> {

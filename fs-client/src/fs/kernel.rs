@@ -11,7 +11,7 @@ use protocol::InodeId;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl Kernel {
         self.device.set(Some(mount.device_number()));
         let _ = self.mountpoint.set(mount.mountpoint().to_owned());
         self.sees_processes.set(fatal::proc_is_ours());
-        self.limitations.set(Limitations::of(&mount.granted()));
+        self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl Kernel {
 
     /// To be called before another thread of this process waits inside the kernel for one of the mount's requests.
     pub(super) fn start_watchdog(&self) {
-        let Some((_, connection)) = self.device.get() else { return };
+        let Some(connection) = self.device.get().map(crate::fuse::mount::connection_of) else { return };
         self.watchdog.get_or_init(|| {
             let warn = |error: &io::Error| {
                 tracing::warn!(%error, "no watchdog: if this process is killed, the mount may hang until 'umount -f'");
@@ -124,6 +124,48 @@ impl Kernel {
         };
         self.start_watchdog();
         let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path)).await;
+    }
+
+    /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it
+    /// believes when that holds, or it has asked in vain, or after `patience`; `None` if the file cannot be reached.
+    pub(super) async fn correct_size(
+        &self,
+        inode: InodeId,
+        reader: u32,
+        wanted: RangeInclusive<u64>,
+        patience: Duration,
+    ) -> Option<u64> {
+        if let Some(model) = self.model.get() {
+            return model.correct_size(inode.0, wanted, patience).await;
+        }
+        let (device, mountpoint) = self.device.get().zip(self.mountpoint.get().cloned())?;
+        self.start_watchdog();
+        let correct = move || {
+            let file = std::sync::Arc::new(processes::refer_to(inode, reader, (&mountpoint, device))?);
+            let (deadline, size) =
+                (std::time::Instant::now() + patience, processes::kernel_size(&file, false)?);
+            if wanted.contains(&size) {
+                return Some(size);
+            }
+            // The kernel takes the size, and then waits for the pages of a READ.
+            let shared = file.clone();
+            let asking =
+                std::thread::Builder::new().spawn(move || processes::kernel_size(&shared, true)).ok()?;
+            loop {
+                std::thread::sleep(Duration::from_micros(100));
+                let is_over = asking.is_finished() || std::time::Instant::now() >= deadline;
+                let size = processes::kernel_size(&file, false)?;
+                if is_over || wanted.contains(&size) {
+                    return Some(size);
+                }
+            }
+        };
+        spawn_blocking(correct).await.ok()?
+    }
+
+    /// Has the kernel forget those of these nodes that nothing uses. It fails before Linux 6.18.
+    pub(super) async fn prune(&self, nodes: Vec<u64>) -> io::Result<Known> {
+        self.notify_blocking(move |notifier| notifier.prune(&nodes)).await
     }
 
     /// As [`processes::inodes_in_use`]; `None` if the mount's users cannot be seen.

@@ -26,6 +26,8 @@ pub(crate) struct Lease {
     driven_until: Cell<Option<Duration>>,
     /// This mount has asked for the file's attributes since it synced it last.
     is_observed: Cell<bool>,
+    /// The time of the last write that returned without a commit.
+    written_at: Cell<Option<protocol::Timestamp>>,
 }
 
 /// An operation that relies on the lease until this is dropped.
@@ -52,6 +54,7 @@ impl Lease {
             wake: Notify::new(),
             driven_until: Cell::new(None),
             is_observed: Cell::new(false),
+            written_at: Cell::new(None),
         }
     }
 
@@ -116,6 +119,9 @@ impl ZabFs {
     ) -> Result<Using<'a>, Errno> {
         let check = || if self.meta.generation() == generation { Ok(()) } else { Err(Errno::EIO) };
         check()?;
+        if need != Need::Read && self.meta.is_stopped() {
+            return Err(Errno::EROFS);
+        }
         let lease = &node.lease;
         let using = Using { lease, user: lease.change(|core, now| core.enter(now, need)) };
         if node.writers.get() == 0 {
@@ -150,6 +156,7 @@ impl ZabFs {
 
     /// A write returns now, without a commit.
     pub(super) fn defer(&self, node: &Node, append: Option<Appended>) {
+        node.lease.written_at.set(node.buffer.time_of_round().or_else(|| self.meta.write_time()));
         node.lease.change(|core, now| core.defer(now, append));
     }
 
@@ -239,12 +246,13 @@ impl ZabFs {
         backoff: &mut Backoff,
     ) -> Option<Refused> {
         let (lease, generation) = (&node.lease, self.meta.generation());
+        let written_at = lease.written_at.get().filter(|_| change.written);
         let is_acquisition = lease.core.borrow_mut().sent(os::boottime(), change);
         // Users of an acquisition are still waiting, and a return leaves their place in the queue alone.
         let mut own_ticket = None;
         let ticket = if is_acquisition { ticket } else { &mut own_ticket };
         loop {
-            let attempt = self.meta.change_lease(generation, change, ticket.take()).await;
+            let attempt = self.meta.change_lease(generation, (change, written_at), ticket.take()).await;
             if self.meta.generation() != generation {
                 return None;
             }

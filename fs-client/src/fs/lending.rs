@@ -2,7 +2,7 @@
 
 use super::mappings::WHOLE_FILE;
 use super::{UNCACHED, ZabFs};
-use crate::core::behind::Unsent;
+use crate::core::behind::Dropped;
 use crate::core::cache::Name;
 use crate::fuse::Entry;
 use crate::fuse::notify::Known;
@@ -17,13 +17,39 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
 
+/// What the kernel has been told of one node.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Given {
+    lookups: u64,
+    /// A digest of the name that it was given under last; 0 if it had none.
+    pub(super) place: u64,
+    /// The kernel has no larger size for it, and no larger one is on its way there.
+    pub(super) size_max: u64,
+    /// Likewise no smaller one.
+    pub(super) size_min: u64,
+    /// The kernel raises the size to this when the writers have taken their replies.
+    pub(super) written_end: u64,
+}
+
+impl Given {
+    fn note_size(&mut self, size: u64) {
+        self.size_max = self.size_max.max(size);
+        self.size_min = if self.lookups == 0 { size } else { self.size_min.min(size) };
+        self.written_end = self.written_end.min(size);
+    }
+}
+
+pub(super) fn place_digest(parent: InodeId, name: &EntryName) -> u64 {
+    (parent.0 << 32) ^ u64::from(protocol::crc32c::crc32c(name.as_bytes())) | 1 << 63
+}
+
 /// What the kernel has been given.
 #[derive(Default)]
 pub(super) struct Lending {
     /// The kernel gets no timeouts.
     is_off: Cell<bool>,
     /// Lookups by node that the kernel has not forgotten: as many as it has inodes.
-    lookups: RefCell<BTreeMap<u64, u64>>,
+    lookups: RefCell<BTreeMap<u64, Given>>,
     /// Nodes whose ACL the kernel has read since their last GETATTR. It drops its copy before a GETATTR, but not before
     /// every LOOKUP, so a LOOKUP must not extend the time in which it uses that copy.
     acl_copies: RefCell<BTreeSet<u64>>,
@@ -43,6 +69,30 @@ impl Lending {
 
     pub(super) fn is_known(&self, node: u64) -> bool {
         self.lookups.borrow().contains_key(&node)
+    }
+
+    pub(super) fn given(&self, node: u64) -> Option<Given> {
+        self.lookups.borrow().get(&node).copied()
+    }
+
+    /// Changes what is known of a node that the kernel has.
+    pub(super) fn amend(&self, node: u64, change: impl FnOnce(&mut Given)) {
+        self.lookups.borrow_mut().get_mut(&node).map(change);
+    }
+
+    /// The kernel may take this for the node's size.
+    pub(super) fn note_size(&self, node: u64, size: u64) {
+        self.amend(node, |given| given.note_size(size));
+    }
+
+    /// How many nodes the kernel has.
+    pub(super) fn count(&self) -> usize {
+        self.lookups.borrow().len()
+    }
+
+    /// At most `count` of them, from `first` on.
+    pub(super) fn nodes_from(&self, first: u64, count: usize) -> Vec<u64> {
+        self.lookups.borrow().range(first..).take(count).map(|(node, _)| *node).collect()
     }
 
     pub(super) fn note_acl_copy(&self, node: u64, has_copy: bool) {
@@ -69,8 +119,8 @@ impl Lending {
     pub(super) fn forget(&self, node: u64, lookups: u64) -> bool {
         let mut all = self.lookups.borrow_mut();
         match all.get_mut(&node) {
-            Some(count) if *count > lookups => {
-                *count -= lookups;
+            Some(given) if given.lookups > lookups => {
+                given.lookups -= lookups;
                 false
             }
             _ => {
@@ -101,7 +151,13 @@ impl ZabFs {
         }
         self.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
-        *self.lending.lookups.borrow_mut().entry(node).or_default() += 1;
+        self.count_mapped_blocks(&mut attr);
+        let mut all = self.lending.lookups.borrow_mut();
+        let given = all.entry(node).or_default();
+        given.note_size(attr.size);
+        given.lookups += 1;
+        given.place = name.map_or(given.place, |(parent, name)| place_digest(parent, name));
+        drop(all);
         if let Some((parent, name)) = name {
             self.usages.note_name(attr.inode, name.as_bytes());
             if attr.kind == FileKind::Directory && self.kernel.device().is_some() {
@@ -204,8 +260,8 @@ impl Upstream for ZabFs {
         Box::pin(async move { self.drain_all().await })
     }
 
-    fn lose_changes(self: Rc<Self>, unsent: Vec<Unsent>) {
-        self.lose_buffers(unsent);
+    fn lose_changes(self: Rc<Self>, dropped: Dropped) {
+        self.lose_work(dropped);
     }
 
     fn drop_pages(self: Rc<Self>, inode: InodeId) {

@@ -10,7 +10,10 @@
 //! | `holes`, `copy` | LSEEK, COPY_FILE_RANGE |
 //! | `flags`, `atime` | IOCTL for chattr(1), and ETXTBSY; `relatime` |
 //! | `references`, `moves`, `census` | `O_PATH` and bind mounts; directories that other mounts move; finding their users |
-//! | `buffering`, `removals` | `cache=full`: writes that return before they are sent; removals after a loss |
+//! | `buffering`, `loss` | `cache=full`: writes that return before they are sent; stopping when they are dropped |
+//! | `syncfs` | SYNCFS, DESTROY |
+//! | `twins`, `removers` | renames that race with another mount's; who removes a name, for the trash |
+//! | `memory` | `-o memory` |
 //! | [`directory`] | READDIR, READDIRPLUS |
 //! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
 //! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
@@ -46,7 +49,9 @@ mod kernel;
 mod leasing;
 mod lending;
 mod locking;
+mod loss;
 mod mappings;
+mod memory;
 mod moves;
 mod names;
 mod node;
@@ -56,13 +61,15 @@ mod privileges;
 mod ranges;
 mod read;
 mod references;
-mod removals;
+mod removers;
 mod session;
 mod sharing;
 mod sync;
+mod syncfs;
 #[cfg(test)]
 pub(crate) mod testing;
 mod truncations;
+mod twins;
 mod vanished;
 mod write;
 mod write_back;
@@ -99,6 +106,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
+pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 use tokio::sync::Notify;
 use truncations::Truncations;
 use vanished::{Named, Vanished};
@@ -163,7 +171,9 @@ pub struct ZabFs {
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
     views: fenced::Views,
-    removals: removals::Removals,
+    losses: loss::Losses,
+    removers: RefCell<removers::Removers>,
+    twins: twins::Twins,
     lending: Lending,
     yielded: Yielded,
     mappings: Mappings,
@@ -172,7 +182,7 @@ pub struct ZabFs {
     /// Files that lost bytes, of which no fsync has told; at most [`sync::UNSYNCED_MAX`].
     untold_losses: RefCell<BTreeSet<InodeId>>,
     /// Any file did, since everything was synced last.
-    has_losses: Cell<bool>,
+    untold: syncfs::Untold,
     /// Files with bytes on data servers that this mount wrote and nobody synced, at most [`sync::UNSYNCED_MAX`].
     unsynced: RefCell<BTreeSet<InodeId>>,
     /// [`DataClient::losses`] when open files were last told.
@@ -186,6 +196,8 @@ pub struct ZabFs {
     closings: Cell<usize>,
     closed: Notify,
     destroyed: Notify,
+    /// This process is taking the mount away, and syncs afterwards.
+    pub(crate) is_leaving: Cell<bool>,
 }
 
 impl ZabFs {
@@ -208,14 +220,16 @@ impl ZabFs {
             kernel: Kernel::default(),
             fence: Fence::default(),
             views: fenced::Views::default(),
-            removals: removals::Removals::default(),
+            losses: loss::Losses::default(),
+            removers: RefCell::default(),
+            twins: twins::Twins::default(),
             lending: Lending::default(),
             yielded: Yielded::default(),
             mappings: Mappings::default(),
             usages: Usages::default(),
             truncations: Truncations::default(),
             untold_losses: RefCell::default(),
-            has_losses: Cell::new(false),
+            untold: syncfs::Untold::default(),
             unsynced: RefCell::default(),
             told_losses: Cell::default(),
             nodes: Nodes::default(),
@@ -225,9 +239,11 @@ impl ZabFs {
             closings: Cell::new(0),
             closed: Notify::new(),
             destroyed: Notify::new(),
+            is_leaving: Cell::new(false),
         });
         let listener = Rc::downgrade(&fs);
         fs.meta.set_upstream(listener.clone());
+        fs.meta.set_presence(None);
         fs.meta.on_event(move |event| {
             if let Some(fs) = listener.upgrade() {
                 fs.handle_event(event);
@@ -240,6 +256,7 @@ impl ZabFs {
     pub fn set_cache_options(&self, options: &CacheOptions) {
         // The other half is for buffers, connections and the allocator.
         self.meta.set_cache_bytes(usize::try_from(options.memory_bytes / 2).unwrap_or(usize::MAX));
+        self.losses.mode.set(options.errors);
         if !options.kernel {
             self.lending.switch_off();
         }
@@ -274,8 +291,11 @@ impl ZabFs {
     /// Keeps what is shown when servers are gone: never ends.
     pub async fn keep_last_known(self: Rc<Self>) {
         loop {
-            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
-            let _ = tokio::time::timeout(REFRESH_PATIENCE, self.root_acl()).await;
+            // Only once: asking would take the root from a silent mount, which nobody here needs. The kernel's requests refresh it.
+            if self.root_seen.borrow().is_none() || self.root_acl_seen.borrow().is_none() {
+                let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
+                let _ = tokio::time::timeout(REFRESH_PATIENCE, self.root_acl()).await;
+            }
             let _ = tokio::time::timeout(REFRESH_PATIENCE, self.meta.refresh_permissions()).await;
             self.meta.cluster_status(REFRESH_PATIENCE).await;
             tokio::time::sleep(REFRESH_EVERY).await;
@@ -371,14 +391,29 @@ impl ZabFs {
         self.vanished.judge(request.pid, named, answer)
     }
 
+    fn note_act(&self, request: RequestHeader, operation: &Operation) {
+        let act = match operation {
+            Operation::ReadDir { offset: 0, .. } => removers::Act::Lists(self.inode(request.node)),
+            // `chmod` is how some programs prepare a removal.
+            Operation::Unlink { .. } | Operation::RmDir { .. } | Operation::SetAttr(_) => {
+                removers::Act::Other
+            }
+            _ if Effect::of(operation) == Effect::Changes => removers::Act::Writes,
+            _ => removers::Act::Other,
+        };
+        self.removers.borrow_mut().begin(crate::os::boottime(), request.pid, act, crate::os::process_of);
+    }
+
     async fn answer_here(
         self: &Rc<Self>,
         request: RequestHeader,
         operation: Operation,
         interrupt: Interrupt,
     ) -> Answer {
-        self.removals.check(request.pid, &operation)?;
+        self.check_running(request.pid, &operation)?;
         let node = request.node;
+        self.note_growth(node, &operation);
+        self.note_act(request, &operation);
         if self.behavior.get().relatime {
             Box::pin(self.note_access(node, &operation)).await;
         }
@@ -387,6 +422,10 @@ impl ZabFs {
         }
         match operation {
             Operation::Lookup { name } => self.lookup(request, name, &interrupt).await,
+            Operation::GetAttr { handle: Some(handle) } => {
+                let attr = self.stat_to_read(request, handle).await?;
+                Ok(Reply::Attributes(attr, self.attr_timeout(&attr)))
+            }
             Operation::GetAttr { .. } => {
                 self.stat(request).await.map(|attr| Reply::Attributes(attr, self.attr_timeout(&attr)))
             }
@@ -419,15 +458,23 @@ impl ZabFs {
                 match lock_owner {
                     Some(_) => self.read(node, handle, offset, size).await.map(Reply::DataParts),
                     // The kernel names one unless it reads for its page cache.
-                    None => self.read_pages(node, handle, offset, size, &interrupt).await,
+                    None => self.read_pages(request, handle, offset, size, &interrupt).await,
                 }
             }
-            Operation::Write(write) => self.write(node, write, &interrupt).await,
+            Operation::Write(write) => {
+                let offset = (!write.from_cache).then_some(write.offset);
+                self.write(node, write, &interrupt)
+                    .await
+                    .inspect(|reply| self.note_written(node, offset, reply))
+            }
             Operation::StatFs => self.statfs(self.inode(node)).await,
             Operation::Release { handle, lock_owner, flock_unlock, .. } => {
                 self.release(handle, flock_unlock.then_some(lock_owner))
             }
-            Operation::Flush { handle, lock_owner } => self.flush(node, handle, lock_owner).await,
+            Operation::Flush { handle, lock_owner } => {
+                self.lending.amend(node, |given| given.size_min = given.size_min.max(given.written_end));
+                self.flush(node, handle, lock_owner).await
+            }
             Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
             Operation::SetXattr { name, value, flags, kill_sgid } => {
                 self.setxattr(node, name, &value, (flags, kill_sgid), &interrupt).await
@@ -449,7 +496,7 @@ impl ZabFs {
             Operation::Fallocate { handle, offset, length, mode } => {
                 self.fallocate(request, handle, offset, length, mode, &interrupt).await
             }
-            Operation::SyncFs => self.syncfs().await,
+            Operation::SyncFs => self.sync_for_kernel(request.pid).await,
             Operation::Ioctl { command, input, output_size, .. } => {
                 Box::pin(self.ioctl(node, command, (&input, output_size), &interrupt)).await
             }
@@ -484,7 +531,9 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
-        self.answer(request, operation, interrupt).await.unwrap_or_else(Reply::Error)
+        let answer = self.clone().answer(request, operation, interrupt).await;
+        self.removers.borrow_mut().end(crate::os::boottime(), request.pid);
+        answer.unwrap_or_else(Reply::Error)
     }
 
     fn forget(&self, node: u64, lookups: u64) {
@@ -501,6 +550,13 @@ impl Filesystem for ZabFs {
 
     fn replied(&self) {
         self.check_timeouts();
+    }
+
+    async fn unmounting(self: Rc<Self>) {
+        if !self.is_leaving.get() {
+            // The kernel takes no error. It is in the log, and the exit status has it.
+            let _ = self.sync_in_time().await;
+        }
     }
 
     fn destroy(&self) {

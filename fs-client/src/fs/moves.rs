@@ -44,6 +44,8 @@ struct Suspect {
 pub(super) struct Moves {
     /// Where the kernel has each directory that it knows.
     places: RefCell<BTreeMap<InodeId, Name>>,
+    /// Of the names in `places`.
+    name_bytes: Cell<usize>,
     suspects: RefCell<BTreeMap<InodeId, Suspect>>,
     /// Held during a round through the suspects.
     round: Arc<Mutex<()>>,
@@ -73,18 +75,27 @@ impl Moves {
 
     /// The kernel is given a directory under this name.
     pub(super) fn place(&self, directory: InodeId, parent: InodeId, name: &EntryName) {
+        self.forget(directory);
+        self.name_bytes.set(self.name_bytes.get() + name.as_bytes().len());
         self.places.borrow_mut().insert(directory, (parent, name.clone()));
+    }
+
+    /// How many directories the kernel knows, and the bytes of their names.
+    pub(super) fn size(&self) -> (usize, usize) {
+        (self.places.borrow().len(), self.name_bytes.get())
     }
 
     /// This mount has renamed an inode, which the kernel knows.
     pub(super) fn rename(&self, inode: Option<InodeId>, place: Name) {
-        if let Some(inode) = inode {
-            self.places.borrow_mut().entry(inode).and_modify(|known| *known = place);
+        if let Some(inode) = inode.filter(|inode| self.is_directory(*inode)) {
+            self.place(inode, place.0, &place.1);
         }
     }
 
     pub(super) fn forget(&self, inode: InodeId) {
-        self.places.borrow_mut().remove(&inode);
+        if let Some((_, name)) = self.places.borrow_mut().remove(&inode) {
+            self.name_bytes.set(self.name_bytes.get() - name.as_bytes().len());
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! Names: looking up, making, removing, moving.
 
+use super::lending::place_digest;
 use super::{Answer, ZabFs, expect_attr};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::{MetaFailure, Qualified};
-use crate::special;
+use crate::{os, special};
 use bytes::Bytes;
 use protocol::meta::{MetaReply, NewNode, ReadOp, RenameMode, SYMLINK_MAX, WriteOp};
 use protocol::qualifier::Qualifier;
@@ -43,6 +44,11 @@ impl ZabFs {
         }
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
         let (name, known_parent) = (EntryName::new(name).ok(), self.moves.parent(attr.inode));
+        if let Some(name) = &name
+            && let Some(twin) = self.twin(request, &(self.inode(request.node), name.clone()), attr).await
+        {
+            return Ok(Reply::Entry(twin));
+        }
         let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
         if let Some(name) = name {
             self.note_lookup((request, caller), (name, &attr), known_parent);
@@ -143,7 +149,7 @@ impl ZabFs {
         let name = self.new_name(request.node, name)?;
         let parent = self.inode(request.node);
         self.keep_target(parent, &name);
-        self.change_names(request, WriteOp::Unlink { parent, name }.into(), caller).await?;
+        self.remove_name(request, WriteOp::Unlink { parent, name }, caller).await?;
         Ok(Reply::Done)
     }
 
@@ -154,9 +160,20 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Answer {
         let name = self.new_name(request.node, name)?;
-        self.change_names(request, WriteOp::Rmdir { parent: self.inode(request.node), name }.into(), caller)
-            .await?;
+        self.remove_name(request, WriteOp::Rmdir { parent: self.inode(request.node), name }, caller).await?;
         Ok(Reply::Done)
+    }
+
+    async fn remove_name(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        op: WriteOp,
+        caller: &Interrupt,
+    ) -> Result<MetaReply, Errno> {
+        let who = (request.pid, self.inode(request.node));
+        let removal = self.removers.borrow_mut().remove(os::boottime(), who, os::process_of);
+        self.change_names(request, Qualified { op, qualifier: Some(Qualifier::Removal(removal)) }, caller)
+            .await
     }
 
     pub(super) async fn rename(
@@ -190,10 +207,38 @@ impl ZabFs {
         if mode == RenameMode::Exchange {
             self.drain_before_moving(new_parent, &new_name).await?;
         }
-        let op = WriteOp::Rename { parent, name, new_parent, new_name, mode };
-        self.change_names(request, Qualified { op, qualifier }, caller).await?;
+        let qualifier = qualifier.or_else(|| Some(Qualifier::Removal(self.removers.borrow_mut().replace())));
+        let binding = self.binding();
+        let rename = async |mode| {
+            self.check_binding(binding)?;
+            let op =
+                WriteOp::Rename { parent, name: name.clone(), new_parent, new_name: new_name.clone(), mode };
+            self.change_names(request, Qualified { op, qualifier }, caller).await
+        };
+        // Only a rename that replaces has to wait for disks, and another mount may have made the target just now.
+        let is_done = match mode {
+            RenameMode::NoReplace => rename(mode).await.map(|_| true)?,
+            RenameMode::Replace if moved[1].is_none() => match rename(RenameMode::NoReplace).await {
+                Err(Errno::EEXIST) => false,
+                renamed => renamed.map(|_| true)?,
+            },
+            _ => false,
+        };
+        if !is_done {
+            self.sync_before_replacing(parent, &name).await?;
+            if mode == RenameMode::Exchange {
+                self.sync_before_replacing(new_parent, &new_name).await?;
+            }
+            rename(mode).await?;
+        }
         let count = if mode == RenameMode::Exchange { 2 } else { 1 };
-        moved.into_iter().zip(places).take(count).for_each(|(inode, place)| self.moves.rename(inode, place));
+        for (inode, place) in moved.into_iter().zip(places).take(count) {
+            let digest = place_digest(place.0, &place.1);
+            inode
+                .into_iter()
+                .for_each(|inode| self.lending.amend(self.node_id(inode), |given| given.place = digest));
+            self.moves.rename(inode, place);
+        }
         Ok(Reply::Done)
     }
 

@@ -13,13 +13,42 @@ use super::write_back::WriteBacks;
 use protocol::inode_flags::Flags;
 use protocol::{Attr, FileView, InodeId, Layout, PoolId};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use tokio::sync::RwLock;
+
+/// Most bytes of inline files that nodes keep in their views. Beyond it, the oldest views go: the cache may still have them.
+const INLINE_BYTES_MAX: usize = 4 << 20;
+
+/// The views with inline bytes that nodes were given, oldest first. Some may be gone by now.
+#[derive(Default)]
+struct InlineViews {
+    given: RefCell<VecDeque<(Weak<Node>, usize)>>,
+    bytes: Cell<usize>,
+}
+
+impl InlineViews {
+    fn charge(&self, node: Weak<Node>, bytes: usize) {
+        let (mut given, cost) = (self.given.borrow_mut(), bytes + size_of::<Node>());
+        let mut total = self.bytes.get() + cost;
+        while total > INLINE_BYTES_MAX
+            && let Some((oldest, cost)) = given.pop_front()
+        {
+            total -= cost;
+            if let Some(oldest) = oldest.upgrade() {
+                oldest.view.borrow_mut().take_if(|view| view.layout != Layout::Chunks);
+            }
+        }
+        given.push_back((node, cost));
+        self.bytes.set(total);
+    }
+}
 
 /// One inode in use.
 pub(crate) struct Node {
     pub(crate) inode: InodeId,
+    this: Weak<Node>,
+    inline_views: Rc<InlineViews>,
     /// Exclusive for whatever changes size or layout, shared for overwrites. Reads do not take it.
     pub(crate) gate: RwLock<()>,
     view: RefCell<Option<Rc<FileView>>>,
@@ -59,9 +88,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    fn new(inode: InodeId) -> Self {
+    fn new(inode: InodeId, this: Weak<Node>, inline_views: Rc<InlineViews>) -> Self {
         Self {
             inode,
+            this,
+            inline_views,
             gate: RwLock::new(()),
             view: RefCell::default(),
             newest: Cell::new(0),
@@ -101,6 +132,9 @@ impl Node {
         view.attr.size = self.lease.get().size(view.attr.size);
         let view = Rc::new(view);
         if view.data_revision >= self.newest.get() {
+            if let Layout::Inline(bytes) = &view.layout {
+                self.inline_views.charge(self.this.clone(), bytes.len());
+            }
             self.newest.set(view.data_revision);
             *self.view.borrow_mut() = Some(view.clone());
         }
@@ -158,6 +192,7 @@ impl Node {
 pub(crate) struct Nodes {
     table: RefCell<BTreeMap<InodeId, Weak<Node>>>,
     swept_at: Cell<usize>,
+    inline_views: Rc<InlineViews>,
 }
 
 impl Nodes {
@@ -172,7 +207,7 @@ impl Nodes {
             table.retain(|_, node| node.strong_count() > 0);
             self.swept_at.set(table.len());
         }
-        let node = Rc::new(Node::new(inode));
+        let node = Rc::new_cyclic(|this| Node::new(inode, this.clone(), self.inline_views.clone()));
         table.insert(inode, Rc::downgrade(&node));
         node
     }
@@ -180,6 +215,11 @@ impl Nodes {
     /// The node of `inode`, if it is in use.
     pub(crate) fn find(&self, inode: InodeId) -> Option<Rc<Node>> {
         self.table.borrow().get(&inode).and_then(Weak::upgrade)
+    }
+
+    /// What the nodes' inline views may take.
+    pub(super) fn inline_bytes(&self) -> usize {
+        self.inline_views.bytes.get()
     }
 
     /// Every node in use.
@@ -195,7 +235,7 @@ mod tests {
 
     #[test]
     fn an_overtaken_view_is_not_taken() {
-        let node = Node::new(InodeId(9));
+        let node = Nodes::default().get(InodeId(9));
         node.note_view(chunk_view(9, 100, 7));
         node.note_view(inline_view(9, b"old", 5));
         assert_eq!(node.view().map(|view| view.data_revision), Some(7));
@@ -206,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_commit_moves_the_view_under_the_hold_only() {
-        let node = Node::new(InodeId(9));
+        let node = Nodes::default().get(InodeId(9));
         let view = node.note_view(inline_view(9, b"", 5));
         node.note_commit(Attr { size: 4096, ..view.attr }, 6, true);
         let now = node.view().expect("kept");
@@ -219,7 +259,7 @@ mod tests {
 
     #[test]
     fn after_a_write_into_the_znode_the_next_needs_no_view() {
-        let node = Node::new(InodeId(9));
+        let node = Nodes::default().get(InodeId(9));
         node.note_inline(3);
         assert_eq!(node.last_inline(), None, "its pool is not known");
         let view = node.note_view(inline_view(9, b"abc", 5));

@@ -106,7 +106,7 @@ impl ZabFs {
                 node: self.new_node(request, FileKind::File, mode.masked()),
                 handle: Some(number),
             };
-            let created = match self.meta.defer(Some(opening.generation), &op).await? {
+            let created = match self.meta.defer(Some(opening.generation), &op, None).await? {
                 Some(reply) => Ok((expect_attr(reply, "a creation")?, None)),
                 None => self
                     .meta
@@ -203,7 +203,7 @@ impl ZabFs {
         Opened { handle: number, flags }
     }
 
-    /// With `cache=full`, a read-only descriptor of a file that no other mount is changing uses the page cache.
+    /// With `cache=full`, a read-only descriptor of a large file that no other mount is changing uses the page cache.
     fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
         let node = &file.node;
         if !self.meta.writes_behind()
@@ -211,6 +211,12 @@ impl ZabFs {
             || file.may_write()
             || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0
         {
+            return None;
+        }
+        // Small files are the ones that get rewritten, and a cached read beside that can copy the zeros behind their end.
+        let is_inline = self.meta.read_leased(node.inode, 0, 0).is_some()
+            || node.view().is_some_and(|view| view.layout != protocol::Layout::Chunks);
+        if is_inline && !self.kernel.limitations().no_shared_mappings {
             return None;
         }
         let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();
@@ -227,6 +233,7 @@ impl ZabFs {
             has_lost: Cell::new(false),
             keeps_atime: flags as i32 & libc::O_NOATIME != 0,
             ahead: RefCell::new(None),
+            course: RefCell::default(),
         };
         self.handles.insert(number, Handle::Directory(Rc::new(directory)));
         Ok(Reply::Opened(Opened { handle: number, flags: 0 }))
@@ -268,6 +275,7 @@ impl ZabFs {
     pub(super) fn close_handle(self: &Rc<Self>, number: u64) {
         let Some(Handle::File(file)) = self.handles.remove(number) else { return };
         self.data.forget_ahead(file.node.inode);
+        self.send_gathered(&file.node);
         file.node.opened.set(file.node.opened.get() - 1);
         if file.may_write() {
             file.node.writers.set(file.node.writers.get() - 1);

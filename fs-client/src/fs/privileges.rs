@@ -4,6 +4,11 @@
 //! anything to take. But while this mount has the exclusive lease nobody else gives the file privileges:
 //! once a write took them the next have nothing to take, and need not wait for the leader.
 
+use super::ZabFs;
+use crate::fuse::RequestHeader;
+use crate::processes;
+use protocol::meta::{SetAttr, WriteOp};
+use protocol::{Errno, InodeId};
 use std::cell::Cell;
 
 /// What a mount knows of the privileges of one file.
@@ -47,6 +52,23 @@ impl Privileges {
     pub(super) fn are_gone(&self, tenure: Option<u64>, with_set_id: bool) -> bool {
         let taken = if with_set_id { &self.set_id_taken } else { &self.taken };
         tenure.is_some_and(|tenure| taken.get() == Some(self.moment(tenure)))
+    }
+}
+
+impl ZabFs {
+    /// Before `fallocate` and `copy_file_range`, of which the kernel does not say whether they take setuid and setgid.
+    pub(super) async fn drop_set_id(
+        &self,
+        caller: RequestHeader,
+        inode: InodeId,
+        generation: u64,
+    ) -> Result<(), Errno> {
+        let has_some = self.meta.attr(inode).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0;
+        if has_some && !processes::keeps_set_id(caller.pid).unwrap_or(caller.uid == 0) {
+            let change = SetAttr { kill_privileges: true, ..SetAttr::default() };
+            self.meta.write_in(Some(generation), WriteOp::Setattr { inode, change }).await?;
+        }
+        Ok(())
     }
 }
 

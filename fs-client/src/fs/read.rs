@@ -76,20 +76,20 @@ impl ZabFs {
     /// A READ that fills the kernel's page cache.
     pub(super) async fn read_pages(
         self: &Rc<Self>,
-        id: u64,
+        request: crate::fuse::RequestHeader,
         handle: u64,
         offset: u64,
         size: u32,
         caller: &Interrupt,
     ) -> Answer {
-        let node = self.nodes.get(self.inode(id));
+        let node = self.nodes.get(self.inode(request.node));
         self.begin_fill(&node).await;
         let (known, recalls) =
             (node.view().map_or(0, |view| view.data_revision), node.cached_pages.recalls());
         self.meta.lease_pages(node.inode, known, || node.cached_pages.recalls() != recalls).await?;
         // An invalidation that began during the wait does not cover the lease's end.
         self.note_fill(&node);
-        let parts = self.read(id, handle, offset, size).await;
+        let parts = self.read_to_fill((request, caller), &node, (handle, offset, size)).await;
         if node.opened.get() == 0 {
             self.meta.forget_pages(node.inode);
         }

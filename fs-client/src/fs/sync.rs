@@ -15,7 +15,7 @@ use super::handles::{FileHandle, Handle, Lost};
 use super::node::Node;
 use super::{Answer, ZabFs};
 use crate::fuse::Reply;
-use protocol::{Errno, FileView, InodeId, Layout, mutant};
+use protocol::{EntryName, Errno, FileKind, FileView, InodeId, Layout, mutant};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -58,6 +58,7 @@ impl SyncHabit {
 impl ZabFs {
     pub(super) async fn fsync(self: &Rc<Self>, node: u64, handle: u64) -> Answer {
         let file = self.handles.file(handle)?;
+        self.send_gathered(&file.node);
         file.node.write_backs.settle(0..u64::MAX).await;
         if file.dropped_pages.get() {
             self.revert_pages(&file.node).await;
@@ -76,6 +77,7 @@ impl ZabFs {
         let has_lost =
             matches!(self.handles.get(handle), Some(Handle::Directory(open)) if open.has_lost.take());
         committed?;
+        self.check_unbroken()?;
         if is_untold || has_lost { Err(Errno::EIO) } else { Ok(Reply::Done) }
     }
 
@@ -91,6 +93,7 @@ impl ZabFs {
         let committed = self.meta.commit_deferred().await;
         self.report_losses(file)?;
         committed?;
+        self.check_unbroken()?;
         let losses = self.data.losses();
         // Before it: what is written meanwhile is not covered.
         file.dirty.set(false);
@@ -104,7 +107,7 @@ impl ZabFs {
             file.dirty.set(!mutant!("failed-fsync-cleans-the-file"));
             self.report_losses(file)?;
         }
-        synced
+        synced.and_then(|()| self.check_unbroken())
     }
 
     /// EIO if the file lost bytes while `file` was open, or before that and no fsync has said so: as Linux reports
@@ -119,7 +122,7 @@ impl ZabFs {
     }
 
     /// Every file with something to lose, if data servers said since the last time that they had lost writes.
-    fn tell_losses(&self) {
+    pub(super) fn tell_losses(&self) {
         let losses = self.data.losses();
         if self.told_losses.replace(losses) == losses || mutant!("loss-is-told-to-one-file") {
             return;
@@ -134,7 +137,7 @@ impl ZabFs {
 
     /// The next fsync of each of these files fails, and so does the next sync of everything.
     pub(super) fn note_losses(&self, inodes: impl IntoIterator<Item = InodeId>) {
-        self.has_losses.set(true);
+        self.untold.note();
         inodes.into_iter().for_each(|inode| remember(&mut self.untold_losses.borrow_mut(), inode));
     }
 
@@ -186,23 +189,29 @@ impl ZabFs {
         });
     }
 
-    /// Everything that this mount wrote.
-    pub(crate) async fn syncfs(self: &Rc<Self>) -> Answer {
-        self.settle_pages().await;
-        self.drain_all().await;
-        let committed = self.meta.commit_deferred().await;
-        self.tell_losses();
-        let unsynced = self.unsynced.take();
-        let (synced, ()) = tokio::join!(self.data.sync_all(self.meta.generation()), self.settle_all());
-        if synced.is_err() {
-            unsynced.into_iter().for_each(|inode| self.note_unsynced(inode));
+    /// Before a file replaces another: a power cut must not take the bytes of both.
+    pub(super) async fn sync_before_replacing(
+        self: &Rc<Self>,
+        parent: InodeId,
+        name: &EntryName,
+    ) -> Result<(), Errno> {
+        let generation = self.meta.generation();
+        // The rename meets the same error.
+        let Ok(attr) = self.meta.lookup(parent, name.clone()).await else { return Ok(()) };
+        let node = self.nodes.get(attr.inode);
+        node.write_backs.settle(0..u64::MAX).await;
+        self.drain(&node).await;
+        let losses = self.data.losses();
+        let is_inline = attr.kind != FileKind::File || self.meta.read_leased(attr.inode, 0, 0).is_some();
+        if !is_inline && !mutant!("replacement-without-a-sync") {
+            match self.sync_node(&node, generation).await {
+                Err(Errno::ENOENT) => {}
+                synced => synced?,
+            }
         }
         self.tell_losses();
-        let has_lost_some = self.has_losses.take();
-        self.removals.allow();
-        synced?;
-        committed?;
-        if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
+        let has_lost = self.untold_losses.borrow_mut().remove(&attr.inode) || self.data.losses() != losses;
+        if has_lost { Err(Errno::EIO) } else { Ok(()) }
     }
 }
 

@@ -200,7 +200,7 @@ impl ZabFs {
             data: data.to_vec(),
             kill_privileges: job.kill_privileges,
         };
-        match self.meta.write_in(Some(job.generation), op).await {
+        match self.send_written(node, job.generation, op).await {
             Ok(MetaReply::Written { attr, .. }) => {
                 node.note_inline(attr.size);
                 Ok(Round::Done)
@@ -523,7 +523,7 @@ impl ZabFs {
     }
 
     async fn send_commit(self: &Rc<Self>, node: &Node, generation: u64, op: WriteOp) -> Result<Round, Errno> {
-        match self.meta.write_in(Some(generation), op).await {
+        match self.send_written(node, generation, op).await {
             Ok(MetaReply::Written { attr, data_revision, .. }) => {
                 self.note_committed(node, attr, data_revision);
                 Ok(Round::Done)
@@ -532,6 +532,17 @@ impl ZabFs {
             Err(MetaFailure::Respill) => Ok(Round::Again),
             Err(failure) => Err(failure.into()),
         }
+    }
+
+    /// Sends a change of the file's bytes. If they were buffered, it has the time at which they were written.
+    async fn send_written(
+        &self,
+        node: &Node,
+        generation: u64,
+        op: WriteOp,
+    ) -> Result<MetaReply, MetaFailure> {
+        let qualifier = node.buffer.time_of_round().map(protocol::qualifier::Qualifier::Written);
+        self.meta.write_qualified(Some(generation), crate::meta::Qualified { op, qualifier }).await
     }
 
     fn note_committed(&self, node: &Node, attr: Attr, data_revision: u64) {

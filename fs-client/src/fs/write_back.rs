@@ -13,6 +13,9 @@
 //!
 //! Together they have [`ROOM_BYTES`]. What finds no room for [`PATIENCE`] fails, which the kernel reports to msync and fsync.
 
+mod gather;
+
+use super::mappings::Changes;
 use super::node::Node;
 use super::write::Job;
 use super::write_plan::Range;
@@ -67,6 +70,7 @@ pub(crate) struct WriteBacks {
     begun: Cell<u64>,
     under_way: RefCell<BTreeMap<u64, ops::Range<u64>>>,
     ended: Notify,
+    gatherer: gather::Gatherer,
 }
 
 impl WriteBacks {
@@ -133,71 +137,110 @@ impl Drop for WriteBack {
     }
 }
 
+/// A write-back, and the circumstances under which the kernel sent it.
+struct Pages {
+    write_back: WriteBack,
+    generation: u64,
+    /// Operations of callers that are gone.
+    earlier: Vec<u64>,
+    /// When its pages were last filled.
+    filled: u64,
+    kill_privileges: bool,
+}
+
 impl ZabFs {
     pub(super) async fn write_back(self: &Rc<Self>, id: u64, write: Write) -> Answer {
         let length = write.data.len() as u32;
         let node = self.nodes.get(self.inode(id));
         let inode = node.inode;
+        if self.gather(&node, &write) {
+            return Ok(Reply::Written(length));
+        }
         let changes = self.take_changes(inode, write.offset, &write.data);
         if changes.writes.is_empty() {
             return Ok(Reply::Written(length));
         }
-        let generation = node.cached_pages.generation(self.meta.generation());
-        let earlier = self.waiting.changes_to(id);
-        let range = write.offset..write.offset.saturating_add(length.into());
-        let filled = self.last_fill(inode, range.clone());
-        let write_back = WriteBack::begin(node, range);
+        let pages = self.begin_pages(
+            node,
+            write.offset..write.offset.saturating_add(length.into()),
+            write.kill_suid_gid,
+        );
         let Some(room) = self.page_room.take(length).await else {
-            self.has_losses.set(true);
+            self.untold.note();
             self.roll_back_changes(changes.rollback);
             tracing::error!(%inode, "changed pages of a mapping are lost: no server took any for {PATIENCE:?}; msync and fsync say EIO");
             return Err(Errno::EIO);
         };
-        let fs = self.clone();
-        let mut writing = Box::pin(async move {
-            fs.fence.searches_finished().await;
-            // A claim is granted only when those who lost it have closed the file.
-            if fs.handles.has_lost_locks(inode) && !write_back.node.sharing.is_claimed() {
-                fs.drop_pages(&write_back, filled);
-                return Ok(());
-            }
-            fs.outlast(earlier).await;
-            write_back.turn().await;
-            fs.drain(&write_back.node).await;
-            let mut written = Ok(());
-            for (offset, data) in changes.writes {
-                let mut job = Job {
-                    range: Range { offset, length: data.len() as u64, append: false },
-                    data,
-                    kill_privileges: write.kill_suid_gid,
-                    generation,
-                    allocated: 0,
-                    reached_chunks: false,
-                    from_cache: true,
-                };
-                written = written.and(fs.write_node(&write_back.node, &mut job).await);
-            }
-            if written.is_err() && fs.meta.generation() != generation {
-                fs.drop_pages(&write_back, filled);
-                written = Ok(());
-            } else if written.is_err() {
-                fs.roll_back_changes(changes.rollback);
-            }
-            drop((write_back, room));
-            written
-        });
+        let mut writing = Box::pin(self.clone().write_pages(pages, changes, room));
         match timeout(ANSWER_WITHIN, &mut writing).await {
             Ok(written) => written?,
-            Err(_) => {
-                let fs = self.clone();
-                spawn_local(async move {
-                    if let Err(errno) = writing.await {
-                        fs.lose_pages(inode, errno);
-                    }
-                });
-            }
+            Err(_) => self.finish_pages(inode, writing),
         }
         Ok(Reply::Written(length))
+    }
+
+    fn begin_pages(&self, node: Rc<Node>, range: ops::Range<u64>, kill_privileges: bool) -> Pages {
+        Pages {
+            generation: node.cached_pages.generation(self.meta.generation()),
+            earlier: self.waiting.changes_to(self.node_id(node.inode)),
+            filled: self.last_fill(node.inode, range.clone()),
+            kill_privileges,
+            write_back: WriteBack::begin(node, range),
+        }
+    }
+
+    /// Goes on with a write-back that is answered.
+    fn finish_pages(
+        self: &Rc<Self>,
+        inode: InodeId,
+        writing: impl Future<Output = Result<(), Errno>> + 'static,
+    ) {
+        let fs = self.clone();
+        spawn_local(async move {
+            if let Err(errno) = writing.await {
+                fs.lose_pages(inode, errno);
+            }
+        });
+    }
+
+    async fn write_pages(
+        self: Rc<Self>,
+        pages: Pages,
+        changes: Changes,
+        _room: OwnedSemaphorePermit,
+    ) -> Result<(), Errno> {
+        let Pages { write_back, generation, earlier, filled, kill_privileges } = pages;
+        self.fence.searches_finished().await;
+        // A claim is granted only when those who lost it have closed the file.
+        let is_fenced =
+            self.handles.has_lost_locks(write_back.node.inode) && !write_back.node.sharing.is_claimed();
+        if is_fenced || self.meta.is_stopped() {
+            self.drop_pages(&write_back, filled);
+            return Ok(());
+        }
+        self.outlast(earlier).await;
+        write_back.turn().await;
+        self.drain(&write_back.node).await;
+        let mut written = Ok(());
+        for (offset, data) in changes.writes {
+            let mut job = Job {
+                range: Range { offset, length: data.len() as u64, append: false },
+                data,
+                kill_privileges,
+                generation,
+                allocated: 0,
+                reached_chunks: false,
+                from_cache: true,
+            };
+            written = written.and(self.write_node(&write_back.node, &mut job).await);
+        }
+        if written.is_err() && self.meta.generation() != generation {
+            self.drop_pages(&write_back, filled);
+            written = Ok(());
+        } else if written.is_err() {
+            self.roll_back_changes(changes.rollback);
+        }
+        written
     }
 
     /// Waits for all pages that are on their way now, of any file.
@@ -218,7 +261,7 @@ impl ZabFs {
         let inode = write_back.node.inode;
         // The pages and their baselines now differ from the file.
         self.invalidate(write_back.node.clone(), write_back.range.clone());
-        self.has_losses.set(true);
+        self.untold.note();
         for file in self.handles.files() {
             let may_be_its = file.node.inode == inode && file.may_map() && file.opened_at_fill.get() < filled;
             if may_be_its && !file.dropped_pages.replace(true) {

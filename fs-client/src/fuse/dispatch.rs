@@ -225,7 +225,13 @@ impl<F: Filesystem> Dispatcher<F> {
                 forgotten.into_iter().for_each(|(node, lookups)| shared.filesystem.forget(node, lookups));
             }
             Ok(Request::Interrupt { unique }) => shared.interrupted(unique),
-            Ok(Request::Destroy(header)) => shared.send(&encode(Reply::Done, header.unique, opcode)),
+            Ok(Request::Destroy(header)) => {
+                let shared = shared.clone();
+                tokio::task::spawn_local(async move {
+                    shared.filesystem.clone().unmounting().await;
+                    shared.send(&encode(Reply::Done, header.unique, opcode));
+                });
+            }
             Ok(Request::Unsupported(header, opcode)) => {
                 tracing::debug!(opcode, "the kernel asks for an operation that zabfs does not have");
                 if expects_reply(opcode) {

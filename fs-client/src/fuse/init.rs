@@ -99,11 +99,13 @@ pub(crate) struct Limitations {
     pub(crate) request_pages: Option<u16>,
     /// Capabilities that were asked for and not granted.
     pub(crate) missing: u64,
+    /// `sync` and `syncfs` reach the mount.
+    forwards_sync: bool,
 }
 
 impl Limitations {
     /// Of a mount that has just been made.
-    pub(crate) fn of(granted: &Granted) -> Self {
+    pub(crate) fn of(granted: &Granted, is_block: bool) -> Self {
         // Linux 6.13 made the limit a setting.
         let setting = std::fs::read_to_string("/proc/sys/fs/fuse/max_pages_limit").ok();
         let limit = setting.and_then(|text| text.trim().parse().ok()).unwrap_or(256);
@@ -112,6 +114,15 @@ impl Limitations {
             no_shared_mappings: !granted.granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP),
             request_pages: Some(pages).filter(|pages| *pages < IO_PAGES_MAX),
             missing: granted.missing().bits(),
+            forwards_sync: granted.granted.contains(HAS_SYNCFS) || (is_block && granted.version >= (7, 45)),
+        }
+    }
+
+    /// A line for `.zabfs/status`, which `zabfs doctor` reads.
+    pub(crate) fn describe_sync(&self) -> &'static str {
+        match self.forwards_sync {
+            true => "  sync: sync and syncfs wait for this mount\n",
+            false => "  sync: sync and syncfs do not reach this mount; read .zabfs/sync instead\n",
         }
     }
 
@@ -153,6 +164,7 @@ pub(super) fn negotiate(mut device: &File, checks_permissions: bool) -> io::Resu
     let mut message = vec![0; BUFFER_BYTES];
     let length = device.read(&mut message)?;
     ours.send(&message[..length])?;
+    let offers_syncfs = has_syncfs(&message[..length]);
     // Whatever else `fuser` might want to read ends in an error instead of waiting for ever.
     ours.shutdown(Shutdown::Write)?;
     let granted = Arc::new(Mutex::new(None));
@@ -160,12 +172,34 @@ pub(super) fn negotiate(mut device: &File, checks_permissions: bool) -> io::Resu
     // The session owns no mount, so dropping it closes its descriptor and nothing else.
     drop(Session::from_fd(negotiator, OwnedFd::from(theirs), SessionACL::All, Config::default())?);
     let granted = granted.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let granted =
+    let mut granted =
         granted.ok_or_else(|| io::Error::other("the kernel's INIT never reached the negotiation"))?;
     let length = ours.recv(&mut message)?;
     raise_max_pages(&mut message[..length]);
+    if offers_syncfs && crate::fuse::mount::is_privileged() && ask_for_syncfs(&mut message[..length]) {
+        granted.granted |= HAS_SYNCFS;
+    }
     device.write_all(&message[..length])?;
     Ok(granted)
+}
+
+/// Since version 7.47 a privileged server can ask for SYNCFS. `fuser` does not know this capability.
+const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
+const HAS_SYNCFS_IN_FLAGS2: u32 = (HAS_SYNCFS.bits() >> 32) as u32;
+/// Where `flags2` (u32) is in INIT, and in its answer.
+const OFFERED_FLAGS2_AT: usize = 40 + 16;
+const GRANTED_FLAGS2_AT: usize = 16 + 32;
+
+#[allow(clippy::host_endian_bytes, reason = "the kernel on this machine wrote it")]
+fn has_syncfs(init: &[u8]) -> bool {
+    let flags = init.get(OFFERED_FLAGS2_AT..).and_then(<[u8]>::first_chunk);
+    flags.is_some_and(|flags| u32::from_ne_bytes(*flags) & HAS_SYNCFS_IN_FLAGS2 != 0)
+}
+
+#[allow(clippy::host_endian_bytes, reason = "the kernel on this machine reads it")]
+fn ask_for_syncfs(answer: &mut [u8]) -> bool {
+    let flags = answer.get_mut(GRANTED_FLAGS2_AT..).and_then(<[u8]>::first_chunk_mut);
+    flags.map(|flags| *flags = (u32::from_ne_bytes(*flags) | HAS_SYNCFS_IN_FLAGS2).to_ne_bytes()).is_some()
 }
 
 /// The kernel lowers it again to what it allows.

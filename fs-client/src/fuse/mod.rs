@@ -29,6 +29,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 pub mod abi;
+mod block;
 mod convoys;
 pub mod dispatch;
 pub mod encode;
@@ -77,6 +78,11 @@ pub trait Filesystem: 'static {
 
     /// The reply of the operation that ended last has just been written or discarded. Called inline, must not block.
     fn replied(&self) {}
+
+    /// A `fuseblk` mount is being unmounted, and umount(2) waits for this.
+    fn unmounting(self: Rc<Self>) -> impl Future<Output = ()> + 'static {
+        std::future::ready(())
+    }
 
     /// The mount is gone: no further request will come. Operations may still be running.
     fn destroy(&self);

@@ -5,6 +5,7 @@ use super::fusermount;
 use super::init::{Granted, negotiate};
 use super::mountinfo::{MountInfo, top_at};
 use super::notify::Notifier;
+use crate::mount_flags::FlagChanges;
 use std::ffi::{CStr, CString};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -17,6 +18,10 @@ use std::time::Duration;
 
 /// File system type of our mounts: `findmnt -t fuse.zabfs`, `mount -t fuse.zabfs`.
 pub const FILE_SYSTEM_TYPE: &str = "fuse.zabfs";
+/// That of the mounts that are made with `-o fuseblk`, or under the cluster setting of that name.
+pub const BLOCK_FILE_SYSTEM_TYPE: &str = "fuseblk.zabfs";
+/// How long `sync`, `syncfs` and `umount` wait for servers.
+pub const SYNC_PATIENCE: Duration = crate::fs::SYNC_PATIENCE;
 /// The helper through which ordinary users mount.
 pub const FUSERMOUNT: &str = "fusermount3";
 /// Where fusectl shows the connections.
@@ -140,14 +145,16 @@ impl Mount {
     ///
     /// Blocks for up to 2 s on a mountpoint that has a zabfs mount already.
     pub fn establish(mountpoint: &Path, options: &MountOptions) -> Result<Self, MountError> {
-        Self::establish_with(mountpoint, options, &[])
+        Self::establish_with(mountpoint, options, FlagChanges::default(), false)
     }
 
-    /// `user_flags` apply without [privilege](is_privileged), because no remount can set them then.
+    /// `user_flags` apply without [privilege](is_privileged), because no remount can set them then. `as_block`: it
+    /// gets the type `fuseblk` if it can, and these flags too, because a remount would wait for the dispatcher.
     pub(crate) fn establish_with(
         mountpoint: &Path,
         options: &MountOptions,
-        user_flags: &[&str],
+        user_flags: FlagChanges,
+        as_block: bool,
     ) -> Result<Self, MountError> {
         let mountpoint = resolve(mountpoint)?;
         detach_dead(&mountpoint)?;
@@ -157,9 +164,9 @@ impl Mount {
             Err(cause) => return Err(unusable(&mountpoint, cause)),
         }
         let device = if is_privileged() {
-            mount_directly(&mountpoint, options)?
+            mount_directly(&mountpoint, options, as_block.then_some(user_flags))?
         } else {
-            fusermount::mount(&mountpoint, options, user_flags)
+            fusermount::mount(&mountpoint, options, &user_flags.options())
                 .map_err(failed(&mountpoint, "mount as an ordinary user"))?
         };
         let detached = DetachUnlessDone { mountpoint: &mountpoint, done: false };
@@ -174,7 +181,7 @@ impl Mount {
         set_nonblocking(&device).map_err(failed(mountpoint, "make its device non-blocking"))?;
         let info = top_at(mountpoint)
             .map_err(failed(mountpoint, "read /proc/self/mountinfo"))?
-            .filter(|info| info.kind == FILE_SYSTEM_TYPE)
+            .filter(MountInfo::is_zabfs)
             .ok_or_else(|| {
                 failed(mountpoint, "find itself in /proc/self/mountinfo")(io::Error::other("gone"))
             })?;
@@ -182,7 +189,7 @@ impl Mount {
         mount.raise_read_ahead(options.read_ahead_kib);
         tracing::info!(
             mountpoint = %mountpoint.display(),
-            connection = mount.info.minor,
+            connection = connection_of(mount.device_number()),
             version = ?granted.version,
             granted = ?granted.granted,
             "mounted"
@@ -221,7 +228,7 @@ impl Mount {
     /// Fails every request, present and future, at once: the mount is dead after it. Where the system has not
     /// mounted fusectl, it is mounted for the moment.
     pub fn abort(&self) -> io::Result<()> {
-        let path = format!("{CONNECTIONS}/{}/abort", self.info.minor);
+        let path = format!("{CONNECTIONS}/{}/abort", connection_of(self.device_number()));
         match std::fs::write(&path, "1") {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 mount_syscall(c"fusectl", &CString::new(CONNECTIONS)?, c"fusectl", 0, c"")?;
@@ -231,6 +238,11 @@ impl Mount {
             }
             result => result,
         }
+    }
+
+    /// Whether it has the type `fuseblk`.
+    pub(crate) fn is_block(&self) -> bool {
+        self.info.kind == BLOCK_FILE_SYSTEM_TYPE
     }
 
     /// Whether it is still on top of its mountpoint.
@@ -248,7 +260,8 @@ impl Mount {
         if kib == 0 || !rustix::process::geteuid().is_root() {
             return;
         }
-        let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", self.info.major, self.info.minor);
+        let suffix = if self.is_block() { "-fuseblk" } else { "" };
+        let path = format!("/sys/class/bdi/{}:{}{suffix}/read_ahead_kb", self.info.major, self.info.minor);
         if let Err(error) = std::fs::write(&path, kib.to_string()) {
             tracing::warn!(%path, kib, %error, "read-ahead stays at 128 KiB: the kernel refused to raise it");
         }
@@ -257,6 +270,10 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
+        if self.is_block() && self.is_mounted() {
+            // Nobody would answer the DESTROY that unmounting waits for.
+            let _ = self.abort();
+        }
         if self.is_mounted()
             && let Err(error) = self.unmount(Unmount::Detach)
         {
@@ -264,6 +281,11 @@ impl Drop for Mount {
             tracing::warn!(%mountpoint, %error, "the mount stays as a dead one; run 'umount -l' on it");
         }
     }
+}
+
+/// The name in fusectl of the connection of the mount with this device number.
+pub(crate) fn connection_of((major, minor): (u32, u32)) -> u32 {
+    major << 20 | minor
 }
 
 /// Whether this process may call mount(2). Otherwise it mounts and unmounts through [`FUSERMOUNT`].
@@ -296,7 +318,7 @@ pub fn unmount(mountpoint: &Path, how: Unmount) -> io::Result<()> {
 pub fn detach_dead(mountpoint: &Path) -> Result<(), MountError> {
     for _ in 0..DEAD_MOUNTS_MAX {
         let top = top_at(mountpoint).map_err(failed(mountpoint, "read /proc/self/mountinfo"))?;
-        let Some(top) = top.filter(|top| top.kind == FILE_SYSTEM_TYPE) else { return Ok(()) };
+        let Some(top) = top.filter(MountInfo::is_zabfs) else { return Ok(()) };
         match probe(mountpoint) {
             Some(Err(error)) if is_dead(&error) => {}
             Some(_) => {
@@ -358,7 +380,11 @@ pub(crate) fn resolve(mountpoint: &Path) -> Result<PathBuf, MountError> {
     Ok(resolved)
 }
 
-fn mount_directly(mountpoint: &Path, options: &MountOptions) -> Result<File, MountError> {
+fn mount_directly(
+    mountpoint: &Path,
+    options: &MountOptions,
+    block: Option<FlagChanges>,
+) -> Result<File, MountError> {
     let device = OpenOptions::new()
         .read(true)
         .write(true)
@@ -366,6 +392,16 @@ fn mount_directly(mountpoint: &Path, options: &MountOptions) -> Result<File, Mou
         .open("/dev/fuse")
         .map_err(failed(mountpoint, "open /dev/fuse (is the fuse module loaded?)"))?;
     raise_page_limit();
+    if let Some(changes) = block {
+        let flags = flags_of(options) | changes.applied_to(&["relatime".to_owned()]);
+        let data = CString::new(data_of(&device, options) + ",blksize=4096").expect("it has no NUL");
+        match super::block::mount(&options.source, mountpoint, flags, &data) {
+            Ok(()) => return Ok(device),
+            Err(error) => {
+                tracing::warn!("cannot mount with the type fuseblk, for sync and umount to wait for: {error}")
+            }
+        }
+    }
     mount_device(mountpoint, &device, options)?;
     Ok(device)
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 pub struct MountInfo {
     /// Device number, major.
     pub major: u32,
-    /// Device number, minor; of a FUSE mount also the name of its connection in fusectl.
+    /// Device number, minor; of a mount of type `fuse` also the name of its connection in fusectl.
     pub minor: u32,
     /// Where.
     pub mountpoint: PathBuf,
@@ -19,6 +19,20 @@ pub struct MountInfo {
     pub kind: String,
     /// Source text.
     pub source: OsString,
+}
+
+impl MountInfo {
+    /// Whether it is a mount of zabfs, of either type.
+    pub fn is_zabfs(&self) -> bool {
+        [super::mount::FILE_SYSTEM_TYPE, super::mount::BLOCK_FILE_SYSTEM_TYPE].contains(&self.kind.as_str())
+    }
+}
+
+/// The user and group that have made the topmost FUSE mount at exactly `mountpoint`.
+pub fn owner_at(mountpoint: &Path) -> io::Result<Option<(u32, u32)>> {
+    let options = options_at(mountpoint)?;
+    let number = |name: &str| options.iter().find_map(|option| option.strip_prefix(name)?.parse().ok());
+    Ok(number("user_id=").zip(number("group_id=")))
 }
 
 /// The topmost mount at exactly `mountpoint` (an absolute path without symbolic links), if any.

@@ -66,6 +66,18 @@ impl Notifier {
         self.send(&writer.finish(Vec::new())).map(|_| ())
     }
 
+    /// Drops the unused names of these nodes, so that the kernel forgets them. Blocks on their pages.
+    pub(crate) fn prune(&self, nodes: &[u64]) -> io::Result<Known> {
+        // From `linux/fuse.h`, since version 7.45.
+        const PRUNE: i32 = 9;
+        let mut writer = Writer::notification(PRUNE);
+        writer.u32(nodes.len() as u32);
+        writer.u32(0);
+        writer.u64(0);
+        nodes.iter().for_each(|node| writer.u64(*node));
+        self.send(&writer.finish(Vec::new()))
+    }
+
     /// Whether the kernel has queued requests that the dispatcher has not read.
     pub(crate) fn has_unread_requests(&self) -> bool {
         let mut device = libc::pollfd { fd: self.0.as_raw_fd(), events: libc::POLLIN, revents: 0 };

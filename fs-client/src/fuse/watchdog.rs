@@ -24,8 +24,8 @@ impl Watchdog {
     pub(crate) fn start(connection: u32) -> io::Result<Self> {
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         // An ordinary user cannot mount fusectl, but owns the files of its connections in the system's mount of it.
-        let control =
-            control_files().or_else(|_| std::fs::File::open(super::mount::CONNECTIONS).map(OwnedFd::from))?;
+        let control = detached_mount(c"fusectl")
+            .or_else(|_| std::fs::File::open(super::mount::CONNECTIONS).map(OwnedFd::from))?;
         let abort = rustix::fs::openat(control, format!("{connection}/abort"), flags, Mode::empty())?;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", SCRIPT, "fuse-watchdog"]).env_clear().current_dir("/").process_group(0);
@@ -51,15 +51,15 @@ impl Drop for Watchdog {
     }
 }
 
-/// The root of fusectl, in a mount that is in no tree: the system may not have mounted it.
-fn control_files() -> io::Result<OwnedFd> {
+/// The root of a new mount that is in no tree. The system may not have mounted fusectl.
+pub(super) fn detached_mount(kind: &std::ffi::CStr) -> io::Result<OwnedFd> {
     // From `linux/mount.h`.
     const CLOSE_ON_EXEC: libc::c_uint = 1;
     const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
     let null = std::ptr::null::<libc::c_char>();
     // SAFETY: the calls take a NUL-terminated string, null pointers and integers, and fsopen and fsmount return new descriptors.
     unsafe {
-        let context = checked(libc::syscall(libc::SYS_fsopen, c"fusectl".as_ptr(), CLOSE_ON_EXEC))?;
+        let context = checked(libc::syscall(libc::SYS_fsopen, kind.as_ptr(), CLOSE_ON_EXEC))?;
         let context = OwnedFd::from_raw_fd(context);
         checked(libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), FSCONFIG_CMD_CREATE, null, null, 0))?;
         let root = checked(libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), CLOSE_ON_EXEC, 0))?;
@@ -67,6 +67,6 @@ fn control_files() -> io::Result<OwnedFd> {
     }
 }
 
-fn checked(status: libc::c_long) -> io::Result<i32> {
+pub(super) fn checked(status: libc::c_long) -> io::Result<i32> {
     if status < 0 { Err(io::Error::last_os_error()) } else { Ok(status as i32) }
 }

@@ -2,7 +2,7 @@
 
 use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
-use crate::core::behind::{Behind, Extents, Prediction, Step, Unsent, Usage, Verdict};
+use crate::core::behind::{Behind, Dropped, Extents, Prediction, Step, Usage, Verdict};
 use crate::core::cache::{Order, Targets};
 use crate::{os, simulation};
 use bytes::Bytes;
@@ -10,7 +10,8 @@ use protocol::batch::{Batch, Batched};
 use protocol::call::{Call, Reply, Request};
 use protocol::handle::Purpose;
 use protocol::meta::{MetaReply, ReadOp, WriteOp};
-use protocol::{Attr, InodeId};
+use protocol::trash::Removal;
+use protocol::{Attr, InodeId, Timestamp};
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,8 +23,6 @@ use tokio::time::{sleep, timeout};
 const ASKS_MAX: u32 = 2;
 /// After this many obstacles a change is sent synchronously.
 const TRIES_MAX: u32 = 8;
-/// Most paths that are logged of one loss.
-const PATHS_MAX: usize = 1000;
 /// How long the log waits for the leader to name a path.
 const PATH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -161,7 +160,9 @@ impl MetaClient {
     ) -> Result<Option<T>, MetaFailure> {
         let mut asks = 0;
         for _ in 0..TRIES_MAX {
-            if self.copies().is_none() || generation.is_some_and(|generation| generation != self.generation())
+            if self.copies().is_none()
+                || self.is_stopped()
+                || generation.is_some_and(|generation| generation != self.generation())
             {
                 break;
             }
@@ -186,6 +187,7 @@ impl MetaClient {
         &self,
         generation: Option<u64>,
         op: &WriteOp,
+        removal: Option<Removal>,
     ) -> Result<Option<MetaReply>, MetaFailure> {
         self.check_privilege(op)?;
         // A reference is announced with the batch, if the kernel has not dropped it by then.
@@ -193,8 +195,11 @@ impl MetaClient {
             let handles = &self.state.borrow().handles;
             handles.iter().any(|(handle, open)| *open == inode && Purpose::of(*handle) != Purpose::Reference)
         };
-        let deferring =
-            self.clear_way(generation, |core, now, may_ask| core.defer(now, op, may_ask, is_open));
+        let deferring = self.clear_way(generation, |core, now, may_ask| {
+            let prediction = core.defer(now, op, may_ask, is_open)?;
+            removal.into_iter().for_each(|removal| core.note_removal(removal));
+            Ok(prediction)
+        });
         let Some(prediction) = deferring.await? else { return Ok(None) };
         self.follow_prediction(&prediction);
         if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {
@@ -259,15 +264,30 @@ impl MetaClient {
     }
 
     /// Moves buffered writes into the stream if the file stays inline. Otherwise they are left.
-    pub(crate) fn defer_inline(&self, inode: InodeId, extents: &mut Extents) -> bool {
+    pub(crate) fn defer_inline(
+        &self,
+        inode: InodeId,
+        extents: &mut Extents,
+        written_at: Option<Timestamp>,
+    ) -> bool {
         let takes = self.behind.get().takes_inline(inode, extents);
         if takes {
             let extents = std::mem::take(extents);
             self.follow_prediction(
-                &self.behind.change(|core| core.write_inline(os::boottime(), inode, extents)),
+                &self.behind.change(|core| core.write_inline(os::boottime(), inode, (extents, written_at))),
             );
         }
         takes
+    }
+
+    /// The time of a write that returns now and is committed later.
+    pub(crate) fn write_time(&self) -> Option<Timestamp> {
+        self.behind.core.borrow_mut().write_time(os::boottime())
+    }
+
+    /// What a loss of the session would drop now.
+    pub(crate) fn uncommitted(&self) -> Dropped {
+        self.behind.get().uncommitted()
     }
 
     pub(crate) fn note_sync(&self, inode: InodeId) {
@@ -312,9 +332,14 @@ impl MetaClient {
             let (cache, now) = (self.cache.borrow(), os::boottime());
             batch.returns.iter_mut().for_each(|(inode, kept)| *kept = cache.parts_in_use(now, *inode));
         }
+        let removals = self.behind.get().removals_in_flight();
         loop {
             let call = |sequence, low_water| {
-                Call::new(Request::Batch { sequence, low_water, batch: batch.clone() }, ticket)
+                let request = match (batch.clone(), removals.clone()) {
+                    (batch, removals) if removals.is_empty() => Request::Batch { sequence, low_water, batch },
+                    (batch, removals) => Request::BatchWithRemovals { sequence, low_water, batch, removals },
+                };
+                Call::new(request, ticket)
             };
             let done = |reply| matches!(reply, Reply::Batched(_)).then_some(());
             match self.attempt(Some(generation), Targets::batch(), call, done).await {
@@ -357,37 +382,24 @@ impl MetaClient {
 
     /// The session is lost: what was deferred is dropped, and reported.
     pub(super) fn lose_deferred(&self) {
-        let unsent = self.behind.change(Behind::lose);
+        let dropped = self.behind.change(Behind::lose);
         self.behind.progress.notify_waiters();
-        if let Some(upstream) = self.upstream().filter(|_| !unsent.is_empty()) {
-            upstream.lose_changes(unsent);
+        if let Some(upstream) = self.upstream().filter(|_| !dropped.inodes.is_empty()) {
+            upstream.lose_changes(dropped);
+        }
+    }
+
+    /// An inode's path from the root of the cluster, if the leader names one in time.
+    pub(crate) async fn path_within(&self, inode: InodeId, patience: Duration) -> Option<Vec<u8>> {
+        match timeout(patience, self.read(ReadOp::Path(inode))).await {
+            Ok(Ok(MetaReply::Bytes(path))) => Some(path),
+            _ => None,
         }
     }
 
     /// An inode's path for the log.
     pub(crate) async fn describe(&self, inode: InodeId) -> String {
-        match timeout(PATH_TIMEOUT, self.read(ReadOp::Path(inode))).await {
-            Ok(Ok(MetaReply::Bytes(path))) => protocol::text::escape(&path).to_string(),
-            _ => format!("(inode {inode})"),
-        }
-    }
-
-    pub(crate) async fn log_unsent(self: Rc<Self>, unsent: Vec<Unsent>) {
-        let count = unsent.len();
-        tracing::error!(
-            "deferred changes of {count} files and directories may be lost with the session; fsync and .zabfs/sync say EIO"
-        );
-        let mut anchors = std::collections::BTreeMap::new();
-        for Unsent { anchor, names, .. } in unsent.into_iter().take(PATHS_MAX) {
-            let mut path = match anchors.get(&anchor) {
-                Some(path) => String::clone(path),
-                None => self.describe(anchor).await,
-            };
-            anchors.insert(anchor, path.clone());
-            for name in names {
-                path = format!("{}/{}", path.trim_end_matches('/'), protocol::text::escape(name.as_bytes()));
-            }
-            tracing::error!("changes of {path} may be lost");
-        }
+        let path = self.path_within(inode, PATH_TIMEOUT).await;
+        path.map_or_else(|| format!("(inode {inode})"), |path| protocol::text::escape(&path).to_string())
     }
 }

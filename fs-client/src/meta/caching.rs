@@ -3,7 +3,7 @@
 use super::link::SessionLink;
 use super::{Attachment, MetaClient, start_in_order};
 use crate::backoff::Backoff;
-use crate::core::behind::Unsent;
+use crate::core::behind::Dropped;
 use crate::core::cache::{Name, Recalled, Stale, Targets, Usage};
 use crate::os;
 use protocol::InodeId;
@@ -53,7 +53,7 @@ pub(crate) trait Upstream {
     fn drain_writes(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>>;
 
     /// Drops all buffered writes, and reports these changes as lost.
-    fn lose_changes(self: Rc<Self>, unsent: Vec<Unsent>);
+    fn lose_changes(self: Rc<Self>, dropped: Dropped);
 }
 
 impl MetaClient {
@@ -293,6 +293,7 @@ pub(super) async fn maintain(client: Rc<MetaClient>) {
         let lapsed = client.cache.borrow_mut().lapse_pages(now, may_be_dirty);
         client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);
+        client.cache.borrow_mut().announce_lasting();
         client.send_releases();
         sleep(MAINTAIN_EVERY).await;
     }

@@ -96,6 +96,7 @@ fn install(client: &Rc<MetaClient>, found: &Found) -> bool {
     tracing::debug!(leader = %found.link.address, session = %found.session.id, "attached");
     client.attachment.send_replace(Some(Attachment { number, link: found.link.clone() }));
     client.reassert(&found.link);
+    client.announce_presence();
     client.queue.wake_all();
     // Before any change, as what is sent from here on says which replies the leader may forget.
     correct_handles(client, &found.named);
@@ -357,6 +358,7 @@ async fn learn_servers(client: &MetaClient) {
 async fn keep_warm(client: Rc<MetaClient>) {
     while !client.closing.get() {
         sleep(WARM_EVERY).await;
+        client.announce_presence();
         learn_servers(&client).await;
         let is_attached = client.attachment.borrow().is_some();
         let addresses = client.state.borrow().addresses.clone();

@@ -36,6 +36,7 @@ mod link;
 mod locks;
 pub mod monitor;
 mod ordered;
+mod presence;
 mod protection;
 mod qualified;
 mod queued;
@@ -162,6 +163,7 @@ pub struct MetaClient {
     turn: Mutex<()>,
     reads: Semaphore,
     events: OnceCell<Box<dyn Fn(MetaEvent)>>,
+    announcer: presence::Announcer,
     closing: Cell<bool>,
     pub(crate) counts: counts::Counts,
 }
@@ -257,6 +259,7 @@ impl MetaClient {
             turn: Mutex::new(()),
             reads: Semaphore::new(READS_MAX),
             events: OnceCell::new(),
+            announcer: presence::Announcer::default(),
             closing: Cell::new(false),
             counts: counts::Counts::default(),
         });
@@ -366,7 +369,7 @@ impl MetaClient {
     ) -> Result<Option<MetaReply>, MetaFailure> {
         if self.writes_behind()
             && change.is_deferrable()
-            && let Some(reply) = self.defer(generation, &change.op).await?
+            && let Some(reply) = self.defer(generation, &change.op, change.removal()).await?
         {
             return Ok(Some(reply));
         }
@@ -406,11 +409,13 @@ impl MetaClient {
     pub(crate) async fn change_lease(
         self: &Rc<Self>,
         generation: u64,
-        change: LeaseChange,
+        (change, written_at): (LeaseChange, Option<Timestamp>),
         ticket: Option<QueueTicket>,
     ) -> Result<Attempt<WriteGrant>, MetaFailure> {
-        let call =
-            |sequence, low_water| Call::new(Request::ChangeLease { sequence, low_water, change }, ticket);
+        let call = |sequence, low_water| {
+            Call::new(Request::ChangeLease { sequence, low_water, change }, ticket)
+                .qualified(written_at.map(protocol::qualifier::Qualifier::Written))
+        };
         let done = |reply| if let Reply::Leased(grant, _) = reply { Some(grant) } else { None };
         self.attempt(Some(generation), Targets::inode(change.inode), call, done).await
     }
@@ -533,6 +538,11 @@ impl MetaClient {
         self.state.borrow().ordered.len()
     }
 
+    /// The protocol version of the connection to the leader. Waits for one.
+    pub async fn leader_version(&self) -> u16 {
+        self.attached().await.link.version()
+    }
+
     fn attachments(&self) -> u64 {
         self.state.borrow().attachments
     }
@@ -643,7 +653,8 @@ impl MetaClient {
     ) -> Result<Attempt<T>, MetaFailure> {
         let _changing = self.before_change(&targets).await?;
         let (response, attachment) = loop {
-            let sequence = self.room(generation).await?;
+            let is_refused = || self.is_stopped() && presence::is_change(&call(0, 0).request);
+            let sequence = self.room(generation, is_refused).await?;
             let (mut affected, attachment) = (targets.clone(), self.attachments());
             self.begin_change(&mut affected);
             let (position, answer) = {
@@ -674,7 +685,7 @@ impl MetaClient {
     }
 
     /// Waits for a session with room and takes the next sequence number.
-    async fn room(&self, generation: Option<u64>) -> Result<u64, MetaFailure> {
+    async fn room(&self, generation: Option<u64>, is_refused: impl Fn() -> bool) -> Result<u64, MetaFailure> {
         let _turn = match self.turn.try_lock() {
             Ok(turn) => turn,
             Err(_) => {
@@ -695,6 +706,9 @@ impl MetaClient {
             {
                 if generation.is_some_and(|generation| generation != self.generation()) {
                     return Err(MetaFailure::SessionLost);
+                }
+                if is_refused() {
+                    return Err(Errno::EROFS.into());
                 }
                 let mut state = self.state.borrow_mut();
                 if state.session.is_some()
@@ -717,6 +731,7 @@ impl MetaClient {
             state.ordered.send(position, number, low_water)
         };
         let Some(request) = request else { return };
+        let request = request.reduced_to(link.version()).map_or(request, Rc::new);
         let client = self.clone();
         start_in_order(async move {
             let answer = link.call(&request).await;

@@ -84,6 +84,22 @@ impl Monitor {
         self.ask_versions(Request::FinishUpgrade, limit).await
     }
 
+    /// The [stale](protocol::presence) sessions, which the status leaves out.
+    pub async fn stale_sessions(
+        &mut self,
+        limit: Duration,
+    ) -> Result<Vec<protocol::meta::SessionStatus>, String> {
+        // This finds the leader, in a way that every version knows.
+        self.overview(Query::default(), limit).await?;
+        if self.leader.as_ref().is_some_and(|link| link.version() < version::STALE_SESSIONS) {
+            return Ok(Vec::new());
+        }
+        match self.ask_leader_since(version::STALE_SESSIONS, Request::StaleSessions, limit).await? {
+            Reply::StaleSessions(sessions) => Ok(sessions),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
         match self.ask_leader_since(version::UPGRADES, request, limit).await? {
             Reply::Versions(versions) => Ok(versions),

@@ -45,6 +45,23 @@ impl MetaClient {
 
     /// Lists, restores or purges entries of the trash.
     pub async fn trash(&self, request: trash::Request) -> Result<trash::Reply, MetaFailure> {
+        if let trash::Action::Survey { path, after } = &request.action
+            && self.leader_version().await < protocol::version::REMOVALS
+        {
+            let action = trash::Action::List { path: path.clone(), after: *after };
+            let mut survey = trash::Survey::default();
+            if let trash::Reply::Entries(entries, next) =
+                self.ask_trash(trash::Request::new(request.user, action)).await?
+            {
+                (survey.entries, survey.next) =
+                    (entries.into_iter().map(|entry| (entry, None)).collect(), next);
+            }
+            return Ok(trash::Reply::Surveyed(survey));
+        }
+        self.ask_trash(request).await
+    }
+
+    async fn ask_trash(&self, request: trash::Request) -> Result<trash::Reply, MetaFailure> {
         match self.call(call::Request::Trash(request), InodeId(0)).await?.1 {
             call::Reply::Trash(reply) => Ok(reply),
             _ => Err(MetaFailure::Unexpected("a request about the trash")),

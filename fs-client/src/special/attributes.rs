@@ -1,6 +1,6 @@
 //! Names and attributes in `.zabfs`. The kernel checks owners and modes, as for any file.
 
-use super::nodes::{FIXED, Family, Node};
+use super::nodes::{FIXED, Family, Node, Report};
 use super::{ROOT, STATUS_PATIENCE};
 use crate::fs::{Answer, UNCACHED, ZabFs};
 use crate::fuse::operation::SetAttr;
@@ -130,6 +130,7 @@ impl ZabFs {
         let (uid, gid) = self.special.owner;
         let (uid, gid, mode) = match node {
             Node::WatchDirectory(watched, _) | Node::WatchFile(watched, _) => watched.access,
+            Node::Report(Report::Errors) => (uid, gid, 0o644),
             Node::Report(_) => (uid, gid, 0o444),
             Node::Named(Family::Services, _) => (uid, gid, 0o777),
             _ if node.is_directory() => (uid, gid, 0o755),

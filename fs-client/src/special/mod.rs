@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `.zabfs/{locks,rwlocks,elections}/NAME` | opening takes the lock ([`locks`]) |
 //! | `.zabfs/queues/NAME`, `.zabfs/barriers/NAME@N` | records in order; waiting for N parties (`queues`) |
+//! | `.zabfs/work/NAME` | the same queue, whose record is deleted only by writing `ack` |
 //! | `.zabfs/services/NAME/ID` | exists while its creator has it open (`services`) |
 //! | `.zabfs/watch/PATH` | the changes of a path (`watches`) |
 //! | `.zabfs/fenced/LOCK/TOKEN/` | the tree, while the token holds the lock (`fs::fenced`) |
@@ -11,6 +12,7 @@
 //! | `.zabfs/status` | the cluster, as `zabfs status` prints it; the last known state when servers are gone |
 //! | `.zabfs/metrics` | this mount's metrics, for Prometheus |
 //! | `.zabfs/waiting` | requests of this mount that are not answered yet |
+//! | `.zabfs/errors` | whether the mount is stopped after a loss; writing `resume` ends that |
 //! | `.zabfs/sync` | reading it returns when everything that this mount wrote is on stable storage |
 //!
 //! Its node ids are outside the cluster's range ([`InodeId::LOCAL_BASE`] and up). It cannot be renamed or removed,
@@ -132,6 +134,7 @@ impl ZabFs {
                 let request = RequestHeader { node, ..request };
                 return Box::pin(self.view_operation(view, request, operation, interrupt)).await;
             }
+            Some(Node::Twin(_)) => return Err(Errno::ESTALE),
             Some(node) => node,
             None => return self.release_forgotten(request, operation, interrupt).await,
         };
@@ -190,7 +193,7 @@ impl ZabFs {
             Operation::StatFs => self.statfs(InodeId::ROOT).await,
             Operation::Fsync { .. } | Operation::FsyncDir { .. } => Ok(Reply::Done),
             Operation::GetXattr { name, size } => match node {
-                Node::Named(Family::Queues, queue) if name == queues::RECORDS_XATTR => {
+                Node::Named(Family::Queues | Family::Work, queue) if name == queues::RECORDS_XATTR => {
                     self.backlog_xattr(queue, size).await
                 }
                 _ => Err(Errno::ENODATA),
@@ -250,7 +253,10 @@ impl ZabFs {
                 Family::Locks | Family::RwLocks | Family::Elections => {
                     return self.take_lock(request, name, flags, interrupt).await;
                 }
-                Family::Queues => return Ok(self.open_queue(request, name, flags)),
+                Family::Work if flags as i32 & libc::O_ACCMODE != libc::O_RDWR => return Err(Errno::EINVAL),
+                Family::Queues | Family::Work => {
+                    return Ok(self.open_queue(request, name, flags, family == Family::Work));
+                }
                 Family::Barriers => {
                     self.pass_barrier(name, flags, &interrupt).await.map(|()| What::Value(Bytes::new()))?
                 }
@@ -260,6 +266,7 @@ impl ZabFs {
             Node::WatchFile(watched, after) => {
                 return self.open_watch(request, &watched.path, after, flags).await;
             }
+            Node::Report(Report::Errors) => What::Report(Report::Errors),
             _ if writes => return Err(Errno::EACCES),
             Node::Report(report) => What::Report(report),
             _ => return Err(Errno::EISDIR),
@@ -268,7 +275,7 @@ impl ZabFs {
     }
 
     async fn special_write(
-        &self,
+        self: &Rc<Self>,
         request: RequestHeader,
         node: &Node,
         write: &Write,
@@ -283,7 +290,7 @@ impl ZabFs {
         match (&special.what, node) {
             (What::Queue(queue), _) => {
                 self.check_fence(request.pid, caller).await?;
-                self.enqueue(queue, &write.data).await?;
+                self.write_to_queue(queue, &write.data).await?;
             }
             (What::Instance(registration), _) => {
                 self.check_fence(request.pid, caller).await?;
@@ -294,6 +301,11 @@ impl ZabFs {
                     .coordinate(None, protocol::coordination::Op::Publish(name.clone(), *owner, value()?))
                     .await?;
             }
+            (What::Report(Report::Errors), _) if ![0, self.special.owner.0].contains(&request.uid) => {
+                return Err(Errno::EPERM);
+            }
+            (What::Report(Report::Errors), _) if write.data.trim_ascii() == b"resume" => self.resume(),
+            (What::Report(Report::Errors), _) => return Err(Errno::EINVAL),
             (What::Watch(_), _) => self.special.replays.announce(write.handle, request.pid, &write.data)?,
             // The lock is the message; what is written to it is not kept.
             _ => {}
@@ -350,6 +362,7 @@ impl ZabFs {
                     text::sessions(&status.map(|status| status.sessions).unwrap_or_default())
                 }
                 What::Report(Report::Metrics) => self.metrics().into_text(),
+                What::Report(Report::Errors) => self.stop_text(),
                 What::Report(Report::Waiting) => self.waiting_text(),
                 What::Report(Report::Sync) => {
                     self.syncfs().await?;
@@ -386,6 +399,8 @@ impl ZabFs {
             + &text::reads(self.data.read_counts())
             + &text::cache(self.meta.cache_usage())
             + &text::mode(self.meta.behind_usage(), self.buffered_bytes())
+            + &self.stop_text()
+            + self.kernel.limitations().describe_sync()
             + &self.kernel.limitations().describe()
     }
 

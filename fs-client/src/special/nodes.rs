@@ -15,6 +15,8 @@ pub(crate) enum Family {
     Elections,
     Barriers,
     Queues,
+    /// The queues again, for readers that acknowledge.
+    Work,
     Services,
     Fenced,
 }
@@ -25,7 +27,7 @@ impl Family {
         match self {
             Self::Locks | Self::RwLocks | Self::Elections => Some(Kind::Lock),
             Self::Barriers => Some(Kind::Barrier),
-            Self::Queues => Some(Kind::Queue),
+            Self::Queues | Self::Work => Some(Kind::Queue),
             Self::Services => Some(Kind::Service),
             Self::Fenced => None,
         }
@@ -42,6 +44,8 @@ pub(crate) enum Report {
     Map,
     Sessions,
     Metrics,
+    /// Whether the mount is stopped. Writing `resume` ends that.
+    Errors,
 }
 
 /// A name below `watch/`.
@@ -71,6 +75,8 @@ pub(crate) enum Node {
     Fenced(u64, u64),
     /// What a [replayed](super::replay) call creates or deletes: its request, and whether it is a directory.
     StandIn(u64, bool),
+    /// What a rename finds in place of an inode that has just moved (`fs::twins`): its request.
+    Twin(u64),
 }
 
 impl Node {
@@ -88,7 +94,7 @@ impl Node {
 }
 
 /// The entries of `.zabfs`. Their node ids follow its own.
-pub(super) const FIXED: [(&[u8], Node); 15] = [
+pub(super) const FIXED: [(&[u8], Node); 17] = [
     (b"locks", Node::Family(Family::Locks)),
     (b"status", Node::Report(Report::Status)),
     (b"waiting", Node::Report(Report::Waiting)),
@@ -104,6 +110,8 @@ pub(super) const FIXED: [(&[u8], Node); 15] = [
     (b"fenced", Node::Family(Family::Fenced)),
     (b"watch", Node::WatchRoot),
     (b"metrics", Node::Report(Report::Metrics)),
+    (b"errors", Node::Report(Report::Errors)),
+    (b"work", Node::Family(Family::Work)),
 ];
 
 /// Node ids with the kernel's references: as many as it has inodes.

@@ -2,6 +2,8 @@
 //!
 //! A write appends one record. A descriptor that is read or polled waits for one record, and yields it and then EOF. The
 //! record is deleted when the descriptor is closed, unless a part is unread or a process that opened or read it was killed.
+//!
+//! Below `.zabfs/work` closing deletes nothing. The reader writes `ack`, which returns when the record is deleted.
 
 use super::feed::{FEED_FLAGS, Feed, Status};
 use super::locks::What;
@@ -35,6 +37,10 @@ pub(super) struct QueueHandle {
     /// The threads that opened or read it, with their processes.
     readers: RefCell<BTreeMap<u32, u32>>,
     was_killed: Cell<bool>,
+    /// It was opened below `.zabfs/work`.
+    needs_ack: bool,
+    /// The claim on the record that it has delivered, until that is acknowledged.
+    taken: RefCell<Option<Rc<Claim>>>,
 }
 
 impl QueueHandle {
@@ -57,10 +63,16 @@ impl QueueHandle {
 }
 
 impl ZabFs {
-    pub(super) fn open_queue(&self, request: RequestHeader, name: EntryName, flags: u32) -> Opened {
+    pub(super) fn open_queue(
+        &self,
+        request: RequestHeader,
+        name: EntryName,
+        flags: u32,
+        needs_ack: bool,
+    ) -> Opened {
         let may_read = flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
-        let (feed, readers, was_killed) = Default::default();
-        let queue = QueueHandle { name, feed, may_read, readers, was_killed };
+        let (feed, readers, was_killed, taken) = Default::default();
+        let queue = QueueHandle { name, feed, may_read, readers, was_killed, needs_ack, taken };
         if may_read {
             queue.note_reader(request.pid);
         }
@@ -68,7 +80,25 @@ impl ZabFs {
         Opened { flags: FEED_FLAGS | if may_read { 0 } else { fopen::NOFLUSH }, ..opened }
     }
 
-    pub(super) async fn enqueue(&self, queue: &QueueHandle, record: &[u8]) -> Result<(), Errno> {
+    pub(super) async fn write_to_queue(
+        self: &Rc<Self>,
+        queue: &QueueHandle,
+        data: &[u8],
+    ) -> Result<(), Errno> {
+        if !queue.needs_ack {
+            return self.enqueue(queue, data).await;
+        }
+        if data.trim_ascii() != b"ack" {
+            return Err(Errno::EINVAL);
+        }
+        let claim = queue.taken.borrow().clone().ok_or(Errno::ENODATA)?;
+        // What the worker made of the record must not be lost after it.
+        self.sync_everything().await?;
+        claim.try_release(true).await?;
+        Ok(())
+    }
+
+    async fn enqueue(&self, queue: &QueueHandle, record: &[u8]) -> Result<(), Errno> {
         if record.len() > RECORD_BYTES_MAX {
             return Err(Errno::EMSGSIZE);
         }
@@ -96,12 +126,14 @@ impl ZabFs {
 
     /// Runs until the descriptor is closed.
     async fn consume(&self, queue: &QueueHandle) -> Result<(), MetaFailure> {
-        let claim = Claim::make(&self.meta, Target::Record(queue.name.clone()), true).await?;
+        let claim = Rc::new(Claim::make(&self.meta, Target::Record(queue.name.clone()), true).await?);
         if !claim.was_granted {
             queue.feed.wait();
         }
         let delivering = async {
-            queue.feed.deliver(self, claim.granted().await?, Status::Ended);
+            let record = claim.granted().await?;
+            queue.taken.replace(Some(claim.clone()));
+            queue.feed.deliver(self, record, Status::Ended);
             std::future::pending::<Result<(), MetaFailure>>().await
         };
         let result = tokio::select! {
@@ -109,7 +141,7 @@ impl ZabFs {
             () = queue.feed.closed() => Ok(()),
             failed = delivering => failed,
         };
-        claim.release(queue.feed.is_drained() && !queue.was_killed.get()).await;
+        claim.release(queue.feed.is_drained() && !queue.was_killed.get() && !queue.needs_ack).await;
         result
     }
 

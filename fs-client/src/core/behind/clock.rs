@@ -37,6 +37,10 @@ impl Clock {
         }
     }
 
+    pub(super) fn is_set(&self) -> bool {
+        self.time != Timestamp::default()
+    }
+
     /// The mount has seen a change of this time.
     pub(super) fn raise(&mut self, time: Timestamp) {
         self.last = self.last.max(time);

@@ -73,6 +73,11 @@ impl Extents {
         }
     }
 
+    /// A copy of them, in ascending order.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, bytes::Bytes)> {
+        self.runs.iter().map(|(offset, run)| (*offset, bytes::Bytes::copy_from_slice(run)))
+    }
+
     /// In ascending order.
     pub(crate) fn into_runs(self) -> impl Iterator<Item = (u64, Vec<u8>)> {
         self.runs.into_iter()

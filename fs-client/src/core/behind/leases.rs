@@ -5,7 +5,8 @@ use super::{BYTES_MAX, Behind, LEASES_MAX, Lease, Moment, State, Step};
 use crate::core::cache::Targets;
 use protocol::batch::{self, Batched, Grant, NUMBERS};
 use protocol::lease::{Parts, Update};
-use protocol::{EntryName, FileKind, InodeId};
+use protocol::trash::Removal;
+use protocol::{FileKind, InodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,8 +15,6 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// How often idle leases are looked for, and how often while there are too many.
 const SWEEP_EVERY: Duration = Duration::from_millis(500);
 const CROWDED_SWEEP_EVERY: Duration = Duration::from_millis(50);
-/// Deepest path that is reported.
-const DEPTH_MAX: usize = 256;
 
 /// What the answer to a batch means for the cache.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,15 +23,6 @@ pub(crate) struct Committed {
     pub(crate) settled: Vec<InodeId>,
     /// The leader's attributes are not the predicted ones.
     pub(crate) is_mispredicted: bool,
-}
-
-/// An inode whose acknowledged changes may never have reached the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Unsent {
-    pub(crate) inode: InodeId,
-    /// Its path: these names below this directory, or none below itself.
-    pub(crate) anchor: InodeId,
-    pub(crate) names: Vec<EntryName>,
 }
 
 impl Lease {
@@ -175,10 +165,7 @@ impl Behind {
         }
         if let Some(first) = self.stream.sealed.front_mut() {
             self.stream.is_in_flight = true;
-            let changes = std::mem::take(&mut first.batch.changes);
-            let mut batch = first.batch.clone();
-            batch.changes = changes;
-            return Step::Send(batch);
+            return Step::Send(first.batch.clone());
         }
         if self.leases.is_empty() && self.stream.open.is_empty() {
             return Step::Rest;
@@ -191,6 +178,11 @@ impl Behind {
         !self.stream.sealed.is_empty()
             || self.stream.due().is_some_and(|due| due < until)
             || (self.is_crowded() && self.swept_at + CROWDED_SWEEP_EVERY < until)
+    }
+
+    /// Who removes names in the batch in flight.
+    pub(crate) fn removals_in_flight(&self) -> Vec<(u32, Removal)> {
+        self.stream.sealed.front().map(|pending| pending.removals.clone()).unwrap_or_default()
     }
 
     /// The batch in flight is committed.
@@ -291,39 +283,5 @@ impl Behind {
             self.edit(inode, |lease| lease.is_stale = true);
             self.give_up(inode, false);
         }
-    }
-
-    /// The session is lost, and everything with it. Returns what may not have arrived.
-    pub(crate) fn lose(&mut self) -> Vec<Unsent> {
-        let is_unsent =
-            |lease: &Lease| !self.is_committed(lease.changed_in) || lease.buffered_since.is_some();
-        let unsent = self
-            .leases
-            .values()
-            .filter(|lease| is_unsent(lease))
-            .map(|lease| self.locate(lease.attr.inode))
-            .collect();
-        *self = Self {
-            is_enabled: self.is_enabled,
-            stream: self.stream.successor(),
-            clock: std::mem::take(&mut self.clock),
-            policy: std::mem::take(&mut self.policy),
-            changing_inodes: std::mem::take(&mut self.changing_inodes),
-            changing_names: std::mem::take(&mut self.changing_names),
-            forgotten: self.forgotten + 1,
-            ..Self::default()
-        };
-        unsent
-    }
-
-    fn locate(&self, inode: InodeId) -> Unsent {
-        let (mut anchor, mut names) = (inode, Vec::new());
-        while let Some((parent, name)) = self.leases.get(&anchor).and_then(|lease| lease.names.first())
-            && names.len() < DEPTH_MAX
-        {
-            names.insert(0, name.clone());
-            anchor = *parent;
-        }
-        Unsent { inode, anchor, names }
     }
 }

@@ -15,6 +15,7 @@
 //! | `predict` | whether a change can be deferred, and what it does |
 //! | `stream` | batches, and when they leave |
 //! | `leases` | grants, updates, recalls and returns |
+//! | `loss` | what is dropped with the session |
 //! | `policy` | which leases are worth asking for |
 //! | `clock` | the cluster's time |
 //! | `extents` | one file's buffered writes |
@@ -22,6 +23,7 @@
 mod clock;
 mod extents;
 mod leases;
+mod loss;
 mod policy;
 mod predict;
 mod stream;
@@ -29,7 +31,7 @@ mod stream;
 mod tests;
 
 pub(crate) use extents::Extents;
-pub(crate) use leases::Unsent;
+pub(crate) use loss::{Dropped, DroppedChange, Place};
 pub(crate) use predict::{Prediction, Verdict};
 pub(crate) use stream::Step;
 
@@ -181,6 +183,11 @@ impl Behind {
     /// The leader's clock showed `time` no later than `now`.
     pub(crate) fn note_time(&mut self, now: Duration, time: Timestamp) {
         self.clock.observe(now, time);
+    }
+
+    /// The time of a write that returns now and is committed later; `None` until the leader has told its own.
+    pub(crate) fn write_time(&mut self, now: Duration) -> Option<Timestamp> {
+        self.clock.is_set().then(|| self.clock.next(now))
     }
 
     /// Changes a lease, and counts its bytes anew.

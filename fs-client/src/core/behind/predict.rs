@@ -95,6 +95,12 @@ impl Behind {
         Ok(change.prediction)
     }
 
+    /// Says who has made the change that was deferred last.
+    pub(crate) fn note_removal(&mut self, removal: protocol::trash::Removal) {
+        let open = &mut self.stream.open;
+        open.removals.push((open.changes as u32 - 1, removal));
+    }
+
     fn append(&mut self, since: Duration, bytes: usize, change: Deferred) {
         self.stream.changed_in = self.stream.open_number();
         self.stream.open.count(since, bytes);
@@ -373,14 +379,20 @@ impl Behind {
         })
     }
 
-    /// Moves them there, as one write. They are acknowledged already, so no limit applies.
-    pub(crate) fn write_inline(&mut self, now: Duration, inode: InodeId, extents: Extents) -> Prediction {
+    /// Moves them there, as one write. They are acknowledged already, so no limit applies. The last was made at `written_at`.
+    pub(crate) fn write_inline(
+        &mut self,
+        now: Duration,
+        inode: InodeId,
+        (extents, written_at): (Extents, Option<Timestamp>),
+    ) -> Prediction {
         let end = extents.end() as usize;
         let lease = &self.leases[&inode];
         let since = lease.buffered_since.unwrap_or(now);
         let bytes = CHANGE_BYTES + end.max(lease.bytes());
+        let time = written_at.filter(|at| *at > lease.attr.ctime).unwrap_or_else(|| self.clock.next(now));
         self.make_room(bytes);
-        let mut change = Applying { now, time: self.clock.next(now), prediction: Prediction::default() };
+        let mut change = Applying { now, time, prediction: Prediction::default() };
         let (time, mut start, mut data) = (change.time, end, Vec::new());
         self.touch(&mut change, inode, false, |lease| {
             let contents = lease.inline.as_mut().expect("it takes them");

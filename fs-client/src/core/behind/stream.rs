@@ -28,6 +28,8 @@ pub(super) struct Pending {
     pub(super) touched: BTreeSet<InodeId>,
     pub(super) digest: u32,
     pub(super) changes: usize,
+    /// Each with the index of its change.
+    pub(super) removals: Vec<(u32, protocol::trash::Removal)>,
     bytes: usize,
     /// When its oldest change was acknowledged.
     since: Option<Duration>,
@@ -80,7 +82,7 @@ impl Stream {
         self.committed + self.sealed.len() as u64 + 1
     }
 
-    fn all(&self) -> impl Iterator<Item = &Pending> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &Pending> {
         self.sealed.iter().chain([&self.open])
     }
 

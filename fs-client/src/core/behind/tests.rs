@@ -149,7 +149,7 @@ fn a_recalled_file_is_returned_after_its_buffered_writes() {
     let mut extents = Extents::default();
     extents.write(2, b"abc");
     assert!(behind.takes_inline(file, &extents));
-    behind.write_inline(NOW, file, extents);
+    behind.write_inline(NOW, file, (extents, None));
     assert_eq!(behind.inline(file), Some((5, &b"\0\0abc"[..])));
     behind.set_buffered(file, None);
     let batch = behind.sent(NOW);
@@ -199,13 +199,13 @@ fn the_copy_follows_a_synchronous_change_and_is_given_up_if_it_cannot() {
 fn a_lost_session_drops_the_stream_and_names_what_it_held() {
     let mut behind = leased();
     let file = behind.made(DIRECTORY, "f", FileKind::File);
-    let unsent = behind.lose();
-    assert!(unsent.contains(&Unsent {
-        inode: file,
-        anchor: InodeId::ROOT,
-        names: vec![name("d"), name("f")]
-    }));
-    assert_eq!((unsent.len(), behind.poll(SOON), behind.newest_batch()), (2, Step::Rest, 0));
+    let Dropped { inodes, changes } = behind.lose();
+    let place = Place { anchor: InodeId::ROOT, names: vec![name("d"), name("f")] };
+    let unsent = inodes.iter().find(|unsent| unsent.inode == file).expect("the file is named");
+    assert_eq!((&unsent.place, unsent.lacks_bytes), (&place, true));
+    assert!(inodes.iter().all(|unsent| unsent.lacks_bytes == (unsent.inode == file)));
+    assert_eq!(changes, [DroppedChange { verb: "create", places: vec![place], detail: Vec::new() }]);
+    assert_eq!((inodes.len(), behind.poll(SOON), behind.newest_batch()), (2, Step::Rest, 0));
 }
 
 #[test]

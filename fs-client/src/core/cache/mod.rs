@@ -49,6 +49,8 @@ pub(crate) struct Cache {
     withdrawn: BTreeSet<InodeId>,
     /// Handles that were opened under a name lease and that the leader has not heard of.
     local_handles: BTreeSet<(InodeId, u64)>,
+    /// What that was a moment ago.
+    lasting: BTreeSet<(InodeId, u64)>,
     /// Files on which this session has a write lease.
     written: BTreeSet<InodeId>,
     /// What changes in flight may affect, each with their number.
@@ -99,6 +101,7 @@ impl Default for Cache {
             names: BTreeMap::new(),
             withdrawn: BTreeSet::new(),
             local_handles: BTreeSet::new(),
+            lasting: BTreeSet::new(),
             written: BTreeSet::new(),
             changing_inodes: BTreeMap::new(),
             changing_names: BTreeMap::new(),

@@ -3,10 +3,21 @@
 use super::Cache;
 use protocol::InodeId;
 
+/// Most handles that are announced at once for their age.
+const LASTING_MAX: usize = 4096;
+
 impl Cache {
     /// Has the leader told of the inode's local handles with the next release.
     pub(crate) fn announce_local(&mut self, inode: InodeId) {
         self.announcements.push(inode);
+    }
+
+    /// Announces the local handles that were open at the last call too. A stale session keeps only the files that the leader
+    /// knows to be open.
+    pub(crate) fn announce_lasting(&mut self) {
+        let before = std::mem::replace(&mut self.lasting, self.local_handles.clone());
+        self.announcements
+            .extend(before.intersection(&self.local_handles).take(LASTING_MAX).map(|(inode, _)| *inode));
     }
 
     /// Has the leader told with the next release that these handles are closed.

@@ -11,12 +11,15 @@
 //! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
 
 mod baselines;
+mod ends;
+
+pub(super) use baselines::Changes;
 
 use super::ZabFs;
 use super::node::Node;
 use crate::fuse::Interrupt;
 use crate::processes;
-use baselines::{Baselines, Changes, Rollback};
+use baselines::{Baselines, Rollback};
 use bytes::Bytes;
 use protocol::InodeId;
 use std::cell::{Cell, RefCell};
@@ -92,11 +95,23 @@ pub(crate) struct CachedPages {
     stale: Cell<u32>,
     recalls: Cell<u64>,
     fresh: Notify,
+    /// Held by the fill that corrects the size which the kernel has.
+    correction: tokio::sync::Mutex<()>,
+    /// Held by the `read` that raises it.
+    raising: tokio::sync::Mutex<()>,
 }
 
 impl CachedPages {
     pub(super) fn are_there(&self) -> bool {
         self.fills.get() > self.dropped.get()
+    }
+
+    pub(super) fn fills(&self) -> u64 {
+        self.fills.get()
+    }
+
+    pub(super) fn are_being_invalidated(&self) -> bool {
+        !self.invalidations.borrow().is_empty()
     }
 
     /// Whether another mount may have changed pages that the kernel still has.
@@ -137,9 +152,24 @@ impl CachedPages {
 impl ZabFs {
     /// The kernel is about to fill pages of the file.
     pub(super) async fn begin_fill(&self, node: &Node) {
+        if node.mappers.get() > 0 && !node.cached_pages.are_there() {
+            // The file counts as having blocks from now on.
+            self.kernel.invalidate_attributes(self.node_id(node.inode));
+        }
         self.note_fill(node);
         if node.mappers.get() > 0 && self.mappings.baselines.borrow().bytes() >= BASELINE_BYTES_MAX {
             let _ = timeout(EVICTION_TIMEOUT, self.mappings.evicted.notified()).await;
+        }
+    }
+
+    /// A file whose pages may be dirty has a block at least: `tar --sparse` takes one without any for a single hole.
+    pub(super) fn count_mapped_blocks(&self, attr: &mut protocol::Attr) {
+        let may_be_dirty = |node: Rc<Node>| {
+            (node.mappers.get() > 0 && node.cached_pages.are_there())
+                || node.write_backs.finished() < node.write_backs.begun()
+        };
+        if attr.blocks == 0 && attr.size > 0 && self.nodes.find(attr.inode).is_some_and(may_be_dirty) {
+            attr.blocks = 1;
         }
     }
 
@@ -161,6 +191,7 @@ impl ZabFs {
 
     /// A `write` on a descriptor that uses the page cache.
     pub(super) fn note_write_through(self: &Rc<Self>, node: &Node, offset: u64, data: &[u8]) {
+        self.send_gathered(node);
         self.note_fill(node);
         if node.mappers.get() > 0 {
             self.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
@@ -276,7 +307,7 @@ impl ZabFs {
 
     /// Waits for the write-backs of pages that were just invalidated. Kernels that write back from a copy of the page may still
     /// have some queued then, and queue more as those are answered.
-    async fn settle_invalidated(&self, node: &Node) {
+    pub(super) async fn settle_invalidated(&self, node: &Node) {
         for _ in 0..2 {
             self.kernel.drain_requests().await;
             node.write_backs.settle(WHOLE_FILE).await;

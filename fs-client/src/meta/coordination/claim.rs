@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 pub(crate) struct Claim {
     meta: Rc<MetaClient>,
     number: u64,
-    generation: u64,
+    pub(super) generation: u64,
     notice: Rc<Notify>,
     /// The attachment on which its next change will be announced. `None` if its state has to be read.
     current_on: Cell<Option<u64>>,
@@ -90,11 +90,17 @@ impl Claim {
         self.meta.coordinate(Some(self.generation), Op::Update(self.number, value)).await.map(drop)
     }
 
+    /// As [`release`](Self::release), for a caller that has to know whether it worked.
+    pub(crate) async fn try_release(&self, consume: bool) -> Result<bool, MetaFailure> {
+        let reply =
+            self.meta.coordinate(Some(self.generation), Op::Release { number: self.number, consume }).await?;
+        Ok(matches!(reply, MetaReply::Granted { .. }))
+    }
+
     /// Ends it; with `consume`, its record too. Returns whether it had been granted.
     pub(crate) async fn release(&self, consume: bool) -> bool {
-        match self.meta.coordinate(Some(self.generation), Op::Release { number: self.number, consume }).await
-        {
-            Ok(reply) => matches!(reply, MetaReply::Granted { .. }),
+        match self.try_release(consume).await {
+            Ok(was_granted) => was_granted,
             Err(MetaFailure::SessionLost) => false,
             Err(failure) => {
                 tracing::warn!(%failure, "a claim was not released, and lasts until the session ends");

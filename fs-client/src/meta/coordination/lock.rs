@@ -34,6 +34,17 @@ pub struct NamedLock {
     generation: u64,
 }
 
+impl MetaClient {
+    /// Resolves when the session of this generation is lost, or may expire within a tenth of its timeout.
+    pub(super) async fn session_in_doubt(&self, generation: u64) {
+        while let Some(session) = self.session().filter(|_| self.generation() == generation)
+            && let Some(left) = session.valid_until.checked_sub(os::boottime())
+        {
+            sleep(left.min(CHECK_EVERY)).await;
+        }
+    }
+}
+
 impl NamedLock {
     /// Takes the lock. Cancelling the wait leaves the queue. A wait whose session expires queues again.
     pub async fn take(meta: &Rc<MetaClient>, name: EntryName, options: &LockOptions) -> Result<Self, Errno> {
@@ -72,16 +83,8 @@ impl NamedLock {
     pub async fn lost(&self) {
         tokio::select! {
             biased;
-            () = self.session_in_doubt() => {}
+            () = self.meta.session_in_doubt(self.generation) => {}
             () = self.broken() => {}
-        }
-    }
-
-    async fn session_in_doubt(&self) {
-        while let Some(session) = self.meta.session().filter(|_| self.meta.generation() == self.generation)
-            && let Some(left) = session.valid_until.checked_sub(os::boottime())
-        {
-            sleep(left.min(CHECK_EVERY)).await;
         }
     }
 

@@ -5,10 +5,12 @@
 
 mod claim;
 mod lock;
+mod record;
 mod watch;
 
 pub(crate) use claim::Claim;
 pub use lock::{LockOptions, NamedLock};
+pub use record::QueueRecord;
 pub use watch::TreeWatch;
 
 use super::{Attachment, Attempt, MetaClient, MetaFailure};

@@ -1,9 +1,9 @@
-//! Keeping programs from removing originals whose copies were lost (`cache=full`).
+//! Keeping programs from removing originals whose copies were lost (`-o errors=continue`).
 //!
 //! In `cp -r a b && rm -r a`, `rm` may be waiting for the cluster when the session expires and the last copies are dropped.
 //! It would go on in the next session, so the threads that waited then may not remove or rename anything for a while.
 
-use super::ZabFs;
+use crate::fs::ZabFs;
 use crate::fuse::Operation;
 use crate::os;
 use protocol::Errno;
@@ -39,7 +39,7 @@ impl ZabFs {
     pub(super) fn refuse_removals(&self) {
         let threads = self.waiting.list(Instant::now().into_std()).into_iter().map(|request| request.pid);
         // 0 stands for the kernel, and for every thread of another pid namespace.
-        self.removals.threads.replace(threads.filter(|thread| *thread != 0).collect());
-        self.removals.until.set(os::boottime() + REFUSED_FOR);
+        self.losses.removals.threads.replace(threads.filter(|thread| *thread != 0).collect());
+        self.losses.removals.until.set(os::boottime() + REFUSED_FOR);
     }
 }

@@ -1,0 +1,143 @@
+//! What is dropped when the session is lost.
+
+use super::Behind;
+use protocol::batch::Deferred;
+use protocol::meta::{SetAttr, WriteOp};
+use protocol::{EntryName, FileKind, InodeId};
+use std::collections::BTreeSet;
+
+/// Deepest path that is reported.
+const DEPTH_MAX: usize = 256;
+
+/// A path as far as the mount knows it: these names below this directory, or none below the inode itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) anchor: InodeId,
+    pub(crate) names: Vec<EntryName>,
+}
+
+/// An inode whose acknowledged changes may never have reached the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Unsent {
+    pub(crate) inode: InodeId,
+    pub(crate) place: Place,
+    /// Those changes include its creation, or writes to it.
+    pub(crate) lacks_bytes: bool,
+    /// Of a regular file that still has a name: its size without its buffer, and its bytes if it is inline.
+    pub(crate) file: Option<(u64, Option<Vec<u8>>)>,
+}
+
+/// A deferred change, for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DroppedChange {
+    pub(crate) verb: &'static str,
+    /// What it is about, and for a rename or link the new name.
+    pub(crate) places: Vec<Place>,
+    /// The target of a new symbolic link, or new attributes.
+    pub(crate) detail: Vec<u8>,
+}
+
+/// Everything that was acknowledged and is not known to be committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Dropped {
+    pub(crate) inodes: Vec<Unsent>,
+    /// In their order. Buffered writes are not among them.
+    pub(crate) changes: Vec<DroppedChange>,
+}
+
+fn attributes(change: &SetAttr) -> String {
+    let fields = [
+        change.mode.map(|mode| format!("mode={mode:o}")),
+        change.uid.map(|uid| format!("uid={uid}")),
+        change.gid.map(|gid| format!("gid={gid}")),
+        change.size.map(|size| format!("size={size}")),
+        change.atime.or(change.mtime).map(|_| "times".to_owned()),
+    ];
+    fields.into_iter().flatten().collect::<Vec<_>>().join(",")
+}
+
+impl Behind {
+    /// The session is lost, and everything with it.
+    pub(crate) fn lose(&mut self) -> Dropped {
+        let dropped = self.uncommitted();
+        *self = Self {
+            is_enabled: self.is_enabled,
+            stream: self.stream.successor(),
+            clock: std::mem::take(&mut self.clock),
+            policy: std::mem::take(&mut self.policy),
+            changing_inodes: std::mem::take(&mut self.changing_inodes),
+            changing_names: std::mem::take(&mut self.changing_names),
+            forgotten: self.forgotten + 1,
+            ..Self::default()
+        };
+        dropped
+    }
+
+    /// What a loss would drop now.
+    pub(crate) fn uncommitted(&self) -> Dropped {
+        let changes = || self.stream.all().flat_map(|pending| &pending.batch.changes);
+        let written = |change: &Deferred| match change.op {
+            WriteOp::WriteInline { inode, .. }
+            | WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } => Some(inode),
+            _ => change.created,
+        };
+        let written: BTreeSet<InodeId> = changes().filter_map(written).collect();
+        let mut inodes = Vec::new();
+        for (inode, lease) in &self.leases {
+            if lease.buffered_since.is_some() || !self.is_committed(lease.changed_in) {
+                let is_file = lease.attr.kind == FileKind::File && lease.attr.nlink > 0;
+                inodes.push(Unsent {
+                    inode: *inode,
+                    place: self.locate(*inode),
+                    lacks_bytes: lease.buffered_since.is_some() || written.contains(inode),
+                    file: is_file.then(|| (lease.attr.size, lease.inline.clone())),
+                });
+            }
+        }
+        Dropped { inodes, changes: changes().map(|change| self.describe(&change.op)).collect() }
+    }
+
+    fn describe(&self, op: &WriteOp) -> DroppedChange {
+        let below = |parent: &InodeId, name: &EntryName| {
+            let mut place = self.locate(*parent);
+            place.names.push(name.clone());
+            place
+        };
+        let (verb, places, detail) = match op {
+            WriteOp::Create { parent, name, node, .. } => {
+                let verb = match node.kind {
+                    FileKind::File => "create",
+                    FileKind::Directory => "mkdir",
+                    FileKind::Symlink => "symlink",
+                    _ => "mknod",
+                };
+                (verb, vec![below(parent, name)], node.target.clone())
+            }
+            WriteOp::Link { inode, parent, name } => {
+                ("link", vec![self.locate(*inode), below(parent, name)], vec![])
+            }
+            WriteOp::Unlink { parent, name } => ("unlink", vec![below(parent, name)], vec![]),
+            WriteOp::Rmdir { parent, name } => ("rmdir", vec![below(parent, name)], vec![]),
+            WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
+                ("rename", vec![below(parent, name), below(new_parent, new_name)], vec![])
+            }
+            WriteOp::Setattr { inode, change } => {
+                ("setattr", vec![self.locate(*inode)], attributes(change).into())
+            }
+            WriteOp::WriteInline { inode, .. } => ("write", vec![self.locate(*inode)], vec![]),
+            _ => unreachable!("nothing else is deferred"),
+        };
+        DroppedChange { verb, places, detail }
+    }
+
+    fn locate(&self, inode: InodeId) -> Place {
+        let (mut anchor, mut names) = (inode, Vec::new());
+        while let Some((parent, name)) = self.leases.get(&anchor).and_then(|lease| lease.names.first())
+            && names.len() < DEPTH_MAX
+        {
+            names.insert(0, name.clone());
+            anchor = *parent;
+        }
+        Place { anchor, names }
+    }
+}

@@ -1,0 +1,139 @@
+//! Reads through the page cache that meet the end of the file.
+//!
+//! The kernel pads a short answer with zeros, and shows them as the file's bytes up to the size that it has. It lowers that
+//! size only if no attributes of the inode arrived or were invalidated during the READ. So before the mount answers short of a
+//! size that the kernel may believe, it has the kernel ask for the real one, and watches until that is in place.
+//!
+//! Likewise the kernel may discard the larger size that it asks for before a `read`, which would then end early. So the mount
+//! answers that request only once the size is in place.
+
+use crate::fs::ZabFs;
+use crate::fs::node::Node;
+use crate::fuse::{Interrupt, Operation, Reply, RequestHeader};
+use crate::os;
+use bytes::Bytes;
+use protocol::{Attr, Errno, mutant};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// How long the first correction may take. Each further one gets twice as long, up to the second value.
+const PATIENCE_MIN: Duration = Duration::from_millis(20);
+const PATIENCE_MAX: Duration = Duration::from_secs(1);
+/// After this many the fill fails. That frees its pages for a call which keeps the kernel from taking sizes.
+const CORRECTIONS_MAX: u32 = 10;
+
+fn patience(round: u32) -> Duration {
+    PATIENCE_MIN.saturating_mul(1 << round).min(PATIENCE_MAX)
+}
+
+impl ZabFs {
+    /// The attributes for a call on a descriptor, at a moment when the kernel would not take the file for shorter.
+    pub(in crate::fs) async fn stat_to_read(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        handle: u64,
+    ) -> Result<Attr, Errno> {
+        let (id, attr) = (request.node, self.stat(request).await?);
+        let node = self.nodes.get(attr.inode);
+        let size_min = || self.lending.given(id).map_or(u64::MAX, |given| given.size_min);
+        let is_known = node.cached_pages.raising.try_lock().is_ok() && size_min() >= attr.size;
+        if is_known
+            || !self.handles.file(handle).is_ok_and(|file| file.is_cached.get())
+            || mutant!("reads-end-at-an-old-size")
+        {
+            return Ok(attr);
+        }
+        let mut size = attr.size;
+        for round in 0..CORRECTIONS_MAX {
+            // One at a time: meanwhile `size_min` says nothing.
+            let raising = node.cached_pages.raising.lock().await;
+            let before = size_min();
+            self.lending.amend(id, |given| given.size_min = u64::MAX);
+            let believed = match before >= size {
+                true => None,
+                false => {
+                    self.kernel.correct_size(attr.inode, request.pid, size..=u64::MAX, patience(round)).await
+                }
+            };
+            self.lending.amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
+            drop(raising);
+            let attr = self.stat(request).await?;
+            size = size.min(attr.size);
+            if believed.is_none_or(|believed| believed >= size) {
+                return Ok(attr);
+            }
+        }
+        tracing::warn!(inode = %attr.inode, "the kernel keeps an old size; a read fails instead of ending early");
+        Err(Errno::EIO)
+    }
+
+    /// A write at `offset` has this answer. Those of dirty pages have no offset, as they change no size.
+    pub(in crate::fs) fn note_written(&self, node: u64, offset: Option<u64>, reply: &Reply) {
+        if let (Some(offset), Reply::Written(length @ 1..)) = (offset, reply) {
+            let end = offset.saturating_add((*length).into());
+            self.lending.amend(node, |given| given.written_end = given.written_end.max(end));
+        }
+    }
+
+    /// The bytes for a fill, at a moment when the kernel would show no others.
+    pub(in crate::fs) async fn read_to_fill(
+        self: &Rc<Self>,
+        (request, caller): (RequestHeader, &Interrupt),
+        node: &Node,
+        (handle, offset, size): (u64, u64, u32),
+    ) -> Result<Vec<Bytes>, Errno> {
+        let id = request.node;
+        let may_exceed = |end: u64| self.lending.given(id).is_some_and(|given| given.size_max > end);
+        for round in 0..CORRECTIONS_MAX {
+            let parts = self.read(id, handle, offset, size).await?;
+            let end = match parts.iter().map(Bytes::len).sum::<usize>() as u64 {
+                length if length == u64::from(size) || mutant!("short-fills-become-zeros") => {
+                    return Ok(parts);
+                }
+                0 => self.attr(id).await?.size.min(offset),
+                length => offset + length,
+            };
+            self.lending.amend(id, |given| {
+                (given.size_min, given.written_end) = (given.size_min.min(end), given.written_end.min(end));
+            });
+            // One at a time: during a correction, `size_max` says nothing.
+            let _correcting = node.cached_pages.correction.lock().await;
+            if !may_exceed(end) || caller.is_abandoned() {
+                return Ok(parts);
+            }
+            let before = self.lending.given(id).map_or(0, |given| given.size_max);
+            // The kernel discards the attributes that are on their way to it.
+            self.lending.amend(id, |given| given.size_max = 0);
+            self.kernel.invalidate_attributes(id);
+            let believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
+            self.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+            // A file that cannot be reached has no descriptor in the reader: it is a mapping's page, where zeros follow the end.
+            if believed.is_none() || !may_exceed(end) {
+                return Ok(parts);
+            }
+        }
+        tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of returning zeros");
+        Err(Errno::EIO)
+    }
+
+    /// Whether a GETATTR is that of a correction. It must not wait for pages, which wait for it.
+    pub(in crate::fs) fn is_correcting_size(&self, request: RequestHeader) -> bool {
+        self.nodes
+            .find(self.inode(request.node))
+            .is_some_and(|node| node.cached_pages.correction.try_lock().is_err())
+            && os::is_own(request.pid)
+    }
+
+    /// After some operations the kernel raises a size by itself.
+    pub(in crate::fs) fn note_growth(&self, node: u64, operation: &Operation) {
+        let (node, offset, length) = match operation {
+            Operation::Write(write) if !write.from_cache => (node, write.offset, write.data.len() as u64),
+            Operation::Fallocate { offset, length, .. } => (node, *offset, *length),
+            Operation::CopyFileRange { target_node, target_offset, length, .. } => {
+                (*target_node, *target_offset, *length)
+            }
+            _ => return,
+        };
+        self.lending.amend(node, |given| given.size_max = given.size_max.max(offset.saturating_add(length)));
+    }
+}

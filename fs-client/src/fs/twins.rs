@@ -1,0 +1,75 @@
+//! Keeping the kernel from calling a rename done that another mount has made.
+//!
+//! The kernel looks up the source of a rename, and then its target. If another mount makes the same rename in between, both are
+//! the same inode, and the call succeeds without a request, as POSIX wants for two links of one file. Two workers would have
+//! claimed one job. So a thread that renames, and finds an inode which has just moved, gets a *twin*: a node of its own with the
+//! same attributes. The kernel then sends the RENAME, which names no inode but the directories, and the leader decides.
+//!
+//! A twin is never cached. If it is used for anything else it answers ESTALE, and the kernel walks the path again.
+
+use super::lending::place_digest;
+use super::{UNCACHED, ZabFs};
+use crate::core::cache::Name;
+use crate::fuse::{Entry, RequestHeader};
+use crate::os;
+use crate::processes::Intent;
+use crate::special::Node;
+use protocol::{Attr, FileKind, InodeId, mutant};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Most threads whose last lookup is remembered. Beyond it, the oldest half is forgotten.
+const THREADS_MAX: usize = 1024;
+/// Of a thread whose call cannot be seen, two lookups within this time count as those of one rename.
+const ONE_CALL: Duration = Duration::from_secs(1);
+
+/// What each thread has found last, and when.
+#[derive(Default)]
+pub(super) struct Twins(RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>);
+
+impl Twins {
+    /// Returns where and when the thread's lookup before this one found the same inode.
+    fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
+        let mut found = self.0.borrow_mut();
+        if found.len() >= THREADS_MAX {
+            let mut times: Vec<_> = found.values().map(|(.., at)| *at).collect();
+            let (_, middle, _) = times.select_nth_unstable(THREADS_MAX / 2);
+            found.retain(|_, (.., at)| *at > *middle);
+        }
+        let (before, place, at) = found.insert(thread, (inode, name.clone(), os::boottime()))?;
+        (before == inode && place != *name).then_some((place, at))
+    }
+}
+
+impl ZabFs {
+    /// The answer to a LOOKUP that has found `attr` under `name`, if that has to be a twin.
+    pub(super) async fn twin(&self, request: RequestHeader, name: &Name, attr: Attr) -> Option<Entry> {
+        let (node, place) = (self.node_id(attr.inode), place_digest(name.0, &name.1));
+        let before = self.twins.note(request.pid, attr.inode, name);
+        self.lending.given(node).filter(|given| ![0, place].contains(&given.place))?;
+        let has_moved = match &before {
+            // The kernel itself refuses to move a directory to another parent during a rename.
+            _ if attr.kind == FileKind::Directory => {
+                before.is_some() || self.moves.parent(attr.inode) == Some(name.0)
+            }
+            _ if attr.nlink <= 1 => true,
+            Some(((parent, name), _)) => {
+                !self.meta.lookup(*parent, name.clone()).await.is_ok_and(|found| found.inode == attr.inode)
+            }
+            None => false,
+        };
+        let is_renaming = has_moved
+            && match self.settled_intent(request.pid).await {
+                Intent::Unknown => before.is_some_and(|(_, at)| os::boottime() < at + ONE_CALL),
+                intent => intent == Intent::Rename,
+            };
+        if !is_renaming || mutant!("a-rename-succeeds-twice") {
+            return None;
+        }
+        // The next lookup gets the inode itself.
+        self.lending.amend(node, |given| given.place = place);
+        let node = self.special.lookup(Node::Twin(request.unique));
+        Some(Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED })
+    }
+}
