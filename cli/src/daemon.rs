@@ -42,13 +42,15 @@ pub(crate) fn is_starting() -> bool {
     !IS_DETACHED.load(Ordering::Relaxed) && is_child()
 }
 
-/// Splits in two.
-pub(crate) fn start() -> anyhow::Result<Process> {
+/// Splits in two. `launcher` is a command that executes its further arguments, or nothing.
+pub(crate) fn start(launcher: &[std::ffi::OsString]) -> anyhow::Result<Process> {
     if is_child() {
         return Ok(Process::Child(Child(())));
     }
     let program = std::env::current_exe().context("cannot find this program's own file")?;
-    let mut child = Command::new(program)
+    let words = [launcher, &[program.into()]].concat();
+    let mut child = Command::new(&words[0])
+        .args(&words[1..])
         .args(std::env::args_os().skip(1))
         .env(CHILD, "1")
         .stdin(Stdio::null())

@@ -36,6 +36,7 @@ mod metadata_stat_command;
 mod metrics_flags;
 mod mount_command;
 mod mount_helper;
+mod mounts;
 mod network_flags;
 mod pool_command;
 mod progress;
@@ -47,7 +48,7 @@ mod status_command;
 mod status_probe;
 mod top_command;
 mod tree_command;
-mod umount_command;
+mod umount_helper;
 mod upgrade_command;
 mod znode_command;
 mod znode_session;
@@ -69,13 +70,13 @@ use init_command::{CertCommand, InitCommand};
 use metadata_command::MetadataCommand;
 use metadata_server_command::MetadataServerCommand;
 use mount_command::MountCommand;
+use mounts::{ResumeCommand, UmountCommand};
 use pool_command::PoolCommand;
 use protocol::text::escape_message;
 use recovery_command::RecoveryCommand;
 use scrub_command::ScrubCommand;
 use status_command::StatusCommand;
 use std::process::ExitCode;
-use umount_command::UmountCommand;
 use znode_command::ZnodeCommand;
 use zookeeper_command::ZooKeeperCommand;
 
@@ -132,6 +133,10 @@ enum Command {
     Mount(MountCommand),
     /// Take a mount away, after everything written through it is on stable storage
     Umount(UmountCommand),
+    /// Let a mount take changes again that has stopped after losing deferred work
+    ///
+    /// Look first at what was lost: 'zabfs status' names the directory with the list and the saved files.
+    Resume(ResumeCommand),
     /// Show servers, roles, revision, placement groups and space
     Status(StatusCommand),
     /// Serve a read-only web page that shows the cluster
@@ -154,7 +159,7 @@ enum Command {
     /// PATH is a directory on a mount of this machine, or a path from the root of the file system.
     #[command(subcommand)]
     Quota(tree_command::QuotaCommand),
-    /// Deleted and replaced files: list, restore, empty
+    /// Deleted and replaced files: list, restore, size, empty
     ///
     /// 'zabfs config set trash 7d' switches the trash on. PATH is the path that a file had: on a mount of this machine, or
     /// from the root of the file system. Users other than root see what they could read.
@@ -196,6 +201,9 @@ enum Command {
     ///
     /// ZABFS_TOKEN has the fencing token. If the leadership is lost, the command is stopped and the exit status is 75.
     Elect(ElectCommand),
+    /// Queues: run a command on a record
+    #[command(subcommand)]
+    Queue(coordination_command::QueueCommand),
     /// List the holders and waiters of named, flock and fcntl locks
     Locks(LocksCommand),
     /// Print the changes at and below a path
@@ -234,6 +242,9 @@ fn main() -> ExitCode {
     if mount_helper::is_invoked() {
         return exit_code(mount_helper::run());
     }
+    if umount_helper::is_invoked() {
+        return umount_helper::run();
+    }
     let cli = Cli::parse();
     if !cli.command.serves() {
         end_quietly_when_nobody_reads();
@@ -259,6 +270,8 @@ fn main() -> ExitCode {
         Command::Dev(command) => command.run(),
         Command::Mount(command) => command.run(),
         Command::Umount(command) => command.run(),
+        Command::Resume(command) => command.run(),
+        Command::Queue(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Dashboard(command) => command.run(),
         Command::Top(command) => command.run(),

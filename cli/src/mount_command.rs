@@ -6,6 +6,7 @@ use crate::daemon;
 use crate::machine::upkeep;
 use crate::metrics_flags::MetricsFlags;
 use crate::mount_helper::Source;
+use crate::mounts::shutdown;
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -33,7 +34,9 @@ pub(crate) struct MountCommand {
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
     /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
     /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, noallow_other,
-    /// allow_other, relatime (reads update access times), metrics_listen=ADDRESS, network_threads=COUNT,
+    /// allow_other, errors=remount-ro|continue (after a loss of deferred work; the default refuses changes until
+    /// 'zabfs resume'), rescue_dir=/PATH (where that work is saved), fuseblk, nofuseblk (whether sync and umount wait;
+    /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), metrics_listen=ADDRESS, network_threads=COUNT,
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
@@ -91,6 +94,7 @@ impl MountCommand {
         let log_file = self.log_file.unwrap_or_else(|| default_log_file(&log_directory(), &mountpoint));
         let mut run = RunOptions::default();
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
+        (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
         if let Some(dir) = dir.filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(&dir, upkeep::MOUNT_INTERVAL);
         }
@@ -99,14 +103,27 @@ impl MountCommand {
         if self.foreground || daemon::is_child() {
             metrics.serve()?;
         }
-        if self.foreground {
-            return serve(config, run, remainder.flags, || Ok(()));
-        }
-        match daemon::start()? {
-            daemon::Process::Parent(exit) => Ok(exit),
-            daemon::Process::Child(child) => {
-                serve(config, run, remainder.flags, move || child.ready(&log_file))
+        // mount(8) records that option itself, with others that this process is not told.
+        let is_marked = std::env::var_os(shutdown::BY_MOUNT).is_some()
+            && self.options.iter().flat_map(|list| list.split(',')).any(|option| option == "_netdev");
+        let mark = move || {
+            if !is_marked {
+                shutdown::mark(&mountpoint);
             }
+        };
+        if self.foreground {
+            return serve(config, run, remainder.flags, || {
+                mark();
+                Ok(())
+            });
+        }
+        let launcher = if daemon::is_child() { Vec::new() } else { shutdown::own_unit() };
+        match daemon::start(&launcher)? {
+            daemon::Process::Parent(exit) => Ok(exit),
+            daemon::Process::Child(child) => serve(config, run, remainder.flags, move || {
+                mark();
+                child.ready(&log_file)
+            }),
         }
     }
 }
@@ -128,13 +145,14 @@ pub(crate) fn serve(
     }
     let mountpoint = config.mountpoint.clone();
     run.user_flags = flags;
-    runtime::block_on_local(async {
+    let marked = mountpoint.clone();
+    let served = runtime::block_on_local(async {
         // Before mount(2): a signal's default action would leave a dead mount.
         let mut termination = Termination::catch();
         let (ready, became_ready) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
-        let shutdown = async { drop(stopped.await) };
-        let mut running = pin!(fs_client::mount::run_with_options(config, run, ready, shutdown));
+        let ending = async { drop(stopped.await) };
+        let mut running = pin!(fs_client::mount::run_with_options(config, run, ready, ending));
         tokio::select! {
             biased;
             ended = &mut running => return Ok(ended?),
@@ -157,8 +175,9 @@ pub(crate) fn serve(
         drop(stop);
         running.await?;
         flags_set
-    })?;
-    Ok(ExitCode::SUCCESS)
+    });
+    shutdown::unmark(&marked);
+    served.map(|()| ExitCode::SUCCESS)
 }
 
 /// Sets the flags that a [`MountConfig`] cannot carry on the new mount.

@@ -51,6 +51,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's own file")?);
+    command.env(crate::mounts::shutdown::BY_MOUNT, "1");
     command.arg0("zabfs").arg("mount").args(helper.sloppy.then_some("--sloppy"));
     if helper.options.iter().flat_map(|list| list.split(',')).any(|option| option == "remount") {
         command.args(["-o", REMOUNT_DEFAULTS]);

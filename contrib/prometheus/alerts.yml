@@ -130,6 +130,15 @@ groups:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} reaches no leader."
           description: Run 'zabfs doctor' on that host.
 
+      - alert: ZabfsMountStopped
+        expr: max by (job) (zabfs_cluster_stopped_mounts) > 0 or zabfs_mount_stopped == 1
+        labels: {severity: critical}
+        annotations:
+          summary: A mount has lost deferred work, and refuses changes.
+          description: >-
+            'zabfs status' names the mount, and the directory on its host with the saved files (by default below
+            /var/lib/zabfs-rescue). Run 'zabfs resume' on that host.
+
       - alert: ZabfsMountErrors
         expr: increase(zabfs_mount_errors_total{errno=~"EIO|ETIMEDOUT"}[10m]) > 0
         labels: {severity: warning}

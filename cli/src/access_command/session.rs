@@ -6,10 +6,17 @@ use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::ensure;
 use clap::Subcommand;
+use fs_client::meta::monitor::Monitor;
 use protocol::SessionId;
 use protocol::access::Request;
+use protocol::meta::SessionStatus;
 use protocol::text::escape_word;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// How long the leader is asked for the stale sessions.
+const STALE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
@@ -42,9 +49,26 @@ impl SessionCommand {
 }
 
 async fn list(listing: &Listing) -> anyhow::Result<()> {
-    let status = Admin::new(&listing.client)?.status().await?;
+    #[derive(serde::Serialize)]
+    struct Listed {
+        #[serde(flatten)]
+        status: SessionStatus,
+        stale: bool,
+    }
+    let admin = Admin::new(&listing.client)?;
+    let status = admin.status().await?;
     ensure!(status.leader == Some(status.answered_by), "no metadata leader has answered; see 'zabfs status'");
-    listing.print(&status.sessions, ["session", "certificate", "host", "pid", "mountpoint"], |one| {
+    let mut monitor = Monitor::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
+    // A limited certificate sees no session.
+    let stale = match admin.endpoint.identity().scope().is_limited() {
+        true => Vec::new(),
+        false => monitor.stale_sessions(STALE_TIMEOUT).await.map_err(anyhow::Error::msg)?,
+    };
+    let all =
+        status.sessions.into_iter().map(|one| (one, false)).chain(stale.into_iter().map(|one| (one, true)));
+    let all: BTreeMap<_, _> = all.map(|(status, stale)| (status.session, Listed { status, stale })).collect();
+    let header = ["session", "certificate", "host", "pid", "mountpoint", "state"];
+    listing.print(&Vec::from_iter(all.into_values()), header, |Listed { status: one, stale }| {
         let word = |text: &str| if text.is_empty() { "-".to_owned() } else { escape_word(text).to_string() };
         let info = &one.info;
         [
@@ -53,6 +77,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
             word(&info.host),
             info.pid.to_string(),
             word(&info.mountpoint),
+            if *stale { "stale" } else { "live" }.to_owned(),
         ]
     })
 }

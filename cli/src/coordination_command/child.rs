@@ -1,11 +1,16 @@
-//! The command that runs under a lock, and everything that it starts.
+//! The command that runs under a lock or on a record, and everything that it starts.
 
+use crate::runtime::Termination;
+use anyhow::Context as _;
+use protocol::text::escape_path;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, set_parent_process_death_signal,
     wait,
 };
 use std::io;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::pin::Pin;
 use std::process::Command;
 use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -15,7 +20,49 @@ use tokio::time::{Instant, sleep};
 const KILL_AFTER: Duration = Duration::from_millis(500);
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 
-pub(super) struct Child {
+/// The exit status after the lock or record was lost: EX_TEMPFAIL of sysexits.h.
+pub(super) const LOST: u8 = 75;
+/// The exit status after a signal ended the wait, as a shell reports SIGTERM.
+pub(super) const INTERRUPTED: u8 = 128 + libc::SIGTERM as u8;
+
+/// Runs the command until it ends, or until `what` is `lost`. Returns the exit status.
+pub(super) async fn supervise(
+    command: &mut Command,
+    mut lost: Pin<&mut impl Future<Output = ()>>,
+    signals: &mut Termination,
+    what: &str,
+) -> anyhow::Result<u8> {
+    let mut child = match Child::spawn(command) {
+        Ok(child) => child,
+        Err(error) => {
+            eprintln!("zabfs: cannot run {}: {error}", escape_path(Path::new(command.get_program())));
+            return Ok(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 });
+        }
+    };
+    let mut is_terminated = false;
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut lost => break,
+            status = child.wait() => {
+                // A shell dies of the signal and leaves its job running.
+                if is_terminated {
+                    child.stop().await;
+                }
+                return status.context("cannot wait for the command");
+            }
+            () = signals.received() => {
+                is_terminated = true;
+                child.terminate();
+            }
+        }
+    }
+    child.stop().await;
+    eprintln!("zabfs: {what} was lost, and the command was stopped");
+    Ok(LOST)
+}
+
+struct Child {
     pid: Pid,
     status: JoinHandle<io::Result<u8>>,
 }

@@ -1,6 +1,6 @@
 //! `zabfs lock` and `zabfs elect`: a command under a named lock.
 
-use super::child::Child;
+use super::child::{self, INTERRUPTED, LOST};
 use super::{in_session, name_parser};
 use crate::client_arguments::ClientArguments;
 use crate::runtime::Termination;
@@ -11,7 +11,7 @@ use fs_client::meta::MetaClient;
 use fs_client::meta::coordination::{LockOptions, NamedLock};
 use protocol::coordination::VALUE_BYTES_MAX;
 use protocol::meta::LockResource;
-use protocol::text::{escape, escape_path};
+use protocol::text::escape;
 use protocol::{EntryName, Errno, units};
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -20,10 +20,6 @@ use std::process::{Command, ExitCode};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The exit status after the lock was lost: EX_TEMPFAIL of sysexits.h.
-const LOST: u8 = 75;
-/// The exit status after a signal ended the wait, as a shell reports SIGTERM.
-const INTERRUPTED: u8 = 128 + libc::SIGTERM as u8;
 /// After this, a lock that cannot be released is left to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -206,33 +202,6 @@ impl Job {
         }
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).env("ZABFS_TOKEN", lock.token().to_string());
-        let mut child = match Child::spawn(&mut command) {
-            Ok(child) => child,
-            Err(error) => {
-                eprintln!("zabfs: cannot run {}: {error}", escape_path(Path::new(&self.command[0])));
-                return Ok(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 });
-            }
-        };
-        let mut is_terminated = false;
-        loop {
-            tokio::select! {
-                biased;
-                () = &mut lost => break,
-                status = child.wait() => {
-                    // A shell dies of the signal and leaves its job running.
-                    if is_terminated {
-                        child.stop().await;
-                    }
-                    return status.context("cannot wait for the command");
-                }
-                () = signals.received() => {
-                    is_terminated = true;
-                    child.terminate();
-                }
-            }
-        }
-        child.stop().await;
-        eprintln!("zabfs: the lock {name} was lost, and the command was stopped");
-        Ok(LOST)
+        child::supervise(&mut command, lost, signals, &format!("the lock {name}")).await
     }
 }

@@ -1,9 +1,10 @@
-//! Coordination without a mount: `zabfs lock`, `elect`, `locks`, `watch` and `txn`. And `zabfs inotify`, which needs one.
+//! Coordination without a mount: `zabfs lock`, `elect`, `locks`, `queue`, `watch` and `txn`. And `zabfs inotify`, which needs one.
 
 mod child;
 mod inotify;
 mod list;
 mod lock;
+mod queue;
 mod script;
 mod txn;
 mod watch;
@@ -11,6 +12,7 @@ mod watch;
 pub(crate) use inotify::InotifyCommand;
 pub(crate) use list::LocksCommand;
 pub(crate) use lock::{ElectCommand, LockCommand};
+pub(crate) use queue::QueueCommand;
 pub(crate) use txn::TxnCommand;
 pub(crate) use watch::WatchCommand;
 

@@ -2,10 +2,12 @@
 
 mod certificates;
 mod host;
+mod mounts;
 mod network;
 
 use crate::client_arguments::ClientArguments;
 use clap::Args;
+use protocol::identity::Identity;
 use protocol::text::escape_message;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -80,6 +82,12 @@ impl DoctorCommand {
         let identities = identities.chain(self.client.identity.clone()).collect();
         let mut findings = host::check(&disks);
         findings.extend(certificates::check(&identities));
+        let identity = self
+            .client
+            .resolve(&["client", "admin"])
+            .ok()
+            .and_then(|client| Identity::load(&client.identity).ok());
+        findings.extend(mounts::check(identity.map(|identity| identity.me().cluster.to_string()).as_deref()));
         findings.extend(network::check(&self.client)?);
         if self.json {
             println!("{}", serde_json::to_string_pretty(&findings)?);

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use protocol::access::{Enabling, Holder, Request, TOKEN_SECONDS_MAX, TOKEN_USES_MAX, Token, TokenTerms};
 use protocol::identity::{Authority, ClusterId, Role};
-use protocol::settings::{CACHE, Setting};
+use protocol::settings::{CACHE, FUSEBLK, Setting};
 use protocol::transport::HostPort;
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -91,6 +91,9 @@ impl BootstrapCommand {
     ) -> anyhow::Result<Token> {
         wait_until_serving(machine)?;
         config_command::configure(&machine.client(), Setting::named(CACHE)?, Some("full"))?;
+        if protocol::version::Version::own().newest >= protocol::version::BLOCK_MOUNTS {
+            config_command::configure(&machine.client(), Setting::named(FUSEBLK)?, Some("on"))?;
+        }
         let mut enabling = Enabling::default();
         (enabling.authority, enabling.issued) = (authority.export(), holders.to_vec());
         (enabling.first_id, enabling.grows_pool) = (1, true);

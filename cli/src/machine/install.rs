@@ -1,14 +1,14 @@
-//! What a machine gets outside its own directories: a systemd unit, and the helper of mount(8).
+//! What a machine gets outside its own directories: a systemd unit, and the helpers of mount(8) and umount(8).
 
 use super::{DEFAULT_DIR, Machine};
-use crate::mount_helper;
+use crate::{mount_helper, umount_helper};
 use anyhow::{Context as _, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const UNIT: &str = "/etc/systemd/system/zabfs.service";
 
-pub(super) fn has_systemd() -> bool {
+pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -67,15 +67,16 @@ fn quote(path: &Path) -> anyhow::Result<String> {
     Ok(format!("\"{}\"", text.replace('%', "%%")))
 }
 
-/// Makes `mount -t zabfs` work, which reads the default directory. A package's helper is left alone.
+/// Makes `mount -t zabfs` work, which reads the default directory, and `umount` wait. A package's helpers are left alone.
 pub(super) fn mount_helper(machine: &Machine) {
-    let helper: PathBuf = Path::new("/sbin").join(mount_helper::NAME);
-    if machine.dir != Path::new(DEFAULT_DIR) || helper.symlink_metadata().is_ok() {
-        return;
-    }
-    if let Err(error) =
-        std::env::current_exe().and_then(|program| std::os::unix::fs::symlink(program, &helper))
-    {
-        tracing::warn!("cannot make {}: {error}; mount with 'zabfs mount'", helper.display());
+    for name in [mount_helper::NAME].into_iter().chain(umount_helper::NAMES) {
+        let helper: PathBuf = Path::new("/sbin").join(name);
+        if machine.dir == Path::new(DEFAULT_DIR)
+            && helper.symlink_metadata().is_err()
+            && let Err(error) =
+                std::env::current_exe().and_then(|program| std::os::unix::fs::symlink(program, &helper))
+        {
+            tracing::warn!("cannot make {}: {error}; use 'zabfs mount' and 'zabfs umount'", helper.display());
+        }
     }
 }

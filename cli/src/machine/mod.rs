@@ -17,6 +17,7 @@ mod serve;
 pub(crate) mod upkeep;
 
 pub(crate) use bootstrap::BootstrapCommand;
+pub(crate) use install::has_systemd;
 pub(crate) use join::JoinCommand;
 pub(crate) use serve::ServeCommand;
 

@@ -2,6 +2,7 @@
 
 mod path;
 mod quota;
+mod removal;
 mod restore;
 mod trash;
 

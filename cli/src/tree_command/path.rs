@@ -41,7 +41,7 @@ fn on_mount(given: &Path) -> Option<(Metadata, PathBuf)> {
         Some((above, found.ok().filter(Metadata::is_dir)?))
     })?;
     let is_its_mount = |mount: &mountinfo::MountInfo| {
-        mount.kind == "fuse.zabfs" && rustix::fs::makedev(mount.major, mount.minor) == directory.dev()
+        mount.is_zabfs() && rustix::fs::makedev(mount.major, mount.minor) == directory.dev()
     };
     let rest = path.strip_prefix(above).ok()?.to_owned();
     mountinfo::all().ok()?.iter().any(is_its_mount).then_some((directory, rest))

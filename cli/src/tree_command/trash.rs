@@ -10,23 +10,29 @@ use fs_client::meta::{MetaClient, MetaFailure};
 use fs_client::status_text;
 use protocol::FileKind;
 use protocol::coordination::watch::User;
-use protocol::settings::{Setting, TRASH};
+use protocol::settings::{Setting, TRASH, TRASH_LIMIT, limit_bytes};
 use protocol::text::escape;
-use protocol::trash::{Action, Entry, GROUPS_MAX, PURGE_MAX, Reply, Request};
+use protocol::trash::{Action, Entry, GROUPS_MAX, PURGE_MAX, Reply, Request, Size, Survey};
 use rustix::process::{getegid, geteuid, getgroups};
 use serde_json::json;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Deleted and replaced files: list, restore, empty
+/// How long `size` waits for the leader to count the trash.
+const COUNT_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Deleted and replaced files: list, restore, size, empty
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashCommand {
     /// Show what was removed at and below a path, oldest first
     #[command(visible_alias = "ls")]
     List(ListCommand),
-    /// Bring back the newest version of a path and of everything below it; nothing is overwritten
+    /// Bring back a file, or a tree as it was when its last removal began; nothing is overwritten
     Restore(Restore),
+    /// Show how much is in the whole trash, and its limit
+    Size(SizeCommand),
     /// Remove what is in the trash at and below a path, for good
     Empty(EmptyCommand),
 }
@@ -37,6 +43,15 @@ pub(crate) struct ListCommand {
     client: ClientArguments,
     /// A file or directory, which need not exist any more [default: everything]
     path: Option<PathBuf>,
+    /// As JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SizeCommand {
+    #[command(flatten)]
+    client: ClientArguments,
     /// As JSON
     #[arg(long)]
     json: bool,
@@ -78,22 +93,50 @@ impl<'a> Trash<'a> {
         self.meta.trash(Request::new(self.user.clone(), action)).await
     }
 
-    /// Hands over the entries at and below a path, a page at a time.
-    pub(super) async fn pages(
+    async fn page(&self, path: &[u8], after: u64) -> anyhow::Result<Survey> {
+        match self
+            .ask(Action::Survey { path: path.to_vec(), after })
+            .await
+            .context("cannot list the trash")?
+        {
+            Reply::Surveyed(page) => Ok(page),
+            _ => bail!(WRONG_KIND),
+        }
+    }
+
+    /// Hands over what is at and below a path, a page at a time.
+    pub(super) async fn survey(
         &self,
         path: &[u8],
-        mut take: impl AsyncFnMut(Vec<Entry>) -> anyhow::Result<()>,
+        mut take: impl AsyncFnMut(Survey) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut next = Some(0);
         while let Some(after) = next {
-            let reply = self.ask(Action::List { path: path.to_vec(), after }).await;
-            let Reply::Entries(page, more) = reply.context("cannot list the trash")? else {
-                bail!(WRONG_KIND)
-            };
+            let page = self.page(path, after).await?;
+            next = page.next;
             take(page).await?;
-            next = more;
         }
         Ok(())
+    }
+
+    /// Likewise the entries alone. Returns the ids of those that do not decode.
+    async fn pages(
+        &self,
+        path: &[u8],
+        mut take: impl AsyncFnMut(Vec<Entry>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Vec<u64>> {
+        let mut damaged = Vec::new();
+        let take_entries = async |page: Survey| {
+            damaged.extend(page.damaged);
+            take(page.entries.into_iter().map(|(entry, _)| entry).collect()).await
+        };
+        self.survey(path, take_entries).await?;
+        Ok(damaged)
+    }
+
+    /// `None` if the leader does not tell.
+    async fn size(&self) -> anyhow::Result<Option<Size>> {
+        Ok(self.page(b"/", u64::MAX).await?.size)
     }
 
     /// Returns how many of the entries the user may not remove.
@@ -137,6 +180,7 @@ impl TrashCommand {
             Self::Restore(restore) => {
                 in_session(&restore.client, async |meta| restore.run(Trash::new(meta)?).await)
             }
+            Self::Size(size) => in_session(&size.client, async |meta| size.run(Trash::new(meta)?).await),
             Self::Empty(empty) => in_session(&empty.client, async |meta| empty.run(Trash::new(meta)?).await),
         }?;
         Ok(ExitCode::SUCCESS)
@@ -158,14 +202,62 @@ impl ListCommand {
             }
             Ok(())
         };
-        trash.pages(&path, print).await?;
+        let damaged = trash.pages(&path, print).await?;
         match (self.json, is_first) {
             (true, true) => println!("[]"),
             (true, false) => println!("\n]"),
             (false, true) => {
                 eprintln!("Nothing of {} is in the trash{}.", escape(&path), trash.hint().await?)
             }
+            (false, false) if io::stderr().is_terminal() => {
+                trash
+                    .size()
+                    .await?
+                    .into_iter()
+                    .for_each(|size| eprintln!("The whole trash has {}.", size_text(size)));
+            }
             (false, false) => {}
+        }
+        report_damage(&damaged)
+    }
+}
+
+fn report_damage(damaged: &[u64]) -> anyhow::Result<()> {
+    let Some(first) = damaged.first() else { return Ok(()) };
+    bail!("{} entries of the trash do not decode, and are kept; the first has the id {first}", damaged.len())
+}
+
+fn size_text(size: Size) -> String {
+    format!("{} entries and {}", size.entries, status_text::bytes(size.bytes))
+}
+
+impl SizeCommand {
+    async fn run(&self, trash: Trash<'_>) -> anyhow::Result<()> {
+        // The first page has mounts commit the removals that they have deferred.
+        trash.page(b"/", 0).await?;
+        let asking = async {
+            loop {
+                match trash.size().await? {
+                    Some(size) => return anyhow::Ok(size),
+                    None => tokio::time::sleep(crate::admin::LOOK_EVERY).await,
+                }
+            }
+        };
+        let unknown = "the size of the trash is not known: it is being counted, the cluster's upgrade is not finished, or \
+                       the certificate is limited to a subtree";
+        let size = tokio::time::timeout(COUNT_PATIENCE, asking).await.ok().context(unknown)??;
+        let values = trash.meta.settings().await?;
+        let limit = limit_bytes(values.get(Setting::named(TRASH_LIMIT)?));
+        match (self.json, limit) {
+            (true, _) => {
+                println!("{}", json!({"entries": size.entries, "bytes": size.bytes, "limit": limit}))
+            }
+            (false, Some(limit)) => {
+                println!("{}; the limit is {}", size_text(size), status_text::bytes(limit))
+            }
+            (false, None) => {
+                println!("{}; 'zabfs config set {TRASH_LIMIT} SIZE' sets a limit", size_text(size))
+            }
         }
         Ok(())
     }
@@ -182,12 +274,12 @@ impl EmptyCommand {
             kept += trash.purge(ids).await?;
             Ok(())
         };
-        trash.pages(&path, purge).await?;
+        let damaged = trash.pages(&path, purge).await?;
         println!("{} removed for good", chosen - kept);
         if kept > 0 {
             bail!("{kept} stay in the trash, because they belong to other users");
         }
-        Ok(())
+        report_damage(&damaged)
     }
 }
 

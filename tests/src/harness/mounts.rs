@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-/// The type under which `zabfs mount` mounts.
-const FILE_SYSTEM_TYPE: &str = "fuse.zabfs";
+/// The types under which `zabfs mount` mounts.
+const FILE_SYSTEM_TYPES: [&str; 2] = ["fuse.zabfs", "fuseblk.zabfs"];
 
 /// Whether a zabfs file system is mounted exactly there. Asks the kernel's table, never the mount itself,
 /// which may be dead or slow.
 pub fn is_mounted(mountpoint: &Path) -> bool {
-    mounts().iter().any(|(path, kind)| path == mountpoint && kind == FILE_SYSTEM_TYPE)
+    mounts().iter().any(|(path, kind)| path == mountpoint && FILE_SYSTEM_TYPES.contains(&kind.as_str()))
 }
 
 /// Every mountpoint at or below `dir`, of whatever type, innermost last.

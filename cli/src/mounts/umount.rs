@@ -1,0 +1,99 @@
+//! `zabfs umount`.
+
+use super::Mounted;
+use anyhow::{Context as _, bail};
+use clap::Args;
+use fs_client::fuse::Unmount;
+use fs_client::fuse::mount::{SYNC_PATIENCE, unmount};
+use rustix::fs::{Mode, OFlags};
+use std::ffi::CString;
+use std::io::{self, ErrorKind};
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
+
+/// For a file of `.zabfs` that needs no server.
+const LOCAL_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Take a mount away, after everything written through it is on stable storage
+#[derive(Debug, Args)]
+pub(crate) struct UmountCommand {
+    /// Out of the tree at once, even if programs use it or servers are gone
+    #[arg(long, short)]
+    pub(crate) lazy: bool,
+    /// The mountpoint
+    pub(crate) mountpoint: PathBuf,
+}
+
+impl UmountCommand {
+    /// Runs it.
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        let mount = Mounted::at(&self.mountpoint)?;
+        let shown = mount.path.display();
+        let is_live = !self.lazy && sync(&mount)?;
+        let copy = is_live.then(|| copy_of(&mount.path)).flatten();
+        let _keeper = (!is_live).then(|| keep_elsewhere(&mount.path));
+        match unmount(&mount.path, if is_live { Unmount::IfIdle } else { Unmount::Detach }) {
+            Ok(()) => super::shutdown::unmark(&mount.path),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                bail!("{shown} is in use; 'fuser -vm {shown}' shows by whom, --lazy unmounts anyway")
+            }
+            Err(error) => return Err(error).with_context(|| format!("cannot unmount {shown}")),
+        }
+        if let Some(copy) = copy {
+            // Programs may have written between the sync and the unmount.
+            let sync = move || {
+                let file = rustix::fs::openat(
+                    &copy,
+                    ".zabfs/sync",
+                    OFlags::RDONLY | OFlags::CLOEXEC,
+                    Mode::empty(),
+                )?;
+                io::read_to_string(std::fs::File::from(file))
+            };
+            let late = || format!("{shown} is unmounted, but its last writes could not be made durable");
+            mount.ask(SYNC_PATIENCE, sync).with_context(late)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// `false` if the mount is dead.
+fn sync(mount: &Mounted) -> anyhow::Result<bool> {
+    match mount.read("sync", SYNC_PATIENCE) {
+        Ok(_) => Ok(true),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => Ok(false),
+        Err(error) => {
+            let stop = mount.read("errors", LOCAL_PATIENCE).ok().filter(|stop| !stop.is_empty());
+            let why = stop.map_or_else(|| error.to_string(), |stop| stop.trim_end().to_owned());
+            bail!(
+                "what was written to {} could not be made durable: {why}; --lazy unmounts anyway",
+                mount.path.display()
+            )
+        }
+    }
+}
+
+/// A copy of the mount that is in no tree, and so does not make the mount busy. It takes root.
+fn copy_of(mountpoint: &Path) -> Option<OwnedFd> {
+    // From `linux/mount.h`.
+    const OPEN_TREE_CLONE: libc::c_int = 1;
+    let path = CString::new(mountpoint.as_os_str().as_bytes()).ok()?;
+    #[allow(unsafe_code, reason = "open_tree(2) has no safe wrapper in our dependencies")]
+    // SAFETY: the path lives through the call, and a result that is not negative is a new descriptor.
+    unsafe {
+        let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC;
+        let copy = libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags);
+        (copy >= 0).then(|| OwnedFd::from_raw_fd(copy as i32))
+    }
+}
+
+/// Has another process refer to the mount until the result is dropped. The last user of a `fuseblk` mount waits for its sync.
+fn keep_elsewhere(mountpoint: &Path) -> io::Result<std::process::Child> {
+    let root = rustix::fs::open(mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let mut keeper = Command::new("/bin/sh");
+    keeper.args(["-c", "read -r _"]).current_dir("/");
+    keeper.stdin(Stdio::piped()).stdout(root).stderr(Stdio::null()).spawn()
+}
