@@ -15,7 +15,8 @@ const WORLD_MS: u64 = 60_000;
 const NEED_CONTENTS: [&str; 4] =
     ["WritesAreAtomic", "SyncedDataSurvives", "ChunkWritesHaveALease", "ChunkWritesShowTheFence"];
 /// The invariants of mounts that need lost changes.
-const NEED_LOSSES: [&str; 5] = [
+const NEED_LOSSES: [&str; 6] = [
+    "NoChangeFollowsALoss",
     "CrashesLeaveAPrefix",
     "SyncedChangesSurvive",
     "SeenChangesSurvive",
@@ -101,7 +102,7 @@ fn worlds_keep_every_promise_and_recover() {
         "kernels cache too little: {mounts:?}"
     );
     assert!(mounts.batches >= 5 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
-    assert!(mounts.cached_reads > 0 && mounts.audits > 0, "{mounts:?}");
+    assert!(mounts.cached_reads > 0 && mounts.corrections > 0 && mounts.audits > 0, "{mounts:?}");
     assert_exercised(&total, |name| !NEED_CONTENTS.contains(&name) && !NEED_LOSSES.contains(&name));
 }
 
@@ -111,6 +112,7 @@ fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
     let (total, _) = LOSSES.total(0..worlds);
     let mounts = total.mounts;
     assert!(mounts.audits >= worlds && mounts.lost >= worlds, "mounts lose too little: {mounts:?}");
+    assert!(mounts.evictions > 0, "{mounts:?}");
     assert_exercised(&total, |name| NEED_LOSSES.contains(&name));
 }
 

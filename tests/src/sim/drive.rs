@@ -401,7 +401,9 @@ impl World {
         match action {
             Action::Output(output) => return self.carry_out_core(id, output),
             Action::Answer { token: (connection, _), response } if connection > ADMINISTRATORS => {
-                self.zookeeper.export_answer = Some(response);
+                if connection == self.awaited.0 {
+                    self.awaited.1 = Some(response);
+                }
             }
             Action::Answer { token: (connection, call), response } => {
                 self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));

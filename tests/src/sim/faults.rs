@@ -161,7 +161,9 @@ impl World {
         let start = self.time + 2_000;
         self.run_until(start)?;
         self.start_zookeeper()?;
+        self.limit_a_directory()?;
         loop {
+            self.choose_trash()?;
             self.prepare_mounts()?;
             self.is_chaos = true;
             self.schedule_in(1, Happening::Fault);
@@ -171,12 +173,15 @@ impl World {
             let end = self.time + self.shape.chaos_ms;
             self.run_until(end)?;
             self.heal();
+            self.close_trash()?;
             if self.shape.losses.is_some() {
                 self.demand_whole_groups()?;
             }
             self.demand_liveness()?;
             self.demand_prompt_commits()?;
             self.demand_bounded_waits()?;
+            self.demand_rest(self.time + HEALING_MS)?;
+            self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
             if self.time >= simulated_ms {

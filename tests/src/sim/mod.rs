@@ -11,7 +11,7 @@
 //! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
 //! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
 //! | `zookeeper` | the real ZooKeeper port of every server, and its clients, in the runs of [`run_with_zookeeper`] |
-//! | `admin` | changes of who the servers are |
+//! | `admin`, `console` | changes of who the servers are; other calls of administrators |
 //! | `faults` | kinds of worlds, what goes wrong, healing and the demand for liveness |
 //! | `oracle`, `linear` | what clients were told, judged |
 //!
@@ -19,6 +19,7 @@
 
 mod actor;
 mod admin;
+mod console;
 mod contents;
 mod coverage;
 mod data_server;

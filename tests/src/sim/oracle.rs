@@ -43,7 +43,7 @@ pub(crate) struct Oracle {
     ended: BTreeMap<SessionId, u64>,
     /// When the end of a session was first proposed.
     ending: BTreeMap<SessionId, u64>,
-    /// Sessions whose owners asked for their end.
+    /// Sessions whose end was asked for, by their owners or an administrator.
     closing: std::collections::BTreeSet<SessionId>,
     digests: BTreeMap<u64, u64>,
     /// What reads at a revision were answered, by revision and question; of the last revisions only.
@@ -167,7 +167,9 @@ impl Oracle {
 
     /// An owner learns that its session lasts at least until `until`.
     pub(crate) fn confirmed(&mut self, session: SessionId, until: u64) -> Result<(), String> {
-        if let Some(ended) = self.ended.get(&session).filter(|ended| **ended < until) {
+        if let Some(ended) =
+            self.ended.get(&session).filter(|ended| **ended < until && !self.closing.contains(&session))
+        {
             return Err(format!(
                 "session {session} was confirmed until {until}, and its end was applied at {ended}"
             ));

@@ -205,6 +205,8 @@ pub(crate) struct World {
     pub(crate) snapshots: u64,
     /// Administrators so far: each asks once.
     pub(crate) administrators: u64,
+    /// The connection of the [console](super::console) that waits, and its answer.
+    pub(crate) awaited: (u64, Option<protocol::call::Response>),
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
 }
@@ -257,6 +259,7 @@ impl World {
             base: Zxid::ZERO,
             snapshots: 0,
             administrators: 0,
+            awaited: (0, None),
             queue: BinaryHeap::new(),
             order: 0,
             actors,

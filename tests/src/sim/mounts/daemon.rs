@@ -128,6 +128,15 @@ impl Daemon {
         simulation::meta(&self.fs).session()
     }
 
+    pub(super) fn is_stopped(&self) -> bool {
+        simulation::is_stopped(&self.fs)
+    }
+
+    pub(super) fn resume(&self) {
+        let fs = self.fs.clone();
+        self.tasks.spawn_local(async move { simulation::resume(&fs) });
+    }
+
     pub(super) fn is_attached(&self) -> bool {
         simulation::meta(&self.fs).leader_address().is_some()
     }

@@ -1,7 +1,7 @@
 //! What all machines of a world share: time, randomness, the trace, and the record of what their processes saw.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::history::{History, Object};
@@ -36,6 +36,10 @@ pub struct MountCounts {
     pub audits: u64,
     /// Acknowledged changes that were missing in them.
     pub lost: u64,
+    /// Sizes that a mount had its kernel ask for again.
+    pub corrections: u64,
+    /// Sessions of running mounts that were evicted.
+    pub evictions: u64,
 }
 
 impl MountCounts {
@@ -51,6 +55,8 @@ impl MountCounts {
         self.cached_reads += other.cached_reads;
         self.audits += other.audits;
         self.lost += other.lost;
+        self.corrections += other.corrections;
+        self.evictions += other.evictions;
     }
 }
 
@@ -73,6 +79,8 @@ pub(super) struct Env {
     pub(super) history: RefCell<History>,
     /// Of each mount's private tree. There are none if all mounts are strict.
     pub(super) journals: RefCell<BTreeMap<u32, Rc<RefCell<Journal>>>>,
+    /// The files in the directory with a quota whose creation has returned, and whose removal has not begun.
+    pub(super) below_quota: RefCell<BTreeSet<String>>,
     /// The objects of the changes that have returned in this step.
     pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,
@@ -98,6 +106,7 @@ impl Env {
             history: RefCell::default(),
             journals: RefCell::default(),
             changed: RefCell::default(),
+            below_quota: RefCell::default(),
             counts: RefCell::default(),
             exercised: RefCell::default(),
             failure: RefCell::default(),

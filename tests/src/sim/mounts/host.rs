@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use fs_client::meta::{MetaConfig, Session};
-use fs_client::mount_options::{CacheMode, CacheOptions};
+use fs_client::mount_options::{CacheMode, CacheOptions, ErrorMode};
 use protocol::meta::ClientInfo;
 
 use super::daemon::{Clock, Daemon};
@@ -16,7 +16,7 @@ use super::link::Endpoint;
 use super::losses::Cause;
 use super::process::{Process, Status};
 use super::workloads::durability::{self, Owned};
-use super::workloads::{files, locks, names, private};
+use super::workloads::{fenced, files, locks, names, private, quota};
 
 /// The daemon's timers fire at most so late: with requests in flight, and without.
 const TICK_MS: [u64; 2] = [10, 50];
@@ -48,6 +48,8 @@ pub(super) struct Host {
     frozen_until: u64,
     /// Until then nothing runs: the machine is suspended, or the mount is gone.
     off_until: u64,
+    /// When its owner resumes the mount, which is stopped.
+    resumes_at: Option<u64>,
     /// Its earliest wake-up in the world's queue.
     pub(super) scheduled: Option<u64>,
 }
@@ -60,11 +62,12 @@ impl Host {
             servers: servers.clone(),
             clock: Rc::new(Clock::new(env.clone(), 990 + env.below(21))),
             session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
-            status: Rc::new(Status::new(is_full)),
+            status: Rc::new(Status::new(is_full, env.chance(300))),
             owned: Rc::default(),
             mounted: None,
             frozen_until: 0,
             off_until: 0,
+            resumes_at: None,
             scheduled: None,
         }
     }
@@ -86,6 +89,7 @@ impl Host {
         };
         let mut cache = CacheOptions::default();
         cache.mode = Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict });
+        cache.errors = if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo };
         let daemon =
             Daemon::start(clock, endpoint.clone(), Rc::new(Notifier(kernel.clone())), config, &cache);
         self.mounted = Some(Mounted { kernel, daemon, endpoint });
@@ -96,6 +100,8 @@ impl Host {
         self.spawn(names::keep_open);
         self.spawn(files::map);
         self.spawn(locks::run);
+        self.spawn(quota::run);
+        self.spawn(fenced::run);
         if self.status.is_full {
             self.spawn(files::read);
         }
@@ -131,6 +137,13 @@ impl Host {
         let Mounted { kernel, daemon, endpoint } = self.mounted.as_mut()?;
         kernel.executor.run(time);
         let mut has_work = time >= self.frozen_until;
+        if has_work && self.resumes_at.take_if(|at| *at <= time).is_some() {
+            self.env.log(|| format!("mount {} is resumed", self.id));
+            daemon.resume();
+            self.status.resumptions.set(self.status.resumptions.get() + 1);
+            let last = self.status.lost.borrow().last().copied();
+            self.status.lost.borrow_mut().extend(last);
+        }
         while has_work {
             kernel.queue.take().into_iter().for_each(|message| daemon.receive(message));
             daemon.run();
@@ -138,6 +151,10 @@ impl Host {
             if let Some(lost) = self.status.session.replace(session).filter(|old| Some(*old) != session) {
                 self.status.lost.borrow_mut().push(lost);
                 self.status.note_loss(&self.env, self.id, Cause::Session);
+            }
+            self.status.is_stopped.set(daemon.is_stopped());
+            if daemon.is_stopped() && self.resumes_at.is_none() {
+                self.resumes_at = Some(time + 1 + self.env.below(self.env.pick(&[100, 3_000, 10_000])));
             }
             if self.status.has_unread_refusal.take() {
                 self.status.note_loss(&self.env, self.id, Cause::NoSpace);
@@ -178,6 +195,7 @@ impl Host {
     pub(super) fn is_idle(&self) -> bool {
         self.runs()
             && self.status.active.get() == 0
+            && !self.status.is_stopped.get()
             && self.mounted.as_ref().is_some_and(|mounted| mounted.daemon.is_attached())
     }
 
@@ -200,7 +218,8 @@ impl Host {
         self.status.kills.set(self.status.kills.get() + 1);
         self.status.note_loss(&self.env, self.id, Cause::Session);
         self.status.has_dropped_work.set(false);
-        self.mounted = None;
+        self.status.is_stopped.set(false);
+        (self.mounted, self.resumes_at) = (None, None);
         self.status.writers.take();
         self.env.history.borrow_mut().lock_holders.retain(|_, (mount, _)| *mount != self.id);
         self.off_until = until;

@@ -31,6 +31,18 @@ pub(super) enum Invariant {
     LossesAreBounded,
     /// A mount that loses changes and keeps running reports `EIO`.
     LossesAreReported,
+    /// After such a loss no change lands until the mount is resumed, unless it has `errors=continue`.
+    NoChangeFollowsALoss,
+    /// A mount that is silent keeps its session, deferred work, nameless files and locks while nobody needs them.
+    SilenceCostsNoWork,
+    /// Nobody is told that a lock is held by a session whose timeout has passed.
+    StaleSessionsYield,
+    /// A directory never holds more inodes than its quota.
+    QuotasHold,
+    /// A file that was removed is in the trash, whether the removal was deferred or not.
+    RemovalsReachTheTrash,
+    /// No write through a fenced view lands after one with a newer token, and the ordinary path shows it at once.
+    ViewsAreFenced,
     /// `stat` shows the same before and after a commit, on every mount.
     CommitsKeepAttributes,
     /// No two living sessions hold one exclusive lock.

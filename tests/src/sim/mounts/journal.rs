@@ -151,7 +151,9 @@ pub(super) struct Journal {
     pub(super) streaming: Option<(Tag, usize)>,
     /// The mount's lost sessions and kills when the journal began.
     pub(super) losses: usize,
-    kills: usize,
+    pub(super) kills: usize,
+    /// Likewise how often it was resumed.
+    pub(super) resumptions: usize,
     /// `fsync`, `close` or `.zabfs/sync` has given `EIO`.
     pub(super) is_loss_reported: bool,
 }

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -112,6 +112,11 @@ impl Inode {
         let mut inode = Self::default();
         (inode.node, inode.queue) = (node, queue.clone());
         Rc::new(inode)
+    }
+
+    /// Whether attributes were set or invalidated after `version` was drawn.
+    pub(super) fn has_changed_since(&self, version: u64) -> bool {
+        self.version.get() > version
     }
 
     pub(super) fn expire(&self) {
@@ -274,7 +279,7 @@ impl Kernel {
         valid: Duration,
         asked_at: Option<u64>,
     ) {
-        if asked_at.is_some_and(|version| inode.version.get() > version) {
+        if asked_at.is_some_and(|version| inode.has_changed_since(version)) {
             return;
         }
         self.bump_version(inode);
@@ -386,6 +391,38 @@ impl simulation::Kernel for Notifier {
             inode.drop_pages(range).await;
             Known::Yes
         })
+    }
+
+    fn correct_size(
+        &self,
+        node: u64,
+        wanted: RangeInclusive<u64>,
+        patience: Duration,
+    ) -> LocalFuture<Option<u64>> {
+        let (kernel, (sender, size)) = (self.0.clone(), oneshot::channel());
+        self.0.executor.spawn(async move {
+            let Some(inode) = kernel.inode(node) else { return };
+            let has_asked = Rc::new(Cell::new(wanted.contains(&inode.stat.get().size)));
+            if !has_asked.get() {
+                kernel.env.counts.borrow_mut().corrections += 1;
+                let (asking, inode, has_asked) = (kernel.clone(), inode.clone(), has_asked.clone());
+                kernel.executor.spawn(async move {
+                    let _ = asking
+                        .ask_attributes(Caller { pid: simulation::DAEMON_PID, gid: 0 }, &inode, None)
+                        .await;
+                    has_asked.set(true);
+                });
+            }
+            let deadline = kernel.clock.monotonic() + patience;
+            while !has_asked.get()
+                && !wanted.contains(&inode.stat.get().size)
+                && kernel.clock.monotonic() < deadline
+            {
+                kernel.executor.sleep(1).await;
+            }
+            let _ = sender.send(inode.stat.get().size);
+        });
+        Box::pin(async move { size.await.ok() })
     }
 
     fn invalidate_attributes(&self, node: u64) -> Known {

@@ -6,8 +6,9 @@
 //! | `link`, `routing` | the client's connections, and how their messages reach the servers |
 //! | `kernel`, `syscalls`, `listing` | the kernel's caches and notifications; system calls; decoding of listings |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
+//! | `operator` | quotas, the trash and evictions |
 //! | `invariant` | what must hold |
-//! | `history`, `models`, `mtimes`, `waits` | the checks that look at more than one call |
+//! | `history`, `models`, `mtimes`, `waits`, `silence` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
 mod commits;
@@ -25,8 +26,10 @@ mod listing;
 mod losses;
 mod models;
 mod mtimes;
+mod operator;
 mod process;
 mod routing;
+mod silence;
 mod syscalls;
 mod waits;
 mod workloads;
@@ -97,6 +100,9 @@ pub(crate) struct Mounts {
     phase: Phase,
     /// Whether it is or not.
     forced_phase: Option<Phase>,
+    /// The trash is on, and whether nothing leaves it by itself.
+    has_trash: bool,
+    keeps_removals: bool,
 }
 
 impl Mounts {
@@ -112,7 +118,16 @@ impl Mounts {
         if shape.caching != Caching::Strict {
             env.journals.borrow_mut().extend(hosts.keys().map(|id| (*id, Rc::default())));
         }
-        Self { env, hosts, routes: Routes::default(), servers, phase: Phase::Quiet, forced_phase: None }
+        Self {
+            env,
+            hosts,
+            routes: Routes::default(),
+            servers,
+            phase: Phase::Quiet,
+            forced_phase: None,
+            has_trash: false,
+            keeps_removals: false,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -187,7 +202,7 @@ impl World {
             }
             Event::Patrol => {
                 self.patrol();
-                Ok(())
+                self.evict_some()
             }
             Event::Strike(id) => {
                 self.strike(id);
@@ -249,7 +264,7 @@ impl World {
 
     pub(crate) fn mount_fault(&mut self) {
         let id = self.rng.pick(&self.mount_ids());
-        let longest = self.rng.pick(&[300, 4_000, 6_000, 15_000]);
+        let longest = self.rng.pick(&[300, 4_000, 6_000, 15_000, 30_000]);
         let until = self.time + self.rng.between(1, longest);
         if !self.host(id).runs() {
             return;
@@ -296,7 +311,7 @@ impl World {
             self.kill_mount(id, self.time + 100);
         } else {
             self.log(|| format!("mount {id} is cut off while it defers"));
-            let until = self.time + self.host(id).session_timeout_ms + 1_000;
+            let until = self.time + self.host(id).session_timeout_ms + 3_000;
             self.cut_off_mount(id, until);
         }
     }

@@ -40,6 +40,11 @@ impl Gap {
 pub(super) struct Status {
     /// It has `cache=full`.
     pub(super) is_full: bool,
+    /// It has `errors=continue`.
+    pub(super) continues: bool,
+    /// It has dropped work, and waits for `zabfs resume`.
+    pub(super) is_stopped: Cell<bool>,
+    pub(super) resumptions: Cell<usize>,
     pub(super) kills: Cell<usize>,
     /// A data server has answered that it is full, and the daemon has not run since.
     pub(super) has_unread_refusal: Cell<bool>,
@@ -50,7 +55,8 @@ pub(super) struct Status {
     /// By path: the [setbacks](Self::setbacks) before the last `fsync` that has returned.
     reported: RefCell<BTreeMap<String, usize>>,
     pub(super) session: Cell<Option<SessionId>>,
-    /// The sessions that it has lost, or left behind when it was killed.
+    /// The sessions that it has lost, or left behind when it was killed. One that stopped the mount is there again for the
+    /// resumption, so that every call which the stop may have refused has met a loss.
     pub(super) lost: RefCell<Vec<SessionId>>,
     /// Processes that are in a call or have a file open.
     pub(super) active: Cell<u32>,
@@ -70,8 +76,8 @@ pub(super) struct Status {
 }
 
 impl Status {
-    pub(super) fn new(is_full: bool) -> Self {
-        Self { is_full, ..Self::default() }
+    pub(super) fn new(is_full: bool, continues: bool) -> Self {
+        Self { is_full, continues, ..Self::default() }
     }
 
     /// The mount may have dropped deferred work just now.
@@ -98,7 +104,7 @@ impl Status {
     /// since the previous `fsync`, which a descriptor that was opened later gets too.
     pub(super) fn note_fsync(&self, path: &str, setbacks: usize, result: Result<(), Errno>) -> bool {
         let before = self.reported.borrow_mut().insert(path.to_owned(), setbacks);
-        result == Err(Errno::EIO) && self.setbacks() > before.unwrap_or(0)
+        result == Err(Errno::EIO) && (self.is_stopped.get() || self.setbacks() > before.unwrap_or(0))
     }
 
     /// Whether `result` may be the refusal to rename, link or unlink after changes were lost.
@@ -157,6 +163,11 @@ impl Status {
     pub(super) fn note_lapse(&self, env: &Env, until_ms: u64) {
         let since = self.lapsed_since(env).unwrap_or_else(|| self.pages_since(env));
         self.lapse.set(Gap { since, until_ms: until_ms.max(self.lapse.get().until_ms) });
+    }
+
+    /// Whether its leases have surely ended.
+    pub(super) fn is_past_horizon(&self, env: &Env) -> bool {
+        env.time.get() > self.renewed_ms.get() + HORIZON_MS + SOON_MS
     }
 
     fn is_overdue(&self, env: &Env) -> bool {
@@ -244,6 +255,8 @@ impl Process {
     /// Checks that an error has a reason: a session that was lost since there were `losses`, or a full data server.
     pub(super) fn check_error(&self, what: &str, errno: Errno, losses: usize) {
         let has_reason = match errno {
+            Errno::EROFS | Errno::EIO if self.status.is_stopped.get() => true,
+            Errno::EROFS => self.status.is_full && !self.status.continues && self.status.losses() > losses,
             // When data servers have lost writes, every descriptor with buffered writes that were not synced is told.
             Errno::EIO if self.status.is_full && self.env.trusts_only_syncs.get() => true,
             Errno::EIO | Errno::ESTALE => self.status.losses() > losses,

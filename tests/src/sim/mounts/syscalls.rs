@@ -44,8 +44,6 @@ pub(super) struct File {
     /// FOPEN_DIRECT_IO: `read` bypasses the page cache.
     pub(super) is_direct: bool,
     has_flock: Cell<bool>,
-    /// In the last cached `read` the kernel ignored a GETATTR reply with another size than its own.
-    pub(super) ignored_size: Cell<bool>,
 }
 
 impl File {
@@ -203,6 +201,15 @@ impl Kernel {
         if self.is_valid(&inode.expires) {
             return Ok(inode.stat.get());
         }
+        self.ask_attributes(caller, inode, handle).await
+    }
+
+    pub(super) async fn ask_attributes(
+        &self,
+        caller: Caller,
+        inode: &Rc<Inode>,
+        handle: Option<u64>,
+    ) -> Result<Stat, Errno> {
         let version = self.version.get();
         let Reply::Attributes(attr, valid) =
             self.request(caller, inode.node, Operation::GetAttr { handle }).await?
@@ -501,14 +508,7 @@ impl Kernel {
         if !is_direct && (flags & libc::O_ACCMODE != libc::O_RDONLY || !self.is_full) {
             self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
         }
-        File {
-            dentry,
-            handle: opened.handle,
-            flags,
-            is_direct,
-            has_flock: Cell::new(false),
-            ignored_size: Cell::new(false),
-        }
+        File { dentry, handle: opened.handle, flags, is_direct, has_flock: Cell::new(false) }
     }
 
     /// As a program that ignores the result.
@@ -560,8 +560,7 @@ impl Kernel {
         }
         // `fuse_cache_read_iter` with AUTO_INVAL_DATA. It uses the inode's size, also if it has ignored the reply.
         let inode = &file.dentry.inode;
-        let told = self.attributes(caller, inode, Some(file.handle)).await?;
-        file.ignored_size.set(told.size != inode.stat.get().size);
+        self.attributes(caller, inode, Some(file.handle)).await?;
         self.env.counts.borrow_mut().cached_reads += 1;
         let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
         loop {
@@ -582,11 +581,14 @@ impl Kernel {
             return Ok(bytes.clone());
         }
         inode.filling.set(Some(page));
+        let version = self.version.get();
         let read = self.request_bytes(caller, file, page * PAGE, PAGE, false).await;
         inode.filling.set(None);
         let mut bytes = read?;
         let (stat, end) = (inode.stat.get(), page * PAGE + bytes.len() as u64);
-        if end < stat.size.min((page + 1) * PAGE) {
+        // `fuse_read_update_size`. If it keeps the size, the reader gets the padding.
+        if end < stat.size.min((page + 1) * PAGE) && !inode.has_changed_since(version) {
+            self.bump_version(inode);
             inode.stat.set(Stat { size: end, ..stat });
             inode.expire();
         }

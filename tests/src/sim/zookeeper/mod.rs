@@ -28,7 +28,6 @@ mod socket;
 
 use std::collections::BTreeMap;
 
-use protocol::call::Response;
 use protocol::znode::forward::Batch;
 use zab::PeerId;
 
@@ -130,8 +129,6 @@ pub(crate) struct ZooKeeper {
     links: BTreeMap<u64, Link>,
     last_id: u64,
     history: History,
-    /// The answer to the administrator's last call.
-    pub(crate) export_answer: Option<Response>,
 }
 
 impl ZooKeeper {

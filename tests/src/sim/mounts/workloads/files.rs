@@ -105,16 +105,13 @@ fn saw_stat(call: &Syscall<'_>, index: usize, Stat { size, mode, mtime, .. }: St
     call.saw_mtime(Object::File(index), mtime, call.attributes_since);
 }
 
-/// Each page of a read through the page cache is an observation of its own. So is its length, unless the kernel ignored
-/// the size that the mount gave it: `docs/SEMANTICS.md` states that limit.
-fn saw_cached(call: &Syscall<'_>, file: &File, offset: u64, words: u64, found: &[u64]) {
+/// Each page of a read through the page cache is an observation of its own, and so is its length.
+fn saw_cached(call: &Syscall<'_>, offset: u64, words: u64, found: &[u64]) {
     let since = call.attributes_since;
     let length = found.len() as u64;
     // A truncation between two pages ends the read there, as on a local disk.
     let done = if length < words && (offset + length).is_multiple_of(PAGE / WORD) { length } else { 0 };
-    if !file.ignored_size.get() {
-        call.saw(Op::Length { offset: offset + done, words: words - done, found: length - done }, since);
-    }
+    call.saw(Op::Length { offset: offset + done, words: words - done, found: length - done }, since);
     let (first, second) = found.split_at(found.len().min((PAGE / WORD - offset % (PAGE / WORD)) as usize));
     for (offset, found) in [(offset, first), (offset + first.len() as u64, second)] {
         if !found.is_empty() {
@@ -236,7 +233,7 @@ impl<'a> Shared<'a> {
             self.process.kernel.pread(self.process.caller, &self.file, offset * WORD, words * WORD).await;
         let result = read.map(|bytes| match self.file.is_direct {
             true => call.saw(Op::Read { offset, words, found: words_of(&bytes) }, call.invoked),
-            false => saw_cached(&call, &self.file, offset, words, &words_of(&bytes)),
+            false => saw_cached(&call, offset, words, &words_of(&bytes)),
         });
         call.finish(result)
     }

@@ -5,14 +5,18 @@
 //! | `names` | create, link, rename, unlink, stat and list a few names; keep files open that others unlink |
 //! | `files` | write, append to, truncate, chmod, read, stat and map a few files |
 //! | `locks` | take turns with `flock` |
+//! | `fenced` | take turns with a named lock, and append to a log through its view |
+//! | `quota` | fill and empty a directory that has a quota |
 //! | `private` | change a tree of their own in bursts, and check it after a lost session; look into other mounts' trees |
 //! | `durability` | write, sync, truncate and remove a file of their own, while data servers lose power |
 
 pub(super) mod durability;
+pub(super) mod fenced;
 pub(super) mod files;
 pub(super) mod locks;
 pub(super) mod names;
 pub(super) mod private;
+pub(super) mod quota;
 
 use protocol::Errno;
 
@@ -128,7 +132,7 @@ async fn make(process: &Process, tree: Tree) -> Result<Vec<(Object, Op)>, Errno>
     }
     kernel.mkdir(*caller, &tree.file(0).directory).await?;
     let files = (0..tree.files).map(|index| (tree.file(index), FIRST_WORDS[index] + 2));
-    for (path, words) in files.chain([(tree.fixed(locks::NAME), 0)]) {
+    for (path, words) in files.chain([(tree.fixed(locks::NAME), 0), (tree.fixed(fenced::LOG), 0)]) {
         let file = kernel.create(*caller, &path, FIRST_MODE).await?;
         let truncated = kernel.ftruncate(*caller, &file, words * WORD).await;
         kernel.close(*caller, file).await;

@@ -168,7 +168,10 @@ async fn rename(process: &Process, group: Group, from: usize, to: usize) {
     if process.status.refuses_name(result.map(drop)) {
         return;
     }
-    if let Ok(Some(stat)) = result {
+    // Otherwise the call counts as a rename, also if the kernel has done nothing. So two of them cannot both move one name.
+    if let Ok(Some(stat)) = result
+        && call.names_since + 2 < call.invoked
+    {
         call.refused();
         [from, to]
             .into_iter()

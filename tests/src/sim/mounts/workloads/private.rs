@@ -1,7 +1,7 @@
 //! A process that changes a tree of its own in bursts, which a full mount defers, and the occasional visits of other mounts.
 //! It checks the tree against its [`Journal`] after a lost session, and whenever that has grown long.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use protocol::Errno;
@@ -9,6 +9,7 @@ use protocol::Errno;
 use super::Tree;
 use super::files::{filled, words_of};
 use crate::sim::mounts::history::Object;
+use crate::sim::mounts::invariant::Invariant;
 use crate::sim::mounts::journal::{
     Change, Contents, DIRECTORY, FIRST_MODE, Finder, Finding, Journal, Snapshot,
 };
@@ -37,10 +38,13 @@ struct Owner {
     process: Process,
     journal: Rc<RefCell<Journal>>,
     root: String,
+    /// Whether a change has landed that was tried after the journal's session was lost, and before any resumption.
+    has_followed: Cell<Option<bool>>,
 }
 
 pub(in crate::sim::mounts) async fn run(process: Process, journal: Rc<RefCell<Journal>>) {
-    let owner = Owner { root: root_of(process.kernel.mount), process, journal };
+    let owner =
+        Owner { root: root_of(process.kernel.mount), process, journal, has_followed: Cell::new(None) };
     let Process { env, status, .. } = &owner.process;
     // Its predecessor may have been killed in a call.
     let mut has_failed = status.kills.get() > 0;
@@ -345,10 +349,25 @@ impl Owner {
         Ok(())
     }
 
+    /// After a lost session, goes on like a program that knows nothing of it.
+    async fn try_to_follow(&self) {
+        let Process { env, kernel, caller, status } = &self.process;
+        let is_unresumed = || status.resumptions.get() == self.journal.borrow().resumptions;
+        if self.has_lost_session()
+            && !status.continues
+            && is_unresumed()
+            && self.has_followed.get() != Some(true)
+        {
+            let made = kernel.mkdir(*caller, &format!("after-{}", env.fresh_value())).await;
+            self.has_followed.set(is_unresumed().then_some(made.is_ok()));
+        }
+    }
+
     /// Commits everything, reads the tree and checks the journal.
     async fn audit(&self) -> Result<(), Errno> {
         let Process { env, kernel, caller, status } = &self.process;
         let (losses, has_lost_session) = (status.losses(), self.has_lost_session());
+        self.try_to_follow().await;
         // `.zabfs/sync` reports the losses of all processes, and not necessarily after it has committed the rest.
         while let Err(errno) = self.note_report(kernel.sync(*caller).await) {
             if errno != Errno::EIO || !(env.has_contents || status.losses() > 0) {
@@ -363,6 +382,11 @@ impl Owner {
         if status.losses() > losses {
             return Err(Errno::EIO);
         }
+        // Whoever has resumed the mount knows of the loss.
+        let is_resumed = status.resumptions.get() > self.journal.borrow().resumptions;
+        self.journal.borrow_mut().is_loss_reported |= is_resumed;
+        let was_killed = status.kills.get() > self.journal.borrow().kills;
+        let has_followed = self.has_followed.take().filter(|_| !was_killed);
         let settled = self.journal.borrow_mut().settle(
             tree,
             losses,
@@ -370,8 +394,16 @@ impl Owner {
             env.stamp(),
             &mut env.exercised.borrow_mut(),
         );
+        self.journal.borrow_mut().resumptions = status.resumptions.get();
         match settled {
+            Ok(lost @ 1..) if has_followed == Some(true) => {
+                self.process.fail(
+                    Invariant::NoChangeFollowsALoss,
+                    &format!("a change landed after {lost} dropped ones"),
+                );
+            }
             Ok(lost) => {
+                env.exercise(Invariant::NoChangeFollowsALoss, lost > 0 && has_followed.is_some());
                 let mut counts = env.counts.borrow_mut();
                 counts.audits += u64::from(has_lost_session);
                 counts.lost += lost as u64;

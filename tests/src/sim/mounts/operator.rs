@@ -1,0 +1,164 @@
+//! What an administrator does for the mounts: sets a quota, switches the trash on and empties it, evicts sessions.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use metadata_server::state::key;
+use metadata_server::state::layers::View;
+use protocol::call::{Reply, Request};
+use protocol::meta::{MetaReply, MetaRequest, NewNode, ReadOp, WriteOp};
+use protocol::quota::LimitsChange;
+use protocol::trash::{self, Action};
+use protocol::{EntryName, Errno, FileKind, InodeId, SessionId, settings};
+
+use super::invariant::Invariant;
+use super::syscalls::Path;
+use super::workloads::quota;
+use crate::sim::console::Console;
+use crate::sim::world::World;
+
+fn in_trash(action: Action) -> Request {
+    Request::Trash(trash::Request::new(Default::default(), action))
+}
+
+impl World {
+    /// Makes the directory with the quota.
+    pub(crate) fn limit_a_directory(&mut self) -> Result<(), String> {
+        let name = EntryName::new(quota::DIRECTORY).map_err(|error| error.to_string())?;
+        self.at_console("no quota was set", |world, console| {
+            let node = NewNode {
+                kind: FileKind::Directory,
+                mode: 0o777,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+                target: Vec::new(),
+            };
+            let op = WriteOp::Create { parent: InodeId::ROOT, name: name.clone(), node, handle: None };
+            console.call(world, Request::Meta(MetaRequest::Write { sequence: 1, low_water: 0, op }))?;
+            let lookup = MetaRequest::Read(ReadOp::Lookup { parent: InodeId::ROOT, name: name.clone() });
+            let Some(Reply::Meta(MetaReply::Entry(directory))) =
+                console.call(world, Request::Meta(lookup))?
+            else {
+                return Ok(false);
+            };
+            let limits = LimitsChange::new(None, Some(Some(quota::INODES_MAX)));
+            Ok(console
+                .call(world, Request::Quota(protocol::quota::Request::Set(directory.inode, limits)))?
+                .is_some())
+        })
+    }
+
+    /// Switches the trash on for some rounds, at times with a short retention or a small limit.
+    pub(crate) fn choose_trash(&mut self) -> Result<(), String> {
+        let choices =
+            [("off", "off"), ("off", "off"), ("1d", "off"), ("1d", "off"), ("3s", "off"), ("1d", "1K")];
+        let (retention, limit) = self.rng.pick(&choices);
+        self.mounts.has_trash = retention != "off";
+        if !self.mounts.has_trash {
+            return Ok(());
+        }
+        self.configure(&[(settings::TRASH, retention), (settings::TRASH_LIMIT, limit)])?;
+        self.mounts.keeps_removals = (retention, limit) == ("1d", "off");
+        Ok(())
+    }
+
+    fn configure(&mut self, values: &[(&str, &str)]) -> Result<(), String> {
+        self.at_console("a setting is not changed", |world, console| {
+            for (name, value) in values {
+                let request =
+                    Request::Configure { name: (*name).to_owned(), value: Some((*value).to_owned()) };
+                if console.call(world, request)?.is_none() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        })
+    }
+
+    /// Switches the trash off and empties it, so that whatever has no name must go.
+    pub(crate) fn close_trash(&mut self) -> Result<(), String> {
+        if !std::mem::take(&mut self.mounts.has_trash) {
+            return Ok(());
+        }
+        if std::mem::take(&mut self.mounts.keeps_removals) {
+            self.demand_trashed_file()?;
+        }
+        self.configure(&[(settings::TRASH, "off")])?;
+        self.at_console("the trash is not emptied", purge)
+    }
+
+    fn demand_trashed_file(&mut self) -> Result<(), String> {
+        let (mount, inode) = (self.rng.pick(&self.mount_ids()), Rc::new(Cell::new(None)));
+        let removed = inode.clone();
+        self.wait_for_mounts("a mount does not run", |mounts| mounts.hosts[&mount].runs())?;
+        self.run_program(mount, async move |process| -> Result<(), Errno> {
+            let (kernel, caller, losses) = (&process.kernel, process.caller, process.status.losses());
+            let path =
+                Path { directory: format!("trash-{}", process.env.fresh_value()), name: "file".to_owned() };
+            kernel.mkdir(caller, &path.directory).await?;
+            let file = kernel.create(caller, &path, 0o644).await?;
+            let (number, written) = (
+                file.last_stat().inode,
+                kernel.write(caller, &file, None, Bytes::from_static(b"kept")).await,
+            );
+            kernel.close(caller, file).await;
+            let unlinked = written.and(kernel.unlink(caller, &path).await);
+            if !process.status.refuses_name(unlinked) {
+                unlinked.and(kernel.fsync_directory(caller, &path.directory).await)?;
+                removed.set((process.status.losses() == losses).then_some(InodeId(number)));
+            }
+            Ok(())
+        })?;
+        let leader = self.leader().and_then(|leader| self.servers[&leader].running.as_ref());
+        let Some((inode, leader)) = inode.get().zip(leader) else { return Ok(()) };
+        self.mounts.env.exercise(Invariant::RemovalsReachTheTrash, true);
+        match leader.core.machine().proposed().get(&key::trashed(inode)) {
+            Ok(Some(_)) => Ok(()),
+            found => {
+                Err(Invariant::RemovalsReachTheTrash.violated(&format!("for {inode} there is {found:?}")))
+            }
+        }
+    }
+
+    /// Now and then evicts a session that a mount has left behind, which would stay for a day, or that of a mount which is
+    /// cut off and trusts no lease any more.
+    pub(super) fn evict_some(&mut self) -> Result<(), String> {
+        let env = self.mounts.env.clone();
+        for id in self.mount_ids() {
+            let status = self.host(id).status.clone();
+            let is_left = |session: &&SessionId| !env.history.borrow().ended.contains_key(session);
+            let left = status.lost.borrow().iter().find(is_left).copied();
+            if let Some(session) = left.filter(|_| self.rng.chance(if self.is_chaos { 100 } else { 500 })) {
+                self.evict(session)?;
+            }
+            let is_away = self.ids().into_iter().all(|server| !self.network.reaches(id, server));
+            let is_due = self.is_chaos && is_away && status.is_past_horizon(&env) && self.rng.chance(150);
+            if let Some(session) = status.session.get().filter(|_| is_due) {
+                env.counts.borrow_mut().evictions += 1;
+                self.evict(session)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the trash is empty.
+fn purge(world: &mut World, console: &Console) -> Result<bool, String> {
+    loop {
+        let list = in_trash(Action::List { path: b"/".to_vec(), after: 0 });
+        let Some(Reply::Trash(trash::Reply::Entries(entries, _))) = console.call(world, list)? else {
+            return Ok(false);
+        };
+        let ids: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
+        if ids.is_empty() {
+            return Ok(true);
+        }
+        let purged = console.call(world, in_trash(Action::Purge(ids)))?;
+        if !matches!(purged, Some(Reply::Trash(trash::Reply::Purged { postponed, .. })) if postponed.is_empty())
+        {
+            return Ok(false);
+        }
+    }
+}
