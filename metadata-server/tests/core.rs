@@ -44,6 +44,8 @@ mod posix;
 mod quotas;
 #[path = "core/scope.rs"]
 mod scope;
+#[path = "core/stale.rs"]
+mod stale;
 #[path = "core/totals.rs"]
 mod totals;
 #[path = "core/trash.rs"]
@@ -411,6 +413,24 @@ fn a_retry_under_the_next_leader_gets_the_first_answer() {
     let owner = rig.attach(owner, 1, &[]);
     let request = MetaRequest::Write { sequence: rig.sequence, low_water: 1, op: create("f", None) };
     assert_eq!(rig.answer(owner.connection, request), first);
+}
+
+/// A client that is told of a leader asks it again, perhaps over the same connection.
+#[test]
+fn a_session_asked_for_twice_at_once_is_one_session() {
+    let mut rig = Rig::new();
+    let connection = rig.connect();
+    let tokens = [rig.ask(connection, opens(1)), rig.ask(connection, opens(1))];
+    rig.settle();
+    let beat = rig.ask(connection, MetaRequest::Heartbeat { low_water: 0 });
+    rig.settle();
+    let told = [tokens[0], tokens[1], beat].map(|token| match rig.answers.remove(&token) {
+        Some(Ok(MetaReply::Session { session, .. })) => session,
+        other => panic!("a session was answered by {other:?}"),
+    });
+    assert_eq!(told, [told[0]; 3]);
+    rig.pass(2 * u64::from(TIMEOUT_MS), &[Owner { connection, session: told[0] }]);
+    assert_eq!(rig.rows(key::SESSION), 1);
 }
 
 #[test]

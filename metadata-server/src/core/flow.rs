@@ -377,7 +377,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::Subscribe(known) => self.subscribe(client, known),
             Step::OpenSession(opening) => self.open_session(client, *opening),
             Step::Resume(session) => self.resume(client, session),
-            Step::Opened(session) => self.opened(client, session),
+            Step::Opened(session) => self.opened_first(client, session),
             Step::Attach(attaching) => self.attach(client, &attaching),
             Step::Attached(session) => self.drop_needless_pins(session),
             Step::Heartbeat { session, low_water } => self.heartbeat(session, low_water),

@@ -24,9 +24,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let certificate = self.certificate(client);
         // A session that an earlier leader opened is left to expire: its owner may have learned of it and have files
         // open, which only an attach can tell, and until then everything that loses its name would be pinned for it.
-        if let Some(session) = self.core.leader.by_nonce(&certificate, nonce)
-            && (self.core.machine.open.is_known(session) || mutant!("resumed-session-stays-unknown"))
-        {
+        if let Some(session) = self.known_session(client, nonce) {
             return self.confirm(Step::Resume(session));
         }
         let timeout_ms = timeout_ms.clamp(*TIMEOUT_MS.start(), *TIMEOUT_MS.end());
@@ -47,7 +45,28 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.opened(client, session)
     }
 
-    pub(super) fn opened(&mut self, client: ClientId, session: SessionId) -> Flow {
+    /// A request that was repeated before its first answer has opened a session too. That one is left to expire: the client
+    /// believes the first answer, so no later one may bind its connection to another session.
+    pub(super) fn opened_first(&mut self, client: ClientId, session: SessionId) -> Flow {
+        let nonce = self.core.leader.clocks.get(&session).map(|clock| clock.session.nonce);
+        match nonce.and_then(|nonce| self.known_session(client, nonce)) {
+            Some(first) if first != session => self.resume(client, first),
+            _ => self.opened(client, session),
+        }
+    }
+
+    /// The oldest session that this leader has opened for the client's nonce, or has seen attach.
+    fn known_session(&self, client: ClientId, nonce: u128) -> Option<SessionId> {
+        let (certificate, core) = (self.certificate(client), &self.core);
+        let is_known =
+            |id: SessionId| core.machine.open.is_known(id) || mutant!("resumed-session-stays-unknown");
+        let mut sessions = core.leader.clocks.iter();
+        sessions
+            .find(|(id, clock)| clock.is_of(&certificate, nonce) && !clock.expiring && is_known(**id))
+            .map(|(id, _)| *id)
+    }
+
+    fn opened(&mut self, client: ClientId, session: SessionId) -> Flow {
         self.end_return(session)?;
         self.bind(client, session);
         self.session_reply(session).map(Next::Reply)

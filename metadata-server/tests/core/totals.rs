@@ -137,7 +137,7 @@ impl Volume {
     }
 
     /// Another cluster, without sessions, whose rows are these as `edit` leaves them.
-    fn copy(&self, edit: impl Fn(&[u8], Bytes) -> Option<Bytes>) -> Self {
+    pub(super) fn copy(&self, edit: impl Fn(&[u8], Bytes) -> Option<Bytes>) -> Self {
         let kept = self.rows().into_iter().filter(|(row, _)| ![key::SESSION, key::REPLY].contains(&row[0]));
         let mut rows: BTreeMap<_, _> =
             kept.filter_map(|(row, value)| Some((row.clone(), edit(&row, value)?))).collect();

@@ -255,3 +255,62 @@ fn limited_certificates_reach_only_their_own_part() {
     volume.trash((guest, 0), Action::Purge(entries.iter().map(|entry| entry.id).collect())).expect("a purge");
     assert_eq!(volume.paths((volume.admin, 0)), ["/top/earlier", "/top", "/outside"]);
 }
+
+impl Volume {
+    fn survey(&mut self) -> trash::Survey {
+        match self.trash((self.admin, 0), Action::Survey { path: b"/".to_vec(), after: 0 }) {
+            Ok(trash::Reply::Surveyed(survey)) => survey,
+            other => panic!("a survey was answered by {other:?}"),
+        }
+    }
+
+    fn warnings(&mut self) -> String {
+        match self.rig.answer(self.admin.connection, MetaRequest::Status) {
+            Ok(MetaReply::Status(status)) => format!("{status:?}"),
+            other => panic!("a status was answered by {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn the_oldest_entries_leave_a_trash_that_exceeds_its_limit() {
+    let mut volume = Volume::with_trash("1d");
+    for text in ["a", "b", "c"] {
+        volume.file(ROOT, text, 1 << 20);
+        volume.run(unlink(text)).expect("a removal");
+    }
+    let size = volume.survey().size.expect("it is counted");
+    assert_eq!((size.entries, size.bytes >> 20), (3, 3));
+    let limit = Request::Configure { name: "trash_limit".into(), value: Some("2.5M".into()) };
+    volume.rig.call(volume.admin, limit, None).expect("a setting");
+    volume.rig.pass(2_000, &[volume.admin]);
+    assert_eq!(volume.paths((volume.admin, 0)), ["/b", "/c"]);
+    assert_eq!(volume.survey().size.map(|size| size.bytes >> 20), Some(2));
+    volume.assert_clean();
+}
+
+#[test]
+fn an_entry_that_does_not_decode_is_reported_and_outlasts_its_time() {
+    let mut volume = Volume::with_trash("2s");
+    let inode = volume.file(ROOT, "f", 1);
+    volume.run(unlink("f")).expect("a removal");
+    let mut volume = volume
+        .copy(|row, value| Some(if row[0] == key::TRASH { Bytes::from_static(&[0xff]) } else { value }));
+    volume.rig.pass(12_000, &[volume.admin]);
+    assert_eq!((volume.survey().damaged.len(), volume.rig.rows(key::TRASH)), (1, 1));
+    assert!(volume.rig.exists(inode));
+    assert!(volume.warnings().contains("of the trash does not decode"));
+}
+
+#[test]
+fn a_quota_that_does_not_decode_is_reported_and_lets_nothing_grow() {
+    let mut volume = Volume::new();
+    let top = volume.mkdir(ROOT, "q");
+    volume.limit(top, Some(100), None).expect("a quota");
+    let mut volume = volume
+        .copy(|row, value| Some(if row[0] == key::QUOTA { Bytes::from_static(&[0xff]) } else { value }));
+    volume.rig.pass(12_000, &[volume.admin]);
+    assert_eq!(volume.run(node(top, "f", FileKind::File, 1, 0o644)), Err(Errno::EIO.into()));
+    assert!(volume.warnings().contains("does not decode, so nothing can grow"));
+    assert_eq!(volume.rig.rows(key::QUOTA), 1);
+}
