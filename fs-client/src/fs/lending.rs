@@ -29,10 +29,13 @@ pub(super) struct Given {
     pub(super) size_min: u64,
     /// The kernel raises the size to this when the writers have taken their replies.
     pub(super) written_end: u64,
+    /// It has had a size that no write through this kernel gave it.
+    pub(super) was_resized: bool,
 }
 
 impl Given {
     fn note_size(&mut self, size: u64) {
+        self.was_resized |= self.lookups > 0 && !(self.size_min..=self.size_max).contains(&size);
         self.size_max = self.size_max.max(size);
         self.size_min = if self.lookups == 0 { size } else { self.size_min.min(size) };
         self.written_end = self.written_end.min(size);

@@ -203,7 +203,7 @@ impl ZabFs {
         Opened { handle: number, flags }
     }
 
-    /// With `cache=full`, a read-only descriptor of a large file that no other mount is changing uses the page cache.
+    /// With `cache=full`, a read-only descriptor of a file that no other mount is changing uses the page cache.
     fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
         let node = &file.node;
         if !self.meta.writes_behind()
@@ -213,10 +213,11 @@ impl ZabFs {
         {
             return None;
         }
-        // Small files are the ones that get rewritten, and a cached read beside that can copy the zeros behind their end.
+        // A small file that was resized is likely to be again, and then every cached read would need a correction.
         let is_inline = self.meta.read_leased(node.inode, 0, 0).is_some()
             || node.view().is_some_and(|view| view.layout != protocol::Layout::Chunks);
-        if is_inline && !self.kernel.limitations().no_shared_mappings {
+        let was_resized = self.lending.given(self.node_id(node.inode)).is_some_and(|given| given.was_resized);
+        if is_inline && was_resized && !self.kernel.limitations().no_shared_mappings {
             return None;
         }
         let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();

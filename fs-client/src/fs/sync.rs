@@ -203,7 +203,7 @@ impl ZabFs {
         self.drain(&node).await;
         let losses = self.data.losses();
         let is_inline = attr.kind != FileKind::File || self.meta.read_leased(attr.inode, 0, 0).is_some();
-        if !is_inline && !mutant!("replacement-without-a-sync") {
+        if !is_inline {
             match self.sync_node(&node, generation).await {
                 Err(Errno::ENOENT) => {}
                 synced => synced?,

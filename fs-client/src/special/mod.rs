@@ -107,7 +107,11 @@ impl Special {
 
     /// The error of a link or rename between the tree and this node. After EXDEV, `mv` copies.
     pub(crate) fn refusal(&self, id: u64) -> Errno {
-        if matches!(self.node(id), Some(Node::Fenced(..))) { Errno::EXDEV } else { Errno::EPERM }
+        match self.node(id) {
+            Some(Node::Fenced(..)) => Errno::EXDEV,
+            Some(Node::Twin(_)) => Errno::ESTALE,
+            _ => Errno::EPERM,
+        }
     }
 }
 
