@@ -168,18 +168,25 @@ def creates_return_for_a_second_without_servers(a, b, servers):
     expect({name: len(os.listdir(b / name)) for name in created}, created, "files on the other mount")
 
 
-def a_refused_write_is_reported(a, b):
+def a_refused_write_is_reported(a, b, mount, data_server, zabfs, cluster):
     data = b"x" * 100_000
-    wait_until("the data server refuses writes", lambda: outcome((b / "probe").write_bytes, data) == "ENOSPC")
+    fill = '"$0" data set-nearfull-ratio 0.01 --dir "$1" && "$0" data set-full-ratio 0.02 --dir "$1"'
+    probe = 'while head -c 100000 /dev/zero > "$2"; do sleep 0.1; done'
+    filler = prepared("sh", "-c", f"{fill} && {probe}", zabfs, cluster, b.parent / "probe")
     (a / "d").mkdir()
-
-    def written(name):
-        fd = os.open(a / "d" / name, os.O_WRONLY | os.O_CREAT)
-        # For a while after a late error, writes are synchronous and fail themselves.
-        wait_until(f"a write to {name} is buffered", lambda: outcome(os.write, fd, data) == "ok")
-        return fd
-
-    by_close, by_fsync, by_sync = map(written, ("by-close", "by-fsync", "by-sync"))
+    by_close, by_fsync, by_sync = files = [
+        os.open(a / "d" / name, os.O_WRONLY | os.O_CREAT) for name in ("by-close", "by-fsync", "by-sync")
+    ]
+    for fd in files:
+        os.write(fd, data)
+        os.fsync(fd)
+    # The second writes wait in the mount behind the first ones, until the cluster is full.
+    with contextlib.ExitStack() as stack:
+        with frozen(data_server):
+            for fd in files * 2:
+                os.write(fd, data)
+            stack.enter_context(frozen(mount))
+        filler.communicate("\n", TIMEOUT)
     expect(outcome(os.close, by_close), "ENOSPC", "close")
     expect(outcome(os.fsync, by_fsync), "ENOSPC", "fsync")
     expect(outcome(os.close, by_fsync), "ok", "close after fsync reported the error")
@@ -187,6 +194,9 @@ def a_refused_write_is_reported(a, b):
     expect(outcome(os.close, by_sync), "ENOSPC", "close after .zabfs/sync")
     for name in ("by-close", "by-fsync", "by-sync"):
         expect((a / "d" / name).read_bytes(), (b / "d" / name).read_bytes(), f"{name} on both mounts")
+    for name in ("by-close", "new"):
+        with open(a / "d" / name, "ab", buffering=0) as file:
+            expect(outcome(file.write, data), "ENOSPC", f"a write to {name} once the cluster is full")
 
 
 def a_truncation_beside_an_appender_leaves_no_zeros(a, _):

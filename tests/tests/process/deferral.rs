@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{Cluster, Options, Server, Settings};
+use cluster_tests::harness::{Cluster, Options, Server, Settings, Target};
 use cluster_tests::programs;
 use cluster_tests::workload::bytes;
 
@@ -13,7 +13,6 @@ use crate::Row;
 use crate::maintenance::zabfs;
 use crate::scenarios::Stage;
 use crate::scene::Scene;
-use crate::space::wait_for_text;
 
 pub(crate) const TESTS: &[Row] = &[
     ("deferral::changes_return_at_once_and_every_reader_sees_them", (120, 120), visible),
@@ -55,20 +54,29 @@ fn ensure_logged(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
 fn no_space(scene: &Scene) -> anyhow::Result<()> {
     let settings = Settings { capacity: Some(400 << 20), ..Settings::default() };
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, settings, ..Options::default() })?;
-    let mounts = [scene.mount_with(&cluster, "a", "cache=full")?, scene.mount(&cluster, "b")?];
+    let mounts =
+        [scene.mount_with(&cluster, "a", "cache=full,session_timeout=60")?, scene.mount(&cluster, "b")?];
     fs::write(mounts[1].join("ballast"), bytes(1, 12 << 20))?;
-    zabfs(&cluster, &["data", "set-nearfull-ratio", "0.01"], LIMIT)?.success()?;
-    zabfs(&cluster, &["data", "set-full-ratio", "0.02"], LIMIT)?.success()?;
-    wait_for_text(&cluster, "is full (", true)?;
+    fs::write(mounts[1].join("probe"), b"")?;
+    let data_server = cluster.find(&Target::Server(Server::data(1)))?.1.pid().to_string();
+    let (binary, dir) =
+        (programs::zabfs_binary()?.display().to_string(), cluster.layout().dir().display().to_string());
     let stage = Stage { cluster, mounts };
-    stage.play_in("late", "deferral", "a_refused_write_is_reported", &[])?;
+    stage.play_in(
+        "late",
+        "deferral",
+        "a_refused_write_is_reported",
+        &[&stage.first_mount()?, &data_server, &binary, &dir],
+    )?;
     ["late/d/by-close", "late/d/by-fsync", "late/d/by-sync"]
         .into_iter()
         .try_for_each(|path| ensure_logged(&stage.cluster, path))
 }
 
 fn lost_session(scene: &Scene) -> anyhow::Result<()> {
-    let stage = Stage::new(scene, Some(SHORT_SESSION))?;
+    let options =
+        format!("{SHORT_SESSION},errors=continue,rescue_dir={}", scene.dir().join("rescue").display());
+    let stage = Stage::new(scene, Some(&options))?;
     let lost = stage.play_in("lost", "deferral", "dropped_work_is_reported", &[&stage.first_mount()?])?;
     ensure_logged(&stage.cluster, lost.trim())
 }

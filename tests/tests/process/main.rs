@@ -30,6 +30,7 @@ mod modes;
 mod monitoring;
 mod mount_command;
 mod onlooker;
+mod outages;
 mod plan;
 mod pools;
 mod power;
@@ -40,6 +41,7 @@ mod released;
 mod scenarios;
 mod scene;
 mod security;
+mod shutdown;
 mod space;
 mod suites;
 mod supervisor;
@@ -100,7 +102,8 @@ fn planned(plan: &Plan) -> Vec<Test> {
         let seconds = if plan.size == Size::Soak { soak } else { usual };
         Mode::of(name, plan.cache).into_iter().map(move |mode| Test { name, seconds, run, mode })
     };
-    rows().flat_map(in_modes).collect()
+    let long = if plan.size == Size::Ci { &[] } else { shutdown::TESTS };
+    rows().chain(long).flat_map(in_modes).collect()
 }
 
 fn rows() -> impl Iterator<Item = &'static Row> {
@@ -119,6 +122,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         scenarios::TESTS,
         config::TESTS,
         deferral::TESTS,
+        outages::TESTS,
         quotas::TESTS,
         zookeeper::TESTS,
         coordination::TESTS,

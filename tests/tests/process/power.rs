@@ -20,6 +20,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("power::a_log_keeps_what_was_fsynced_of_it", (300, 1200), fsynced_appends_survive),
     ("power::a_small_file_keeps_what_was_fsynced_when_it_grows", (200, 200), fsynced_beginnings_survive),
     ("power::who_syncs_what_a_cut_took_is_told", (200, 200), losses_are_told),
+    ("power::a_replaced_file_has_its_old_or_its_new_contents", (200, 200), replacements_survive),
     ("power::unmounting_makes_everything_durable", (200, 200), unmounted_survives),
 ];
 
@@ -175,6 +176,42 @@ fn losses_are_told(scene: &Scene) -> anyhow::Result<()> {
         }
     }
     anyhow::bail!("no cut took anything of both files")
+}
+
+/// Editors and `rsync` rename a new file over the old one, and sync nothing.
+fn replacements_survive(scene: &Scene) -> anyhow::Result<()> {
+    let disk = CutDisk::create(scene.dir(), DISK_BYTES)?;
+    let power = disk.power_on()?;
+    let cluster = cluster_on(&disk, scene)?;
+    cluster.start_all()?;
+    let [old, new] = [1, 2].map(|seed| workload::bytes(seed, 200_000));
+    let mut saved = Vec::new();
+    for mode in ["strict", "full"] {
+        let directory = scene.mount_with(&cluster, mode, &format!("cache={mode}"))?.join(mode);
+        fs::create_dir(&directory)?;
+        fs::write(directory.join("file"), &old)?;
+        File::open(directory.join("file"))?.sync_all()?;
+        saved.push(directory);
+    }
+    for directory in &saved {
+        fs::write(directory.join("next"), &new)?;
+        fs::rename(directory.join("next"), directory.join("file"))?;
+        File::open(directory)?.sync_all()?;
+    }
+    disk.cut(scene.seed())?;
+    cluster.abandon()?;
+    power.off(&disk)?;
+    let power = disk.power_on()?;
+    cluster.start_all().context("start the cluster after the cut")?;
+    let mnt = scene.mount(&cluster, "mnt")?;
+    for mode in ["strict", "full"] {
+        ensure!(
+            [&old, &new].contains(&&fs::read(mnt.join(mode).join("file"))?),
+            "cache={mode}: it has neither"
+        );
+    }
+    cluster.down()?;
+    power.off(&disk)
 }
 
 /// Nobody syncs a copied tree before pulling the plug, but everybody unmounts.

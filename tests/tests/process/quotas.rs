@@ -74,7 +74,7 @@ fn four_mounts(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>>
 }
 
 /// Runs a script once on a mount of each cache mode, `$m`, beside a mount of the other mode, `$other`. `$d` is a new name.
-fn in_both_modes(scene: &Scene, script: &str) -> anyhow::Result<()> {
+pub(crate) fn in_both_modes(scene: &Scene, script: &str) -> anyhow::Result<()> {
     let cluster = small_cluster(scene)?;
     for mode in ["strict", "full"] {
         scene.mount_with(&cluster, mode, &format!("cache={mode}"))?;

@@ -1,0 +1,106 @@
+"""A silent mount, and one that has lost its session. The first mount has cache=full and a short session timeout."""
+
+import ctypes
+import fcntl
+import json
+import os
+import subprocess
+from pathlib import Path
+
+from caching import frozen
+from deferral import sync
+from scenario import expect, main, outcome, wait_until
+
+
+def zabfs(command, *arguments):
+    binary, cluster = command.split(",")
+    environment = {**os.environ, "ZABFS_DIR": cluster}
+    return subprocess.run([binary, *map(str, arguments)], env=environment, capture_output=True, text=True, check=False)
+
+
+def stale_sessions(command):
+    sessions = json.loads(zabfs(command, "session", "list", "--json").stdout)
+    return [session for session in sessions if session["stale"]]
+
+
+def watcher(command):
+    """A function that waits until a session is stale. A process that is started later would flush the caller's files."""
+    script = 'read -r _; until "$0" session list --dir "$1" | grep -q stale; do sleep 0.1; done'
+    process = subprocess.Popen(["sh", "-c", script, *command.split(",")], stdin=subprocess.PIPE)
+    return lambda: process.communicate(b"\n", timeout=60)
+
+
+def silence_costs_nothing(a, b, mount, command):
+    (a / "job").mkdir()
+    (b / "removed").write_bytes(b"removed")
+    wait_until_stale = watcher(command)
+    locked, nameless = (os.open(a / name, os.O_RDWR | os.O_CREAT) for name in ("locked", "nameless"))
+    fcntl.flock(locked, fcntl.LOCK_EX)
+    os.write(nameless, b"nameless")
+    os.unlink(a / "nameless")
+    sync(a)
+    # This takes the leases on everything but the job's directory.
+    for name in os.listdir(b):
+        if name != "job":
+            os.stat(b / name)
+    for number in range(20):
+        (a / f"job/{number}").write_bytes(b"part" * 10 ** (number % 5))
+    removed = os.open(a / "removed", os.O_RDONLY)
+    with frozen(mount):
+        wait_until_stale()
+        os.unlink(b / "removed")
+    os.fsync(nameless)
+    expect([os.pread(fd, 99, 0) for fd in (nameless, removed)], [b"nameless", b"removed"], "the files without a name")
+    for number in range(20):
+        expect((b / f"job/{number}").read_bytes(), b"part" * 10 ** (number % 5), f"part {number}")
+    with open(b / "locked") as other:
+        expect(outcome(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB), "EAGAIN", "a lock after the silence")
+    expect(stale_sessions(command), [], "stale sessions")
+
+
+def a_loss_stops_the_mount(a, b, mount, command, rescue):
+    (a / "kept").write_bytes(b"kept")
+    # Repeated if the mount commits before it is stopped.
+    for attempt in map(str, range(10)):
+        (a / attempt).mkdir()
+        sync(a)
+        untouched = os.open(a / "kept", os.O_RDWR)
+        (a / attempt / "dropped").write_bytes(b"dropped")
+        with frozen(mount):
+            if not os.listdir(b / attempt):
+                break
+    else:
+        raise AssertionError("nothing was deferred")
+    expect(outcome(os.unlink, a / "kept"), "EROFS", "a removal after the loss")
+    expect([outcome(os.fsync, untouched), outcome(sync, a), outcome(sync, a)], ["EIO"] * 3, "syncs")
+    expect(os.pread(untouched, 9, 0), b"kept", "a file that has lost nothing")
+    wait_until("status says where the files are", lambda: rescue in zabfs(command, "status").stdout)
+    (saved,) = Path(rescue).iterdir()
+    expect(saved.stat().st_mode & 0o777, 0o700, "the mode of the saved work")
+    expect((saved / "whole" / a.name / attempt / "dropped").read_bytes(), b"dropped", "the saved file")
+    expect(f"/{a.name}/{attempt}/dropped" in (saved / "changes.txt").read_text(), True, "the list names it")
+    expect("zabfs resume" in zabfs(command, "umount", a.parent).stderr, True, "umount refuses, and says why")
+    expect(zabfs(command, "resume", a.parent).returncode, 0, "the exit status of resume")
+    os.pwrite(untouched, b"more", 4)
+    os.fsync(untouched)
+    expect(((b / "kept").read_bytes(), os.listdir(b / attempt)), (b"keptmore", []), "the tree after resume")
+    wait_until("status forgets the stop", lambda: rescue not in zabfs(command, "status").stdout)
+
+
+def syncfs_commits(a, b, mount):
+    """On a kernel that does not forward syncfs, the mount has to say so."""
+    status = (a.parent / ".zabfs/status").read_text()
+    if "sync and syncfs wait" not in status:
+        release = tuple(int(part) for part in os.uname().release.split("-")[0].split(".")[:2])
+        expect((release < (6, 18), "syncfs" in status), (True, True), f"an old kernel, and {status!r}")
+        return
+    directory = os.open(a, os.O_RDONLY)
+    for number in range(10):
+        (a / str(number)).write_bytes(b"synced" * 10_000)
+    expect(ctypes.CDLL(None).syncfs(directory), 0, "the result of syncfs")
+    with frozen(mount):
+        expect([(b / str(number)).stat().st_size for number in range(10)], [60_000] * 10, "sizes without the mount")
+
+
+if __name__ == "__main__":
+    main(globals())

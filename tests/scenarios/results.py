@@ -1,0 +1,124 @@
+"""Calls whose results were false beside another mount, a mapping or a delay."""
+
+import ctypes
+import mmap
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from scenario import Actor, expect, in_parallel, main, outcome, sized
+
+LIBC = ctypes.CDLL(None, use_errno=True)
+MIB = 1 << 20
+
+
+def a_rename_succeeds_once(a, b):
+    jobs, start = sized(100, 1000), threading.Barrier(2)
+    for name in ("todo", "doing"):
+        (a / name).mkdir()
+    for job in range(jobs):
+        (a / f"todo/{job}").touch()
+
+    def claims(side, job):
+        start.wait(60)
+        # The second worker comes a little later each time, so that it meets every step of the first.
+        time.sleep(job % 20 / 4000 if side == b else 0.0025)
+        return outcome(os.rename, side / f"todo/{job}", side / f"doing/{job}") == "ok"
+
+    with ThreadPoolExecutor(2) as pool:
+        claimed = pool.map(lambda side: [job for job in range(jobs) if claims(side, job)], (a, b))
+    expect(sorted(job for own in claimed for job in own), list(range(jobs)), "claimed jobs")
+
+
+def reads_beside_truncations_show_no_zeros(a, b):
+    (b / "f").write_bytes(b"x" * 100_000)
+
+    def rewrite():
+        with open(b / "f", "r+b", buffering=0) as file:
+            for turn in range(sized(40, 600)):
+                file.truncate(20_001 + turn)
+                os.pwrite(file.fileno(), b"x" * 80_000, 20_001 + turn)
+        (b / "done").touch()
+
+    def read():
+        with open(a / "f", "rb", buffering=0) as file:
+            while not (a / "done").exists():
+                expect(os.pread(file.fileno(), MIB, 0).count(0), 0, "zeros in a read")
+
+    in_parallel((rewrite,), (read,), (read,))
+
+
+def dirty_pages_are_data(a, b):
+    fd = os.open(a / "f", os.O_RDWR | os.O_CREAT)
+    os.ftruncate(fd, 8 * MIB)
+    with mmap.mmap(fd, 8 * MIB) as pages:
+        pages[5 * MIB : 5 * MIB + 4] = b"data"
+        expect(os.stat(a / "f").st_blocks > 0, True, "the file has blocks")
+        with open(a / "f", "rb") as other:
+            expect(os.lseek(other.fileno(), 0, os.SEEK_DATA) <= 5 * MIB, True, "SEEK_DATA finds the page")
+        pages[0:4] = b"more"
+        os.utime(a / "f", (1000, 1000))
+    os.close(fd)
+    expect([(side / "f").stat().st_mtime for side in (a, b)], [1000] * 2, "the mtime that was set")
+
+
+def writes_without_write_drop_setuid(a, _):
+    (a / "source").write_bytes(b"y" * 100)
+    for name in ("punched", "copied"):
+        (a / name).write_bytes(b"x" * 50_000)
+        (a / name).chmod(0o6777)
+
+    def change():
+        source, punched, copied = (os.open(a / name, os.O_RDWR) for name in ("source", "punched", "copied"))
+        os.setuid(65534)
+        keep_size_and_punch = 3
+        expect(LIBC.fallocate(punched, keep_size_and_punch, ctypes.c_long(0), ctypes.c_long(10)), 0, "fallocate")
+        os.copy_file_range(source, copied, 100)
+
+    in_parallel((change,))
+    expect([(a / name).stat().st_mode & 0o7777 for name in ("punched", "copied")], [0o777] * 2, "the modes")
+
+
+def mtime_is_that_of_the_write(a, b):
+    with open(a / "log", "ab", buffering=0) as log:
+        for _ in range(3):
+            log.write(b"x" * 20_000)
+        (a / "later").write_bytes(b"later")
+        os.fsync(log.fileno())
+    for side in (a, b):
+        expect((side / "log").stat().st_mtime_ns <= (side / "later").stat().st_mtime_ns, True, "the log is older")
+
+
+def a_listing_ends(a, _):
+    for number in range(600):
+        (a / f"{number:060}").touch()
+    with os.scandir(a) as entries:
+        for count, entry in enumerate(entries):
+            expect(count < 600, True, "a listing gives no more names than there were")
+            os.rename(entry.path, a / f"renamed-{count:060}")
+    expect(len(os.listdir(a)), 600, "names afterwards")
+
+
+def a_handle_of_a_new_file_opens_elsewhere(a, b):
+    def open_handle():
+        root = os.open(b.parent, os.O_RDONLY)
+        while True:
+            yield
+            fd = LIBC.open_by_handle_at(root, (ctypes.c_char * len(shared)).from_buffer(shared), os.O_RDONLY)
+            yield os.read(fd, 9) if fd >= 0 else os.strerror(ctypes.get_errno())
+
+    shared = mmap.mmap(-1, 136)
+    other = Actor(open_handle)
+    for number in range(10):
+        other.step()
+        (a / str(number)).write_bytes(b"new")
+        shared[0:4] = (128).to_bytes(4, "little")
+        handle, mount_id = (ctypes.c_char * len(shared)).from_buffer(shared), ctypes.c_int()
+        expect(LIBC.name_to_handle_at(-100, bytes(a / str(number)), handle, ctypes.byref(mount_id), 0), 0, "a handle")
+        expect(other.step(), b"new", "the file by its handle")
+    other.stop()
+
+
+if __name__ == "__main__":
+    main(globals())

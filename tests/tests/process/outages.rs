@@ -1,0 +1,128 @@
+//! A bad day on a client: silence, a lost session, `sync`, and results that must stay true. The programs are
+//! `tests/scenarios/outages.py` and `results.py`.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use cluster_tests::harness::Options;
+use cluster_tests::programs::zabfs_binary;
+
+use crate::Row;
+use crate::maintenance::zabfs;
+use crate::quotas::in_both_modes;
+use crate::scenarios::Stage;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] = &[
+    ("outages::silence_costs_nothing", (90, 90), silence),
+    ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
+    ("outages::syncfs_and_umount_commit", (90, 90), syncs),
+    ("outages::results_are_true_in_both_modes", (120, 600), results),
+    ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
+    ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
+];
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// A small cluster, a full mount with these further options, and a strict one.
+fn stage(scene: &Scene, options: &str) -> anyhow::Result<Stage> {
+    let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
+    let first = scene.mount_with(&cluster, "a", &format!("cache=full,session_timeout=4,{options}"))?;
+    Ok(Stage { mounts: [first, scene.mount(&cluster, "b")?], cluster })
+}
+
+/// The program and the cluster's directory.
+fn command(stage: &Stage) -> anyhow::Result<String> {
+    Ok(format!("{},{}", zabfs_binary()?.display(), stage.cluster.layout().dir().display()))
+}
+
+fn silence(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    stage.play("outages", "silence_costs_nothing", &[&stage.first_mount()?, &command(&stage)?])
+}
+
+fn loss(scene: &Scene) -> anyhow::Result<()> {
+    let rescue = scene.dir().join("rescue").display().to_string();
+    let stage = stage(scene, &format!("rescue_dir={rescue}"))?;
+    stage.play("outages", "a_loss_stops_the_mount", &[&stage.first_mount()?, &command(&stage)?, &rescue])
+}
+
+fn syncs(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "fuseblk")?;
+    stage.play("outages", "syncfs_commits", &[&stage.first_mount()?])?;
+    zabfs(&stage.cluster, &["config", "set", "fuseblk", "on"], LIMIT)?.success()?;
+    let (binary, dir) = (zabfs_binary()?, stage.cluster.layout().dir());
+    let script = format!(
+        r#"export ZABFS_DIR='{}'; bin='{}'; ln -s "$bin" umount.fuse.zabfs; mkdir c
+        for case in rw,fuseblk.zabfs,'umount -i' nofuseblk,fuse.zabfs,./umount.fuse.zabfs; do
+            IFS=, read -r option type unmount <<< "$case"
+            "$bin" mount c -o cache=full,$option --log-file c.log
+            [ "$(findmnt -no FSTYPE c)" = $type ]
+            pid=$(pgrep -f "mount c -o cache=full,$option --log-file c.log$" | head -1)
+            mkdir c/$type; for n in $(seq 20); do echo $n > c/$type/$n; done
+            $unmount "$PWD/c"
+            kill -KILL $pid 2> /dev/null || true
+            [ "$(cat b/$type/* | wc -l)" = 20 ]
+        done"#,
+        dir.display(),
+        binary.display()
+    );
+    scene.bash(40, &script).map(drop)
+}
+
+fn results(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "suid")?;
+    for mode in ["full", "strict"] {
+        for case in [
+            "a_rename_succeeds_once",
+            "reads_beside_truncations_show_no_zeros",
+            "dirty_pages_are_data",
+            "writes_without_write_drop_setuid",
+            "mtime_is_that_of_the_write",
+            "a_listing_ends",
+            "a_handle_of_a_new_file_opens_elsewhere",
+        ] {
+            stage
+                .play_in(&format!("{case}-{mode}"), "results", case, &[])
+                .with_context(|| format!("cache={mode}"))?;
+        }
+        stage.mounts.reverse();
+    }
+    Ok(())
+}
+
+fn restore(scene: &Scene) -> anyhow::Result<()> {
+    in_both_modes(
+        scene,
+        r#"zabfs config set trash 7d; t=$m/$d; mkdir -p $t/sub; echo 1 > $t/sub/file
+        sql() { python3 -c 'import sqlite3, sys
+with sqlite3.connect(sys.argv[1]) as db: print(*db.execute(sys.argv[2]).fetchone() or ())' $t/db "$1"; }
+        sql 'create table t (n)'; sql 'insert into t values (1), (2), (3)'
+        rm -r $t
+        [[ $(zabfs trash restore $t 2>&1) == *db-journal* ]]
+        is "$(ls $t | xargs) $(cat $t/sub/file) $(sql 'select count(*) from t')" 'db sub 1 3'
+        rm -r $t; zabfs trash restore --all $t
+        is "$(ls $t | xargs)" 'db db-journal sub'
+        zabfs trash empty
+        is "$(zabfs trash size --json | tr -d ' \n' | grep -c '"entries":0')" 1"#,
+    )
+}
+
+fn workers(scene: &Scene) -> anyhow::Result<()> {
+    in_both_modes(
+        scene,
+        r#"echo one > $m/.zabfs/queues/$d; echo two > $m/.zabfs/queues/$d
+        status() { "$@" && echo 0 || echo $?; }
+        is "$(status zabfs queue run $d -- sh -c 'cat > /dev/null; exit 3')" 3
+        is "$(status zabfs queue run $d -- sh -c 'kill -INT $$')" 130
+        is "$(status zabfs queue run $d -- ./missing 2> /dev/null)" 127
+        is "$(cat <> $other/.zabfs/work/$d)" one
+        is "$(zabfs queue run $d -- cat)" one
+        exec 3<> $m/.zabfs/work/$d
+        fails 'No data' bash -c 'echo ack >&3'
+        is "$(cat <&3)" two
+        fails 'Invalid argument' bash -c 'echo done >&3'
+        echo ack >&3; exec 3<&-
+        is "$(status zabfs queue run --nonblock $d -- cat)" 66"#,
+    )
+}
