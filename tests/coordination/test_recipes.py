@@ -63,6 +63,15 @@ def test_a_dead_workers_job_is_done_by_another(a, b, recipe):
     wait_until(lambda: records_in(queue) == 0)
 
 
+@pytest.mark.parametrize("heading", ["A work queue", "A worker without a mount"])
+def test_a_job_that_fails_is_repeated(a, recipe, heading):
+    queue = a / ".zabfs/queues/resize"
+    queue.write_text("one.jpg\n")
+    worker = recipe(heading, a, ("resize", 'echo "$1"; ! mkdir "$MARK" 2> /dev/null'), MARK=str(a / "failed"))
+    assert [line_of(worker), line_of(worker)] == ["one.jpg", "one.jpg"]
+    wait_until(lambda: records_in(queue) == 0)
+
+
 def test_servers_are_discovered_while_they_run(a, b, recipe):
     program = ("web-server", "echo up; exec sleep 600")
     servers = [recipe("Service discovery", m, program, HOSTNAME=m.name, ADDRESS=f"{m.name}:80") for m in (a, b)]

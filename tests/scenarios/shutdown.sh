@@ -103,6 +103,7 @@ shut_down() {
 
 if [ ! -d "$system" ]; then
     rm -rf "$system.new"
+    command -v debootstrap > /dev/null || apt-get install -y -q --no-install-recommends debootstrap > debootstrap.log
     debootstrap --variant=minbase --include=systemd,systemd-sysv,systemd-container,dbus,ifupdown,iproute2,fuse3 \
         bookworm "$system.new" > debootstrap.log
     mv "$system.new" "$system"

@@ -27,7 +27,7 @@ pub(crate) struct Restore {
     /// This version of PATH, as 'zabfs trash list' shows it [default: the newest]
     #[arg(long)]
     id: Option<u64>,
-    /// Only what was removed within this time, such as 10m
+    /// Every removal within this time, such as 10m, instead of the last one
     #[arg(long, value_name = "DURATION", value_parser = protocol::units::seconds::<u32>)]
     since: Option<u32>,
     /// Not only the last removal, but the newest entry of every path. That includes files which programs had deleted on
@@ -133,6 +133,9 @@ impl Restore {
         };
         let runs = if self.all {
             inside.iter().map(run_of).collect()
+        } else if self.since.is_some() {
+            let deliberate = inside.iter().filter(|removed| !is_incidental(removed));
+            deliberate.chain([last]).map(run_of).collect()
         } else {
             runs_ending_with(&inside, from, last)
         };

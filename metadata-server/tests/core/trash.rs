@@ -313,4 +313,7 @@ fn a_quota_that_does_not_decode_is_reported_and_lets_nothing_grow() {
     assert_eq!(volume.run(node(top, "f", FileKind::File, 1, 0o644)), Err(Errno::EIO.into()));
     assert!(volume.warnings().contains("does not decode, so nothing can grow"));
     assert_eq!(volume.rig.rows(key::QUOTA), 1);
+    volume.limit(top, Some(100), None).expect("new limits");
+    volume.file(top, "f", 100);
+    volume.assert_clean();
 }
