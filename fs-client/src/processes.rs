@@ -11,7 +11,9 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::ops::RangeInclusive;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// Major and minor number of a mount.
 pub(crate) type Device = (u32, u32);
@@ -92,8 +94,28 @@ fn open_by_number(mountpoint: &Path, inode: InodeId) -> Option<OwnedFd> {
     }
 }
 
+/// Has the kernel ask for a file's size, unless it believes one that is `wanted`. Returns what it believes when that holds, or
+/// it has asked in vain, or after `patience`.
+pub(crate) fn correct_size(file: OwnedFd, wanted: &RangeInclusive<u64>, patience: Duration) -> Option<u64> {
+    let (deadline, size) = (Instant::now() + patience, kernel_size(&file, false)?);
+    if wanted.contains(&size) {
+        return Some(size);
+    }
+    // The kernel takes the size, and then waits for the pages of a READ.
+    let copy = file.try_clone().ok()?;
+    let asking = std::thread::Builder::new().spawn(move || kernel_size(&copy, true)).ok()?;
+    loop {
+        std::thread::sleep(Duration::from_micros(100));
+        let is_over = asking.is_finished() || Instant::now() >= deadline;
+        let size = kernel_size(&file, false)?;
+        if is_over || wanted.contains(&size) {
+            return Some(size);
+        }
+    }
+}
+
 /// The size that the kernel has for a file; with `ask`, after a GETATTR.
-pub(crate) fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
+fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
     let sync = if ask { AtFlags::STATX_FORCE_SYNC } else { AtFlags::STATX_DONT_SYNC };
     Some(statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::SIZE).ok()?.stx_size)
 }

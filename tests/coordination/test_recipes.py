@@ -64,10 +64,10 @@ def test_a_dead_workers_job_is_done_by_another(a, b, recipe):
 
 
 @pytest.mark.parametrize("heading", ["A work queue", "A worker without a mount"])
-def test_a_job_that_fails_is_repeated(a, recipe, heading):
+def test_a_job_that_fails_is_repeated(a, recipe, heading, tmp_path):
     queue = a / ".zabfs/queues/resize"
     queue.write_text("one.jpg\n")
-    worker = recipe(heading, a, ("resize", 'echo "$1"; ! mkdir "$MARK" 2> /dev/null'), MARK=str(a / "failed"))
+    worker = recipe(heading, a, ("resize", 'echo "$1"; ! mkdir "$MARK" 2> /dev/null'), MARK=str(tmp_path / "failed"))
     assert [line_of(worker), line_of(worker)] == ["one.jpg", "one.jpg"]
     wait_until(lambda: records_in(queue) == 0)
 

@@ -29,7 +29,7 @@ def test_a_sound_cluster_passes():
 
     findings = eventually(doctor, is_complete)
     checks = {"kernel", "fuse", "file system", "buffers", "clock", "certificate", "reachability", "mtu", "cluster"}
-    assert {finding["check"] for finding in findings} == checks
+    assert {finding["check"] for finding in findings} == checks | {"mount"}
 
 
 def test_a_server_without_a_client_certificate_gets_a_warning(tmp_path):

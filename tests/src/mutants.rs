@@ -69,7 +69,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
     MUTANTS.iter().chain(data::MUTANTS).chain(leases::MUTANTS)
 }
 
-/// Those of zab and of the metadata.
+/// Those of zab, of the metadata and of mounts.
 const MUTANTS: &[Mutant] = &[
     mutant(
         "no-proposals-before-newleader-ack",
@@ -334,6 +334,37 @@ const MUTANTS: &[Mutant] = &[
         CLUSTER,
         "a reply that is forgotten leaves the pin that it kept",
     ),
+    mutant(
+        "silence-ends-a-session",
+        "caching: silence",
+        &[Sim],
+        "a silent mount's session ends although nobody needs it",
+    ),
+    mutant(
+        "changes-go-on-after-a-loss",
+        "caching: deferral",
+        &[Sim],
+        "a mount that has dropped work takes more changes",
+    ),
+    mutant(
+        "a-rename-succeeds-twice",
+        "caching: kernel",
+        &[Sim],
+        "the kernel finds a moved file under both names",
+    ),
+    mutant(
+        "short-fills-become-zeros",
+        "caching: pages",
+        &[Sim],
+        "a READ is answered short of the kernel's size",
+    ),
+    mutant(
+        "reads-end-at-an-old-size",
+        "caching: pages",
+        &[Sim],
+        "a read goes on although the kernel discarded the size",
+    ),
+    mutant("lost-changes-are-not-reported", "caching: deferral", &[Sim], "lost changes give no EIO later"),
 ];
 
 #[cfg(test)]

@@ -134,7 +134,7 @@ mod tests {
             (9, 2, Incidental, "journal"),
             (9, 3, Named, "a"),
             (10, 4, Named, "b"),
-            (12, 5, Named, "/"),
+            (11, 5, Named, "/"),
         ];
         assert_eq!(restored(&steps), ["a", "b", "/"]);
         assert_eq!(

@@ -140,26 +140,7 @@ impl Kernel {
         }
         let (device, mountpoint) = self.device.get().zip(self.mountpoint.get().cloned())?;
         self.start_watchdog();
-        let correct = move || {
-            let file = std::sync::Arc::new(processes::refer_to(inode, reader, (&mountpoint, device))?);
-            let (deadline, size) =
-                (std::time::Instant::now() + patience, processes::kernel_size(&file, false)?);
-            if wanted.contains(&size) {
-                return Some(size);
-            }
-            // The kernel takes the size, and then waits for the pages of a READ.
-            let shared = file.clone();
-            let asking =
-                std::thread::Builder::new().spawn(move || processes::kernel_size(&shared, true)).ok()?;
-            loop {
-                std::thread::sleep(Duration::from_micros(100));
-                let is_over = asking.is_finished() || std::time::Instant::now() >= deadline;
-                let size = processes::kernel_size(&file, false)?;
-                if is_over || wanted.contains(&size) {
-                    return Some(size);
-                }
-            }
-        };
+        let correct = move || processes::correct_size(processes::refer_to(inode, reader, (&mountpoint, device))?, &wanted, patience);
         spawn_blocking(correct).await.ok()?
     }
 

@@ -102,12 +102,13 @@ fn a_failed_fsync_leaves_the_file_dirty() {
         file.dirty.set(true);
         setup.world.borrow_mut().errors.push_back(DataError::Refused("x".to_owned()));
         assert!(fs.fsync(INODE, number).await.is_err());
-        assert!(file.dirty.get(), "what is not durable can be lost with the session");
+        assert!(file.dirty.get(), "what is not durable can still be lost");
         assert!(fs.fsync(INODE, number).await.is_ok());
         assert!(!file.dirty.get());
-        // Written and not synced, the session is lost: whoever writes on has to be told.
         file.dirty.set(true);
         file.lose_session();
+        assert_eq!(file.check_change(), Ok(()), "the data servers have what it wrote");
+        file.lose_writes();
         assert_eq!(file.check_change(), Err(Errno::EIO));
     });
 }

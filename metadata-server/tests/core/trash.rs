@@ -279,6 +279,7 @@ fn the_oldest_entries_leave_a_trash_that_exceeds_its_limit() {
         volume.file(ROOT, text, 1 << 20);
         volume.run(unlink(text)).expect("a removal");
     }
+    volume.rig.pass(1_000, &[volume.admin]);
     let size = volume.survey().size.expect("it is counted");
     assert_eq!((size.entries, size.bytes >> 20), (3, 3));
     let limit = Request::Configure { name: "trash_limit".into(), value: Some("2.5M".into()) };

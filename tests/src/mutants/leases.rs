@@ -127,35 +127,4 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
     mutant("fsync-leaves-deferred-changes", "caching: deferral", SIM, "fsync of a file commits nothing"),
     mutant("deferral-has-no-window", "caching: deferral", SIM, "a mount that is cut off goes on deferring"),
-    mutant(
-        "silence-ends-a-session",
-        "caching: silence",
-        SIM,
-        "a silent mount's session ends although nobody needs it",
-    ),
-    mutant(
-        "changes-go-on-after-a-loss",
-        "caching: deferral",
-        SIM,
-        "a mount that has dropped work takes more changes",
-    ),
-    mutant(
-        "a-rename-succeeds-twice",
-        "caching: kernel",
-        SIM,
-        "the kernel finds a moved file under both names",
-    ),
-    mutant(
-        "short-fills-become-zeros",
-        "caching: pages",
-        SIM,
-        "a READ is answered short of the kernel's size",
-    ),
-    mutant(
-        "reads-end-at-an-old-size",
-        "caching: pages",
-        SIM,
-        "a read goes on although the kernel discarded the size",
-    ),
-    mutant("lost-changes-are-not-reported", "caching: deferral", SIM, "lost changes give no EIO later"),
 ];

@@ -38,7 +38,7 @@ fn nothing_new_is_written_until_every_server_is_ready() {
     for _ in 0..2 {
         assert_eq!(
             (farm.versions(monitor::Request::FinishUpgrade).cluster, format(&farm)),
-            (NEWEST, Some(10))
+            (NEWEST, Some(11))
         );
     }
     farm.configure("pg_autoscale", "on").expect("the cluster has it now");
