@@ -140,7 +140,13 @@ impl Kernel {
         }
         let (device, mountpoint) = self.device.get().zip(self.mountpoint.get().cloned())?;
         self.start_watchdog();
-        let correct = move || processes::correct_size(processes::refer_to(inode, reader, (&mountpoint, device))?, &wanted, patience);
+        let correct = move || {
+            processes::correct_size(
+                processes::refer_to(inode, reader, (&mountpoint, device))?,
+                &wanted,
+                patience,
+            )
+        };
         spawn_blocking(correct).await.ok()?
     }
 

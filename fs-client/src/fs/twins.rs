@@ -16,7 +16,7 @@ use crate::processes::Intent;
 use crate::special::Node;
 use protocol::{Attr, FileKind, InodeId, mutant};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Most threads whose last lookup is remembered. Beyond it, the oldest half is forgotten.
@@ -24,18 +24,31 @@ const THREADS_MAX: usize = 1024;
 /// Of a thread whose call cannot be seen, two lookups within this time count as those of one rename.
 const ONE_CALL: Duration = Duration::from_secs(1);
 
-/// What each thread has found last, and when.
 #[derive(Default)]
-pub(super) struct Twins(RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>);
+pub(super) struct Twins {
+    /// What each thread has found last, and when.
+    found: RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>,
+    /// The threads for which that was a first twin. If the kernel was only checking an old name, it asks again at once.
+    repeating: RefCell<BTreeSet<u32>>,
+}
 
 impl Twins {
+    /// Whether the thread repeats the lookup that got a first twin.
+    fn is_repeated(&self, thread: u32, inode: InodeId, name: &Name) -> bool {
+        let is_same = |(before, place, at): &(InodeId, Name, Duration)| {
+            (*before, place) == (inode, name) && os::boottime() < *at + ONE_CALL
+        };
+        self.repeating.borrow_mut().remove(&thread) && self.found.borrow().get(&thread).is_some_and(is_same)
+    }
+
     /// Returns where and when the thread's lookup before this one found the same inode.
     fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
-        let mut found = self.0.borrow_mut();
+        let mut found = self.found.borrow_mut();
         if found.len() >= THREADS_MAX {
             let mut times: Vec<_> = found.values().map(|(.., at)| *at).collect();
             let (_, middle, _) = times.select_nth_unstable(THREADS_MAX / 2);
             found.retain(|_, (.., at)| *at > *middle);
+            self.repeating.borrow_mut().retain(|thread| found.contains_key(thread));
         }
         let (before, place, at) = found.insert(thread, (inode, name.clone(), os::boottime()))?;
         (before == inode && place != *name).then_some((place, at))
@@ -46,6 +59,15 @@ impl ZabFs {
     /// The answer to a LOOKUP that has found `attr` under `name`, if that has to be a twin.
     pub(super) async fn twin(&self, request: RequestHeader, name: &Name, attr: Attr) -> Option<Entry> {
         let (node, place) = (self.node_id(attr.inode), place_digest(name.0, &name.1));
+        let new_twin = || {
+            let node = self.special.lookup(Node::Twin(request.unique));
+            Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
+        };
+        if self.twins.is_repeated(request.pid, attr.inode, name)
+            && matches!(self.settled_intent(request.pid).await, Intent::Rename | Intent::Unknown)
+        {
+            return Some(new_twin());
+        }
         let before = self.twins.note(request.pid, attr.inode, name);
         self.lending.given(node).filter(|given| ![0, place].contains(&given.place))?;
         let has_moved = match &before {
@@ -67,9 +89,9 @@ impl ZabFs {
         if !is_renaming || mutant!("a-rename-succeeds-twice") {
             return None;
         }
-        // The next lookup gets the inode itself.
+        // Later lookups get the inode itself.
         self.lending.amend(node, |given| given.place = place);
-        let node = self.special.lookup(Node::Twin(request.unique));
-        Some(Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED })
+        self.twins.repeating.borrow_mut().insert(request.pid);
+        Some(new_twin())
     }
 }

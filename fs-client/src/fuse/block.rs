@@ -36,6 +36,7 @@ const PLAIN_SOURCE: &str = "zabfs";
 
 /// As mount(2).
 pub(super) fn mount(source: &str, mountpoint: &Path, flags: libc::c_ulong, data: &CStr) -> io::Result<()> {
+    hold_namespace()?;
     let mounting = || {
         // SAFETY: it takes a plain integer. Afterwards this thread has a root and a working directory of its own.
         checked(unsafe { libc::unshare(libc::CLONE_FS) }.into())?;
@@ -57,6 +58,14 @@ pub(super) fn mount(source: &str, mountpoint: &Path, flags: libc::c_ulong, data:
     };
     std::thread::scope(|scope| scope.spawn(mounting).join())
         .unwrap_or_else(|_| Err(io::Error::other("it has panicked")))
+}
+
+/// Keeps the mount namespace until this process has closed its files.
+///
+/// The last process of a namespace unmounts what is in it, and waits for the answer to DESTROY. An exiting process would do so
+/// before it has closed the FUSE device, and wait for itself.
+fn hold_namespace() -> io::Result<()> {
+    File::open("/proc/thread-self/ns/mnt").map(std::mem::forget)
 }
 
 /// Makes a node of the device below the working directory.

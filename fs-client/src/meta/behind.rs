@@ -83,9 +83,10 @@ impl MetaClient {
         self.writes_behind().then(|| self.behind.get().usage())
     }
 
-    /// The copies of leased inodes, unless the session may have expired.
+    /// The copies of leased inodes, unless the session may have expired or been evicted.
     pub(super) fn copies(&self) -> Option<Ref<'_, Behind>> {
-        let is_valid = || self.session().is_some_and(|session| os::boottime() < session.valid_until);
+        let end = |session: super::Session| session.valid_until.min(self.cache.borrow().horizon());
+        let is_valid = || self.session().is_some_and(|session| os::boottime() < end(session));
         Some(self.behind.get()).filter(|core| core.is_enabled() && is_valid())
     }
 

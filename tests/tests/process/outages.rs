@@ -63,7 +63,13 @@ fn syncs(scene: &Scene) -> anyhow::Result<()> {
             $unmount "$PWD/c"
             kill -KILL $pid 2> /dev/null || true
             [ "$(cat b/$type/* | wc -l)" = 20 ]
-        done"#,
+        done
+        # As when a container is killed: the mount process is the last one of its mount namespace.
+        unshare -m "$bin" mount c --foreground 2> c.log & pid=$!
+        until grep -q "$PWD/c .*fuseblk" /proc/$pid/mountinfo; do sleep 0.05; done
+        ls /proc/$pid/root/$PWD/c > /dev/null
+        kill -KILL $pid
+        wait $pid || [ $? = 137 ]"#,
         dir.display(),
         binary.display()
     );

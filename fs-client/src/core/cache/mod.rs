@@ -189,6 +189,11 @@ impl Cache {
         Some(result)
     }
 
+    /// Until when the session's leases hold.
+    pub(crate) fn horizon(&self) -> Duration {
+        self.horizon
+    }
+
     fn remove(&mut self, inode: InodeId) {
         self.unindex(inode);
         self.withdrawn.remove(&inode);
