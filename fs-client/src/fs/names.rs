@@ -218,10 +218,12 @@ impl ZabFs {
         // Only a rename that replaces has to wait for disks, and another mount may have made the target just now.
         let is_done = match mode {
             RenameMode::NoReplace => rename(mode).await.map(|_| true)?,
-            RenameMode::Replace if moved[1].is_none() => match rename(RenameMode::NoReplace).await {
-                Err(Errno::EEXIST) => false,
-                renamed => renamed.map(|_| true)?,
-            },
+            RenameMode::Replace if moved[1].is_none() => {
+                match self.yielded.first_of_two(request.pid, rename(RenameMode::NoReplace)).await {
+                    Err(Errno::EEXIST) => false,
+                    renamed => renamed.map(|_| true)?,
+                }
+            }
             _ => false,
         };
         if !is_done {

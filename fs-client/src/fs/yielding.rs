@@ -36,6 +36,16 @@ impl Yielded {
         }
         may
     }
+
+    /// Runs a change after which, if it fails, the same call makes another. So that does not end a repetition.
+    pub(super) async fn first_of_two<T>(
+        &self,
+        thread: u32,
+        change: impl Future<Output = Result<T, Errno>>,
+    ) -> Result<T, Errno> {
+        let yielded_at = self.0.borrow().get(&thread).copied();
+        change.await.inspect_err(|_| self.0.borrow_mut().extend(yielded_at.map(|at| (thread, at))))
+    }
 }
 
 impl ZabFs {
