@@ -49,6 +49,27 @@ def reads_beside_truncations_show_no_zeros(a, b):
     in_parallel((rewrite,), (read,), (read,))
 
 
+def a_read_sees_an_append_that_has_returned(a, b):
+    (b / "f").write_bytes(b"x" * 100_000)
+    os.stat(a / "f")
+
+    def look_up():
+        while not (b / "done").exists():
+            os.stat(a / "f")
+
+    def follow():
+        try:
+            with open(a / "f", "rb", buffering=0) as reader, open(b / "f", "ab", buffering=0) as writer:
+                expect(len(reader.read()), 100_000, "the first read")
+                for turn in range(sized(50, 1000)):
+                    writer.write(b"%04d" % turn)
+                    expect(reader.read(99), b"%04d" % turn, "the read after an append")
+        finally:
+            (b / "done").touch()
+
+    in_parallel((look_up,), (follow,))
+
+
 def dirty_pages_are_data(a, b):
     fd = os.open(a / "f", os.O_RDWR | os.O_CREAT)
     os.ftruncate(fd, 8 * MIB)

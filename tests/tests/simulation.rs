@@ -102,7 +102,10 @@ fn worlds_keep_every_promise_and_recover() {
         "kernels cache too little: {mounts:?}"
     );
     assert!(mounts.batches >= 5 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
-    assert!(mounts.cached_reads > 0 && mounts.corrections > 0 && mounts.audits > 0, "{mounts:?}");
+    assert!(
+        mounts.cached_reads > 0 && mounts.lowered > 0 && mounts.raised > 0 && mounts.audits > 0,
+        "{mounts:?}"
+    );
     assert_exercised(&total, |name| !NEED_CONTENTS.contains(&name) && !NEED_LOSSES.contains(&name));
 }
 

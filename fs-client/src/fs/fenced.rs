@@ -154,6 +154,7 @@ impl ZabFs {
         let Ok(file) = self.handles.file(opened.handle) else { return opened };
         file.is_in_view.set(true);
         file.is_cached.set(false);
+        file.reads_pages.set(false);
         Opened { flags: FILE_FLAGS, ..opened }
     }
 

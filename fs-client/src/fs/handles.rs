@@ -54,6 +54,8 @@ pub(crate) struct FileHandle {
     pub(crate) users: Cell<[u32; 2]>,
     /// Reads and writes go through the kernel's page cache.
     pub(crate) is_cached: Cell<bool>,
+    /// At least `read` goes through the page cache.
+    pub(super) reads_pages: Cell<bool>,
     /// It was opened below `.zabfs/fenced`, where the file has pages of its own.
     pub(crate) is_in_view: Cell<bool>,
     /// The mount's count of filled pages when it was opened.
@@ -84,6 +86,7 @@ impl FileHandle {
             flocked: Cell::new(false),
             users: Cell::default(),
             is_cached: Cell::new(false),
+            reads_pages: Cell::new(false),
             is_in_view: Cell::new(false),
             opened_at_fill: Cell::new(0),
             dropped_pages: Cell::new(false),

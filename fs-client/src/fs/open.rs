@@ -199,6 +199,7 @@ impl ZabFs {
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
         let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
+        file.reads_pages.set(flags & fopen::DIRECT_IO == 0);
         self.handles.insert(number, Handle::File(file));
         Opened { handle: number, flags }
     }

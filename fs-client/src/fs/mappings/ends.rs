@@ -38,7 +38,7 @@ impl ZabFs {
         let size_min = || self.lending.given(id).map_or(u64::MAX, |given| given.size_min);
         let is_known = node.cached_pages.raising.try_lock().is_ok() && size_min() >= attr.size;
         if is_known
-            || !self.handles.file(handle).is_ok_and(|file| file.is_cached.get())
+            || !self.handles.file(handle).is_ok_and(|file| file.reads_pages.get())
             || mutant!("reads-end-at-an-old-size")
         {
             return Ok(attr);

@@ -36,8 +36,10 @@ pub struct MountCounts {
     pub audits: u64,
     /// Acknowledged changes that were missing in them.
     pub lost: u64,
-    /// Sizes that a mount had its kernel ask for again.
-    pub corrections: u64,
+    /// Sizes that a mount had its kernel ask for again, because they were too large.
+    pub lowered: u64,
+    /// The same, because they were too small.
+    pub raised: u64,
     /// Sessions of running mounts that were evicted.
     pub evictions: u64,
 }
@@ -55,7 +57,8 @@ impl MountCounts {
         self.cached_reads += other.cached_reads;
         self.audits += other.audits;
         self.lost += other.lost;
-        self.corrections += other.corrections;
+        self.lowered += other.lowered;
+        self.raised += other.raised;
         self.evictions += other.evictions;
     }
 }

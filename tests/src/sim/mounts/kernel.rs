@@ -404,7 +404,8 @@ impl simulation::Kernel for Notifier {
             let Some(inode) = kernel.inode(node) else { return };
             let has_asked = Rc::new(Cell::new(wanted.contains(&inode.stat.get().size)));
             if !has_asked.get() {
-                kernel.env.counts.borrow_mut().corrections += 1;
+                let counts = &mut *kernel.env.counts.borrow_mut();
+                *(if *wanted.start() == 0 { &mut counts.lowered } else { &mut counts.raised }) += 1;
                 let (asking, inode, has_asked) = (kernel.clone(), inode.clone(), has_asked.clone());
                 kernel.executor.spawn(async move {
                     let _ = asking
