@@ -463,9 +463,15 @@ impl ZabFs {
             }
             Operation::Write(write) => {
                 let offset = (!write.from_cache).then_some(write.offset);
-                self.write(node, write, &interrupt)
-                    .await
-                    .inspect(|reply| self.note_written(node, offset, reply))
+                let is_append = write.flags as i32 & libc::O_APPEND != 0;
+                let end =
+                    offset.filter(|_| is_append).map(|offset| offset.saturating_add(write.data.len() as u64));
+                let reply = self.write(node, write, &interrupt).await?;
+                if let Some(end) = end {
+                    Box::pin(self.correct_append(request, end)).await;
+                }
+                self.note_written(node, offset, &reply);
+                Ok(reply)
             }
             Operation::StatFs => self.statfs(self.inode(node)).await,
             Operation::Release { handle, lock_owner, flock_unlock, .. } => {

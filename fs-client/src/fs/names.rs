@@ -184,6 +184,7 @@ impl ZabFs {
         flags: u32,
         caller: &Interrupt,
     ) -> Answer {
+        self.twins.end_call(request.pid);
         let parent = request.node;
         let (uid, gid) = (self.meta.map_id(request.uid), self.meta.map_id(request.gid));
         let qualifier = (flags & libc::RENAME_WHITEOUT != 0).then_some(Qualifier::Whiteout { uid, gid });

@@ -33,6 +33,12 @@ pub(super) struct Twins {
 }
 
 impl Twins {
+    /// The thread's lookups so far belong to a rename that has reached the mount.
+    pub(super) fn end_call(&self, thread: u32) {
+        self.found.borrow_mut().remove(&thread);
+        self.repeating.borrow_mut().remove(&thread);
+    }
+
     /// Whether the thread repeats the lookup that got a first twin.
     fn is_repeated(&self, thread: u32, inode: InodeId, name: &Name) -> bool {
         let is_same = |(before, place, at): &(InodeId, Name, Duration)| {
@@ -69,7 +75,10 @@ impl ZabFs {
             return Some(new_twin());
         }
         let before = self.twins.note(request.pid, attr.inode, name);
-        self.lending.given(node).filter(|given| ![0, place].contains(&given.place))?;
+        // Another thread may have found it under this name already.
+        let was_elsewhere = attr.kind != FileKind::Directory
+            && before.as_ref().is_some_and(|(_, at)| os::boottime() < *at + ONE_CALL);
+        self.lending.given(node).filter(|given| was_elsewhere || ![0, place].contains(&given.place))?;
         let has_moved = match &before {
             // The kernel itself refuses to move a directory to another parent during a rename.
             _ if attr.kind == FileKind::Directory => {

@@ -35,15 +35,26 @@ impl ZabFs {
     ) -> Result<Attr, Errno> {
         let (id, attr) = (request.node, self.stat(request).await?);
         let node = self.nodes.get(attr.inode);
-        let size_min = || self.lending.given(id).map_or(u64::MAX, |given| given.size_min);
-        let is_known = node.cached_pages.raising.try_lock().is_ok() && size_min() >= attr.size;
+        let is_known = node.cached_pages.raising.try_lock().is_ok()
+            && self.lending.given(id).is_none_or(|given| given.size_min >= attr.size);
         if is_known
             || !self.handles.file(handle).is_ok_and(|file| file.reads_pages.get())
             || mutant!("reads-end-at-an-old-size")
         {
             return Ok(attr);
         }
-        let mut size = attr.size;
+        self.raise_size(request, &node, attr.size).await
+    }
+
+    /// Returns the attributes when the kernel believes at least `size`, or the file is no longer that large.
+    async fn raise_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Node,
+        mut size: u64,
+    ) -> Result<Attr, Errno> {
+        let id = request.node;
+        let size_min = || self.lending.given(id).map_or(u64::MAX, |given| given.size_min);
         for round in 0..CORRECTIONS_MAX {
             // One at a time: meanwhile `size_min` says nothing.
             let raising = node.cached_pages.raising.lock().await;
@@ -52,7 +63,7 @@ impl ZabFs {
             let believed = match before >= size {
                 true => None,
                 false => {
-                    self.kernel.correct_size(attr.inode, request.pid, size..=u64::MAX, patience(round)).await
+                    self.kernel.correct_size(node.inode, request.pid, size..=u64::MAX, patience(round)).await
                 }
             };
             self.lending.amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
@@ -63,8 +74,22 @@ impl ZabFs {
                 return Ok(attr);
             }
         }
-        tracing::warn!(inode = %attr.inode, "the kernel keeps an old size; a read fails instead of ending early");
+        tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
         Err(Errno::EIO)
+    }
+
+    /// An append has taken effect, which the kernel takes to end at `end`. If other mounts have appended too, that is a size
+    /// which the file never had, and cached reads would end there.
+    pub(in crate::fs) async fn correct_append(self: &Rc<Self>, request: RequestHeader, end: u64) {
+        let node = self.nodes.get(self.inode(request.node));
+        let committed = node.view().map(|view| view.attr.size).or(node.last_inline().map(|(_, size)| size));
+        let size = node.lease.get().size(committed.unwrap_or(0));
+        let is_read =
+            || self.handles.files().iter().any(|file| file.inode() == node.inode && file.reads_pages.get());
+        if size > end && node.opened.get() > node.writers.get() && is_read() {
+            // The bytes are written, whatever becomes of this.
+            let _ = self.raise_size(request, &node, size).await;
+        }
     }
 
     /// A write at `offset` has this answer. Those of dirty pages have no offset, as they change no size.
