@@ -7,26 +7,26 @@
 
 use protocol::handle::Purpose;
 use protocol::{InodeId, SessionId};
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Most inodes that all stale sessions together may have opened unannounced.
 const GUESSES_MAX: usize = 1 << 20;
 
 /// How many bytes of removed files are still kept for a stale session that probably does not have them open.
 #[derive(Debug)]
-pub(crate) struct Allowance(Cell<u64>);
+pub(crate) struct Allowance(AtomicU64);
 
 impl Default for Allowance {
     fn default() -> Self {
-        Self(Cell::new(64 << 20))
+        Self(AtomicU64::new(64 << 20))
     }
 }
 
 impl Allowance {
     /// Charges a file, if it fits. Small ones count as 64 KiB, which limits their number.
     pub(crate) fn take(&self, size: u64) -> bool {
-        self.0.get().checked_sub(size.max(64 << 10)).map(|left| self.0.set(left)).is_some()
+        self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(size.max(64 << 10))).is_ok()
     }
 }
 
