@@ -42,7 +42,9 @@ impl World {
         }
         let (leaders, stale_at) =
             (self.counts.leaders, self.time + self.host(silent).session_timeout_ms + MARGIN_MS);
-        let until = stale_at + self.rng.pick(&[4_000, 4_000, 30_000]);
+        // The silence has to outlast an election.
+        let kills_leader = self.rng.chance(300);
+        let until = stale_at + if kills_leader { 30_000 } else { 4_000 };
         self.log(|| format!("mount {silent} is silent until {until}"));
         match self.rng.below(3) {
             0 => self.host(silent).freeze(until),
@@ -51,7 +53,7 @@ impl World {
         }
         self.run_until(stale_at)?;
         let is_stale = self.counts.leaders == leaders;
-        if let Some(leader) = self.leader().filter(|_| self.rng.chance(300)) {
+        if let Some(leader) = self.leader().filter(|_| kills_leader) {
             self.kill(leader);
             self.schedule_in(1, Happening::Restart { server: leader });
         }
