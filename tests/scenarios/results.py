@@ -103,8 +103,7 @@ def writes_without_write_drop_setuid(a, _):
 
 def mtime_is_that_of_the_write(a, b):
     with open(a / "log", "ab", buffering=0) as log:
-        for _ in range(3):
-            log.write(b"x" * 20_000)
+        log.writelines([b"x" * 20_000] * 3)
         (a / "later").write_bytes(b"later")
         os.fsync(log.fileno())
     for side in (a, b):

@@ -276,17 +276,20 @@ impl Volume {
 fn the_oldest_entries_leave_a_trash_that_exceeds_its_limit() {
     let mut volume = Volume::with_trash("1d");
     for text in ["a", "b", "c"] {
-        volume.file(ROOT, text, 1 << 20);
+        let (inode, data) = (volume.file(ROOT, text, 0), vec![1; 10_000]);
+        volume
+            .run(WriteOp::WriteInline { inode, offset: Some(0), data, kill_privileges: false })
+            .expect("a write");
         volume.run(unlink(text)).expect("a removal");
     }
     volume.rig.pass(1_000, &[volume.admin]);
     let size = volume.survey().size.expect("it is counted");
-    assert_eq!((size.entries, size.bytes >> 20), (3, 3));
-    let limit = Request::Configure { name: "trash_limit".into(), value: Some("2.5M".into()) };
+    assert_eq!((size.entries, size.bytes), (3, 30_000));
+    let limit = Request::Configure { name: "trash_limit".into(), value: Some("25K".into()) };
     volume.rig.call(volume.admin, limit, None).expect("a setting");
     volume.rig.pass(2_000, &[volume.admin]);
     assert_eq!(volume.paths((volume.admin, 0)), ["/b", "/c"]);
-    assert_eq!(volume.survey().size.map(|size| size.bytes >> 20), Some(2));
+    assert_eq!(volume.survey().size.map(|size| size.bytes), Some(20_000));
     volume.assert_clean();
 }
 

@@ -42,7 +42,7 @@ fn nothing_new_is_written_until_every_server_is_ready() {
         );
     }
     farm.configure("pg_autoscale", "on").expect("the cluster has it now");
-    assert_eq!(format(&farm), Some(10));
+    assert_eq!(format(&farm), Some(11));
 }
 
 #[test]

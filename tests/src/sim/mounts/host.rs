@@ -154,7 +154,7 @@ impl Host {
             }
             self.status.is_stopped.set(daemon.is_stopped());
             if daemon.is_stopped() && self.resumes_at.is_none() {
-                self.resumes_at = Some(time + 1 + self.env.below(self.env.pick(&[100, 3_000, 10_000])));
+                self.resumes_at = Some(time + 1 + self.env.below(self.env.pick(&[500, 5_000, 10_000])));
             }
             if self.status.has_unread_refusal.take() {
                 self.status.note_loss(&self.env, self.id, Cause::NoSpace);

@@ -49,7 +49,11 @@ pub(in crate::sim::mounts) async fn run(process: Process, journal: Rc<RefCell<Jo
     // Its predecessor may have been killed in a call.
     let mut has_failed = status.kills.get() > 0;
     loop {
-        owner.process.sleep(env.below(env.pick(&[100, 1_500, 1_500, 7_000]))).await;
+        // A stop ends the pause, so that the next change comes before the resumption.
+        let until = env.time.get() + env.below(env.pick(&[100, 1_500, 1_500, 7_000]));
+        while env.time.get() < until && !(status.is_stopped.get() && owner.has_followed.get().is_none()) {
+            owner.process.sleep(until.saturating_sub(env.time.get()).min(100)).await;
+        }
         let (tree, _active) = owner.process.start_work().await;
         if status.has_lingering_session(env) {
             continue;
