@@ -87,7 +87,7 @@ fn one_seed_is_one_world() {
 
 #[test]
 fn worlds_keep_every_promise_and_recover() {
-    let worlds = size(12, 40);
+    let worlds = size(20, 40);
     let (total, decided) = PLAIN.total(10_000..10_000 + worlds);
     // A simulation in which nothing happens proves nothing.
     assert!(total.committed >= 50 * worlds, "too few transactions: {total:?}");

@@ -14,7 +14,7 @@ use protocol::{EntryName, Errno, FileKind, InodeId, SessionId, settings};
 
 use super::invariant::Invariant;
 use super::syscalls::Path;
-use super::workloads::quota;
+use super::workloads::{Phase, quota};
 use crate::sim::console::Console;
 use crate::sim::world::World;
 
@@ -55,7 +55,8 @@ impl World {
         let choices =
             [("off", "off"), ("off", "off"), ("1d", "off"), ("1d", "off"), ("3s", "off"), ("1d", "1K")];
         let (retention, limit) = self.rng.pick(&choices);
-        self.mounts.has_trash = retention != "off";
+        // It is emptied before data servers have healed, and a listing would wait for the writes that mounts have buffered.
+        self.mounts.has_trash = retention != "off" && self.shape.losses.is_none();
         if !self.mounts.has_trash {
             return Ok(());
         }
@@ -86,7 +87,11 @@ impl World {
             self.demand_trashed_file()?;
         }
         self.configure(&[(settings::TRASH, "off")])?;
-        self.at_console("the trash is not emptied", purge)
+        // A listing waits for what mounts have deferred, and the console keeps no place in a queue.
+        self.mounts.forced_phase = Some(Phase::Idle);
+        self.at_console("the trash is not emptied", purge)?;
+        self.mounts.forced_phase = None;
+        Ok(())
     }
 
     fn demand_trashed_file(&mut self) -> Result<(), String> {
