@@ -196,8 +196,11 @@ impl ZabFs {
         name: &EntryName,
     ) -> Result<(), Errno> {
         let generation = self.meta.generation();
-        // The rename meets the same error.
-        let Ok(attr) = self.meta.lookup(parent, name.clone()).await else { return Ok(()) };
+        let attr = match self.meta.lookup(parent, name.clone()).await.map_err(Errno::from) {
+            // The rename meets the same error. After another one it might succeed, without the sync.
+            Err(Errno::ENOENT) => return Ok(()),
+            found => found?,
+        };
         let node = self.nodes.get(attr.inode);
         node.write_backs.settle(0..u64::MAX).await;
         self.drain(&node).await;
