@@ -81,6 +81,20 @@ pub(crate) fn refer_to(
         .filter(|file| inode_on(device, file, "") == Some(inode))
 }
 
+/// Whether this process may open files by their handles: it has `CAP_DAC_READ_SEARCH` outside any user namespace.
+pub(crate) fn opens_by_handle() -> bool {
+    const DAC_READ_SEARCH: u64 = 1 << 2;
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    let effective = |line: &str| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok();
+    read("status").lines().find_map(effective).is_some_and(|set| set & DAC_READ_SEARCH != 0)
+        && read("uid_map").split_whitespace().eq(["0", "0", "4294967295"])
+}
+
+/// Whether this process may list the descriptors of another.
+pub(crate) fn shows_descriptors(pid: u32) -> bool {
+    rustix::fs::access(format!("/proc/{pid}/fd"), rustix::fs::Access::READ_OK).is_ok()
+}
+
 fn open_by_number(mountpoint: &Path, inode: InodeId) -> Option<OwnedFd> {
     // A `struct file_handle` of FUSE: its length, its type, the two halves of the node id, and the generation.
     let handle: [u32; 5] = [12, 0x81, (inode.0 >> 32) as u32, inode.0 as u32, 0];

@@ -30,6 +30,7 @@ pub(crate) struct Kernel {
     device: Cell<Option<Device>>,
     mountpoint: OnceCell<PathBuf>,
     sees_processes: Cell<bool>,
+    opens_by_handle: Cell<bool>,
     limitations: Cell<Limitations>,
     watchdog: OnceCell<Option<Watchdog>>,
 }
@@ -49,6 +50,7 @@ impl Kernel {
         self.device.set(Some(mount.device_number()));
         let _ = self.mountpoint.set(mount.mountpoint().to_owned());
         self.sees_processes.set(fatal::proc_is_ours());
+        self.opens_by_handle.set(processes::opens_by_handle());
         self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
     }
@@ -124,6 +126,16 @@ impl Kernel {
         };
         self.start_watchdog();
         let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path)).await;
+    }
+
+    /// Whether the descriptors of a caller can be seen.
+    pub(super) fn sees(&self, caller: u32) -> bool {
+        self.device.get().is_none() || (self.sees_processes.get() && processes::shows_descriptors(caller))
+    }
+
+    /// Whether [`Self::correct_size`] can reach the files that a caller has open.
+    pub(super) fn reaches_files_of(&self, caller: u32) -> bool {
+        self.opens_by_handle.get() || self.sees(caller)
     }
 
     /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it

@@ -211,6 +211,7 @@ impl ZabFs {
             || self.lending.is_off()
             || file.may_write()
             || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0
+            || !self.kernel.reaches_files_of(file.users.get()[0])
         {
             return None;
         }

@@ -70,6 +70,9 @@ impl ZabFs {
             drop(raising);
             let attr = self.stat(request).await?;
             size = size.min(attr.size);
+            if believed.is_none() && before < size && !self.kernel.sees(request.pid) {
+                break;
+            }
             if believed.is_none_or(|believed| believed >= size) {
                 return Ok(attr);
             }
@@ -132,6 +135,10 @@ impl ZabFs {
             self.kernel.invalidate_attributes(id);
             let believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
             self.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+            let reads_pages = || self.handles.file(handle).is_ok_and(|file| file.reads_pages.get());
+            if believed.is_none() && reads_pages() && !self.kernel.sees(request.pid) {
+                break;
+            }
             // A file that cannot be reached has no descriptor in the reader: it is a mapping's page, where zeros follow the end.
             if believed.is_none() || !may_exceed(end) {
                 return Ok(parts);
