@@ -42,10 +42,12 @@ impl ZabFs {
         if self.is_special(request.node, &name) {
             return Ok(Reply::Entry(self.special_root()));
         }
+        let arrived = os::boottime();
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
         let (name, known_parent) = (EntryName::new(name).ok(), self.moves.parent(attr.inode));
         if let Some(name) = &name
-            && let Some(twin) = self.twin(request, &(self.inode(request.node), name.clone()), attr).await
+            && let Some(twin) =
+                self.twin(request, &(self.inode(request.node), name.clone()), attr, arrived).await
         {
             return Ok(Reply::Entry(twin));
         }
@@ -185,6 +187,7 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Answer {
         self.twins.end_call(request.pid);
+        self.vanished.forget_twin(request.pid);
         let parent = request.node;
         let (uid, gid) = (self.meta.map_id(request.uid), self.meta.map_id(request.gid));
         let qualifier = (flags & libc::RENAME_WHITEOUT != 0).then_some(Qualifier::Whiteout { uid, gid });

@@ -40,9 +40,9 @@ impl Twins {
     }
 
     /// Whether the thread repeats the lookup that got a first twin.
-    fn is_repeated(&self, thread: u32, inode: InodeId, name: &Name) -> bool {
+    fn is_repeated(&self, thread: u32, inode: InodeId, name: &Name, arrived: Duration) -> bool {
         let is_same = |(before, place, at): &(InodeId, Name, Duration)| {
-            (*before, place) == (inode, name) && os::boottime() < *at + ONE_CALL
+            (*before, place) == (inode, name) && arrived < *at + ONE_CALL
         };
         self.repeating.borrow_mut().remove(&thread) && self.found.borrow().get(&thread).is_some_and(is_same)
     }
@@ -62,14 +62,22 @@ impl Twins {
 }
 
 impl ZabFs {
-    /// The answer to a LOOKUP that has found `attr` under `name`, if that has to be a twin.
-    pub(super) async fn twin(&self, request: RequestHeader, name: &Name, attr: Attr) -> Option<Entry> {
+    /// The answer to a LOOKUP that has found `attr` under `name`, if that has to be a twin. The time that the
+    /// lookup has taken since it `arrived` is not the caller's.
+    pub(super) async fn twin(
+        &self,
+        request: RequestHeader,
+        name: &Name,
+        attr: Attr,
+        arrived: Duration,
+    ) -> Option<Entry> {
         let (node, place) = (self.node_id(attr.inode), place_digest(name.0, &name.1));
         let new_twin = || {
+            self.vanished.note_twin(request.pid);
             let node = self.special.lookup(Node::Twin(request.unique));
             Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
         };
-        if self.twins.is_repeated(request.pid, attr.inode, name)
+        if self.twins.is_repeated(request.pid, attr.inode, name, arrived)
             && matches!(self.settled_intent(request.pid).await, Intent::Rename | Intent::Unknown)
         {
             return Some(new_twin());
@@ -77,7 +85,7 @@ impl ZabFs {
         let before = self.twins.note(request.pid, attr.inode, name);
         // Another thread may have found it under this name already.
         let was_elsewhere = attr.kind != FileKind::Directory
-            && before.as_ref().is_some_and(|(_, at)| os::boottime() < *at + ONE_CALL);
+            && before.as_ref().is_some_and(|(_, at)| arrived < *at + ONE_CALL);
         self.lending.given(node).filter(|given| was_elsewhere || ![0, place].contains(&given.place))?;
         let has_moved = match &before {
             // The kernel itself refuses to move a directory to another parent during a rename.
@@ -92,7 +100,7 @@ impl ZabFs {
         };
         let is_renaming = has_moved
             && match self.settled_intent(request.pid).await {
-                Intent::Unknown => before.is_some_and(|(_, at)| os::boottime() < at + ONE_CALL),
+                Intent::Unknown => before.is_some_and(|(_, at)| arrived < at + ONE_CALL),
                 intent => intent == Intent::Rename,
             };
         if !is_renaming || mutant!("a-rename-succeeds-twice") {
