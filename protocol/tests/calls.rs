@@ -392,11 +392,15 @@ impl<F: Future> Race for F {}
 
 #[test]
 fn a_server_whose_port_closed_is_noticed_long_before_the_idle_timeout() {
+    [Role::Data, Role::Metadata].into_iter().for_each(notice_a_kill);
+}
+
+fn notice_a_kill(role: Role) {
     run(async {
         let cluster = Cluster::new(1);
         let client = cluster.endpoint(Role::Client, 1);
         let (address, addresses) = std::sync::mpsc::channel();
-        let identity = cluster.identity(Role::Data, 1);
+        let identity = cluster.identity(role, 1);
         // The runtime is dropped without a word to anybody, as if the process had been killed.
         let server = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -412,8 +416,7 @@ fn a_server_whose_port_closed_is_noticed_long_before_the_idle_timeout() {
             drop(runtime);
             drop(kept);
         });
-        let connection =
-            client.connect(addresses.recv().unwrap(), Expect::server(Role::Data, 1)).await.unwrap();
+        let connection = client.connect(addresses.recv().unwrap(), Expect::server(role, 1)).await.unwrap();
         let _channel = connection.open_channel(PUSHES).await.unwrap();
         let start = Instant::now();
         tokio::task::spawn_blocking(|| server.join().unwrap()).await.unwrap();

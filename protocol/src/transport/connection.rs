@@ -16,7 +16,7 @@ use super::workers::Traffic;
 use super::{Lost, TransportError, close_code, probe};
 use crate::access::Scope;
 use crate::channel_kind;
-use crate::identity::{ClusterId, PeerIdentity, Role};
+use crate::identity::{ClusterId, PeerIdentity};
 use crate::version::Version;
 
 pub(super) mod welcome;
@@ -87,7 +87,7 @@ impl Connection {
         (quic, traffic): (quinn::Connection, Traffic),
         (peer, scope): (PeerIdentity, Scope),
         (cluster, version): (ClusterId, Option<Version>),
-        probe_interval: Option<Duration>,
+        probing: Option<(Duration, probe::Pace)>,
         refusals: Arc<Refusals>,
     ) -> Connection {
         let closer = Closer { quic: quic.clone(), peer: peer.to_string(), why: Arc::default(), refusals };
@@ -102,9 +102,8 @@ impl Connection {
         };
         let mut tasks = vec![tokio::spawn(acceptor.run(sender)).abort_handle()];
         tasks.push(tokio::spawn(watch_revocation(peer.name.clone(), closer.clone())).abort_handle());
-        if let Some(interval) = probe_interval {
-            // There are too many connections to data servers to probe the idle ones often.
-            let watching = watch_port(quic.clone(), closer.clone(), interval, peer.role == Role::Data);
+        if let Some(probing) = probing {
+            let watching = watch_port(quic.clone(), closer.clone(), probing);
             tasks.push(tokio::spawn(watching).abort_handle());
         }
         let inner = Inner {
@@ -340,18 +339,18 @@ async fn watch_revocation(name: String, closer: Closer) {
     }
 }
 
-async fn watch_port(quic: quinn::Connection, closer: Closer, interval: Duration, backs_off: bool) {
-    let mut sent = 0;
-    let is_idle = || {
-        let before = sent;
-        backs_off && {
-            sent = quic.stats().frame_tx.stream;
-            sent == before
+async fn watch_port(quic: quinn::Connection, closer: Closer, probing: (Duration, probe::Pace)) {
+    let carried = || {
+        let stats = quic.stats();
+        probe::Carried {
+            stream_frames: stats.frame_tx.stream,
+            sent: stats.udp_tx.datagrams,
+            received: stats.udp_rx.datagrams,
         }
     };
     tokio::select! {
         _ = quic.closed() => {}
-        () = probe::port_closed(quic.remote_address(), interval, is_idle) => {
+        () = probe::port_closed(quic.remote_address(), probing, carried) => {
             closer.close(close_code::GONE, "the peer's process is gone: its machine says that the port is closed");
         }
     }

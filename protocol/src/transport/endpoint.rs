@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -9,6 +10,7 @@ use tokio::task::AbortHandle;
 
 use super::connection::{Connection, welcome};
 use super::join::{self, Desk, JoinCall};
+use super::probe::Pace;
 use super::refusals::Refusals;
 use super::socket::QuietRuntime;
 use super::verify::{Verifier, sentence};
@@ -228,6 +230,15 @@ impl Endpoint {
     }
 }
 
+fn probing(config: &TransportConfig, own: Role, peer: Role) -> Option<(Duration, Pace)> {
+    let pace = match (own, peer) {
+        (_, Role::Data) => Pace::WhileBusy,
+        (Role::Metadata, _) => Pace::Steady,
+        _ => Pace::WhenSilent,
+    };
+    config.probe_interval.map(|interval| (interval, pace))
+}
+
 impl Drop for Inner {
     fn drop(&mut self) {
         if let Some(accepting) = &self.accepting {
@@ -254,14 +265,9 @@ impl Inner {
             welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
             welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
         })?;
-        let refusals = self.refusals.clone();
-        Ok(Connection::new(
-            (quic, traffic),
-            peer,
-            (cluster, Some(version)),
-            self.config.probe_interval,
-            refusals,
-        ))
+        let (refusals, probing) =
+            (self.refusals.clone(), probing(&self.config, self.identity.me().role, peer.0.role));
+        Ok(Connection::new((quic, traffic), peer, (cluster, Some(version)), probing, refusals))
     }
 
     fn client_config(
@@ -352,13 +358,14 @@ impl Acceptor {
         let peer = verified_peer(&quic, &self.refusals)?;
         let cluster = self.identity.me().cluster;
         welcome::send(&quic, cluster).await.map_err(|error| error.to_string())?;
-        // The other end listens too if it is a server: only then does a closed port mean that it is gone.
-        let probe_interval = self.config.probe_interval.filter(|_| peer.0.role.is_server());
+        // A server depends on its peers. Of others it is soon enough to learn by their silence.
+        let probing = probing(&self.config, self.identity.me().role, peer.0.role)
+            .filter(|_| peer.0.role == self.identity.me().role);
         Ok(Arrival::Peer(Connection::new(
             (quic, traffic),
             peer,
             (cluster, None),
-            probe_interval,
+            probing,
             self.refusals.clone(),
         )))
     }
@@ -380,7 +387,7 @@ impl Acceptor {
             QuicServerConfig::try_from(tls).map_err(|error| TransportError::Config(error.to_string()))?;
         let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         config
-            .transport_config(self.config.for_link(link::route_mtu(peer))?)
+            .transport_config(self.config.accepting().for_link(link::route_mtu(peer))?)
             .max_incoming(self.config.handshakes_max);
         Ok(config)
     }

@@ -18,18 +18,50 @@ const RECHECK: Duration = Duration::from_millis(10);
 /// The interval of an idle connection doubles up to this.
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
+/// When a connection's peer is probed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pace {
+    /// At every interval: the metadata servers depend on each other.
+    Steady,
+    /// Less and less often while nothing is sent: there are too many connections to data servers.
+    WhileBusy,
+    /// After an interval in which it has answered nothing: every probe wakes a leader that has thousands of clients.
+    WhenSilent,
+}
+
+/// What a connection has carried so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Carried {
+    pub(super) stream_frames: u64,
+    pub(super) sent: u64,
+    pub(super) received: u64,
+}
+
 /// Returns once the kernel behind `remote` said twice in a row that nobody has the port open. Never returns if the
-/// probe cannot be set up: silence then decides. `is_idle` says whether nothing was sent since it was last asked.
-pub(super) async fn port_closed(remote: SocketAddr, interval: Duration, mut is_idle: impl FnMut() -> bool) {
+/// probe cannot be set up: silence then decides.
+pub(super) async fn port_closed(
+    remote: SocketAddr,
+    (interval, pace): (Duration, Pace),
+    carried: impl Fn() -> Carried,
+) {
     let Ok(socket) = super::link::connected(remote) else {
         return std::future::pending().await;
     };
-    let (mut refusals, mut wait) = (0, interval);
+    let (mut refusals, mut wait, mut seen) = (0, interval, Carried::default());
     loop {
         tokio::time::sleep(if refusals == 0 { wait } else { RECHECK }).await;
-        wait = if is_idle() { (wait * 2).min(IDLE_INTERVAL_MAX).max(interval) } else { interval };
+        let before = std::mem::replace(&mut seen, carried());
+        let is_silent = seen.sent > before.sent && seen.received == before.received;
+        let is_due = pace != Pace::WhenSilent || is_silent;
+        wait = match pace {
+            Pace::WhileBusy if seen.stream_frames == before.stream_frames => {
+                (wait * 2).min(IDLE_INTERVAL_MAX).max(interval)
+            }
+            Pace::WhenSilent if is_silent => RECHECK,
+            _ => interval,
+        };
         // A pending refusal is reported in place of the next operation's own result.
-        if was_refused(socket.take_error()) || refused(&socket) {
+        if was_refused(socket.take_error()) || (is_due && refused(&socket)) {
             refusals += 1;
             if refusals == 2 {
                 return;

@@ -61,7 +61,7 @@ impl Default for TransportConfig {
     fn default() -> Self {
         TransportConfig {
             idle_timeout: Duration::from_secs(3),
-            keep_alive: Duration::from_millis(750),
+            keep_alive: Duration::from_secs(1),
             handshake_timeout: Duration::from_secs(3),
             accept_roles: Roles::ALL,
             probe_interval: Some(Duration::from_millis(100)),
@@ -98,6 +98,11 @@ impl TransportConfig {
             return refuse("channels_max must be at least 2 and handshakes_max at least 1");
         }
         Ok(())
+    }
+
+    /// For the accepting side, which leaves keeping a connection alive to the other as long as it can.
+    pub(super) fn accepting(&self) -> Self {
+        Self { keep_alive: self.idle_timeout / 2, ..self.clone() }
     }
 
     /// quinn's settings for a connection over a link of this MTU (1500 if unknown).
