@@ -159,6 +159,11 @@ pub enum Request {
         /// Each with the index of its change, in rising order.
         removals: Vec<(u32, crate::trash::Removal)>,
     },
+    /// Since [`HEALTH`](crate::version::HEALTH) → [`MetaReply::Done`]
+    Report(crate::health::Report),
+    /// From now on this connection gets [`Notice::MapChange`] instead of [`Push::Map`]. Since
+    /// [`MAP_CHANGES`](crate::version::MAP_CHANGES) → [`MetaReply::Done`]
+    PreferMapChanges,
 }
 
 /// A successful answer to a [`Call`].
@@ -229,6 +234,8 @@ pub enum Notice {
     ReturnWriteBehind(Option<InodeId>),
     /// Something of coordination has changed.
     Coordination(coordination::Topic),
+    /// The map has changed; see [`Request::PreferMapChanges`].
+    MapChange(crate::map_change::Encoded),
 }
 
 /// A place in the queue of an inode. It is void on any other attachment.

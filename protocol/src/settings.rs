@@ -23,6 +23,11 @@ pub const STALE_TIMEOUT: &str = "stale_timeout";
 /// Whether mounts have the type `fuseblk`, to which kernels forward `sync` and `umount`.
 pub const FUSEBLK: &str = "fuseblk";
 
+/// For how long the metadata servers wait for a silent leader.
+pub const ELECTION_TIMEOUT: &str = "election_timeout";
+/// For how long a mount may keep a recalled lease without making progress.
+pub const RECALL_TIMEOUT: &str = "recall_timeout";
+
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
@@ -35,6 +40,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "cache mode of new mounts without '-o cache'",
         since: version::OLDEST,
         parse: |text| one_of(&["strict", "full"], text),
+    },
+    Setting {
+        name: ELECTION_TIMEOUT,
+        default: "400ms",
+        accepted: "a duration with a unit from 400ms to 10s",
+        description: "how long metadata servers wait for a silent leader",
+        since: version::HEALTH,
+        parse: |text| canonical_timeout(text, 400..=10_000),
     },
     Setting {
         name: FUSEBLK,
@@ -51,6 +64,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "whether the default pool's pg_num follows the number of data servers",
         since: version::AUTOSCALING,
         parse: canonical_switch,
+    },
+    Setting {
+        name: RECALL_TIMEOUT,
+        default: "20s",
+        accepted: "off, or a duration with a unit from 2s to 1h",
+        description: "how long a mount that makes no progress may block others before it is evicted",
+        since: version::HEALTH,
+        parse: |text| one_of(&["off"], text).or_else(|| canonical_timeout(text, 2_000..=3_600_000)),
     },
     Setting {
         name: STALE_TIMEOUT,
@@ -184,6 +205,19 @@ fn canonical_retention(text: &str) -> Option<String> {
     let units = [(86_400, 'd'), (3600, 'h'), (60, 'm'), (1, 's')];
     let (unit, suffix) = units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit))?;
     Some(format!("{}{suffix}", seconds / unit))
+}
+
+/// A value of [`ELECTION_TIMEOUT`] or [`RECALL_TIMEOUT`]; `None` if it is off.
+pub fn milliseconds(value: &str) -> Option<u64> {
+    units::duration(value, units::SECOND).ok().and_then(|duration| duration.as_millis().try_into().ok())
+}
+
+/// A bare number is refused: some would mean seconds and others milliseconds.
+fn canonical_timeout(text: &str, range: std::ops::RangeInclusive<u64>) -> Option<String> {
+    let ms = milliseconds(text).filter(|ms| range.contains(ms) && text.parse::<f64>().is_err())?;
+    let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
+    let (unit, suffix) = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit))?;
+    Some(format!("{}{suffix}", ms / unit))
 }
 
 /// A value of [`TRASH_LIMIT`] in bytes; `None` if there is no limit.

@@ -31,6 +31,14 @@ pub const WRITE_TIMES: u16 = 24;
 pub const REMOVALS: u16 = 24;
 /// From this version on a cluster has the setting [`FUSEBLK`](crate::settings::FUSEBLK).
 pub const BLOCK_MOUNTS: u16 = 24;
+/// From this version on a cluster has transactions that take several entries of the log, counts each session's ephemeral
+/// znodes, and may have pools of more than 4,096 placement groups.
+pub const LARGE_TRANSACTIONS: u16 = 24;
+/// From this version on a connection carries the messages of [`health`](crate::health), and a cluster has the settings
+/// [`ELECTION_TIMEOUT`](crate::settings::ELECTION_TIMEOUT) and [`RECALL_TIMEOUT`](crate::settings::RECALL_TIMEOUT).
+pub const HEALTH: u16 = 24;
+/// From this version on a connection carries [`Notice::MapChange`](crate::call::Notice::MapChange).
+pub const MAP_CHANGES: u16 = 24;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

@@ -5,9 +5,11 @@
 
 mod operations;
 mod registry;
+mod turn;
 
 pub use operations::{OperationStats, Operations};
 pub use registry::{gather, offer};
+pub use turn::LongestTurn;
 
 use crate::transport::EndpointStats;
 use prometheus::TextEncoder;

@@ -1,0 +1,17 @@
+//! What data servers and mounts tell the leader, so that it can tell the sick from the busy.
+
+use serde::{Deserialize, Serialize};
+
+/// A data server reports its disk once a second while a sync takes so many milliseconds or more.
+pub const REPORTED_SYNC_MS: u32 = 20;
+
+/// It holds for a few seconds, and is repeated as long as it is true.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Report {
+    /// Of a data server: each of its last syncs took so many milliseconds, beside the time for its bytes.
+    SlowSyncs(u32),
+    /// Of a mount whose leases are being recalled: it is writing to data servers, and the most silent of those that it waits
+    /// for has not answered for so many milliseconds.
+    Writing(u32),
+}
