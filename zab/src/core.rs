@@ -13,6 +13,9 @@ use crate::{
     SnapshotDescriptor, SnapshotRef, Tick, Vote, Zxid,
 };
 
+/// So many bytes of transactions take a state machine a noticeable time.
+const LARGE_BYTES: u64 = 1 << 20;
+
 /// Things that are counted and otherwise ignored. They never change what the protocol does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
@@ -81,6 +84,7 @@ pub(crate) struct Core {
     /// a lease or a guard.
     pub(crate) present: Tick,
     silences: Silences,
+    pub(crate) backoff: crate::health::Backoff,
     /// The version of the membership in the record on disk.
     pub(crate) recorded: u64,
     /// A membership that somebody has in its log and we have not. It may name us: then we vote and promise, and
@@ -124,6 +128,7 @@ impl Core {
             now,
             present: 0,
             silences: Silences::default(),
+            backoff: Default::default(),
             reported: Role::Looking,
             why_looking: "it has just started",
             appending: Vec::new(),
@@ -150,11 +155,25 @@ impl Core {
         let counted = if mutant!("own-absence-counts") { gap } else { gap.min(2 * self.config.heartbeat_ms) };
         self.present += counted;
         self.now = self.now.max(now);
+        self.backoff.observe(self.now, gap, &self.config);
+    }
+
+    /// The election timeout, as far as it decides how long others are waited for.
+    pub(crate) fn timeout(&self) -> Tick {
+        self.backoff.timeout(&self.config)
+    }
+
+    pub(crate) fn sync_timeout(&self) -> Tick {
+        self.config.sync_timeout_ms.max(self.timeout())
+    }
+
+    fn silence_limit(&self) -> Tick {
+        self.silences.limit(&self.config).max(self.timeout())
     }
 
     /// Whether a peer that was last heard at `heard_at`, in time of [`Core::present`], has been silent for too long.
     pub(crate) fn is_silent(&self, heard_at: Tick) -> bool {
-        self.present - heard_at >= self.silences.limit(&self.config)
+        self.present - heard_at >= self.silence_limit()
     }
 
     /// A peer that was last heard at `heard_at` is heard now.
@@ -170,7 +189,7 @@ impl Core {
 
     /// When it will have been, at the earliest.
     pub(crate) fn silent_at(&self, heard_at: Tick) -> Tick {
-        let left = self.silences.limit(&self.config).saturating_sub(self.present - heard_at);
+        let left = self.silence_limit().saturating_sub(self.present - heard_at);
         self.now.saturating_add(left)
     }
 
@@ -399,6 +418,10 @@ impl Core {
     pub(crate) fn append(&mut self, entry: Entry) -> Result<(), crate::log::NotContiguous> {
         let changes = matches!(entry.payload, Payload::Membership(_));
         self.log.push(entry.clone())?;
+        if crate::log::size(&entry) >= LARGE_BYTES {
+            // Everybody is going to be busy with it.
+            self.silences.note(self.config.silence_max_ms, self.present, &self.config);
+        }
         self.appending.push(entry);
         if changes {
             self.membership_changed = true;
@@ -567,8 +590,10 @@ impl Core {
         if self.turn.0 != self.now {
             self.turn = (self.now, self.delivered);
         }
-        let count = if mutant!("backlog-at-once") { usize::MAX } else { self.config.deliver_at_once };
-        let next = self.log.ahead_of(self.turn.1, count);
+        let from = self.turn.1;
+        let by_bytes = self.log.forward_from(from, LARGE_BYTES).max(self.log.ahead_of(from, 1));
+        let next = self.log.ahead_of(from, self.config.deliver_at_once).min(by_bytes);
+        let next = if mutant!("backlog-at-once") { commit } else { next };
         self.advance_commit(next.min(commit));
     }
 

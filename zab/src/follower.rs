@@ -156,6 +156,9 @@ impl Follower {
     /// Acts on whatever time and disk made due.
     pub(crate) fn advance(&mut self, core: &mut Core) -> Next {
         if let Some(why) = self.why_end(core) {
+            if core.is_silent(self.heard_at) {
+                core.backoff.give_up(Some(self.leader), core.now);
+            }
             return self.abandon(core, why);
         }
         match self.phase {
@@ -203,14 +206,14 @@ impl Follower {
             // Not at once, so that others have a turn.
             Phase::Broadcast { .. } if self.has_more(core) => core.now.saturating_add(1),
             Phase::Broadcast { .. } => Tick::MAX,
-            _ => self.progress_at.saturating_add(core.config.sync_timeout_ms),
+            _ => self.progress_at.saturating_add(core.sync_timeout()),
         };
         // At least every heartbeat, or an absence of its own would look like the leader's silence.
         due.min(core.silent_at(self.heard_at)).min(core.now.saturating_add(core.config.heartbeat_ms))
     }
 
     fn why_end(&self, core: &Core) -> Option<&'static str> {
-        let stands_still = core.now.saturating_sub(self.progress_at) >= core.config.sync_timeout_ms;
+        let stands_still = core.now.saturating_sub(self.progress_at) >= core.sync_timeout();
         if core.is_silent(self.heard_at) {
             Some("its leader was silent for too long")
         } else if stands_still && !matches!(self.phase, Phase::Broadcast { .. }) {

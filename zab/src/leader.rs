@@ -53,6 +53,8 @@ pub(crate) struct Leader {
     inherits_at: Option<Tick>,
     rounds: Rounds,
     gathering: Gathering,
+    /// Of its own disk.
+    laps: crate::health::Laps,
     /// Counter of the last proposal of this epoch.
     counter: u64,
 }
@@ -71,6 +73,7 @@ impl Leader {
             inherits_at: None,
             rounds: Rounds::default(),
             gathering: Gathering::default(),
+            laps: Default::default(),
             counter: 0,
         }
     }
@@ -151,7 +154,17 @@ impl Leader {
             self.removed_at.get_or_insert(core.now);
         }
         if let Some(why) = self.why_step_down(core) {
+            if self.epoch().is_none()
+                || !self.has_live_quorum(core)
+                || matches!(self.phase, Phase::Collecting { .. })
+            {
+                core.backoff.give_up(None, core.now);
+            }
             return Next::Look(why);
+        }
+        if self.laps.verdict(core.now).is_some() && self.is_dispensable(core) && !mutant!("slow-disk-leads") {
+            core.yield_leadership();
+            return Next::Look("its disk is much slower than those of a quorum");
         }
         match self.phase {
             Phase::Discovering => self.choose_epoch(core),
@@ -193,11 +206,11 @@ impl Leader {
     }
 
     pub(crate) fn next_deadline(&self, core: &Core) -> Tick {
-        let timeout = core.config.election_timeout_ms;
+        let timeout = core.timeout();
         let silent_at = self.sessions.values().map(|session| core.silent_at(session.heard_at)).min();
         let phase_at = match self.phase {
             Phase::Established { .. } => Tick::MAX,
-            Phase::Synchronizing { .. } => self.progress_at.saturating_add(core.config.sync_timeout_ms),
+            Phase::Synchronizing { .. } => self.progress_at.saturating_add(core.sync_timeout()),
             _ => self.started_at.saturating_add(timeout.saturating_mul(2)),
         };
         let others = [silent_at, self.gathering.ends_at(), self.inherits_at, self.hands_over_until];
@@ -209,12 +222,12 @@ impl Leader {
         match self.phase {
             // Joining includes waiting for a guard, which lasts up to one election timeout.
             Phase::Discovering | Phase::Choosing { .. } | Phase::Collecting { .. } => {
-                let is_late = since(self.started_at) >= core.config.election_timeout_ms.saturating_mul(2);
+                let is_late = since(self.started_at) >= core.timeout().saturating_mul(2);
                 is_late.then_some("no quorum followed it in time")
             }
             _ if !self.has_live_quorum(core) => Some("no quorum was heard for too long"),
             Phase::Synchronizing { .. } => {
-                let stands_still = since(self.progress_at) >= core.config.sync_timeout_ms;
+                let stands_still = since(self.progress_at) >= core.sync_timeout();
                 stands_still.then_some("the synchronization of its quorum stood still")
             }
             Phase::Established { .. } if self.is_disk_worse_than_quorums(core) => {
@@ -595,6 +608,21 @@ impl Leader {
         Ok(self.append(core, |zxid| Entry::txn(zxid, txn), epoch))
     }
 
+    pub(crate) fn has_room(&self, core: &Core, txns: &[Bytes]) -> bool {
+        let bytes: u64 = txns.iter().map(|txn| txn.len() as u64 + crate::log::ENTRY_OVERHEAD_BYTES).sum();
+        let last = core.log.last();
+        !self.is_overloaded(core, bytes as usize)
+            && core.log.count_between(core.delivered, last) + txns.len() <= core.config.inflight_entries_max
+            && core.log.bytes_between(core.checkpointed, last) + bytes <= core.config.log_bytes_max
+    }
+
+    pub(crate) fn slow_followers(&self, core: &Core) -> Vec<(PeerId, Tick)> {
+        self.sessions
+            .iter()
+            .filter_map(|(id, session)| Some((*id, session.laps.verdict(core.now)?)))
+            .collect()
+    }
+
     /// Whether nothing more is taken now: what waits for the quorum, with `bytes` more, is beyond the bounds, or a follower is
     /// about to lead.
     fn is_overloaded(&self, core: &Core, bytes: usize) -> bool {
@@ -610,6 +638,9 @@ impl Leader {
         let zxid = Zxid::new(epoch, self.counter + 1);
         core.append(entry(zxid)).expect("this epoch's next counter follows the end of the leader's own log");
         self.counter += 1;
+        self.laps.start(zxid, core.now);
+        let serving = self.sessions.values_mut().filter(|session| session.is_serving());
+        serving.for_each(|session| session.laps.start(zxid, core.now));
         zxid
     }
 
@@ -676,14 +707,14 @@ impl Leader {
         Err(ChangeError::NoQuorum { live: next.count(agrees), voters: next.voters.len() })
     }
 
-    pub(crate) fn read_index(&mut self, core: &Core, request: u64) -> Result<(), ReadError> {
+    pub(crate) fn read_index(&mut self, core: &Core, request: u64, is_urgent: bool) -> Result<(), ReadError> {
         if self.established().is_none() {
             return Err(ReadError::NotLeading);
         }
         if self.rounds.waiting_reads() >= core.config.reads_max {
             return Err(ReadError::Overloaded);
         }
-        self.rounds.read(request, core.commit);
+        self.rounds.read(request, core.commit, is_urgent);
         Ok(())
     }
 
@@ -736,6 +767,10 @@ impl Leader {
                 break;
             }
         }
+        self.laps.note(core.commit, core.durable, core.now);
+        self.sessions
+            .values_mut()
+            .for_each(|session| session.laps.note(core.commit, session.acked, core.now));
         while let Some(read) = self.rounds.pop_ready(core.delivered) {
             core.emit(Output::ReadReady { request: read.request, zxid: read.zxid });
         }

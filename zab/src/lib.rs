@@ -82,6 +82,7 @@ mod core;
 mod election;
 mod follower;
 mod gathering;
+mod health;
 mod invariant;
 mod leader;
 mod log;
@@ -101,6 +102,7 @@ mod zxid;
 
 pub use crate::core::Counters;
 pub use config::{Config, ConfigError, Tick};
+pub use health::Health;
 pub use membership::{ChangeError, MEMBERS_MAX, Membership, MembershipChange, VOTERS_MAX};
 pub use message::{Body, Message, Progress, Standing, Vote};
 pub use output::{Output, Role};

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use crate::{Entry, Membership, Payload, Zxid, mutant};
 
 /// Fixed cost of an entry in every byte bound, so that empty transactions are bounded too.
-const ENTRY_OVERHEAD_BYTES: u64 = 64;
+pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 #[derive(Clone, Debug)]
 struct Slot {

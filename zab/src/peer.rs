@@ -275,6 +275,7 @@ impl Peer {
             self.core.counters.malformed += 1;
             return;
         }
+        self.core.backoff.hear(from, self.core.now, &self.core.config);
         let Message { uuid, body } = message;
         let next = self.dispatch(from, uuid, body);
         self.go(next);
@@ -357,8 +358,43 @@ impl Peer {
     pub fn read_index(&mut self, request: u64, now: Tick) -> Result<(), ReadError> {
         self.observe(now);
         match &mut self.state {
-            State::Leading(leader) => leader.read_index(&self.core, request),
+            State::Leading(leader) => leader.read_index(&self.core, request, true),
             _ => Err(ReadError::NotLeading),
+        }
+    }
+
+    /// As [`read_index`](Self::read_index), but it waits for the next heartbeat instead of causing a round.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn read_index_soon(&mut self, request: u64, now: Tick) -> Result<(), ReadError> {
+        self.observe(now);
+        match &mut self.state {
+            State::Leading(leader) => leader.read_index(&self.core, request, false),
+            _ => Err(ReadError::NotLeading),
+        }
+    }
+
+    /// Leader: whether all of these would be taken now.
+    pub fn has_room(&self, txns: &[Bytes]) -> bool {
+        matches!(&self.state, State::Leading(leader) if leader.has_room(&self.core, txns))
+    }
+
+    /// Waits for silent peers so many milliseconds, if that is longer than the configured timeout. Peers may differ in it.
+    pub fn set_election_timeout(&mut self, ms: Option<u64>) {
+        self.core.backoff.setting = ms;
+    }
+
+    /// Recent elections, and slow followers.
+    pub fn health(&self) -> crate::Health {
+        let slow = match &self.state {
+            State::Leading(leader) => leader.slow_followers(&self.core),
+            _ => Vec::new(),
+        };
+        crate::Health {
+            elections: self.core.backoff.elections(self.core.now),
+            timeout_ms: self.core.timeout(),
+            slow,
         }
     }
 

@@ -26,6 +26,8 @@ pub(crate) struct Rounds {
     /// lease end before the followers' guards do.
     confirmed_at: Option<Tick>,
     reads: VecDeque<PendingRead>,
+    /// The newest round that a read does not want to wait for.
+    wanted: u64,
 }
 
 impl Rounds {
@@ -60,9 +62,12 @@ impl Rounds {
     }
 
     /// Registers a read of the state up to `zxid`.
-    pub(crate) fn read(&mut self, request: u64, zxid: Zxid) {
+    pub(crate) fn read(&mut self, request: u64, zxid: Zxid, is_urgent: bool) {
         let round = if mutant!("read-joins-an-older-round") { self.last } else { self.last + 1 };
         self.reads.push_back(PendingRead { request, zxid, round });
+        if is_urgent {
+            self.wanted = round;
+        }
     }
 
     pub(crate) fn waiting_reads(&self) -> usize {
@@ -71,7 +76,7 @@ impl Rounds {
 
     /// Whether a read waits for a round that has not begun.
     pub(crate) fn is_round_wanted(&self) -> bool {
-        self.reads.back().is_some_and(|read| read.round > self.last)
+        self.wanted > self.last
     }
 
     /// Takes the oldest read that may be answered when everything up to `delivered` is in the state.
@@ -90,7 +95,7 @@ mod tests {
     fn a_read_waits_for_a_round_begun_after_it() {
         let mut rounds = Rounds::default();
         let first = rounds.begin(10).expect("room");
-        rounds.read(7, Zxid::ZERO);
+        rounds.read(7, Zxid::ZERO, true);
         rounds.confirm(first);
         assert!(rounds.pop_ready(Zxid::ZERO).is_none(), "that round was begun before the read");
         assert!(rounds.is_round_wanted());

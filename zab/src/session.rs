@@ -47,6 +47,7 @@ pub(crate) struct Session {
     pub(crate) is_spare: bool,
     /// One of its clients waits for the commit of this position.
     pub(crate) awaited: Zxid,
+    pub(crate) laps: crate::health::Laps,
     seq: u64,
     /// The last position sent.
     sent: Zxid,
@@ -84,6 +85,7 @@ impl Session {
             recorded: 0,
             is_spare: false,
             awaited: Zxid::ZERO,
+            laps: Default::default(),
             seq: 0,
             sent: Zxid::ZERO,
             on_its_way: VecDeque::new(),

@@ -99,3 +99,34 @@ fn an_idle_disk_is_probed() {
     rig.wait(1);
     assert!(rig.take().iter().any(|output| matches!(output, Output::ProbeDisk { .. })));
 }
+
+/// For four seconds, every entry takes the disks of these peers 500 ms, and the others 50.
+fn led_with_slow_disks(slow: &[PeerId]) -> Rig {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let (epoch, mut before) = (rig.lead(), Zxid::ZERO);
+    for _ in 0..8 {
+        let Ok(zxid) = rig.peer.propose(Bytes::new(), rig.now) else { break };
+        rig.poll();
+        for step in 1..=10 {
+            let has_it = |peer| step == 10 || !slow.contains(&peer);
+            rig.wait(50);
+            for peer in [B, C] {
+                rig.hear(peer, ack(peer, epoch, 0, if has_it(peer) { zxid } else { before }));
+            }
+            if has_it(A) {
+                rig.sync();
+            }
+        }
+        before = zxid;
+    }
+    rig
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_yields_and_a_follower_with_one_is_named() {
+    assert_eq!(led_with_slow_disks(&[A]).peer.role(), Role::Looking);
+    for (slow, named) in [(&[C][..], vec![(C, 500)]), (&[A, B, C], vec![])] {
+        let peer = led_with_slow_disks(slow).peer;
+        assert_eq!((peer.role(), peer.health().slow), (Role::Leading { epoch: 2 }, named));
+    }
+}

@@ -225,3 +225,30 @@ fn a_leader_tells_those_who_are_away_who_the_members_are() {
     let outputs = rig.take();
     assert_eq!((hellos(B, &outputs), hellos(C, &outputs)), (2, 0), "once per election timeout");
 }
+
+#[test]
+fn leaders_that_were_only_late_are_waited_for_longer() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    let mut timeouts = Vec::new();
+    for epoch in 2..7 {
+        rig.follow(C, epoch, Zxid::ZERO);
+        let timeout = rig.peer.health().timeout_ms;
+        assert_eq!(rig.wait(timeout - 1).peer.role(), Role::Following { leader: C });
+        assert_eq!(rig.wait(1).sync().peer.role(), Role::Looking);
+        timeouts.push(timeout);
+    }
+    assert_eq!((timeouts, rig.peer.health().elections), (vec![400, 400, 400, 800, 1_600], 5));
+    for _ in 0..700 {
+        rig.wait(1_000).sync();
+    }
+    assert_eq!((rig.peer.health().timeout_ms, rig.peer.health().elections), (400, 0));
+}
+
+#[test]
+fn the_timeout_can_be_set() {
+    let mut rig = Rig::new(record(A, 1), vec![]);
+    rig.peer.set_election_timeout(Some(3_000));
+    rig.follow(C, 2, Zxid::ZERO);
+    assert_eq!(rig.wait(2_999).peer.role(), Role::Following { leader: C });
+    assert_eq!(rig.wait(1).peer.role(), Role::Looking);
+}
