@@ -115,7 +115,12 @@ impl Domains {
 ///
 /// Existing overrides are kept if they apply, and undone first where that helps.
 pub fn plan(request: &Request<'_>) -> Result<Plan, BalanceError> {
-    let mut state = State::new(request)?;
+    plan_with(request, &[])
+}
+
+/// As [`plan`], for a caller that has kept what the rule says of some groups, by their numbers.
+pub fn plan_with(request: &Request<'_>, known: &[Option<Box<[i32]>>]) -> Result<Plan, BalanceError> {
+    let mut state = State::new(request, known)?;
     let before = state.fullness();
     let mut stuck = BTreeSet::new();
     while state.moves.len() < request.moves_max {
@@ -151,7 +156,7 @@ struct State {
 }
 
 impl State {
-    fn new(request: &Request<'_>) -> Result<State, BalanceError> {
+    fn new(request: &Request<'_>, known: &[Option<Box<[i32]>>]) -> Result<State, BalanceError> {
         let Request { map, pg_num, .. } = *request;
         if pg_num == 0 || pg_num > GROUPS_MAX {
             return Err(BalanceError::BadGroupCount(pg_num));
@@ -161,16 +166,13 @@ impl State {
         let (mut raw, mut current, mut overrides) = (Vec::new(), Vec::new(), Overrides::new());
         let mut groups_of: BTreeMap<i32, BTreeSet<u32>> = BTreeMap::new();
         for group in 0..pg_num {
-            let input = pps(request.pool, group, pg_num);
-            map.do_rule_in_pool(
-                request.pool.into(),
-                request.rule,
-                input,
-                request.num_rep,
-                request.weights,
-                &mut scratch,
-                &mut out,
-            );
+            if let Some(Some(devices)) = known.get(group as usize) {
+                devices[..].clone_into(&mut out);
+            } else {
+                let Request { pool, rule, num_rep, weights, .. } = *request;
+                let input = pps(pool, group, pg_num);
+                map.do_rule_in_pool(pool.into(), rule, input, num_rep, weights, &mut scratch, &mut out);
+            }
             let mut with = out.clone();
             if let Some(pairs) = request.overrides.get(&group) {
                 let pairs = domains.place(&mut with, pairs);
