@@ -16,12 +16,13 @@ use protocol::access::{self, AccessRefusals};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
+use protocol::metrics::LongestTurn;
 use protocol::metrics::Metrics;
 use protocol::transport::rpc::Responder;
 use protocol::transport::{Connection, JoinCall};
 use protocol::znode::forward::Batch;
 use protocol::{MetadataServerId, Revision, Timestamp};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::rc::Rc;
@@ -37,6 +38,22 @@ impl Broadcast for Quorum {
 
     fn read_index(&mut self, number: u64) -> Result<(), ReadError> {
         Quorum::read_index(self, number)
+    }
+
+    fn read_index_soon(&mut self, number: u64) -> Result<(), ReadError> {
+        self.with_peer(|peer, now| peer.read_index_soon(number, now))
+    }
+
+    fn has_room(&self, txns: &[Bytes]) -> bool {
+        self.with_peer(|peer, _| peer.has_room(txns))
+    }
+
+    fn set_election_timeout(&mut self, ms: Option<u64>) {
+        self.with_peer(|peer, _| peer.set_election_timeout(ms));
+    }
+
+    fn health(&self) -> zab::Health {
+        self.with_peer(|peer, _| peer.health())
     }
 
     fn lease_valid(&self) -> bool {
@@ -63,6 +80,11 @@ impl Broadcast for Quorum {
     fn change_membership(&mut self, change: &MembershipChange) -> Result<Zxid, ChangeError> {
         Quorum::change_membership(self, change)
     }
+}
+
+fn wall_clock() -> Timestamp {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp { seconds: since.as_secs() as i64, nanoseconds: since.subsec_nanos() }
 }
 
 /// The way to one connection.
@@ -93,6 +115,9 @@ pub struct Node {
     /// Free bytes on its disk, once they are known.
     disk_free: Option<u64>,
     started: Instant,
+    /// When the call into the core began that is under way.
+    turn_began: Cell<Option<Instant>>,
+    longest_turn: LongestTurn,
     /// What [`Node::next_tick`] said last.
     timer: Option<u64>,
     /// Rung when [`Node::next_tick`] may have become earlier.
@@ -108,9 +133,10 @@ impl Node {
     pub fn new(
         core: Core<DiskLayer, Responder<MetaResponse>>,
         file: StateFile,
-        quorum: Quorum,
+        mut quorum: Quorum,
         trims: mpsc::Sender<Trim>,
     ) -> Self {
+        quorum.set_election_timeout(core.machine().election_timeout());
         Self {
             core,
             quorum,
@@ -125,6 +151,8 @@ impl Node {
             counters: Counters::default(),
             disk_free: None,
             started: Instant::now(),
+            turn_began: Cell::new(None),
+            longest_turn: LongestTurn::default(),
             timer: None,
             sooner: Rc::new(Notify::new()),
             fatal: None,
@@ -138,9 +166,14 @@ impl Node {
     }
 
     fn now(&self) -> Now {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let wall = Timestamp { seconds: since.as_secs() as i64, nanoseconds: since.subsec_nanos() };
-        Now { ms: self.started.elapsed().as_millis() as u64, wall }
+        Now { ms: self.begin_turn(), wall: wall_clock() }
+    }
+
+    /// Milliseconds since the start.
+    fn begin_turn(&self) -> u64 {
+        let now = Instant::now();
+        self.turn_began.set(self.turn_began.get().or(Some(now)));
+        (now - self.started).as_millis() as u64
     }
 
     /// When [`tick`](Self::tick) is due; `None` while there is nothing to wait for.
@@ -154,12 +187,21 @@ impl Node {
         let now = self.now();
         self.core.handle_tick(&mut self.quorum, now);
         self.carry_out();
+        self.gateway.iter_mut().for_each(Gateway::resume_sockets);
+    }
+
+    /// Whether the task of a ZooKeeper client has to wait for the next tick, which then wakes it.
+    pub(crate) fn holds_socket(&mut self, id: zookeeper::ConnectionId) -> bool {
+        let gateway = self.gateway.as_mut().filter(|_| self.core.is_turn_over());
+        gateway.map(|gateway| gateway.hold_socket(id)).is_some()
     }
 
     /// Mistakes in the cluster's setup, if this server leads.
     pub(crate) fn setup_warnings(&mut self) -> Vec<String> {
         let now = self.now();
-        self.core.setup_warnings(&mut self.quorum, now)
+        let warnings = self.core.setup_warnings(&mut self.quorum, now);
+        self.carry_out();
+        warnings
     }
 
     /// So many bytes are free on the disk.
@@ -173,6 +215,10 @@ impl Node {
         let (quorum, now) = (self.quorum.status(), self.now());
         let mut all = Metrics::labeled("server", &quorum.id.0.to_string());
         self.counters.add_to(&mut all);
+        all.gauge("zabfs_metadata_longest_turn_seconds", LongestTurn::HELP)
+            .add_float(&[], self.longest_turn.seconds());
+        all.gauge("zabfs_zab_election_timeout_seconds", "How long a silent leader is waited for at present.")
+            .add_float(&[], self.quorum.health().timeout_ms as f64 / 1000.0);
         metrics::add_zab(&mut all, &quorum, &self.quorum.disk_latencies());
         all.counter("zabfs_metadata_transactions_total", "Transactions applied since the cluster began.")
             .set(self.core.machine().progress().revision);
@@ -181,6 +227,11 @@ impl Node {
             "Requests that their certificates did not allow.",
         )
         .set(self.core.refused_requests());
+        all.counter(
+            "zabfs_metadata_evictions_total",
+            "Mounts that were evicted for missing the deadline of a recall.",
+        )
+        .set(self.core.evictions());
         all.gauge("zabfs_metadata_read_leases", "Read leases of all mounts.")
             .set(self.core.read_leases() as u64);
         if let Some(free) = self.disk_free {
@@ -313,8 +364,8 @@ impl Node {
         &mut self,
         step: impl FnOnce(&mut Gateway, &dyn Host, u64) -> T,
     ) -> Option<T> {
+        let now = self.gateway.is_some().then(|| self.begin_turn())?;
         let gateway = self.gateway.as_mut()?;
-        let now = self.started.elapsed().as_millis() as u64;
         let result = step(gateway, &self.core.znode_host(&self.quorum), now);
         while let Some((id, batch)) = self.gateway.as_mut().and_then(Gateway::poll_own_batch) {
             let epoch = batch.epoch;
@@ -343,6 +394,7 @@ impl Node {
         if deadline.is_some_and(|ms| self.timer.is_none_or(|timer| ms < timer)) {
             self.sooner.notify_one();
         }
+        self.turn_began.take().into_iter().for_each(|began| self.longest_turn.note(began));
     }
 
     fn output(&mut self, output: Output<Responder<MetaResponse>>) {
@@ -382,7 +434,7 @@ impl Node {
         }
         let view = BackupView {
             cluster: self.core.cluster(),
-            taken: self.now().wall,
+            taken: wall_clock(),
             directories: self.quorum.directories(),
         };
         if let Err(error) = self.backups.checkpointed(&self.file, &view) {
@@ -503,6 +555,7 @@ impl StateMachine for NodeMachine {
         let node = &mut *self.0.borrow_mut();
         let file = StateFile::open(path)?;
         node.core.install(file.view()?)?;
+        node.quorum.set_election_timeout(node.core.machine().election_timeout());
         node.file = file;
         node.with_gateway(|gateway, _, now| gateway.server.handle_snapshot(now));
         let applied = node.core.applied_zxid();

@@ -49,6 +49,8 @@ pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions};
 
 /// Pushes that wait for a slow client at most; then it is disconnected.
 const PUSHES_MAX: usize = 4096;
+/// Likewise notices. The end of a session may recall a lease on each of its ephemeral znodes, and on their parents.
+const NOTICES_MAX: usize = PUSHES_MAX + 2 * protocol::znode::EPHEMERALS_MAX;
 
 /// Why a metadata server ended or did not start.
 #[derive(Debug, thiserror::Error)]
@@ -222,6 +224,8 @@ const SETUP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SCRUB_EVERY: Duration = Duration::from_secs(3600);
 /// Between two pieces of a quarter of a MiB: a million znodes take two minutes.
 const SCRUB_PAUSE: Duration = Duration::from_millis(100);
+/// How often the other tasks get the thread before a tick that is overdue.
+const YIELDS: usize = 3;
 /// How long a clean stop may take per step.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
 /// How many requests of one connection are in service at once; beyond, its stream is not read.
@@ -274,6 +278,7 @@ impl MetadataServer {
         };
         let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
         core.set_leases_max(options.leases_max);
+        core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
         if let Some(Output::Fatal(why)) = core.poll_output() {
             return Err(ServerError::Storage(why));
@@ -332,6 +337,14 @@ async fn keep_time(node: Rc<RefCell<Node>>) {
     let sooner = node.borrow().sooner.clone();
     loop {
         let at = node.borrow_mut().next_tick();
+        if at.is_some_and(|at| at <= std::time::Instant::now()) {
+            // A heartbeat passes through several tasks on its way in and out.
+            for _ in 0..YIELDS {
+                tokio::task::yield_now().await;
+            }
+            node.borrow_mut().tick();
+            continue;
+        }
         let sleep = async {
             match at {
                 Some(at) => tokio::time::sleep_until(at.into()).await,
@@ -442,7 +455,7 @@ async fn serve(
     // Until its first channel says more.
     node.borrow_mut().announced(id, Version::up_to(connection.version()));
     let pusher = spawn_local(push(connection.clone(), channel_kind::PUSH, waiting));
-    let (notices, waiting) = mpsc::channel(PUSHES_MAX);
+    let (notices, waiting) = mpsc::channel(NOTICES_MAX);
     let notifier = spawn_local(push(connection.clone(), channel_kind::NOTICES, waiting));
     let mut channels = Vec::new();
     if connection.peer().role == Role::Data {

@@ -32,9 +32,8 @@ impl<D: Disk, T> Core<D, T> {
         quorum: &mut impl Broadcast,
         now: Now,
     ) {
-        let mut turn = self.turn(quorum, now);
-        let next = turn.begin_access(client, request);
-        turn.go_on(Asker::Client { client, token, is_call: true }, next);
+        let asker = Asker::Client { client, token, is_call: true };
+        self.turn(quorum, now).resume_request(asker, Step::BeginAccess(Box::new(request)));
     }
 
     /// A machine without a certificate asks to join. [`Action::Admit`](super::Action::Admit) answers it exactly once.
@@ -58,7 +57,7 @@ impl<D: Disk, T> Core<D, T> {
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
-    fn begin_access(&mut self, client: ClientId, request: Request) -> Flow {
+    pub(super) fn begin_access(&mut self, client: ClientId, request: Request) -> Flow {
         if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
             self.core.refused.set(self.core.refused.get() + 1);
             return Err(MetaError::Refused(

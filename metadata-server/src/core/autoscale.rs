@@ -3,7 +3,7 @@
 use super::{Core, Turn};
 use crate::state::balance::waits_for;
 use crate::state::layers::Disk;
-use crate::state::prep::pool::PG_NUM_MAX;
+use crate::state::prep::pool::pg_num_max;
 use crate::state::prep::{DEFAULT_POOL, settings};
 use crush::CrushMap;
 use protocol::map::Pool;
@@ -17,10 +17,10 @@ const REPLICAS_PER_SERVER_MIN: u64 = 16;
 const REPLICAS_PER_SERVER: u64 = 32;
 
 /// The number of groups that a pool needs on so many servers, if it has too few.
-fn wanted_pg_num(pool: &Pool, servers: u64) -> Option<u32> {
+fn wanted_pg_num(pool: &Pool, servers: u64, pg_num_max: u32) -> Option<u32> {
     let size = u64::from(pool.size.max(1));
     let wanted =
-        (servers * REPLICAS_PER_SERVER).div_ceil(size).next_power_of_two().min(PG_NUM_MAX.into()) as u32;
+        (servers * REPLICAS_PER_SERVER).div_ceil(size).next_power_of_two().min(pg_num_max.into()) as u32;
     (u64::from(pool.pg_num) * size < servers * REPLICAS_PER_SERVER_MIN && wanted > pool.pg_num)
         .then_some(wanted)
 }
@@ -38,7 +38,7 @@ impl<D: Disk, T> Core<D, T> {
             in_reach.contains(id) && class.is_none_or(|class| crush.device_class(*id) == Some(class))
         };
         let servers = devices.filter(is_used).count() as u64;
-        Some((pool, servers, wanted_pg_num(pool, servers)?))
+        Some((pool, servers, wanted_pg_num(pool, servers, pg_num_max(self.machine.cluster_version()))?))
     }
 
     /// `None` if no administrator has chosen, and the cluster is older than the setting.
@@ -104,11 +104,11 @@ mod tests {
         };
         let mut steps = Vec::new();
         for servers in 0..=1000 {
-            if let Some(pg_num) = wanted_pg_num(&pool, servers) {
+            if let Some(pg_num) = wanted_pg_num(&pool, servers, pg_num_max(u16::MAX)) {
                 steps.push((servers, pg_num));
                 pool.pg_num = pg_num;
             }
         }
-        assert_eq!(steps, [(7, 128), (25, 512), (97, 2048), (385, 4096)]);
+        assert_eq!(steps, [(7, 128), (25, 512), (97, 2048), (385, 8192)]);
     }
 }

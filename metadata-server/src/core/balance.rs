@@ -2,7 +2,7 @@
 
 use super::flow::{Asker, Flow, Next, Step};
 use super::{Core, Turn};
-use crate::state::balance::{Proposal, auto_moves, propose, waits_for, worst};
+use crate::state::balance::{Proposal, auto_moves, propose_with, waits_for, worst};
 use crate::state::key;
 use crate::state::layers::Disk;
 use crate::state::prep::balance::AUTO;
@@ -12,6 +12,8 @@ use protocol::meta::{
     BALANCE_MOVES_MAX, BalanceOrder, BalanceReport, BalanceStatus, MetaError, MetaReply, Shares,
 };
 use std::borrow::Cow;
+
+use crate::state::prep::pool::PLACED_AT_ONCE;
 
 /// How often the leader looks whether it should balance by itself, in milliseconds.
 pub(super) const BALANCE_INTERVAL_MS: u64 = 5_000;
@@ -47,7 +49,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (BalanceOrder::Plan { moves_max } | BalanceOrder::Apply { moves_max }) = order else {
             return Err(MetaError::Refused("nothing is planned for that".to_owned()));
         };
-        let Proposal { pools, updates } = self.core.proposal(moves_max as usize);
+        let Proposal { pools, updates } =
+            self.core.proposal(moves_max as usize).ok_or(MetaError::Overloaded)?;
         let rows = self.core.machine.map().overrides.len();
         let gone = updates.iter().filter(|update| update.to.is_empty()).count();
         let new = updates.iter().filter(|update| update.based_on.is_empty()).count();
@@ -73,11 +76,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// fullest server is too full.
     pub(super) fn balance_by_itself(&mut self) {
         let map = self.core.machine.map();
-        if !self.core.balances_itself() || waits_for(map).is_some() {
+        if !self.core.balances_itself()
+            || self.core.planner.balanced == Some(map.epoch)
+            || waits_for(map).is_some()
+        {
             return;
         }
-        let updates = self.core.proposal(auto_moves(map)).updates;
+        let Some(Proposal { updates, .. }) = self.core.proposal(auto_moves(map)) else { return };
         if updates.is_empty() {
+            self.core.planner.balanced = Some(map.epoch);
             return;
         }
         tracing::info!("the balancer changes where {} placement groups should be", updates.len());
@@ -91,8 +98,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let core = &*self.core;
         let map = core.machine.map();
         let is_known = core.is_leader() && !map.crush.is_empty();
-        is_known.then(|| BalanceStatus {
-            shares: core.planner.shares(map.epoch, || worst(&core.proposal(0).pools)),
+        let shares = || core.planner.shares(map.epoch, || Some(worst(&core.proposal(0)?.pools)));
+        Some(BalanceStatus {
+            shares: is_known.then(shares)??,
             overrides: map.overrides.len() as u32,
             auto: core.balances_itself(),
         })
@@ -100,9 +108,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
 }
 
 impl<D: Disk, T> Core<D, T> {
-    /// What moves, as the committed map is.
-    fn proposal(&self, moves_max: usize) -> Proposal {
-        propose(self.machine.map(), &self.crush(), moves_max)
+    /// What moves, as the committed map is. `None` until the planner has placed most groups.
+    fn proposal(&self, moves_max: usize) -> Option<Proposal> {
+        let (map, known) = (self.machine.map(), &self.planner.placements);
+        self.charge(map.pgs.len());
+        (known.missing(map) <= PLACED_AT_ONCE).then(|| propose_with(map, &self.crush(), moves_max, known))
     }
 
     /// The committed CRUSH map; one without devices before there is any.

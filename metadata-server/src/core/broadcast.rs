@@ -21,6 +21,27 @@ pub trait Broadcast {
     /// It was not asked.
     fn read_index(&mut self, number: u64) -> Result<(), ReadError>;
 
+    /// As [`read_index`](Self::read_index), but it may wait for the next periodic round.
+    ///
+    /// # Errors
+    /// It was not asked.
+    fn read_index_soon(&mut self, number: u64) -> Result<(), ReadError> {
+        self.read_index(number)
+    }
+
+    /// Leader: whether all of these would be taken now.
+    fn has_room(&self, _txns: &[Bytes]) -> bool {
+        true
+    }
+
+    /// See [`Peer::set_election_timeout`].
+    fn set_election_timeout(&mut self, _ms: Option<u64>) {}
+
+    /// See [`Peer::health`].
+    fn health(&self) -> zab::Health {
+        zab::Health::default()
+    }
+
     /// Leader: whether no other leader can exist at this moment.
     fn lease_valid(&self) -> bool;
 
@@ -70,6 +91,22 @@ impl Broadcast for AtPeer<'_> {
 
     fn read_index(&mut self, number: u64) -> Result<(), ReadError> {
         self.peer.read_index(number, self.now)
+    }
+
+    fn read_index_soon(&mut self, number: u64) -> Result<(), ReadError> {
+        self.peer.read_index_soon(number, self.now)
+    }
+
+    fn has_room(&self, txns: &[Bytes]) -> bool {
+        self.peer.has_room(txns)
+    }
+
+    fn set_election_timeout(&mut self, ms: Option<u64>) {
+        self.peer.set_election_timeout(ms);
+    }
+
+    fn health(&self) -> zab::Health {
+        self.peer.health()
     }
 
     fn lease_valid(&self) -> bool {

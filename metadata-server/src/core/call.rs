@@ -42,6 +42,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Monitor(protocol::monitor::Request::Clock) => return self.tell_time(),
             Request::RenewPrimaryLease => return self.begin_primary_lease(client),
+            Request::Report(report) => return self.take_report(client, report),
+            Request::PreferMapChanges => {
+                self.core.clients.entry(client).and_modify(|client| client.prefers_map_changes = true);
+                return Ok(Next::Reply(MetaReply::Done));
+            }
             request => request,
         };
         if let Request::Meta(write) = &request {
@@ -72,13 +77,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Renew { low_water } => {
                 self.session(client)?;
-                self.confirm(Step::Renew { low_water })
+                self.confirm(Step::Renew { low_water, is_first: false })
             }
             Request::Fetch(fetch) => self
                 .confirm_read(client, Step::Fetch(Box::new(Fetching { fetch, ticket, is_settled: false }))),
             Request::Release(release) => self.release_leases(client, &release),
             Request::ChangeZnodes { sequence, low_water, ops } => {
-                self.write(client, (sequence, low_water), Change::Znodes(&ops, ticket))
+                let next = self.write(client, (sequence, low_water), Change::Znodes(&ops, ticket));
+                if self.core.turns.paused.is_none() {
+                    return next;
+                }
+                let again = Call::new(Request::ChangeZnodes { sequence, low_water, ops }, ticket);
+                Ok(Next::Unfinished(Step::BeginCall(Box::new(again))))
             }
             Request::Batch { sequence, low_water, batch } => {
                 self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, &[]))

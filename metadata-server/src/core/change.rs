@@ -212,7 +212,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
         }
         let scope = matches!(change, Change::Coordination(..)).then(|| self.core.scope(client)).flatten();
-        let (zxid, result) = self.propose_for(asking, |prep| {
+        let (zxid, result) = self.propose_in_slices(asking, |prep| {
             let reply = match change {
                 Change::Plain(op) | Change::Called(op, _, None) => prep.execute(session, op)?,
                 Change::Called(op, _, Some(qualifier)) => prep.execute_qualified(session, op, qualifier)?,

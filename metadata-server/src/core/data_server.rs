@@ -92,6 +92,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn note_positions(&mut self, server: DataServerId, said: &DataServerRegistration) {
+        self.core.charge(self.core.machine.map().pgs.len() / 8);
         self.core.leader.note_positions(server, &said.positions, self.core.machine.map());
     }
 

@@ -46,7 +46,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let mut status = self.status();
             if !self.is_in_scope(client, |guard| guard.global())? {
                 status.sessions.clear();
-                let stops = self.stop_warnings();
+                let stops = [self.stop_warnings(), self.recall_warnings()].concat();
                 status.warnings.retain(|warning| !stops.contains(warning));
             }
             return Ok(Next::Reply(MetaReply::Status(status)));

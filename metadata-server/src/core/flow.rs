@@ -20,6 +20,9 @@ use protocol::ticket::{TicketKey, TicketSecret};
 use protocol::{DataServerId, EntryName, FileView, InodeId, MapEpoch, Revision, SessionId, znode};
 use zab::{ReadError, Zxid, mutant};
 
+/// A session that was heard within so many milliseconds has all its leases for a while yet.
+const UNHURRIED_MS: u64 = 1_000;
+
 /// Who waits for the end of it.
 #[derive(Debug)]
 pub(super) enum Asker<T> {
@@ -64,6 +67,8 @@ pub(super) enum Next {
     Round(Step),
     /// Once this server has applied the revision.
     At(Revision, ReadOp),
+    /// Its preparation has paused: this comes before anything else.
+    Unfinished(Step),
     /// The driver goes on.
     Driver(Chore),
 }
@@ -86,6 +91,10 @@ pub(super) enum Step {
     Say(MetaResponse),
     /// Likewise, of a call.
     Answer(Reply),
+    /// It was held when it arrived.
+    Begin(Box<MetaRequest>),
+    BeginCall(Box<protocol::call::Call>),
+    BeginAccess(Box<protocol::access::Request>),
     /// A change that came as a call is applied.
     Changed(Changed),
     /// A batch is applied.
@@ -93,6 +102,8 @@ pub(super) enum Step {
     Fetch(Box<Fetching>),
     Renew {
         low_water: u64,
+        /// It answers a reassertion.
+        is_first: bool,
     },
     ReadZnode(znode::Read),
     ZnodeEvents(Option<u64>),
@@ -273,6 +284,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Err(error) => return self.finish(asker, Err(error)),
                 Ok(Next::At(at_least, op)) => return self.read_when_there(asker, at_least, op),
                 Ok(Next::Driver(chore)) => return self.hand_over(asker, chore),
+                Ok(Next::Unfinished(step)) => return self.core.turns.held.push_front((asker, step)),
                 Ok(Next::Applied(..) | Next::Round(_)) if !self.core.is_leader() => {
                     return self.finish(asker, Err(self.not_leader()));
                 }
@@ -285,7 +297,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(Next::Applied(_, step)) => step,
                 Ok(Next::Round(step)) => {
                     self.core.next_read += 1;
-                    match self.quorum.read_index(self.core.next_read) {
+                    let asked = match self.may_wait_for_a_round(asker.client(), &step) {
+                        true => self.quorum.read_index_soon(self.core.next_read),
+                        false => self.quorum.read_index(self.core.next_read),
+                    };
+                    match asked {
                         Ok(()) => {
                             self.core.reads.insert(self.core.next_read, (asker, step));
                             return;
@@ -299,6 +315,19 @@ impl<D: Disk, T> Turn<'_, D, T> {
             };
             next = self.step(asker.client(), step);
         }
+    }
+
+    /// Whether it is the heartbeat of a session that is in no hurry, as its last one was not long ago.
+    fn may_wait_for_a_round(&self, client: ClientId, step: &Step) -> bool {
+        let is_heartbeat = matches!(
+            step,
+            Step::Heartbeat { .. }
+                | Step::Renew { is_first: false, .. }
+                | Step::DataHeartbeat { .. }
+                | Step::RenewPrimaryLease(..)
+        );
+        let clock = || self.core.leader.clocks.get(&self.core.clients.get(&client)?.session?);
+        is_heartbeat && clock().is_some_and(|clock| self.now.ms.saturating_sub(clock.heard) < UNHURRIED_MS)
     }
 
     /// This server does not lead.
@@ -350,10 +379,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         match step {
             Step::Say(response) => response.map(Next::Reply),
             Step::Answer(reply) => Ok(Next::Answer(reply)),
+            Step::Begin(request) => self.begin(client, *request),
+            Step::BeginCall(call) => self.begin_call(client, *call),
+            Step::BeginAccess(request) => self.begin_access(client, *request),
             Step::Changed(changed) => self.changed(client, changed),
             Step::Batched(outcome) => self.batched(client, outcome),
             Step::Fetch(fetching) => self.fetch(client, fetching),
-            Step::Renew { low_water } => self.renew_leases(client, low_water),
+            Step::Renew { low_water, .. } => self.renew_leases(client, low_water),
             Step::ReadZnode(read) => self.read_znode(client, &read),
             Step::ZnodeEvents(after) => self.read_events(client, after),
             Step::ShowExport => self.show_export(),
@@ -401,8 +433,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let applied = self.core.applied_zxid();
         while self.core.waiters.front().is_some_and(|(zxid, ..)| *zxid <= applied) {
             let Some((_, asker, step)) = self.core.waiters.pop_front() else { return };
-            let next = self.step(asker.client(), step);
-            self.go_on(asker, next);
+            self.resume_request(asker, step);
         }
     }
 

@@ -106,6 +106,10 @@ pub struct LeaderMemory {
     pub(super) watchers: BTreeSet<super::ClientId>,
     /// When the cluster is next checked for [growth](super::growth).
     pub(super) grow_at: u64,
+    /// How far the round of [chores](super::background) has come.
+    pub(super) next_chore: usize,
+    pub(super) recalls: super::health::Recalls,
+    pub(super) disks: super::health::Disks,
     last_tick: u64,
 }
 
@@ -177,7 +181,8 @@ impl LeaderMemory {
 
     /// A data server said how far its groups are. One that it is in and does not name is empty there.
     pub fn note_positions(&mut self, server: DataServerId, said: &[(PgId, Holding)], map: &ClusterMap) {
-        self.positions.retain(|(other, _), _| *other != server);
+        let own = (server, PgId::from_u64(0))..=(server, PgId::from_u64(u64::MAX));
+        self.positions.extract_if(own, |_, _| true).for_each(drop);
         let member_of = map.pgs.iter().filter(|(_, config)| config.member(server).is_some());
         self.positions.extend(member_of.map(|(pg, _)| ((server, *pg), Holding::default())));
         self.positions.extend(said.iter().map(|(pg, position)| ((server, *pg), *position)));

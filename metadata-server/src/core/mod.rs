@@ -29,7 +29,9 @@
 //! | `membership` | who the metadata servers are, and changes of that |
 //! | `monitor` | activity reports, overviews, hosts in maintenance |
 //! | `read_at` | reads at a revision, which any server answers |
-//! | `background` | what a leader does without being asked: expiry, placement |
+//! | `turns` | the budget of work, and what waits for the next |
+//! | `background`, `placement` | what a leader does without being asked: its chores, and moving groups |
+//! | `health` | repeated elections, slow disks, late recalls |
 //! | `balance` | overrides of placement that spread groups more evenly |
 //! | `failover` | data servers' primary leases, and groups that go on without a silent server |
 //! | `autoscale` | more placement groups for more data servers |
@@ -65,11 +67,13 @@ mod failover;
 mod flow;
 mod fsck;
 mod growth;
+mod health;
 mod inquiries;
 pub mod leader;
 mod lease;
 mod membership;
 mod monitor;
+mod placement;
 mod proposal;
 mod purge;
 mod quota;
@@ -84,6 +88,7 @@ mod setup;
 mod stale;
 mod status;
 mod trash;
+mod turns;
 mod upgrade;
 mod znode;
 
@@ -91,14 +96,15 @@ pub(crate) use broadcast::refusals;
 pub use broadcast::{AtPeer, Broadcast};
 pub use lease::LEASES_MAX_DEFAULT;
 pub use purge::{Trim, TrimFailed, UNDER_WAY_MAX};
+pub use turns::TURN_ROWS_DEFAULT;
 pub use znode::Overrun;
 
 use crate::state::key::Key;
 use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::machine::Machine;
-use background::Planner;
 use flow::{Asker, Step};
 use leader::LeaderMemory;
+use placement::Planner;
 use protocol::access::{AccessRefusals, Scope};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
@@ -236,6 +242,7 @@ struct Client {
     session: Option<SessionId>,
     /// It wants every change of the map.
     is_subscribed: bool,
+    prefers_map_changes: bool,
     /// It is no data server and has made a [`Call`], so it gets pushes as notices.
     makes_calls: bool,
     /// What it has announced.
@@ -270,6 +277,7 @@ pub struct Core<D, T> {
     /// Reads at a revision that is not here yet.
     behind: VecDeque<Behind<T>>,
     tick_at: u64,
+    turns: turns::Turns<T>,
     planner: Planner,
     purger: Purger,
     room: Room,
@@ -279,6 +287,8 @@ pub struct Core<D, T> {
     /// Of a read that could not stop the server itself.
     read_failure: Cell<Option<StoreError>>,
     leases_max: usize,
+    /// Of mounts that missed the deadline of a recall, since the start.
+    evictions: u64,
     outputs: VecDeque<Action<T>>,
 }
 
@@ -289,6 +299,8 @@ struct Turn<'a, D, T> {
     now: Now,
     /// The lease that the request at hand was refused for.
     blocked: Option<lease::Blocked>,
+    /// The preparation that the work at hand goes on with.
+    resumed: Option<Box<crate::state::prep::Paused>>,
 }
 
 impl<D: Disk, T> Core<D, T> {
@@ -313,6 +325,7 @@ impl<D: Disk, T> Core<D, T> {
             next_read: 0,
             behind: VecDeque::new(),
             tick_at: 0,
+            turns: turns::Turns::default(),
             planner: Planner::default(),
             purger: Purger::default(),
             room: Room::default(),
@@ -320,6 +333,7 @@ impl<D: Disk, T> Core<D, T> {
             is_failed: false,
             read_failure: Cell::new(None),
             leases_max: LEASES_MAX_DEFAULT,
+            evictions: 0,
             outputs: VecDeque::new(),
         })
     }
@@ -361,8 +375,11 @@ impl<D: Disk, T> Core<D, T> {
         if self.is_failed {
             return None;
         }
+        if self.is_turn_over() {
+            return Some(0);
+        }
         let leader = [
-            Some(self.tick_at),
+            Some(if self.has_backlog() { 0 } else { self.tick_at }),
             self.planner.next_deadline(),
             self.purger.next_deadline(),
             self.leader.leases.next_deadline(),
@@ -401,7 +418,7 @@ impl<D: Disk, T> Core<D, T> {
 
     /// Requests that wait for an application or a quorum round.
     pub fn waiting(&self) -> usize {
-        self.waiters.len() + self.reads.len() + self.behind.len()
+        self.waiters.len() + self.reads.len() + self.behind.len() + self.turns.held.len()
     }
 
     // ---- connections --------------------------------------------------------------------------------------------
@@ -427,6 +444,7 @@ impl<D: Disk, T> Core<D, T> {
                 address,
                 session: None,
                 is_subscribed: false,
+                prefers_map_changes: false,
                 makes_calls: false,
                 version: None,
                 refused: Cell::new(0),
@@ -462,6 +480,9 @@ impl<D: Disk, T> Core<D, T> {
         if self.is_failed {
             return self.turn(quorum, now).refuse(asker);
         }
+        if self.holds_requests() && !turns::is_urgent(&request) {
+            return self.turns.held.push_back((asker, Step::Begin(Box::new(request))));
+        }
         let mut turn = self.turn(quorum, now);
         let next = turn.begin(client, request);
         turn.go_on(asker, next);
@@ -483,6 +504,9 @@ impl<D: Disk, T> Core<D, T> {
         if let Some(client) = self.clients.get_mut(&client) {
             client.makes_calls = client.peer.role != protocol::identity::Role::Data;
         }
+        if self.holds_requests() && !turns::is_urgent_call(&call) {
+            return self.turns.held.push_back((asker, Step::BeginCall(Box::new(call))));
+        }
         let mut turn = self.turn(quorum, now);
         let next = turn.begin_call(client, call);
         turn.go_on(asker, next);
@@ -493,10 +517,12 @@ impl<D: Disk, T> Core<D, T> {
         if self.is_failed {
             return;
         }
+        self.renew_budget();
         self.serve_behind(now.ms);
         if self.is_leader() {
             self.turn(quorum, now).tick();
         }
+        self.renew_budget();
     }
 
     /// Data servers have answered an [`Output::Trim`], or have not.
@@ -534,9 +560,7 @@ impl<D: Disk, T> Core<D, T> {
     /// A quorum round that began after it was asked for has ended.
     pub fn handle_read_ready(&mut self, number: u64, quorum: &mut impl Broadcast, now: Now) {
         if let Some((asker, step)) = self.reads.remove(&number) {
-            let mut turn = self.turn(quorum, now);
-            let next = turn.step(asker.client(), step);
-            turn.go_on(asker, next);
+            self.turn(quorum, now).resume_request(asker, step);
         }
     }
 
@@ -562,7 +586,9 @@ impl<D: Disk, T> Core<D, T> {
     /// # Errors
     /// It cannot be read, or a newer version wrote it.
     pub fn install(&mut self, disk: D) -> Result<(), StoreError> {
+        let work = self.work();
         self.machine = Machine::open(disk)?;
+        self.charge(work as usize);
         self.check_version();
         Ok(())
     }
@@ -598,6 +624,6 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     fn turn<'a>(&'a mut self, quorum: &'a mut dyn Broadcast, now: Now) -> Turn<'a, D, T> {
-        Turn { core: self, quorum, now, blocked: None }
+        Turn { core: self, quorum, now, blocked: None, resumed: None }
     }
 }

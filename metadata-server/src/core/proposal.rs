@@ -12,6 +12,10 @@ use protocol::version::AUTOSCALING;
 use protocol::{Errno, SessionId};
 use zab::{ProposeError, Zxid};
 
+use crate::state::parts::{self, WHOLE_BYTES_MAX};
+use crate::state::prep::version::cluster_version;
+use protocol::version::LARGE_TRANSACTIONS;
+
 fn is_recall(push: &Push) -> bool {
     matches!(push, Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_))
 }
@@ -45,13 +49,46 @@ impl<D: Disk, T> Turn<'_, D, T> {
         asking: Option<SessionId>,
         decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
     ) -> (Zxid, Result<(V, Effects), MetaError>) {
+        assert!(self.resumed.is_none(), "a paused preparation goes on before anything else is proposed");
+        self.propose_within(u64::MAX, asking, decide)
+    }
+
+    /// As [`propose_for`](Self::propose_for). If the preparation [pauses](super::turns), the result is *overloaded*, and the
+    /// caller has to see to it that it is called again first.
+    pub(super) fn propose_in_slices<V>(
+        &mut self,
+        asking: Option<SessionId>,
+        decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
+    ) -> (Zxid, Result<(V, Effects), MetaError>) {
+        self.propose_within(self.core.turns.budget, asking, decide)
+    }
+
+    fn propose_within<V>(
+        &mut self,
+        rows: u64,
+        asking: Option<SessionId>,
+        decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
+    ) -> (Zxid, Result<(V, Effects), MetaError>) {
         let before = self.core.last_proposed;
         self.blocked = None;
+        if self.core.turns.paused.is_some() {
+            return (before, Err(MetaError::Overloaded));
+        }
         let decide = |prep: &mut Prep<'_>| {
             prep.origin = asking;
             decide(prep)
         };
-        match self.core.machine.prepare(self.now.wall, decide) {
+        let bytes_before = self.resumed.as_ref().map_or(0, |paused| paused.bytes);
+        let prepared = match self.core.machine.prepare_slice(self.now.wall, self.resumed.take(), rows, decide)
+        {
+            Ok(prepared) => prepared,
+            Err(paused) => {
+                self.herald(bytes_before, paused.bytes);
+                self.core.turns.paused = Some(paused);
+                return (before, Err(MetaError::Overloaded));
+            }
+        };
+        match prepared {
             Ok((txn, value)) => match self.submit_unless_leased(asking, txn) {
                 Ok((zxid, effects)) => (zxid, Ok((value, effects))),
                 Err(error) => (before, Err(error)),
@@ -86,7 +123,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             false => 0,
         };
-        match self.quorum.propose(wire.clone()) {
+        match self.broadcast(&wire) {
             Ok(zxid) => {
                 self.core.room.note_growth(growth);
                 self.core.machine.speculate(txn, wire);
@@ -100,6 +137,36 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Err(Errno::E2BIG.into())
             }
         }
+    }
+
+    /// Proposing a large transaction is one long turn, and so is applying it. Peers are more patient after a large entry, so
+    /// one without meaning goes ahead once a draft has outgrown an entry.
+    fn herald(&mut self, bytes_before: usize, bytes: usize) {
+        let entry_bytes = self.core.turns.entry_bytes;
+        if (bytes_before..bytes).contains(&entry_bytes) && self.allows_parts() {
+            // A quorum that refuses it is loaded, and patient already.
+            _ = self.quorum.propose(parts::herald(entry_bytes));
+        }
+    }
+
+    fn allows_parts(&self) -> bool {
+        cluster_version(&self.core.machine.proposed()).is_ok_and(|version| version >= LARGE_TRANSACTIONS)
+    }
+
+    /// Returns the zxid of the transaction's last entry.
+    fn broadcast(&mut self, wire: &bytes::Bytes) -> Result<Zxid, ProposeError> {
+        let (bytes, entry_bytes) = (wire.len(), self.core.turns.entry_bytes);
+        if bytes <= entry_bytes || !self.allows_parts() {
+            return self.quorum.propose(wire.clone());
+        }
+        if bytes > WHOLE_BYTES_MAX {
+            return Err(ProposeError::TooLarge { bytes, bytes_max: WHOLE_BYTES_MAX });
+        }
+        let parts = parts::split(wire, entry_bytes);
+        if !self.quorum.has_room(&parts) {
+            return Err(ProposeError::Overloaded);
+        }
+        parts.into_iter().try_fold(Zxid::ZERO, |_, part| self.quorum.propose(part))
     }
 
     /// A new cluster gets its root directory and first pool before anything else happens. `None` if it has them.
@@ -124,6 +191,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         for (session, push) in pushes {
             if is_recall(&push) {
                 self.need(session);
+            }
+            let (now, recalls) = (self.now.ms, &mut self.core.leader.recalls);
+            match push {
+                Push::RecallHold(inode) | Push::Settle(inode) => recalls.ask(now, session, Some(inode)),
+                Push::ReturnLocks(_) => recalls.ask_for_locks(now, session),
+                _ => {}
             }
             if let Some(client) = self.core.attached.get(&session) {
                 self.core.push(*client, push);

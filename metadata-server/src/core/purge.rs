@@ -5,8 +5,8 @@
 //! inodes, [`UNDER_WAY_MAX`] items at a time; what fails stays in its queue for the next pass, and so does what nobody can be
 //! asked about.
 
-use super::background::START_SMALL_AFTER_MS;
 use super::flow::Asker;
+use super::placement::START_SMALL_AFTER_MS;
 use super::{Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};

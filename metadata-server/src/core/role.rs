@@ -17,12 +17,15 @@ use protocol::map::MapDelta;
 use protocol::meta::{MetaError, Push};
 use zab::{Role, Zxid, mutant};
 
+use std::cell::LazyCell;
+
 impl<D: Disk, T> Core<D, T> {
     pub(super) fn change_role(&mut self, role: Role, now: Now) {
         tracing::info!("the role in the metadata quorum is now {role:?}");
         self.role = role;
         let void = std::mem::take(&mut self.reads);
         self.give_up(void.into_values().map(|(asker, _)| asker));
+        self.drop_backlog();
         if self.is_leader()
             && let Err(error) = self.become_leader(now)
         {
@@ -39,11 +42,6 @@ impl<D: Disk, T> Core<D, T> {
         self.leader = LeaderMemory::new(now.ms, sessions);
         self.load_stale_sessions()?;
         self.leader.znodes = Znodes::load(&self.machine.committed(), now.ms)?;
-        for (id, clock) in self.leader.clocks.iter_mut().filter(|_| !mutant!("new-leader-forgets-replies")) {
-            let prefix = key::prefix1(key::REPLY, id.0);
-            let rows = self.machine.committed().scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
-            clock.replies = rows.iter().filter_map(|(k, _)| key::number_at(k, 9)).collect();
-        }
         // Changes wait for every session to reassert its leases, also for idle ones.
         let callers = self.clients.iter().filter(|(_, client)| client.makes_calls);
         self.outputs.extend(callers.map(|(id, _)| Action::Notice { client: *id, notice: Notice::Leading }));
@@ -76,12 +74,19 @@ impl<D: Disk, T> Core<D, T> {
         let reads = std::mem::take(&mut self.reads);
         self.give_up(waiters.into_iter().map(|(_, asker, _)| asker));
         self.give_up(reads.into_values().map(|(asker, _)| asker));
+        self.drop_backlog();
         self.attached.clear();
         self.leader = LeaderMemory::default();
         // Other metadata servers elect a leader over theirs.
         let others = self.clients.iter().filter(|(_, c)| c.peer.role != identity::Role::Metadata);
         let why = "this metadata server does not lead any more";
         self.outputs.extend(others.map(|(client, _)| Action::Output(Output::Close { client: *client, why })));
+    }
+
+    fn drop_backlog(&mut self) {
+        self.turns.paused = None;
+        let held = std::mem::take(&mut self.turns.held);
+        self.give_up(held.into_iter().map(|(asker, _)| asker));
     }
 
     fn give_up(&mut self, askers: impl IntoIterator<Item = Asker<T>>) {
@@ -97,13 +102,23 @@ impl<D: Disk, T> Core<D, T> {
 
     fn publish_map(&mut self, delta: &MapDelta) {
         self.planner.wake();
+        let Some(change) = self.machine.take_map_change() else { return };
         // Data servers alone turn away whom it blocks, and thousands may be on the list.
-        let others = MapDelta { blocked: None, ..delta.clone() };
+        let others = LazyCell::new(|| MapDelta { blocked: None, ..delta.clone() });
+        let for_data = LazyCell::new(|| change.encode());
+        let for_others = LazyCell::new(|| change.clone().without_blocked().encode());
         let subscribed = self.clients.iter().filter(|(_, c)| c.is_subscribed);
-        let subscribed: Vec<_> = subscribed.map(|(id, client)| (*id, client.peer.role)).collect();
-        for (client, role) in subscribed {
-            let delta = if role == identity::Role::Data { delta } else { &others };
-            self.push(client, Push::Map(delta.clone()));
+        let subscribed: Vec<_> = subscribed
+            .map(|(id, c)| (*id, c.peer.role == identity::Role::Data, c.prefers_map_changes))
+            .collect();
+        self.charge(subscribed.len() * (1 + delta.pgs.len() / 64));
+        for (client, is_data, prefers_changes) in subscribed {
+            if prefers_changes {
+                let notice = Notice::MapChange(if is_data { for_data.clone() } else { for_others.clone() });
+                self.outputs.push_back(Action::Notice { client, notice });
+            } else {
+                self.push(client, Push::Map(if is_data { delta.clone() } else { others.clone() }));
+            }
         }
     }
 
@@ -120,6 +135,7 @@ impl<D: Disk, T> Core<D, T> {
                     self.leader.clocks.remove(id);
                     self.leader.activities.forget(*id);
                     self.leader.mounts.forget(*id);
+                    self.evictions += u64::from(self.leader.recalls.forget(now.ms, *id));
                     self.machine.open.forget(*id);
                 }
             }
@@ -141,6 +157,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn after_apply(&mut self, applied: Applied) -> Result<(), StoreError> {
         self.core.check_version();
+        self.quorum.set_election_timeout(self.core.machine.election_timeout());
         if self.core.is_leader() {
             self.core.update_clocks(&applied.sessions, self.now)?;
             self.send_pushes(applied.pushes);

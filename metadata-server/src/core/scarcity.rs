@@ -55,10 +55,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .filter(|(_, report)| report.used >= ratios.nearfull_at(report.capacity))
             .map(|(id, _)| *id)
             .collect();
-        let groups = map
-            .pgs
-            .iter()
-            .filter(|(_, config)| crowded.iter().any(|server| config.member(*server).is_some()));
+        let groups = map.pgs.iter().filter(|(_, config)| {
+            config.in_sync.iter().chain(&config.learners).any(|m| crowded.contains(&m.server))
+        });
         let is_short =
             |pool: &PoolId| leader.space(map, *pool, ratios).is_some_and(|space| space.free < FREE_BYTES_MIN);
         groups.map(|(pg, _)| pg.pool).chain(map.pools.keys().copied().filter(is_short)).collect()

@@ -68,6 +68,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn opened(&mut self, client: ClientId, session: SessionId) -> Flow {
         self.end_return(session)?;
+        self.load_replies(session)?;
         self.bind(client, session);
         self.session_reply(session).map(Next::Reply)
     }
@@ -86,12 +87,27 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if !self.hear(*session)? {
             return self.settle(Step::Say(Err(MetaError::SessionExpired)));
         }
+        self.load_replies(*session)?;
+        self.core.charge(open.len());
         self.bind(client, *session);
         self.reset_leases(*session, self.core.clients.get(&client).is_some_and(|client| client.makes_calls));
         let unseen = self.core.machine.prepare(self.now.wall, |prep| prep.opened_by_replies(*session));
         let unseen = unseen.map(|(_, unseen)| unseen).unwrap_or_default();
         self.core.machine.open.assert_all(*session, open, unseen);
         self.settle(Step::Attached(*session))
+    }
+
+    /// A new leader reads a session's stored replies when that attaches, not those of all sessions at once.
+    fn load_replies(&mut self, session: SessionId) -> Result<(), MetaError> {
+        let prefix = key::prefix1(key::REPLY, session.0);
+        let rows = self.core.machine.proposed().scan(&prefix, &key::prefix_end(&prefix), usize::MAX);
+        let rows = self.core.stored(rows)?;
+        if let Some(clock) = self.core.leader.clocks.get_mut(&session)
+            && !mutant!("new-leader-forgets-replies")
+        {
+            clock.replies = rows.iter().filter_map(|(row, _)| key::number_at(row, 9)).collect();
+        }
+        Ok(())
     }
 
     /// Gives back pins that were taken while nobody knew what the session has open.
@@ -141,6 +157,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.core.machine.proposed().get(&key::session(session))
         };
         let goes_on = self.core.stored(record)?.is_some();
+        if goes_on && self.core.is_condemned(session) {
+            return Err(MetaError::Overloaded);
+        }
         if goes_on {
             self.core.leader.heard(self.now.ms, session);
         }
@@ -158,7 +177,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// A session that is quiet after a burst still lets go of its replies, and of what only they keep open.
     fn forget_replies(&mut self, session: SessionId, low_water: u64) {
         const WORTH_A_TRANSACTION: usize = 512;
-        let Some(clock) = self.core.leader.clocks.get(&session) else { return };
+        // A held repetition of a request must still find its reply.
+        let clock = self.core.leader.clocks.get(&session).filter(|_| !self.core.holds_requests());
+        let Some(clock) = clock else { return };
         let finished: Vec<u64> = clock.replies.range(..low_water).copied().collect();
         let needless = self.kept_by_replies(session, &finished);
         if finished.len() < WORTH_A_TRANSACTION && needless.is_empty() {

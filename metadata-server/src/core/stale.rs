@@ -129,7 +129,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         };
         let may_stay = may_stay();
         drop(state);
-        if !self.core.stored(may_stay)? || mutant!("silence-ends-a-session") {
+        if !self.core.stored(may_stay)?
+            || self.core.is_condemned(session)
+            || mutant!("silence-ends-a-session")
+        {
             return Ok(false);
         }
         let open = self.core.machine.open.inodes_of(session, ASSUMED_HANDLE);
@@ -276,6 +279,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .extend(mounts.stale.iter().min_by_key(|(_, since)| **since).map(|(session, _)| *session));
         }
         for session in mounts.needed.iter().copied().take(ENDED_AT_ONCE).collect::<Vec<_>>() {
+            if self.core.is_turn_over() {
+                return;
+            }
             match self.propose_for(Some(session), |prep| prep.end_session(session, true)).1 {
                 Ok(_) => tracing::info!("the stale session {session} ends: it is in the way, or too old"),
                 Err(MetaError::SessionExpired) => {}

@@ -32,6 +32,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (ratios, crush) = (self.full_ratios(), core.crush());
         let mut space = self.space_of(DEFAULT_POOL);
         space.inodes = core.machine.inodes();
+        core.charge(4 * map.pgs.len());
+        // Of how many groups each server is a member, and the primary.
+        let mut counts = BTreeMap::<DataServerId, (u32, u32)>::new();
+        for config in map.pgs.values() {
+            config
+                .in_sync
+                .iter()
+                .chain(&config.learners)
+                .for_each(|m| counts.entry(m.server).or_default().0 += 1);
+            config.primary.into_iter().for_each(|primary| counts.entry(primary).or_default().1 += 1);
+        }
         ClusterStatus {
             cluster: core.config.cluster.to_string(),
             answered_by: core.config.id,
@@ -44,8 +55,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .data_servers
                 .iter()
                 .map(|(id, info)| {
-                    let member = |c: &&protocol::map::PgConfig| c.member(*id).is_some();
-                    let primary = |c: &&protocol::map::PgConfig| c.primary == Some(*id);
+                    let (groups, primaries) = counts.get(id).copied().unwrap_or_default();
                     let report = reports.get(id);
                     DataServerStatus {
                         id: *id,
@@ -55,8 +65,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                         class: crush.device_class(id.0 as i32).map(str::to_owned),
                         capacity: report.map_or(0, |r| r.capacity),
                         used: report.map_or(0, |r| r.used),
-                        groups: map.pgs.values().filter(member).count() as u32,
-                        primaries: map.pgs.values().filter(primary).count() as u32,
+                        groups,
+                        primaries,
                         corrupt_blocks: report.map_or(0, |r| r.corrupt_blocks),
                         refused: report.map_or(0, |r| r.refused),
                         outdated: report.map_or(0, |r| r.outdated),
@@ -84,6 +94,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.failover_warnings(),
                 self.autoscale_warnings(&crush),
                 self.stop_warnings(),
+                self.quorum_warnings(),
+                self.disk_warnings(),
+                self.recall_warnings(),
                 core.leader.audit.warnings.clone(),
             ]
             .concat(),

@@ -65,6 +65,8 @@ pub(crate) struct Gateway {
     /// Notified when the link's task may have something to do.
     link_work: Rc<Notify>,
     sockets: BTreeMap<ConnectionId, Waker>,
+    /// Those that wait for the next turn, in order.
+    held: Vec<ConnectionId>,
     /// Shared by all sockets, so that idle ones hold no buffer.
     read_buffer: Box<[u8]>,
 }
@@ -79,6 +81,7 @@ impl Gateway {
             is_linked: false,
             link_work: Rc::default(),
             sockets: BTreeMap::new(),
+            held: Vec::new(),
             read_buffer: vec![0; READ_BYTES].into(),
         }
     }
@@ -125,6 +128,14 @@ impl Gateway {
     pub(crate) fn poll_own_batch(&mut self) -> Option<(MetadataServerId, Batch)> {
         let Route::Here { .. } = self.route else { return None };
         Some((self.id, self.server.poll_batch()?))
+    }
+
+    pub(crate) fn hold_socket(&mut self, id: ConnectionId) {
+        self.held.push(id);
+    }
+
+    pub(crate) fn resume_sockets(&mut self) {
+        self.held.drain(..).filter_map(|id| self.sockets.get(&id)).for_each(Waker::wake_by_ref);
     }
 
     pub(crate) fn wake_tasks(&mut self) {

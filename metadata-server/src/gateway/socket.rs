@@ -76,6 +76,9 @@ async fn exchange(
     let waker = poll_fn(|task| Poll::Ready(task.waker().clone())).await;
     node.borrow_mut().with_gateway(|gateway, _, _| gateway.sockets.insert(id, waker));
     poll_fn(|task| {
+        if node.borrow_mut().holds_socket(id) {
+            return Poll::Pending;
+        }
         let step = |gateway: &mut Gateway, host: &dyn Host, now| {
             poll_rounds(gateway, id, &mut stream, task, host, now)
         };

@@ -12,7 +12,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Fetch(Fetch::Entries { .. }) => "readdir",
         Request::Fetch(Fetch::View { .. }) => "layout",
         Request::Fetch(Fetch::Open { .. }) => "open",
-        Request::Renew { .. } | Request::RenewPrimaryLease => "heartbeat",
+        Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_) => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
         Request::Batch { .. } | Request::BatchWithRemovals { .. } => "batch",
         Request::Announce(_) => "session",

@@ -248,6 +248,11 @@ impl Quorum {
         self.inner.peer.borrow_mut().expedite(follower);
     }
 
+    /// For calls that leave the driver nothing to do.
+    pub(crate) fn with_peer<T>(&self, call: impl FnOnce(&mut Peer, Tick) -> T) -> T {
+        call(&mut self.inner.peer.borrow_mut(), self.now())
+    }
+
     /// How long the log's group commits took.
     pub(crate) fn disk_latencies(&self) -> Operations {
         self.inner.disk_latencies.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -11,6 +11,8 @@ use protocol::map::{ClusterMap, DataServerInfo, Overrides, Pool, WEIGHT_ONE};
 use protocol::meta::{PoolBalance, ReplicaMove, Shares};
 use protocol::{DataServerId, PgId, PoolId};
 
+use std::collections::BTreeMap;
+
 /// Most groups with overrides. What would need more is not moved.
 pub const OVERRIDES_MAX: usize = 4096;
 /// How far above its share the fullest server may stay.
@@ -40,6 +42,57 @@ pub struct Proposal {
     pub updates: Vec<OverrideUpdate>,
 }
 
+/// What CRUSH has said of groups, for as long as its inputs stay the same.
+#[derive(Default)]
+pub(crate) struct Placements {
+    crush: String,
+    weights: Vec<u32>,
+    /// With each pool's rule and size; one entry for each of its groups.
+    pools: BTreeMap<PoolId, ((u32, u32), Vec<Devices>)>,
+}
+
+/// `None` until CRUSH was asked.
+type Devices = Option<Box<[i32]>>;
+
+impl Placements {
+    /// Forgets what does not hold for this map.
+    pub(super) fn follow(&mut self, map: &ClusterMap, weights: &[u32]) {
+        if self.crush != map.crush || self.weights != weights {
+            *self = Self { crush: map.crush.clone(), weights: weights.to_vec(), pools: BTreeMap::new() };
+        }
+        self.pools
+            .retain(|id, (shape, groups)| map.pools.get(id).is_some_and(|pool| is_of(pool, *shape, groups)));
+        for (id, pool) in &map.pools {
+            self.pools
+                .entry(*id)
+                .or_insert_with(|| ((pool.rule, pool.size), vec![None; pool.pg_num as usize]));
+        }
+    }
+
+    /// Of a group of the map that it follows.
+    pub(super) fn entry(&mut self, pg: PgId) -> &mut Devices {
+        &mut self.pools.get_mut(&pg.pool).expect("it follows the map").1[pg.seed as usize]
+    }
+
+    fn of_pool(&self, map: &ClusterMap, weights: &[u32], id: PoolId) -> &[Devices] {
+        let known = self.pools.get(&id).filter(|_| self.crush == map.crush && self.weights == weights);
+        known
+            .filter(|(shape, groups)| is_of(&map.pools[&id], *shape, groups))
+            .map_or(&[], |(_, groups)| groups)
+    }
+
+    /// For how many of the map's groups CRUSH has yet to be asked.
+    pub(crate) fn missing(&self, map: &ClusterMap) -> usize {
+        let weights = weights(map);
+        let known = |id: &PoolId| self.of_pool(map, &weights, *id).iter().flatten().count();
+        map.pools.iter().map(|(id, pool)| pool.pg_num as usize - known(id)).sum()
+    }
+}
+
+fn is_of(pool: &Pool, shape: (u32, u32), groups: &[Devices]) -> bool {
+    (pool.rule, pool.size) == shape && pool.pg_num as usize == groups.len()
+}
+
 /// Where the groups of one pool should be.
 pub(super) struct Targets<'a> {
     map: &'a ClusterMap,
@@ -66,19 +119,29 @@ impl<'a> Targets<'a> {
     }
 
     /// The servers of one group, the wanted primary first, and what is to become of its overrides.
-    pub(super) fn of(&mut self, seed: u32) -> (Vec<DataServerId>, Option<OverrideUpdate>) {
+    ///
+    /// `known`: what CRUSH has said of it. It is filled in if it is empty.
+    pub(super) fn with_known(
+        &mut self,
+        seed: u32,
+        known: &mut Devices,
+    ) -> (Vec<DataServerId>, Option<OverrideUpdate>) {
         let pg = PgId { pool: self.id, seed };
-        let x = crush::pps(self.id.0, seed, self.pool.pg_num);
         let (rule, size) = (self.pool.rule, self.pool.size as usize);
-        self.crush.do_rule_in_pool(
-            self.id.0.into(),
-            rule,
-            x,
-            size,
-            self.weights,
-            &mut self.scratch,
-            &mut self.devices,
-        );
+        let raw = known.get_or_insert_with(|| {
+            let (pool, x) = (self.id.0.into(), crush::pps(self.id.0, seed, self.pool.pg_num));
+            self.crush.do_rule_in_pool(
+                pool,
+                rule,
+                x,
+                size,
+                self.weights,
+                &mut self.scratch,
+                &mut self.devices,
+            );
+            self.devices[..].into()
+        });
+        raw[..].clone_into(&mut self.devices);
         let update = self.map.overrides.get(&pg).and_then(|overrides| {
             let pairs = devices_of(overrides);
             let in_force = self.domains.as_ref().map(|domains| domains.place(&mut self.devices, &pairs));
@@ -106,6 +169,16 @@ pub(super) fn orphans(map: &ClusterMap) -> Vec<OverrideUpdate> {
 /// What to move so that the fullest server of each pool has at most its share and 5 %, or less than one group more.
 /// Ends at `moves_max` replicas in all pools together, and where more than [`OVERRIDES_MAX`] groups would have overrides.
 pub fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize) -> Proposal {
+    propose_with(map, crush, moves_max, &Placements::default())
+}
+
+/// As [`propose`], without asking CRUSH again.
+pub(crate) fn propose_with(
+    map: &ClusterMap,
+    crush: &CrushMap,
+    moves_max: usize,
+    known: &Placements,
+) -> Proposal {
     let mut left = moves_max.min(OVERRIDES_MAX.saturating_sub(map.overrides.len()));
     let (mut proposal, weights) = (Proposal::default(), weights(map));
     for (id, pool) in &map.pools {
@@ -122,7 +195,9 @@ pub fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize) -> Proposal
             tolerance: TOLERANCE,
         };
         // A pool that has no place for its replicas cannot be balanced.
-        let Ok(plan) = crush::balance::plan(&request) else { continue };
+        let Ok(plan) = crush::balance::plan_with(&request, known.of_pool(map, &weights, *id)) else {
+            continue;
+        };
         left -= plan.moves.len();
         let server = |device: i32| DataServerId(device as u32);
         let pg = |seed| PgId { pool: *id, seed };

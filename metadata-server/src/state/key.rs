@@ -42,6 +42,7 @@
 //! | 28 | write-behind leases | inode | session |
 //! | 29 | reserved inode numbers | session | `Reserved` |
 //! | 2a | sessions that may become stale | session | since when it is, if so |
+//! | 2b | counts of ephemeral znodes | session | number, bytes of paths |
 //! | 30 | the authority | – | `AuthorityRow` |
 //! | 31 | join tokens | hash | `TokenRow` |
 //! | 32 | certificates | name | `Holder` |
@@ -144,6 +145,8 @@ tables! {
     RESERVED = 0x29,
     /// session → since when it is stale, if so
     GRACE = 0x2a,
+    /// session → number of its ephemeral znodes, bytes of their paths
+    EPHEMERAL_COUNT = 0x2b,
     /// → AuthorityRow
     AUTHORITY = 0x30,
     /// hash → TokenRow
@@ -323,6 +326,11 @@ pub(crate) fn ephemeral(session: SessionId, inode: InodeId) -> Key {
     table2(EPHEMERAL, session.0, inode.0)
 }
 
+/// Key of the count of a session's ephemeral znodes.
+pub(crate) fn ephemeral_count(session: SessionId) -> Key {
+    table1(EPHEMERAL_COUNT, session.0)
+}
+
 /// Key that says that a session has ended and still has ephemeral znodes.
 pub(crate) fn orphaning(session: SessionId) -> Key {
     table1(ORPHANING, session.0)
@@ -336,6 +344,13 @@ pub(crate) fn sweep(ms: u64, inode: InodeId) -> Key {
 /// Key of a transaction's events.
 pub(crate) fn event(revision: u64) -> Key {
     table1(EVENT, revision)
+}
+
+/// Key of the events of a transaction that has several rows of them. The first row's is [`event`].
+pub(crate) fn event_row(revision: u64, index: u8) -> Key {
+    let mut key = event(revision);
+    key.extend((index > 0).then_some(index));
+    key
 }
 
 /// Key of the state of the totals and the number of quotas.

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use zab::mutant;
 
 /// Changes by key; `None` deletes.
@@ -70,7 +71,26 @@ pub struct Layers<D> {
     committed_bytes: usize,
     /// Each with the revision that wrote it last.
     speculative: Rows<(u64, Option<Bytes>)>,
+    work: Work,
 }
+
+/// Counts work, in rows that were read or written.
+#[derive(Debug, Default)]
+pub(crate) struct Work(AtomicU64);
+
+impl Work {
+    pub(crate) fn add(&self, rows: usize) {
+        // One thread counts.
+        self.0.store(self.total() + rows as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Beginning a scan takes as long as reading so many rows.
+const SCAN_ROWS: usize = 4;
 
 impl<D: Disk> Layers<D> {
     /// Only a disk layer.
@@ -82,11 +102,17 @@ impl<D: Disk> Layers<D> {
             committed: Rows::default(),
             committed_bytes: 0,
             speculative: Rows::default(),
+            work: Work::default(),
         }
+    }
+
+    pub(crate) fn work(&self) -> &Work {
+        &self.work
     }
 
     /// Adds a proposed transaction's changes on top.
     pub fn speculate(&mut self, revision: u64, writes: &Writes) {
+        self.work.add(writes.len());
         for (key, value) in writes {
             self.speculative.insert(key.clone(), (revision, value.clone()));
         }
@@ -94,6 +120,7 @@ impl<D: Disk> Layers<D> {
 
     /// Moves a transaction's changes to the committed layer.
     pub fn commit(&mut self, revision: u64, writes: Writes) {
+        self.work.add(writes.len());
         for (key, value) in writes {
             self.speculative.remove_if(&key, |(by, _)| *by == revision);
             self.cache.get_mut().forget(&key);
@@ -183,11 +210,13 @@ impl<D: Disk> Layers<D> {
             return Ok(result);
         }
         let mut overlay = self.overlay(from, to, with_speculative);
-        let mut from = from.to_vec();
+        let (mut from, mut spare) = (from.to_vec(), 1usize);
         while result.len() < limit {
             // Deleted keys make a batch of the disk layer yield fewer than asked for: go on behind it.
-            let want = (limit - result.len()).saturating_add(16).min(4096);
+            let want = (limit - result.len()).saturating_add(spare).min(4096);
+            spare = spare.saturating_mul(4);
             let base = self.disk.scan(&from, to, want)?;
+            self.work.add(SCAN_ROWS + base.len());
             let is_last = base.len() < want;
             for (key, value) in base {
                 overlay.take_below(Some(&key), limit, &mut result);
@@ -216,10 +245,11 @@ impl<D: Disk> Layers<D> {
         for layer in [Some(&self.committed), self.frozen.as_ref()].into_iter().flatten() {
             layers.push((Box::new(layer.range(range)) as LayerRows<'_>).peekable());
         }
-        Overlay { layers }
+        Overlay { layers, work: &self.work }
     }
 
     fn get_committed(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.work.add(1);
         if let Some(value) = self.committed.get(key) {
             return Ok(value.clone());
         }
@@ -245,6 +275,7 @@ type LayerRows<'a> = Box<dyn Iterator<Item = (&'a Key, &'a Option<Bytes>)> + 'a>
 /// Several layers read as one, the newest first. Looks at no more rows than it is asked for.
 struct Overlay<'a> {
     layers: Vec<Peekable<LayerRows<'a>>>,
+    work: &'a Work,
 }
 
 impl<'a> Overlay<'a> {
@@ -268,6 +299,7 @@ impl<'a> Overlay<'a> {
             && let Some(key) = self.first_key()
             && end.is_none_or(|end| key.as_slice() < end)
         {
+            self.work.add(1);
             let value = self.take(key).and_then(Option::as_ref);
             result.extend(value.map(|value| (key.clone(), value.clone())));
         }
@@ -337,7 +369,11 @@ impl<'a> Draft<'a> {
         if let Some(replaced) = &mut self.replaced {
             replaced.entry(key.clone()).or_insert_with(|| self.writes.get(&key).cloned());
         }
-        self.writes.insert(key, value);
+        let key_bytes = key.len();
+        if let Some(before) = self.writes.insert(key, value) {
+            self.bytes =
+                self.bytes.saturating_sub(key_bytes + before.map_or(0, |value| value.len()) + ROW_BYTES);
+        }
     }
 
     /// Starts to remember what the next changes replace.
@@ -357,6 +393,11 @@ impl<'a> Draft<'a> {
     /// `base` with these changes on top.
     pub(crate) fn with(base: &'a dyn View, writes: Writes) -> Self {
         Self { writes, ..Self::new(base) }
+    }
+
+    /// Goes on with changes of which [`Self::bytes`] said `bytes`.
+    pub(crate) fn resume(base: &'a dyn View, writes: Writes, bytes: usize) -> Self {
+        Self { writes, bytes, ..Self::new(base) }
     }
 
     /// The state without the changes.

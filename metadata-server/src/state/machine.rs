@@ -4,6 +4,8 @@ use super::coordination::Announcements;
 use super::key::{self, Key};
 use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
+use super::parts::{Entry, Parts};
+use super::prep::{Paused, settings};
 use super::prep::{Prep, PrepError, load, version};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::txn::Txn;
@@ -11,6 +13,7 @@ use super::znode::CommitRows;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::map::{ClusterMap, DataServerInfo, MapDelta, PgConfig, Pool};
+use protocol::map_change::MapChange;
 use protocol::meta::Push;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
@@ -35,7 +38,12 @@ pub struct Machine<D> {
     /// Proposals under way, oldest first, with their wire form: what comes back from the log need not be decoded.
     /// Bounded as what the quorum has in flight is.
     under_way: VecDeque<(Bytes, Txn)>,
+    /// The rows that they write.
+    rows_under_way: usize,
+    parts: Parts,
     map: ClusterMap,
+    /// The committed setting, in milliseconds.
+    election_timeout: Option<u64>,
     /// The committed protocol version of the cluster.
     version: u16,
     /// Of the transaction that was applied last.
@@ -43,6 +51,7 @@ pub struct Machine<D> {
     /// False while no session can have had a write-behind lease, which saves looking for one.
     has_write_behind: bool,
     announcements: Announcements,
+    map_change: Option<MapChange>,
     /// Leader memory; empty elsewhere.
     pub open: OpenTable,
 }
@@ -105,18 +114,22 @@ impl<D: Disk> Machine<D> {
         let (map, version) = (load_map(&state)?, version::cluster_version(&state)?);
         let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
-        let under_way = VecDeque::new();
+        let (under_way, election_timeout) = (VecDeque::new(), settings::election_timeout_ms(&state)?);
         Ok(Self {
             layers,
             progress,
             frozen_revision: progress.revision,
             proposed,
             under_way,
+            rows_under_way: 0,
+            parts: Parts::default(),
+            election_timeout,
             map,
             version,
             commit_rows: CommitRows::default(),
             has_write_behind,
             announcements: Announcements::default(),
+            map_change: None,
             open: OpenTable::default(),
         })
     }
@@ -134,6 +147,20 @@ impl<D: Disk> Machine<D> {
     /// The cluster's committed protocol version.
     pub(crate) fn cluster_version(&self) -> u16 {
         self.version
+    }
+
+    /// The committed setting in milliseconds, if it is set.
+    pub(crate) fn election_timeout(&self) -> Option<u64> {
+        self.election_timeout
+    }
+
+    pub(crate) fn work(&self) -> &super::layers::Work {
+        self.layers.work()
+    }
+
+    /// The rows of the proposals that are not applied yet.
+    pub(crate) fn rows_under_way(&self) -> usize {
+        self.rows_under_way
     }
 
     /// Whether the cluster has its root and its first pool.
@@ -209,14 +236,27 @@ impl<D: Disk> Machine<D> {
         clock: Timestamp,
         decide: impl FnOnce(&mut Prep<'_>) -> Result<T, PrepError>,
     ) -> Result<(Txn, T), Refusal> {
+        let whole = self.prepare_slice(clock, None, u64::MAX, decide);
+        whole.unwrap_or_else(|_| unreachable!("a slice without a limit does not pause"))
+    }
+
+    /// As [`Self::prepare`], but `decide` may pause after `rows` of work. It is called again to go on, and nothing may be
+    /// proposed meanwhile.
+    pub(crate) fn prepare_slice<T>(
+        &self,
+        clock: Timestamp,
+        paused: Option<Box<Paused>>,
+        rows: u64,
+        decide: impl FnOnce(&mut Prep<'_>) -> Result<T, PrepError>,
+    ) -> Result<Result<(Txn, T), Refusal>, Box<Paused>> {
         let view = self.layers.proposed();
         let next = if mutant!("time-goes-back") { clock } else { self.time(clock) };
-        let (revision, time) = (self.proposed.0 + 1, next);
-        let mut prep = Prep::new(&view, &self.open, revision, time);
-        match decide(&mut prep) {
+        let mut prep = Prep::new(&view, &self.open, self.proposed.0 + 1, next);
+        prep.begin_slice(paused, self.work(), rows);
+        Ok(match decide(&mut prep) {
             Ok(value) => prep.finish().map(|txn| (txn, value)).map_err(|e| (e, Vec::new())),
-            Err(error) => Err((error, prep.into_pushes())),
-        }
+            Err(error) => Err((error, prep.into_paused()?)),
+        })
     }
 
     /// The transaction was proposed as `wire`: later ones build on it.
@@ -224,13 +264,14 @@ impl<D: Disk> Machine<D> {
         self.note_write_behind(&txn.writes);
         self.layers.speculate(txn.revision, &txn.writes);
         self.proposed = (txn.revision, txn.time);
+        self.rows_under_way += txn.writes.len();
         self.under_way.push_back((wire, txn));
     }
 
     /// The role ended: proposals that did not commit so far are no longer ours.
     pub fn drop_proposals(&mut self) {
         self.layers.drop_speculative();
-        self.under_way.clear();
+        (self.under_way, self.rows_under_way) = (VecDeque::new(), 0);
         self.proposed = (self.progress.revision, self.progress.time);
         self.open = OpenTable::default();
     }
@@ -239,6 +280,16 @@ impl<D: Disk> Machine<D> {
     /// An empty one is the quorum's own business and moves only the position.
     pub fn apply(&mut self, zxid: zab::Zxid, bytes: &[u8]) -> Result<Applied, ApplyError> {
         (self.commit_rows, self.announcements) = Default::default();
+        let whole;
+        let bytes = match self.parts.take(bytes) {
+            Entry::Plain => bytes,
+            Entry::Incomplete => return Ok(Applied::default()),
+            Entry::Last(joined) => {
+                whole = joined;
+                &whole
+            }
+            Entry::Stray => return Err(ApplyError::Undecodable(zxid)),
+        };
         if bytes.is_empty() {
             self.progress = Progress { zab_epoch: zxid.epoch, counter: zxid.counter, ..self.progress };
             return Ok(Applied::default());
@@ -252,6 +303,12 @@ impl<D: Disk> Machine<D> {
         static VERSION_ROW: LazyLock<Key> = LazyLock::new(version::row);
         if let Some(value) = txn.writes.get(&*VERSION_ROW) {
             self.version = decode(value.as_ref()).ok().flatten().ok_or(ApplyError::Undecodable(zxid))?;
+        }
+        static TIMEOUT_ROW: LazyLock<Key> =
+            LazyLock::new(|| settings::row(protocol::settings::ELECTION_TIMEOUT));
+        if let Some(value) = txn.writes.get(&*TIMEOUT_ROW) {
+            let value = decode::<String>(value.as_ref()).map_err(|_| ApplyError::Undecodable(zxid))?;
+            self.election_timeout = value.as_deref().and_then(protocol::settings::milliseconds);
         }
         self.progress = Progress {
             zab_epoch: zxid.epoch,
@@ -268,6 +325,7 @@ impl<D: Disk> Machine<D> {
         self.announcements = Announcements::of(&txn.writes);
         self.layers.commit(txn.revision, txn.writes);
         if let Some(delta) = applied.map.clone() {
+            self.map_change = Some(MapChange::new(&self.map, &delta));
             self.map.apply(delta).expect("the map follows the same transactions");
         }
         Ok(Applied { pushes: txn.pushes, ..applied })
@@ -288,12 +346,20 @@ impl<D: Disk> Machine<D> {
         std::mem::take(&mut self.announcements)
     }
 
+    /// The last change of the map.
+    pub(crate) fn take_map_change(&mut self) -> Option<MapChange> {
+        self.map_change.take()
+    }
+
     /// The transaction with this wire form: if it is the very bytes that were proposed here, the one at hand.
     fn decode(&mut self, bytes: &[u8]) -> Result<Txn, postcard::Error> {
         match self.under_way.pop_front() {
-            Some((wire, txn)) if std::ptr::eq::<[u8]>(&*wire, bytes) => Ok(txn),
+            Some((wire, txn)) if std::ptr::eq::<[u8]>(&*wire, bytes) || *wire == *bytes => {
+                self.rows_under_way -= txn.writes.len();
+                Ok(txn)
+            }
             _ => {
-                self.under_way.clear();
+                (self.under_way, self.rows_under_way) = (VecDeque::new(), 0);
                 Txn::decode(bytes)
             }
         }

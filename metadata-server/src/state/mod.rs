@@ -17,6 +17,7 @@ pub mod layers;
 pub(crate) mod location;
 pub mod machine;
 pub mod open;
+pub(crate) mod parts;
 pub mod planner;
 pub mod prep;
 pub(crate) mod protection;

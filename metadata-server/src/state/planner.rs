@@ -5,7 +5,9 @@
 //!
 //! 1. A member whose server is gone is dropped only if `min_size` living, certain members remain; otherwise the
 //!    list stays, so that nobody forgets who may hold the newest writes. If only one remains it has to serve first, and to have been
-//!    heard since: two that lost their power together are not known to be dead at the same moment.
+//!    heard since: two that lost their power together are not known to be dead at the same moment. A takeover waits for all
+//!    certain members, so dead ones become uncertain once the living have been heard since. These then serve reads, and fill
+//!    others.
 //! 2. Only a living, certain, in-sync member becomes primary: every acknowledged write is on all of these.
 //! 3. If all members are uncertain, the one with the largest position is taken once *all* of them are back
 //!    ([`Holding::best`]).
@@ -17,8 +19,10 @@
 //!    as many as the pool wants replicas: a copy that has no successor is not given up.
 //! 7. A server whose primary lease has ended counts as gone in the groups that have `min_size` members without it. The others
 //!    gain nothing by that, and wait for its session to end.
+//! 8. A server with a slow disk leaves the groups that have `min_size` other members, and two at least. If it is the primary,
+//!    another takes over first.
 
-use super::balance::{OverrideUpdate, Targets, orphans, weights};
+use super::balance::{OverrideUpdate, Placements, Targets, orphans, weights};
 use super::prep::PgUpdate;
 use crush::CrushMap;
 use protocol::map::{ClusterMap, Member, PgConfig, Pool};
@@ -29,6 +33,9 @@ use zab::mutant;
 
 /// Changes of one plan: they become one transaction.
 pub(crate) const UPDATES_MAX: usize = 1024;
+
+/// Planning one group takes as long as reading so many rows, without CRUSH.
+const GROUP_ROWS: usize = 2;
 
 /// What a server holds of a group, as it said when it registered.
 pub type Positions = BTreeMap<(DataServerId, PgId), Holding>;
@@ -72,37 +79,87 @@ pub fn plan(input: &PlanInput<'_>) -> Plan {
 
 /// As [`plan`], with the servers of rule 7.
 pub(crate) fn plan_without(input: &PlanInput<'_>, unresponsive: &BTreeSet<DataServerId>) -> Plan {
-    let mut plan = Plan { overrides: orphans(input.map), ..Plan::default() };
-    let weights = weights(input.map);
-    for (pool_id, pool) in &input.map.pools {
+    let sick = Sick { unresponsive, slow: &BTreeSet::new() };
+    plan_slice(input, sick, &mut Placements::default(), None, |_| false).plan
+}
+
+/// The servers of rules 7 and 8.
+#[derive(Clone, Copy)]
+pub(crate) struct Sick<'a> {
+    pub(crate) unresponsive: &'a BTreeSet<DataServerId>,
+    pub(crate) slow: &'a BTreeSet<DataServerId>,
+}
+
+/// A plan for some groups.
+pub(crate) struct Slice {
+    pub(crate) plan: Plan,
+    /// The first group after them.
+    pub(crate) next: Option<PgId>,
+    /// All of them are where they should be, so that time alone changes nothing.
+    pub(crate) is_settled: bool,
+}
+
+/// Plans from the group `from` on. `is_over` is told the work for each group, in rows.
+pub(crate) fn plan_slice(
+    input: &PlanInput<'_>,
+    sick: Sick<'_>,
+    placements: &mut Placements,
+    from: Option<PgId>,
+    mut is_over: impl FnMut(usize) -> bool,
+) -> Slice {
+    let overrides = if from.is_none() { orphans(input.map) } else { Vec::new() };
+    let mut slice = Slice { plan: Plan { overrides, ..Plan::default() }, next: None, is_settled: true };
+    let (weights, from) = (weights(input.map), from.unwrap_or(PgId { pool: PoolId(0), seed: 0 }));
+    placements.follow(input.map, &weights);
+    for (pool_id, pool) in input.map.pools.range(from.pool..) {
         let mut wanted = Targets::new(input.map, input.crush, (*pool_id, pool), &weights);
-        for seed in 0..pool.pg_num {
+        for seed in if *pool_id == from.pool { from.seed } else { 0 }..pool.pg_num {
             let pg = PgId { pool: *pool_id, seed };
-            let (targets, stale) = wanted.of(seed);
-            plan.overrides.extend(stale);
-            let empty = PgConfig::default();
-            let current = match input.map.pgs.get(&pg) {
-                Some(config) => config,
-                // Its objects are in another group, which will be split.
-                None if input.map.holder(*pool_id, seed).is_some() => continue,
-                None => &empty,
-            };
-            let mut step = Step { input, pool, pg, targets: &targets, unresponsive: Some(unresponsive) };
-            if current.certain().filter(|m| step.alive(m)).count() < pool.min_size as usize {
-                step.unresponsive = None;
-            }
-            if step.is_crowded(current) {
-                *plan.crowded.entry(*pool_id).or_default() += 1;
-            }
-            if let Some(config) = step.next(current) {
-                plan.groups.push(PgUpdate { pg, based_on: current.version, config });
-                if plan.groups.len() >= UPDATES_MAX {
-                    return plan;
-                }
+            let known = placements.entry(pg);
+            let rows =
+                if known.is_some() { GROUP_ROWS } else { GROUP_ROWS + input.map.data_servers.len() / 16 };
+            let (targets, stale) = wanted.with_known(seed, known);
+            slice.plan.overrides.extend(stale);
+            slice.add(Step {
+                input,
+                pool,
+                pg,
+                targets: &targets,
+                unresponsive: Some(sick.unresponsive),
+                slow: Some(sick.slow),
+            });
+            if is_over(rows) || slice.plan.groups.len() >= UPDATES_MAX {
+                slice.next = Some(PgId { seed: seed + 1, ..pg });
+                return slice;
             }
         }
     }
-    plan
+    slice
+}
+
+impl Slice {
+    fn add(&mut self, mut step: Step<'_>) {
+        let (map, pg, empty) = (step.input.map, step.pg, PgConfig::default());
+        let current = match map.pgs.get(&pg) {
+            Some(config) => config,
+            // Its objects are in another group, which will be split.
+            None if map.holder(pg.pool, pg.seed).is_some() => return,
+            None => &empty,
+        };
+        let min_size = step.pool.min_size as usize;
+        if current.certain().filter(|m| step.alive(m)).count() < min_size {
+            step.unresponsive = None;
+        }
+        if current.certain().filter(|m| step.alive(m) && !step.is_slow(m.server)).count() < min_size.max(2) {
+            step.slow = None;
+        }
+        if step.is_crowded(current) {
+            *self.plan.crowded.entry(pg.pool).or_default() += 1;
+        }
+        self.is_settled &= step.settled(current) && current.in_sync.iter().all(|m| step.alive(m));
+        let update = step.next(current).map(|config| PgUpdate { pg, based_on: current.version, config });
+        self.plan.groups.extend(update);
+    }
 }
 
 struct Step<'a> {
@@ -112,6 +169,8 @@ struct Step<'a> {
     targets: &'a [DataServerId],
     /// Servers that count as gone although they are up.
     unresponsive: Option<&'a BTreeSet<DataServerId>>,
+    /// Servers that the group does without.
+    slow: Option<&'a BTreeSet<DataServerId>>,
 }
 
 impl Step<'_> {
@@ -128,6 +187,7 @@ impl Step<'_> {
             // its acknowledgement, so it learns that it was replaced before anything can change behind its back.
             config.activated = mutant!("new-primary-active-at-once");
         }
+        self.drop_slow(&mut config);
         self.remove_surplus(&mut config);
         (config != *current).then_some(config)
     }
@@ -147,11 +207,16 @@ impl Step<'_> {
     fn drop_dead(&self, config: &mut PgConfig) {
         config.learners.retain(|m| self.alive(m));
         let remaining = config.certain().filter(|m| self.alive(m)).count();
-        if remaining < self.pool.min_size as usize && !mutant!("dead-members-dropped-below-min-size") {
-            return;
-        }
         let serves = config.activated
             && config.in_sync.iter().any(|m| Some(m.server) == config.primary && self.alive(m));
+        if remaining < self.pool.min_size as usize && !mutant!("dead-members-dropped-below-min-size") {
+            let has_outlived =
+                config.certain().any(|m| self.alive(m) && self.input.outlived.contains(&m.server));
+            if has_outlived && !serves && !mutant!("takeover-waits-for-the-dead") {
+                config.in_sync.iter_mut().filter(|m| !self.alive(m)).for_each(|m| m.uncertain = true);
+            }
+            return;
+        }
         match remaining {
             // The last copy may turn out to lack something that is being repaired. Until it serves, the others may be needed.
             1 if !serves => {
@@ -166,7 +231,8 @@ impl Step<'_> {
 
     fn appoint(&self, config: &mut PgConfig) {
         let able = |m: &&Member| (!m.uncertain || mutant!("uncertain-member-leads")) && self.alive(m);
-        let candidates: Vec<DataServerId> = config.in_sync.iter().filter(able).map(|m| m.server).collect();
+        let members = config.in_sync.iter().filter(able).map(|m| m.server);
+        let candidates: Vec<DataServerId> = members.filter(|server| !self.is_slow(*server)).collect();
         let wanted = self.targets.iter().copied().find(|t| candidates.contains(t));
         let current = config.primary.filter(|p| candidates.contains(p));
         config.primary = match (current, wanted) {
@@ -251,12 +317,25 @@ impl Step<'_> {
     fn add_learners(&self, config: &mut PgConfig) {
         for target in self.targets {
             if config.member(*target).is_none()
+                && !self.is_slow(*target)
                 && let Some(member) = self.member(*target)
             {
                 let returns = mutant!("dropped-member-returns-in-sync");
                 (if returns { &mut config.in_sync } else { &mut config.learners }).push(member);
             }
         }
+    }
+
+    /// Rule 8. An old primary stays until the new one has activated.
+    fn drop_slow(&self, config: &mut PgConfig) {
+        if config.activated {
+            config.in_sync.retain(|m| !self.is_slow(m.server));
+            config.learners.retain(|m| !self.is_slow(m.server));
+        }
+    }
+
+    fn is_slow(&self, server: DataServerId) -> bool {
+        self.slow.is_some_and(|slow| slow.contains(&server)) && !mutant!("slow-disks-stay-members")
     }
 
     fn remove_surplus(&self, config: &mut PgConfig) {

@@ -167,3 +167,16 @@ fn a_transaction_checks_no_version_in_a_leased_directory() {
     queued(rig.call(other, Request::Coordinate { sequence, low_water, op }, None), one);
     assert_eq!(rig.told(one), [Notice::ReturnWriteBehind(Some(InodeId::ROOT))]);
 }
+
+#[test]
+fn no_directory_is_leased_that_another_mount_passes_through() {
+    let mut rig = Rig::new();
+    let (one, other) = (rig.mount(1), rig.mount(2));
+    let node =
+        NewNode { kind: FileKind::Directory, mode: 0o755, uid: 1, gid: 1, rdev: 0, target: Vec::new() };
+    let mkdir = WriteOp::Create { parent: InodeId::ROOT, name: name("web"), node, handle: None };
+    rig.change(one, mkdir, None).expect("a directory");
+    rig.renew_for(2_000, &[one, other]);
+    rig.fetch(other, entry("web"));
+    assert_eq!(rig.leased(one, InodeId::ROOT, 0), []);
+}

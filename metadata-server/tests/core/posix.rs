@@ -218,6 +218,6 @@ fn a_release_that_exceeds_a_transaction_is_repeated_until_no_pin_is_left() {
     }
     assert_eq!(rig.rows(key::PIN), 30);
     assert_eq!(rig.call(b, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
-    rig.call(b, Request::Release(release), None).expect("the rest fits");
+    (0..30).find_map(|_| rig.call(b, Request::Release(release.clone()), None).ok()).expect("the rest fits");
     assert_eq!((rig.rows(key::PIN), rig.rows(key::INODE)), (0, 1));
 }

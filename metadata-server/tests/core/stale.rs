@@ -11,13 +11,13 @@ const SILENCE_MS: u64 = 2 * TIMEOUT_MS as u64;
 
 impl Rig {
     /// A mount whose session may become stale.
-    fn patient_mount(&mut self, nonce: u128) -> Owner {
+    pub(super) fn patient_mount(&mut self, nonce: u128) -> Owner {
         let owner = self.mount(nonce);
         self.call(owner, Request::Announce(Presence::new(None)), None).expect("it is attached");
         owner
     }
 
-    fn lives(&self, owner: Owner) -> bool {
+    pub(super) fn lives(&self, owner: Owner) -> bool {
         let sessions = self.core.machine().committed().scan(&[key::SESSION], &[key::SESSION + 1], usize::MAX);
         sessions.expect("memory").iter().any(|(row, _)| key::number_at(row, 1) == Some(owner.session.0))
     }

@@ -120,9 +120,30 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && !self.core.machine.open.is_running_elsewhere(session, id)
             && flags(state, id)? == Flags::NONE
             && !is_exported(state, &inode)?
+            && !self.is_passed_through(state, session, &inode)?
             && !self.is_restricted(state, &inode, true)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
+    }
+
+    /// Whether another session uses a directory below this one. If the holder died, every path through it would wait.
+    fn is_passed_through(&self, state: &dyn View, session: SessionId, inode: &Inode) -> Result<bool> {
+        let (id, table) = (inode.attr.inode, &self.core.leader.leases.table);
+        let is_leased = |id| !table.holders(id, Parts::ALL, Some(session)).is_empty();
+        let has_directories = inode.is_directory() && inode.attr.nlink > 2;
+        if !has_directories
+            || !(id == InodeId::ROOT || is_leased(id))
+            || protocol::mutant!("leases-block-paths-below")
+        {
+            return Ok(false);
+        }
+        if inode.attr.size > LISTING_MAX {
+            return Ok(true);
+        }
+        let prefix = key::prefix1(key::DENTRY, id.0);
+        let rows = state.scan(&prefix, &key::prefix_end(&prefix), LISTING_MAX as usize)?;
+        let mut entries = rows.iter().filter_map(|(_, value)| postcard::from_bytes::<Dentry>(value).ok());
+        Ok(entries.any(|entry| entry.kind == FileKind::Directory && is_leased(entry.inode)))
     }
 
     /// A batch is about to be proposed. The read leases that it keeps count from now: nobody else could change those inodes.

@@ -11,7 +11,6 @@ use crate::state::layers::{Disk, StoreError, View, Writes};
 use crate::state::prep::batch::{creator, holder, holders};
 use crate::state::prep::load;
 use crate::state::record::Dentry;
-use protocol::call::Notice;
 use protocol::lease::{Fetch, Parts};
 use protocol::meta::{MetaError, ReadOp, WriteOp};
 use protocol::{EntryName, InodeId, SessionId};
@@ -141,7 +140,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Ok(());
         };
         self.core.leader.leases.write_behind_from = self.now.ms + PAUSE_MS;
-        self.notify(session, Notice::ReturnWriteBehind(None));
+        self.demand_write_behind(session, None);
         Err(MetaError::Busy)
     }
 
@@ -189,7 +188,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn recall_write_behind(&mut self, inode: InodeId, session: SessionId) -> MetaError {
         self.core.leader.leases.contention.note_turn(self.now.ms, inode);
         self.blocked = Some(Blocked { inode, session, obstacle: Obstacle::Writer });
-        self.notify(session, Notice::ReturnWriteBehind(Some(inode)));
+        self.demand_write_behind(session, Some(inode));
         MetaError::Busy
     }
 
@@ -200,7 +199,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let all =
             holders(&machine.committed()).and_then(|old| Ok([old, holders(&machine.proposed())?].concat()));
         let all = std::collections::BTreeSet::from_iter(self.core.stored(all)?);
-        all.iter().for_each(|session| self.notify(*session, Notice::ReturnWriteBehind(None)));
+        all.iter().for_each(|session| self.demand_write_behind(*session, None));
         Ok(all.is_empty())
     }
 }

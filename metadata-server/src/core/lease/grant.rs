@@ -59,9 +59,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Err(MetaError::Refused(format!("a session has at most {SESSION_LEASES_MAX} leases")));
         }
         table.reassert(session, horizon, leases);
+        self.core.charge(leases.len());
         self.wake_readers([HOLD_BACK]);
         self.spare_space(session);
-        self.confirm(Step::Renew { low_water: 0 })
+        self.confirm(Step::Renew { low_water: 0, is_first: true })
     }
 
     /// After a quorum round.
@@ -90,6 +91,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         for (inode, handle) in &release.closed {
             self.core.machine.open.close(session, *inode, *handle);
         }
+        self.core.charge(release.open.len() + release.leases.len());
         let (mut completed, mut unpinned) = (Vec::new(), Vec::new());
         for lease in &release.leases {
             let parts = self.core.leader.leases.table.release(session, *lease);

@@ -90,6 +90,11 @@ impl Leases {
         self.table.names(session)
     }
 
+    /// Whether a call of the session waits for a lease.
+    pub(super) fn is_waiting(&self, session: SessionId) -> bool {
+        self.queues.has(session)
+    }
+
     /// The read leases of a session.
     pub(super) fn count(&self, session: SessionId) -> usize {
         self.table.count(session)

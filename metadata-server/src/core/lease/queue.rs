@@ -46,6 +46,14 @@ impl Queues {
         self.waiters.range(range).map(|(ticket, waiter)| (*ticket, *waiter))
     }
 
+    pub(super) fn has(&self, session: SessionId) -> bool {
+        self.waiters.values().any(|waiter| waiter.session == session)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
     /// The session of the first waiter, unless that has `ticket`.
     pub(super) fn ahead(&self, inode: InodeId, ticket: Option<QueueTicket>) -> Option<SessionId> {
         self.of(inode).next().filter(|(first, _)| Some(*first) != ticket).map(|(_, waiter)| waiter.session)

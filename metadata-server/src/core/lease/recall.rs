@@ -110,6 +110,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let leases = &mut self.core.leader.leases;
         leases.unblocking.extend(unblocked.into_iter().map(|inode| (zxid, inode)));
         effects.inodes.keys().for_each(|inode| leases.contention.note_change(self.now.ms, *inode, asking));
+        if let Some(session) = asking {
+            self.core.leader.recalls.note_change(self.now.ms, session, effects.inodes.keys().copied());
+        }
     }
 
     /// Sends recalls of write leases and delegated locks. The first write lease among them is what the request waits for.
@@ -203,11 +206,24 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// The session is attached to a new connection, so pushes to it may be lost. `reasserts`: that connection makes calls.
     pub(crate) fn reset_leases(&mut self, session: SessionId, reasserts: bool) {
+        self.core.charge(self.core.leader.leases.count(session) + self.core.leader.leases.queues.len() / 16);
         let (now, leases) = (self.now.ms, &mut self.core.leader.leases);
         let recalled = if reasserts { leases.table.expect(session) } else { leases.table.forget(session) };
         leases.queues.forget(now, session);
         leases.queues.wake_all_for_writers(now);
         self.wake_readers(recalled.into_iter().chain((!reasserts).then_some(HOLD_BACK)));
+    }
+
+    /// Has the calls that wait for a write lease ask again.
+    pub(crate) fn repeat_recalls(&mut self) {
+        self.core.leader.leases.queues.wake_all_for_writers(self.now.ms);
+        self.send_retries();
+    }
+
+    /// Somebody waits for a session's write-behind lease on an inode, or for all of them.
+    pub(crate) fn demand_write_behind(&mut self, session: SessionId, inode: Option<InodeId>) {
+        self.core.leader.recalls.ask(self.now.ms, session, inode);
+        self.notify(session, Notice::ReturnWriteBehind(inode));
     }
 
     fn send_retries(&mut self) {

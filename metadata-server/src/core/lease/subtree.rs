@@ -7,7 +7,6 @@ use crate::state::prep::batch::holder;
 use crate::state::record::{Dentry, Inode};
 use crate::state::usage::read::{deferring_sessions, reservations};
 use crate::state::usage::{Ancestors, Ledger, is_within, row};
-use protocol::call::Notice;
 use protocol::meta::{MetaError, Push, RenameMode, WriteOp};
 use protocol::{InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +71,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Ok(());
         }
         self.core.leader.leases.paused.add(self.now.ms, top);
-        sessions.into_iter().for_each(|session| self.notify(session, Notice::ReturnWriteBehind(None)));
+        sessions.into_iter().for_each(|session| self.demand_write_behind(session, None));
         self.send_pushes(files.into_iter().map(|(session, file)| (session, Push::Settle(file))));
         Err(MetaError::Busy)
     }

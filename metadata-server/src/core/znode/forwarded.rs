@@ -19,6 +19,9 @@ const CONTINUE_MS: u64 = 2;
 /// Most ended sessions whose ephemeral znodes are being deleted at once.
 const ORPHANING_MAX: usize = 64;
 
+/// A change of more znodes waits behind the other large ones.
+const LIGHT_MAX: usize = 64;
+
 /// A server has forwarded far more requests than it may have outstanding.
 #[derive(Debug, thiserror::Error)]
 #[error("too many forwarded ZooKeeper requests wait at the leader")]
@@ -46,6 +49,7 @@ impl<D: Disk, T> Core<D, T> {
         if !batch.requests.is_empty() && !znodes.lanes.has_room_for(from) {
             return Err(Overrun);
         }
+        let had_backlog = self.has_backlog();
         let mut turn = self.turn(quorum, now);
         for (tag, request) in batch.requests {
             let lane = match &request {
@@ -58,43 +62,64 @@ impl<D: Disk, T> Core<D, T> {
             };
             turn.enqueue(lane, Work::Forwarded { from, tag, request });
         }
+        // Whatever has waited goes first, at the next tick.
+        if !had_backlog {
+            turn.run_lanes(false);
+            turn.run_lanes(true);
+        }
         Ok(())
     }
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
     fn enqueue(&mut self, lane: SessionId, work: Work) {
-        if self.core.leader.znodes.lanes.push(lane, work) {
-            self.run_lane(lane);
+        let is_bulk = match &work {
+            Work::Forwarded { request: Request::Change { ops, .. }, .. } => ops.len() > LIGHT_MAX,
+            Work::Forwarded { request: Request::Close(session), .. } | Work::End(session) => {
+                let prefix = key::prefix1(key::EPHEMERAL, session.0);
+                let rows =
+                    self.core.machine.proposed().scan(&prefix, &key::prefix_end(&prefix), LIGHT_MAX + 1);
+                self.core.stored(rows).is_ok_and(|rows| rows.len() > LIGHT_MAX)
+            }
+            Work::Forwarded { .. } | Work::Sweep => false,
+        };
+        self.core.leader.znodes.lanes.push(lane, work, is_bulk);
+    }
+
+    /// Runs one item of each lane in turn, while there is budget.
+    pub(in crate::core) fn run_lanes(&mut self, is_bulk: bool) {
+        while self.core.may_work()
+            && let Some(lane) = self.core.leader.znodes.lanes.next_ready(is_bulk)
+        {
+            self.run_item(lane);
         }
     }
 
-    pub(in crate::core) fn run_due_lanes(&mut self) {
-        for lane in self.core.leader.znodes.lanes.take_due(self.now.ms) {
-            self.run_lane(lane);
-        }
+    /// `false` if the paused preparation is no lane's.
+    pub(in crate::core) fn resume_lane(&mut self) -> bool {
+        self.core.leader.znodes.lanes.unfinished.take().map(|lane| self.run_item(lane)).is_some()
     }
 
-    fn run_lane(&mut self, lane: SessionId) {
-        while let Some((work, ticket)) = self.core.leader.znodes.lanes.pop(lane) {
-            let delay = match self.attempt(&work) {
-                Ok(true) => None,
-                Ok(false) | Err(MetaError::Overloaded) => Some(CONTINUE_MS),
-                Err(MetaError::Busy | MetaError::NotLeader { .. }) => Some(RETRY_MS),
-                Err(error) => {
+    fn run_item(&mut self, lane: SessionId) {
+        let (item, ticket) = self.core.leader.znodes.lanes.take(lane);
+        let result = self.attempt(&item.0);
+        let (now, lanes) = (self.now.ms, &mut self.core.leader.znodes.lanes);
+        match result {
+            Ok(true) => lanes.schedule(lane),
+            _ if self.core.turns.paused.is_some() => {
+                lanes.put_back(lane, item, None);
+                return ticket.into_iter().for_each(|ticket| lanes.set_ticket(lane, ticket));
+            }
+            Ok(false) | Err(MetaError::Overloaded) => lanes.put_back(lane, item, Some(now + CONTINUE_MS)),
+            Err(error) => {
+                if !matches!(error, MetaError::Busy | MetaError::NotLeader { .. }) {
                     tracing::warn!("work on znodes failed and is tried again: {error}; run `zabfs fsck`");
-                    Some(RETRY_MS)
                 }
-            };
-            if let Some(delay) = delay {
-                self.core.leader.znodes.lanes.park(lane, work, self.now.ms + delay);
+                lanes.put_back(lane, item, Some(now + RETRY_MS));
             }
-            if let Some(Reply::Queued(queued)) = self.queue_or_leave(lane, ticket) {
-                self.core.leader.znodes.lanes.set_ticket(lane, queued.ticket);
-            }
-            if delay.is_some() {
-                return;
-            }
+        }
+        if let Some(Reply::Queued(queued)) = self.queue_or_leave(lane, ticket) {
+            self.core.leader.znodes.lanes.set_ticket(lane, queued.ticket);
         }
     }
 
@@ -109,7 +134,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(is_answered)
             }
             Work::End(session) => {
-                let is_done = self.propose(|prep| prep.end_ephemerals(*session)).1?;
+                let (is_done, _) = self.propose_in_slices(None, |prep| prep.end_ephemerals(*session)).1?;
                 self.core.leader.znodes.clocks.remove(*session);
                 Ok(is_done)
             }
@@ -120,11 +145,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn execute_forwarded(&mut self, tag: Tag, request: &Request) -> Result<bool, MetaError> {
         let is_refused = matches!(request, Request::Open { .. }) && self.core.leader.znodes.clocks.is_full();
         let growth_max = self.core.room.growth_max();
-        let (_, answer) = self.propose(|prep| match is_refused {
+        let (_, answer) = self.propose_in_slices(None, |prep| match is_refused {
             true => Ok(Some(prep.put_receipt(tag, Answer::Expired))),
             false => prep.execute_forwarded(tag, request, growth_max),
         });
-        let (answer, clocks) = (answer?, &mut self.core.leader.znodes.clocks);
+        let (answer, clocks) = (answer?.0, &mut self.core.leader.znodes.clocks);
         match (request, &answer) {
             (
                 Request::Open { timeout_ms, .. } | Request::Resume { timeout_ms, .. },

@@ -1,7 +1,7 @@
 //! Work on znodes that has not become a transaction yet, in order per session. Pure.
 //!
-//! A lane exists while it has work. When its first item cannot be proposed, the lane is parked until it is woken or its
-//! time has come.
+//! A lane exists while it has work. It is in one of two queues, by the size of its first item, so that small changes do not
+//! wait for all large ones. When that item cannot be proposed, the lane is parked until it is woken or its time has come.
 
 use protocol::call::QueueTicket;
 use protocol::znode::Op;
@@ -50,7 +50,8 @@ impl Work {
 
 #[derive(Debug, Default)]
 struct Lane {
-    work: VecDeque<Work>,
+    /// Each with whether it is large.
+    work: VecDeque<(Work, bool)>,
     /// Its place among the calls that wait for a lease.
     ticket: Option<QueueTicket>,
     /// While it is parked: when it goes on.
@@ -61,6 +62,10 @@ struct Lane {
 pub(super) struct Lanes {
     lanes: BTreeMap<SessionId, Lane>,
     due: BTreeSet<(u64, SessionId)>,
+    /// Those that can run: with a small first item, and with a large one.
+    ready: [VecDeque<SessionId>; 2],
+    /// The one whose preparation has paused.
+    pub(super) unfinished: Option<SessionId>,
     /// Requests and bytes by the server that forwarded them.
     loads: BTreeMap<MetadataServerId, (usize, usize)>,
 }
@@ -75,34 +80,51 @@ impl Lanes {
         self.lanes.contains_key(&id)
     }
 
-    /// Appends work. `false` if the lane is parked.
-    pub(super) fn push(&mut self, id: SessionId, work: Work) -> bool {
+    pub(super) fn has_ready(&self) -> bool {
+        self.ready.iter().any(|queue| !queue.is_empty())
+    }
+
+    pub(super) fn push(&mut self, id: SessionId, work: Work, is_bulk: bool) {
         self.count(&work, 1);
         let lane = self.lanes.entry(id).or_default();
-        lane.work.push_back(work);
-        lane.due.is_none()
+        lane.work.push_back((work, is_bulk));
+        if lane.work.len() == 1 {
+            self.schedule(id);
+        }
     }
 
-    /// Takes the first item of a lane that is not parked, and its ticket. A lane without one is removed.
-    pub(super) fn pop(&mut self, id: SessionId) -> Option<(Work, Option<QueueTicket>)> {
-        let lane = self.lanes.get_mut(&id)?;
+    /// The lane whose turn it is. The caller [takes](Self::take) its first item.
+    pub(super) fn next_ready(&mut self, is_bulk: bool) -> Option<SessionId> {
+        self.ready[usize::from(is_bulk)].pop_front()
+    }
+
+    /// The first item of a lane, and its ticket. [`Self::schedule`] or [`Self::put_back`] follows.
+    pub(super) fn take(&mut self, id: SessionId) -> ((Work, bool), Option<QueueTicket>) {
+        let lane = self.lanes.get_mut(&id).expect("a lane in a queue exists");
         assert!(lane.due.is_none(), "a parked lane does not run");
-        let Some(work) = lane.work.pop_front() else {
-            self.lanes.remove(&id);
-            return None;
-        };
-        let ticket = lane.ticket.take();
-        self.count(&work, -1);
-        Some((work, ticket))
+        let (item, ticket) = (lane.work.pop_front().expect("a lane has work"), lane.ticket.take());
+        self.count(&item.0, -1);
+        (item, ticket)
     }
 
-    /// Puts back what was just taken, to be tried again at `due`.
-    pub(super) fn park(&mut self, id: SessionId, work: Work, due: u64) {
-        self.count(&work, 1);
+    /// Queues a lane, or removes it if it has no work.
+    pub(super) fn schedule(&mut self, id: SessionId) {
+        match self.lanes.get(&id).and_then(|lane| lane.work.front()) {
+            Some((_, is_bulk)) => self.ready[usize::from(*is_bulk)].push_back(id),
+            None => _ = self.lanes.remove(&id),
+        }
+    }
+
+    /// Puts back what was just taken, to be tried again at `due`; without that it is unfinished.
+    pub(super) fn put_back(&mut self, id: SessionId, item: (Work, bool), due: Option<u64>) {
+        self.count(&item.0, 1);
         let lane = self.lanes.get_mut(&id).expect("its work was just taken");
-        lane.work.push_front(work);
-        lane.due = Some(due);
-        self.due.insert((due, id));
+        lane.work.push_front(item);
+        lane.due = due;
+        match due {
+            Some(due) => _ = self.due.insert((due, id)),
+            None => self.unfinished = Some(id),
+        }
     }
 
     pub(super) fn set_ticket(&mut self, id: SessionId, ticket: QueueTicket) {
@@ -123,11 +145,12 @@ impl Lanes {
         self.due.first().map(|(due, _)| *due)
     }
 
-    /// The lanes that go on now.
-    pub(super) fn take_due(&mut self, now: u64) -> Vec<SessionId> {
-        let due: Vec<_> = self.due.extract_if(..=(now, SWEEPS), |_| true).map(|(_, id)| id).collect();
-        due.iter().for_each(|id| _ = self.lanes.entry(*id).and_modify(|lane| lane.due = None));
-        due
+    /// Queues the parked lanes whose time has come.
+    pub(super) fn release_due(&mut self, now: u64) {
+        for (_, id) in self.due.extract_if(..=(now, SWEEPS), |_| true).collect::<Vec<_>>() {
+            self.lanes.entry(id).and_modify(|lane| lane.due = None);
+            self.schedule(id);
+        }
     }
 
     fn count(&mut self, work: &Work, sign: isize) {

@@ -51,6 +51,14 @@ impl Znodes {
         self.lanes.next_deadline()
     }
 
+    pub(super) fn has_ready_lanes(&self) -> bool {
+        self.lanes.has_ready()
+    }
+
+    pub(super) fn release_due_lanes(&mut self, now: u64) {
+        self.lanes.release_due(now);
+    }
+
     /// The lease that a session's work waits for is free. `false` if it has no such work.
     pub(super) fn wake(&mut self, session: SessionId) -> bool {
         self.lanes.wake(session)

@@ -118,7 +118,10 @@ impl World {
         let mut all = Vec::new();
         for (id, pool) in &self.map.pools {
             let mut targets = Targets::new(&self.map, &self.crush, (*id, pool), &weights);
-            all.extend((0..pool.pg_num).map(|seed| (PgId { pool: *id, seed }, targets.of(seed).0)));
+            all.extend(
+                (0..pool.pg_num)
+                    .map(|seed| (PgId { pool: *id, seed }, targets.with_known(seed, &mut None).0)),
+            );
         }
         all
     }

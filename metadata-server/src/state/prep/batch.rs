@@ -16,7 +16,14 @@ use protocol::qualifier::Qualifier;
 use protocol::trash::Removal;
 use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Range;
+
+use super::version::cluster_version;
+use protocol::version::LARGE_TRANSACTIONS;
+
+/// Leases that one transaction looks through for those of an ended session.
+const SEARCHED_MAX: usize = 8192;
 
 /// The value of [`key::RESERVED`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -181,20 +188,36 @@ impl Prep<'_> {
         Ok(numbers)
     }
 
-    /// The session ends. Its leases always fit into one transaction.
-    pub(super) fn end_write_behind(&mut self, session: SessionId) -> Result<()> {
-        let Some(reserved) = self.load::<Reserved>(&key::reserved(session))? else { return Ok(()) };
-        if reserved.leases > 0 {
-            let own = encode(&session);
-            for (row, holder) in
-                self.draft.scan(&[key::WRITE_BEHIND], &[key::WRITE_BEHIND + 1], usize::MAX)?
-            {
-                if holder == own {
-                    self.draft.delete(row);
-                }
+    /// The session has ended. Looks for its leases from the row `from` on, and returns where to go on. Those of other ended
+    /// sessions go too, or each of them would read the whole table.
+    pub(super) fn end_write_behind(&mut self, session: SessionId, from: &[u8]) -> Result<Option<key::Key>> {
+        let Some(own) = self.load::<Reserved>(&key::reserved(session))? else { return Ok(None) };
+        // An older leader would not go on.
+        let limit =
+            if cluster_version(&self.draft)? < LARGE_TRANSACTIONS { usize::MAX } else { SEARCHED_MAX };
+        let (from, end) = (from.max(&[key::WRITE_BEHIND]), [key::WRITE_BEHIND + 1]);
+        let rows = if own.leases > 0 { self.draft.scan(from, &end, limit)? } else { Vec::new() };
+        let next = rows.get(limit - 1).map(|(row, _)| [&row[..], &[0]].concat());
+        let mut by_holder = BTreeMap::<SessionId, Vec<key::Key>>::new();
+        for (row, value) in rows {
+            if let Ok(holder) = postcard::from_bytes(&value) {
+                by_holder.entry(holder).or_default().push(row);
             }
         }
-        self.draft.delete(key::reserved(session));
-        Ok(())
+        for (holder, rows) in by_holder {
+            if !self.is_open(holder)?
+                && let Some(mut reserved) = self.load::<Reserved>(&key::reserved(holder))?
+            {
+                reserved.leases = reserved.leases.saturating_sub(rows.len() as u32);
+                self.draft.put(key::reserved(holder), encode(&reserved));
+                rows.into_iter().for_each(|row| self.draft.delete(row));
+            }
+        }
+        let has_more = self.load::<Reserved>(&key::reserved(session))?.is_some_and(|own| own.leases > 0);
+        let next = next.filter(|_| has_more);
+        if next.is_none() {
+            self.draft.delete(key::reserved(session));
+        }
+        Ok(next)
     }
 }

@@ -25,6 +25,7 @@ mod qualified;
 mod restore;
 mod session;
 pub(crate) mod settings;
+mod slice;
 pub(crate) mod stale;
 mod system;
 mod trash;
@@ -34,6 +35,7 @@ pub(crate) mod znode;
 
 pub use map::{PgUpdate, Registration};
 pub use session::NewSession;
+pub(crate) use slice::Paused;
 
 use super::key;
 use super::layers::{Draft, StoreError, View};
@@ -111,6 +113,7 @@ pub struct Prep<'a> {
     removed_from: Option<InodeId>,
     /// Of the client whose steps of a transaction are executed.
     pub(crate) scope: Option<Arc<Scope>>,
+    slice: slice::Slice<'a>,
 }
 
 impl<'a> Prep<'a> {
@@ -138,6 +141,7 @@ impl<'a> Prep<'a> {
             arrival: None,
             removed_from: None,
             scope: None,
+            slice: slice::Slice::default(),
         }
     }
 

@@ -56,7 +56,12 @@ impl Prep<'_> {
                     pool.name, pool.rule
                 ));
             }
-            for (old, new) in places(&before, id, &pool, &servers).zip(places(&after, id, &pool, &servers)) {
+            // Of a larger pool, the first groups stand for all.
+            let (mut replicas, mut moving, sample) =
+                (0, 0, super::pool::PLACED_AT_ONCE.min(pool.pg_num as usize));
+            for (old, new) in
+                places(&before, id, &pool, &servers).zip(places(&after, id, &pool, &servers)).take(sample)
+            {
                 if new.len() < old.len() {
                     return refused(format!(
                         "the map has places for only {} replicas of a group of pool '{}', which has {} now: give rule {} more \
@@ -67,9 +72,11 @@ impl Prep<'_> {
                         pool.rule
                     ));
                 }
-                change.replicas += new.len() as u32;
-                change.moving += new.difference(&old).count() as u32;
+                replicas += new.len();
+                moving += new.difference(&old).count();
             }
+            change.replicas += (replicas * pool.pg_num as usize / sample) as u32;
+            change.moving += (moving * pool.pg_num as usize / sample) as u32;
         }
         if !dry_run {
             self.raise_format();

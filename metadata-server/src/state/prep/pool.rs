@@ -12,10 +12,14 @@ use protocol::map::{
 use protocol::meta::{MetaError, MetaReply, PoolChange, PoolSettings, SERVER_DOMAIN};
 use protocol::{DataServerId, Errno, FileKind, InodeId, PgId, PoolId};
 
+use super::version::cluster_version;
+
 /// Most replicas.
 const SIZE_MAX: u32 = 7;
-/// Most placement groups of one pool: their configurations have to fit into one transaction.
-pub(crate) const PG_NUM_MAX: u32 = 4096;
+/// Most placement groups of one pool: about a hundred replicas for each of 1,000 servers.
+pub(crate) const PG_NUM_MAX: u32 = 32_768;
+/// Most groups for which CRUSH is asked in one go.
+pub(crate) const PLACED_AT_ONCE: usize = 4096;
 /// Placement groups of a pool for which nobody says how many: enough for six servers.
 pub(super) const PG_NUM_DEFAULT: u32 = 32;
 /// Bounds of the chunk size in bytes.
@@ -103,7 +107,7 @@ impl Prep<'_> {
             inline_limit: settings.inline_limit.unwrap_or(INLINE_LIMIT_DEFAULT),
             first_chunk_size: None,
         };
-        check_pool(&pool)?;
+        check_pool(&pool, pg_num_max(cluster_version(&self.draft)?))?;
         self.check_copies(name, &pool)?;
         let last = self.pools()?.into_iter().map(|(id, _)| id.0).max().unwrap_or(0);
         let used: u32 = self.load(&key::system("last_pool"))?.unwrap_or(0);
@@ -138,7 +142,7 @@ impl Prep<'_> {
             inline_limit: settings.inline_limit.unwrap_or(old.inline_limit),
             ..old
         };
-        check_pool(&pool)?;
+        check_pool(&pool, pg_num_max(cluster_version(&self.draft)?))?;
         if copies(&pool) > copies_before {
             self.check_copies(name, &pool)?;
         }
@@ -387,8 +391,13 @@ fn copies(pool: &Pool) -> u64 {
     u64::from(pool.pg_num) * (u64::from(pool.size) + 1)
 }
 
-/// What a pool must be like whatever the cluster is.
-fn check_pool(pool: &Pool) -> Result<()> {
+/// Most placement groups of one pool in a cluster of this protocol version.
+pub(crate) fn pg_num_max(version: u16) -> u32 {
+    if version < protocol::version::LARGE_TRANSACTIONS { 4096 } else { PG_NUM_MAX }
+}
+
+/// What a pool must be like.
+fn check_pool(pool: &Pool, pg_num_max: u32) -> Result<()> {
     let Pool { name, size, min_size, pg_num, chunk_size, inline_limit, .. } = pool;
     if !(1..=SIZE_MAX).contains(size) {
         return refused(format!("a pool of {size} replicas is impossible: 1 to {SIZE_MAX} are possible"));
@@ -398,8 +407,12 @@ fn check_pool(pool: &Pool) -> Result<()> {
             "pool '{name}' would have {size} replicas and need {min_size} of them for writing: min_size is 1 to size"
         ));
     }
-    if !(1..=PG_NUM_MAX).contains(pg_num) {
-        return refused(format!("{pg_num} placement groups are impossible: 1 to {PG_NUM_MAX} are possible"));
+    if !(1..=pg_num_max).contains(pg_num) {
+        let more =
+            if (1..=PG_NUM_MAX).contains(pg_num) { ", and more after 'zabfs upgrade finish'" } else { "" };
+        return refused(format!(
+            "{pg_num} placement groups are impossible: 1 to {pg_num_max} are possible{more}"
+        ));
     }
     if !chunk_size.is_power_of_two() || !CHUNK_SIZES.contains(chunk_size) {
         return refused(format!(

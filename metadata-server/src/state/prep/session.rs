@@ -11,11 +11,11 @@ use zab::mutant;
 
 /// Changes in bytes after which a transaction that releases things is large enough: the rest follows in others.
 /// The last thing may be a full lock table, and a transaction has 4 MiB.
-const RELEASE_BYTES_MAX: usize = 1 << 20;
+const RELEASE_BYTES_MAX: usize = 256 << 10;
 /// Likewise of the events of named locks, all of which have to fit a page of the event log.
 const RELEASE_EVENT_BYTES_MAX: usize = 256 << 10;
 /// Most things that one transaction looks at to release them.
-const RELEASE_ROWS_MAX: usize = 16_384;
+const RELEASE_ROWS_MAX: usize = 2048;
 
 /// A session to open.
 pub struct NewSession {
@@ -68,11 +68,10 @@ impl Prep<'_> {
         for (reply, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             self.draft.delete(reply);
         }
-        self.end_write_behind(id)?;
         self.orphan_ephemerals(id)?;
         self.forget_scope(id)?;
-        if !self.release_owned(id)? {
-            self.draft.put(key::ending(id), bytes::Bytes::new());
+        if let Some(next) = self.release_slice(id, &[])? {
+            self.draft.put(key::ending(id), next);
         }
         self.pushes.retain(|(to, _)| *to != id);
         // Who leaves in peace knows.
@@ -84,10 +83,20 @@ impl Prep<'_> {
 
     /// Releases more of what an ended session owned, until nothing is left and [`key::ENDING`] forgets it.
     pub fn go_on_ending(&mut self, id: SessionId) -> Result<()> {
-        if self.draft.get(&key::ending(id))?.is_some() && self.release_owned(id)? {
-            self.draft.delete(key::ending(id));
+        if let Some(from) = self.draft.get(&key::ending(id))? {
+            match self.release_slice(id, &from)? {
+                Some(next) => self.draft.put(key::ending(id), next),
+                None => self.draft.delete(key::ending(id)),
+            }
         }
         Ok(())
+    }
+
+    /// Returns the value of [`key::ENDING`] if there is more: where the search for write-behind leases goes on.
+    fn release_slice(&mut self, id: SessionId, from: &[u8]) -> Result<Option<bytes::Bytes>> {
+        let is_released = self.release_owned(id)?;
+        let next = self.end_write_behind(id, from)?;
+        Ok(next.map(Into::into).or((!is_released).then(bytes::Bytes::new)))
     }
 
     /// Releases what a session owns, what others may wait for first. `false`: there is more.

@@ -7,11 +7,11 @@ use crate::state::layers::{StoreError, View};
 use crate::state::record::encode;
 use protocol::meta::MetaError;
 use protocol::settings::{
-    SETTINGS, STALE_TIMEOUT, Setting, SettingError, TRASH, TRASH_LIMIT, Values, limit_bytes,
-    retention_seconds,
+    ELECTION_TIMEOUT, RECALL_TIMEOUT, SETTINGS, STALE_TIMEOUT, Setting, SettingError, TRASH, TRASH_LIMIT,
+    Values, limit_bytes, milliseconds, retention_seconds,
 };
 
-fn row(name: &str) -> Key {
+pub(crate) fn row(name: &str) -> Key {
     key::system(&format!("setting_{name}"))
 }
 
@@ -29,6 +29,17 @@ pub(crate) fn trash_limit(view: &dyn View) -> std::result::Result<Option<u64>, S
 pub(crate) fn stale_seconds(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
     let default = Setting::named(STALE_TIMEOUT).expect("it is in the table").default;
     Ok(retention_seconds(load::<String>(view, &row(STALE_TIMEOUT))?.as_deref().unwrap_or(default)))
+}
+
+/// `None` unless it is set.
+pub(crate) fn election_timeout_ms(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
+    Ok(load::<String>(view, &row(ELECTION_TIMEOUT))?.as_deref().and_then(milliseconds))
+}
+
+/// `None` if nobody is evicted.
+pub(crate) fn recall_timeout_ms(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
+    let default = Setting::named(RECALL_TIMEOUT).expect("it is in the table").default;
+    Ok(milliseconds(load::<String>(view, &row(RECALL_TIMEOUT))?.as_deref().unwrap_or(default)))
 }
 
 /// The settings that are set in `view`.

@@ -38,14 +38,29 @@ pub(crate) fn owned_inodes(state: &dyn View, session: SessionId, kind: u8) -> St
     Ok(owned(state, session, kind)?.iter().filter_map(|id| key::number_at(id, 0)).map(InodeId).collect())
 }
 
-/// Whether others rely on the session's end to learn of its death, or wait for one of its locks.
-pub(crate) fn is_awaited(state: &dyn View, session: SessionId) -> Stored<bool> {
-    let named = owned_prefix(session, &[key::OWNED_LOCK, key::LOCK_NAMED]);
-    for prefix in [named, key::prefix1(key::CLAIM, session.0), key::prefix1(key::EPHEMERAL, session.0)] {
+/// Whether the session has or awaits a lock of any kind, or has a claim or an ephemeral znode.
+pub(crate) fn has_claims(state: &dyn View, session: SessionId) -> Stored<bool> {
+    has_any(state, session, &[key::OWNED_LOCK])
+}
+
+/// `locks`: what the keys of the locks that count begin with.
+fn has_any(state: &dyn View, session: SessionId, locks: &[u8]) -> Stored<bool> {
+    let locks = owned_prefix(session, locks);
+    for prefix in [locks, key::prefix1(key::CLAIM, session.0), key::prefix1(key::EPHEMERAL, session.0)] {
         if !state.scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty() {
             return Ok(true);
         }
     }
+    Ok(false)
+}
+
+/// Whether others rely on the session's end to learn of its death, or wait for one of its locks.
+pub(crate) fn is_awaited(state: &dyn View, session: SessionId) -> Stored<bool> {
+    Ok(has_any(state, session, &[key::OWNED_LOCK, key::LOCK_NAMED])? || has_lock_waiters(state, session)?)
+}
+
+/// Whether another session waits for one of its locks.
+pub(crate) fn has_lock_waiters(state: &dyn View, session: SessionId) -> Stored<bool> {
     for resource in owned(state, session, key::OWNED_LOCK)?.iter().filter_map(|id| key::parse_lock(id)) {
         let table: LockTable = load(state, &key::lock(&resource))?.unwrap_or_default();
         // The session's entries that come before the waiter at hand.

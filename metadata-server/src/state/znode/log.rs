@@ -12,7 +12,7 @@ use zookeeper::Commit;
 
 /// Most transactions of one page.
 const PAGE_ROWS_MAX: usize = 1024;
-/// Most bytes of a page, which has to fit a frame. No transaction has more events than fit.
+/// Most bytes of a page, unless it has one transaction only. That may be the end of a session, and still fits a frame.
 pub(crate) const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// What an event takes in a page at most.
@@ -35,12 +35,24 @@ pub(crate) fn event_page(
     let rows = state.scan(&key::event(page.through.saturating_add(1)), &[key::EVENT + 1], PAGE_ROWS_MAX)?;
     let mut bytes = 0;
     for (row, value) in &rows {
-        let events = decode::<Vec<Event>>(value)?;
+        let revision = key::number_at(row, 1).unwrap_or_default();
+        if revision == page.through {
+            continue;
+        }
+        let mut events = decode::<Vec<Event>>(value)?;
+        // Only a large row has further ones.
+        if value.len() > PAGE_BYTES_MAX {
+            for (_, more) in
+                state.scan(&key::event_row(revision, 1), &key::event(revision + 1), usize::MAX)?
+            {
+                events.append(&mut decode(&more)?);
+            }
+        }
         bytes += events.iter().map(page_bytes).sum::<usize>();
         if bytes > PAGE_BYTES_MAX && !page.events.is_empty() {
             return Ok(Ok(page));
         }
-        page.through = key::number_at(row, 1).unwrap_or_default();
+        page.through = revision;
         // Its readers are the superuser, and need no ACLs.
         page.events
             .extend(events.into_iter().map(|event| (page.through, Event::new(event.kind, event.path))));
@@ -54,7 +66,7 @@ pub(crate) fn event_page(
 /// Rows of the last transaction, which are decoded only where ZooKeeper's clients are served.
 #[derive(Debug, Default)]
 pub(crate) struct CommitRows {
-    events: Option<Bytes>,
+    events: Vec<Bytes>,
     receipt: Option<Bytes>,
     sessions: Vec<(SessionId, Option<Bytes>)>,
 }
@@ -66,7 +78,7 @@ impl CommitRows {
             writes.range::<[u8], _>((Bound::Included(&[key::ZNODE_SESSION][..]), Bound::Unbounded))
         {
             match row[0] {
-                key::EVENT if value.is_some() => rows.events.clone_from(value),
+                key::EVENT => rows.events.extend(value.clone()),
                 key::RECEIPT => rows.receipt.clone_from(value),
                 key::ZNODE_SESSION => {
                     rows.sessions.extend(key::number_at(row, 1).map(|id| (SessionId(id), value.clone())));
@@ -78,16 +90,18 @@ impl CommitRows {
     }
 
     pub(crate) fn has_events(&self) -> bool {
-        self.events.is_some()
+        !self.events.is_empty()
     }
 
     /// `None` if the transaction concerns no client.
     pub(crate) fn decode(self) -> Result<Option<Commit>, StoreError> {
-        if self.events.is_none() && self.receipt.is_none() && self.sessions.is_empty() {
+        if self.events.is_empty() && self.receipt.is_none() && self.sessions.is_empty() {
             return Ok(None);
         }
         let mut commit = Commit::default();
-        commit.events = self.events.as_deref().map(decode).transpose()?.unwrap_or_default();
+        for row in &self.events {
+            commit.events.append(&mut decode(row)?);
+        }
         commit.receipt = self.receipt.as_deref().map(decode).transpose()?;
         for (session, row) in self.sessions {
             let record = row.as_deref().map(decode::<ZnodeSession>).transpose()?;

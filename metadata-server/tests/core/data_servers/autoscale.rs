@@ -40,3 +40,12 @@ fn an_older_cluster_is_told_the_command_until_an_administrator_chooses() {
     farm.pass(6000, &[]);
     assert_eq!(farm.map().pgs.len(), 128);
 }
+
+#[test]
+fn a_pool_has_up_to_32768_groups() {
+    let mut farm = Farm::new(version::NEWEST);
+    let settings = PoolSettings { pg_num: Some(32_769), ..PoolSettings::default() };
+    let change = PoolChange::Set { name: "data".to_owned(), settings };
+    let refusal = farm.rig.answer(farm.admin.connection, MetaRequest::ChangePool { nonce: 99, change });
+    assert!(matches!(refusal, Err(MetaError::Refused(why)) if why.contains("1 to 32768")));
+}

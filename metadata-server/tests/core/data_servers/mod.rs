@@ -2,6 +2,7 @@
 
 mod autoscale;
 mod failover;
+mod illness;
 mod upgrade;
 
 use super::*;

@@ -1,5 +1,6 @@
 //! Znodes: operations, sessions, and what mounts and ZooKeeper's clients see of each other.
 
+mod bursts;
 mod locks;
 mod model;
 mod mounts;

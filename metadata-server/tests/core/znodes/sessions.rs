@@ -44,8 +44,7 @@ fn a_close_is_answered_when_every_ephemeral_is_gone() {
     }
     let Client { connection, session } = zoo.client;
     let close = zoo.forward(connection, forward::Request::Close(session));
-    assert_eq!((zoo.receipt(close), zoo.rows(key::ZNODE_SESSION)), (None, 0));
-    zoo.pass(500, &[]);
+    assert_eq!(zoo.commits.last().unwrap().events.len(), 5_000);
     assert_eq!((zoo.receipt(close), zoo.children("/")), (Some(Answer::Closed), vec!["zookeeper".into()]));
     assert_eq!([key::EPHEMERAL, key::ORPHANING].map(|table| zoo.rows(table)), [0, 0]);
 }

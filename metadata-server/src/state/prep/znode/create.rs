@@ -91,6 +91,7 @@ impl Prep<'_> {
         };
         if new.lifetime == Lifetime::Ephemeral {
             inode.ephemeral_owner = Some(caller.session);
+            self.count_ephemeral(caller.session, path, true)?;
             // An ephemeral znode is never renamed, and neither is a directory with entries.
             self.draft.put(key::ephemeral(caller.session, inode.attr.inode), path.to_owned().into());
         }

@@ -30,6 +30,7 @@ impl Prep<'_> {
         let name = EntryName::new(name).map_err(|_| Error::Damaged)?;
         let parent = self.tree()?.directory(node.parent)?;
         self.note_child(EventKind::Deleted, path.into(), node, &parent)?;
+        node.inode.ephemeral_owner.map_or(Ok(()), |owner| self.count_ephemeral(owner, path, false))?;
         self.remove_inode(node, &name)?;
         self.child_removed(&parent)?;
         if parent_path == system::QUOTA_PATH {

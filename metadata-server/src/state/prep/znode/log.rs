@@ -23,6 +23,8 @@ const TRIMMED_MAX: usize = 16_384;
 #[derive(Default)]
 pub(in crate::state::prep) struct Events {
     list: Vec<Event>,
+    /// Where the rows end, apart from the last.
+    row_ends: Vec<usize>,
     /// How many of them are of named locks.
     of_locks: usize,
     /// At least what they take when encoded.
@@ -36,6 +38,9 @@ impl Events {
         let entries = event.acl.iter().chain(&event.parent_acl).flatten();
         let acl_bytes: usize = entries.map(|entry| entry.id.scheme.len() + entry.id.id.len() + 12).sum();
         self.bytes += event.path.len() + acl_bytes + 16;
+        if self.bytes > (self.row_ends.len() + 1) * super::CHANGE_BYTES_MAX {
+            self.row_ends.push(self.list.len());
+        }
         self.page_bytes += page_bytes(&event);
         self.list.push(event);
     }
@@ -74,9 +79,13 @@ impl Prep<'_> {
             }
         }
         if !self.events.list.is_empty() {
-            let row = encode(&self.events.list);
-            export.event_bytes += row.len() as u64 + ROW_BYTES;
-            self.draft.put(key::event(self.revision), row);
+            let ends = self.events.row_ends.iter().copied().chain([self.events.list.len()]);
+            let mut start = 0;
+            for (index, end) in (0..).zip(ends) {
+                let row = encode(&&self.events.list[std::mem::replace(&mut start, end)..end]);
+                export.event_bytes += row.len() as u64 + ROW_BYTES;
+                self.draft.put(key::event_row(self.revision, index), row);
+            }
             self.put_export(Some(export));
         }
         Ok(())
@@ -139,6 +148,11 @@ impl Prep<'_> {
         {
             export.event_bytes = export.event_bytes.saturating_sub(value.len() as u64 + ROW_BYTES);
             export.trimmed_through = key::number_at(&row, 1).unwrap_or(export.trimmed_through);
+            self.draft.delete(row);
+        }
+        let last = export.trimmed_through;
+        for (row, value) in self.draft.scan(&key::event_row(last, 1), &key::event(last + 1), usize::MAX)? {
+            export.event_bytes = export.event_bytes.saturating_sub(value.len() as u64 + ROW_BYTES);
             self.draft.delete(row);
         }
         if bytes == 0 && export.event_bytes == 0 || is_whole_log && export.event_bytes > bytes {

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `create`, `delete`, `set` | the operations |
 //! | `mounted` | the rules and events of file operations in the export |
-//! | `session` | sessions of ZooKeeper's clients, and ephemeral znodes |
+//! | `session` | sessions of ZooKeeper's clients |
+//! | `ephemerals` | the limit on a session's ephemeral znodes, and their end |
 //! | `sweep` | containers and znodes with a time to live |
 //! | `log` | appending to the event log, and trimming it |
 //! | `export` | choosing the directory |
@@ -14,6 +15,7 @@
 
 mod create;
 mod delete;
+mod ephemerals;
 mod export;
 mod log;
 mod mounted;
@@ -32,6 +34,8 @@ use crate::state::znode::{Access, ExportRow, Fault, Node, PAGE_BYTES_MAX, Tree, 
 use protocol::meta::MetaError;
 use protocol::znode::{ANY_VERSION, Error, Failure, Id, Op, Outcome, Outcomes};
 use protocol::{Errno, InodeId, SessionId};
+
+use super::slice::Progress;
 
 type Result<T> = std::result::Result<T, Fault>;
 
@@ -58,9 +62,14 @@ impl Prep<'_> {
         ops: &[Op],
         growth_max: Option<i64>,
     ) -> super::Result<Outcomes> {
-        assert!(self.draft.writes().is_empty(), "a failure undoes the whole draft");
-        let (mut outcomes, mut outcome_bytes) = (Vec::with_capacity(ops.len()), 0);
-        for (index, op) in ops.iter().enumerate() {
+        let (mut outcomes, mut outcome_bytes) = match self.slice.resumed.take() {
+            Some(Progress::Operations(outcomes, bytes)) => (outcomes, bytes),
+            _ => {
+                assert!(self.draft.writes().is_empty(), "a failure undoes the whole draft");
+                (Vec::with_capacity(ops.len()), 0)
+            }
+        };
+        for (index, op) in ops.iter().enumerate().skip(outcomes.len()) {
             let outcome = self.apply_op(caller, op).and_then(|outcome| {
                 outcome_bytes += OUTCOME_BYTES_MAX;
                 if let Outcome::Created(path, _) = &outcome {
@@ -82,6 +91,9 @@ impl Prep<'_> {
             let error = match outcome {
                 Ok(outcome) => {
                     outcomes.push(outcome);
+                    if self.is_slice_over() && outcomes.len() < ops.len() {
+                        return self.pause(Progress::Operations(outcomes, outcome_bytes));
+                    }
                     continue;
                 }
                 Err(Fault::Znode(error)) => error,

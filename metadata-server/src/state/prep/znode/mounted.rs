@@ -158,6 +158,7 @@ impl Prep<'_> {
         let node = self.tree()?.node(entry.inode, place.directory)?;
         let reply = self.uncounted(place.directory, remove)?;
         self.forget_znode(&node);
+        node.inode.ephemeral_owner.map_or(Ok(()), |owner| self.count_ephemeral(owner, &place.path, false))?;
         self.depart(export, place, &node)?;
         Ok(reply)
     }

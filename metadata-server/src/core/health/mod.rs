@@ -1,0 +1,62 @@
+//! Machines that are ill, not dead: the leader finds them, keeps them out of the way, and names them with the cure.
+//!
+//! | module | job |
+//! |---|---|
+//! | `disks` | data servers whose disks are far slower than the others' |
+//! | `recalls` | mounts that keep what others wait for |
+
+mod disks;
+mod recalls;
+
+use protocol::health::Report;
+use protocol::identity::Role;
+use protocol::meta::{MetaError, MetaReply};
+
+use super::flow::{Flow, Next};
+use super::{ClientId, Turn};
+use crate::state::layers::Disk;
+pub(super) use disks::Disks;
+pub(super) use recalls::Recalls;
+
+/// A report holds for so many milliseconds.
+const REPORT_MS: u64 = 3_000;
+/// So many elections within five minutes are a warning.
+const ELECTIONS_MIN: usize = 3;
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn take_report(&mut self, client: ClientId, report: Report) -> Flow {
+        if !self.core.is_leader() {
+            return Err(self.not_leader());
+        }
+        let (session, now) = (self.session(client)?, self.now.ms);
+        let is_data = self.core.clients.get(&client).is_some_and(|client| client.peer.role == Role::Data);
+        match report {
+            Report::SlowSyncs(ms) if is_data => {
+                let server = self.data_server(client);
+                self.core.leader.disks.note(now, server, ms);
+            }
+            Report::Writing(silent_ms) if !is_data => {
+                self.core.leader.recalls.note_writing(now, session, silent_ms)
+            }
+            _ => return Err(MetaError::Refused("this report is not for this certificate's role".into())),
+        }
+        Ok(Next::Reply(MetaReply::Done))
+    }
+
+    pub(super) fn quorum_warnings(&self) -> Vec<String> {
+        let zab::Health { elections, timeout_ms, slow, .. } = self.quorum.health();
+        let slow = slow.into_iter().map(|(id, ms)| {
+            format!(
+                "metadata server {id} takes {ms} ms to store a change, far longer than the others: check its disk and its \
+                 network, or replace it"
+            )
+        });
+        let elections = (elections >= ELECTIONS_MIN).then(|| {
+            format!(
+                "the metadata servers held {elections} elections in five minutes, and now wait {timeout_ms} ms for a silent \
+                 leader: check their load and network, or raise that with 'zabfs config set election_timeout'"
+            )
+        });
+        slow.chain(elections).collect()
+    }
+}

@@ -1,0 +1,126 @@
+//! The ephemeral znodes of any session. They go at one revision, so a session has no more than one transaction removes.
+
+use bytes::Bytes;
+use protocol::version::LARGE_TRANSACTIONS;
+use protocol::znode::{EPHEMERAL_BYTES_MAX, EPHEMERALS_MAX, Error};
+use protocol::{InodeId, SessionId};
+
+use super::Result;
+use crate::state::key;
+use crate::state::layers::View;
+use crate::state::parts::WHOLE_BYTES_MAX;
+use crate::state::prep::slice::Progress;
+use crate::state::prep::version::cluster_version;
+use crate::state::prep::{self, Prep};
+use crate::state::record::encode;
+use crate::state::znode::{Fault, PAGE_BYTES_MAX};
+
+/// Rows that are read at a time.
+const BATCH: usize = 256;
+
+impl Prep<'_> {
+    /// Counts an ephemeral znode that is created or removed. Those that are older than the count are left out of it.
+    pub(super) fn count_ephemeral(&mut self, owner: SessionId, path: &str, is_new: bool) -> Result<()> {
+        let row = key::ephemeral_count(owner);
+        let (count, bytes) = match self.load::<(usize, usize)>(&row)? {
+            Some((count, bytes)) if is_new => (count + 1, bytes + path.len()),
+            Some((count, bytes)) => (count.saturating_sub(1), bytes.saturating_sub(path.len())),
+            None if is_new && cluster_version(&self.draft)? >= LARGE_TRANSACTIONS => (1, path.len()),
+            None => return Ok(()),
+        };
+        if count > EPHEMERALS_MAX || bytes > EPHEMERAL_BYTES_MAX {
+            return Err(Error::TooLarge.into());
+        }
+        match count {
+            0 => self.draft.delete(row),
+            _ => self.draft.put(row, encode(&(count, bytes))),
+        }
+        Ok(())
+    }
+
+    /// A mount's or a library's session ends. Its ephemeral znodes follow in a transaction of their own, because that
+    /// may have to wait for leases, which fencing must not.
+    pub(in crate::state::prep) fn orphan_ephemerals(&mut self, session: SessionId) -> prep::Result<()> {
+        let prefix = key::prefix1(key::EPHEMERAL, session.0);
+        if !self.draft.scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty() {
+            self.draft.put(key::orphaning(session), Bytes::new());
+        }
+        Ok(())
+    }
+
+    /// Ends a ZooKeeper client's session if this is one, and deletes the session's ephemeral znodes. `false` if
+    /// another transaction has to go on.
+    pub(crate) fn end_ephemerals(&mut self, session: SessionId) -> prep::Result<bool> {
+        let is_done = match self.slice.resumed.take() {
+            Some(Progress::Ephemerals(next, removed)) => self.remove_ephemerals(session, next, removed)?,
+            _ => {
+                self.begin_end(session)?
+                    && self.remove_ephemerals(session, key::prefix1(key::EPHEMERAL, session.0), 0)?
+            }
+        };
+        if !is_done {
+            self.draft.put(key::orphaning(session), Bytes::new());
+        } else if self.draft.get(&key::orphaning(session))?.is_some() {
+            self.draft.delete(key::orphaning(session));
+        }
+        Ok(is_done)
+    }
+
+    /// `false` while the session has more locks to release.
+    fn begin_end(&mut self, session: SessionId) -> prep::Result<bool> {
+        for row in [key::znode_session(session), key::ephemeral_count(session)] {
+            if self.draft.get(&row)?.is_some() {
+                self.draft.delete(row);
+            }
+        }
+        // A ZooKeeper client's named locks. Those of a mount go with the end of its session.
+        let is_mount = self.is_open(session)? || self.draft.get(&key::ending(session))?.is_some();
+        Ok(is_mount || self.release_owned(session)?)
+    }
+
+    /// `false` if they do not fit, which only those can that were not counted.
+    fn remove_ephemerals(
+        &mut self,
+        session: SessionId,
+        mut next: key::Key,
+        mut removed: usize,
+    ) -> prep::Result<bool> {
+        let (count_max, bytes_max, page_bytes_max) = match cluster_version(&self.draft)? {
+            ..LARGE_TRANSACTIONS => (4096, 2 << 20, PAGE_BYTES_MAX / 2),
+            _ => (EPHEMERALS_MAX, WHOLE_BYTES_MAX - (4 << 20), 2 * EPHEMERAL_BYTES_MAX),
+        };
+        let end = key::prefix_end(&key::prefix1(key::EPHEMERAL, session.0));
+        loop {
+            let rows = self.draft.scan(&next, &end, BATCH)?;
+            let is_last = rows.len() < BATCH;
+            for (row, path) in rows {
+                let is_full = self.draft.bytes() + self.events.bytes > bytes_max
+                    || self.events.page_bytes > page_bytes_max;
+                if removed == count_max || is_full {
+                    return Ok(false);
+                }
+                let id = InodeId(key::number_at(&row, 9).unwrap_or_default());
+                (next, removed) = ([&row[..], &[0]].concat(), removed + 1);
+                self.draft.delete(row);
+                match self.remove_ephemeral(id, &String::from_utf8_lossy(&path)) {
+                    Err(Fault::Prep(error)) => return Err(error),
+                    // A repair has moved it.
+                    Ok(()) | Err(Fault::Znode(_)) => {}
+                }
+                match self.is_slice_over() {
+                    true if protocol::mutant!("ephemerals-go-in-slices") => return Ok(false),
+                    true => return self.pause(Progress::Ephemerals(next, removed)),
+                    false => {}
+                }
+            }
+            if is_last {
+                return Ok(true);
+            }
+        }
+    }
+
+    fn remove_ephemeral(&mut self, id: InodeId, path: &str) -> Result<()> {
+        let node = self.tree()?.resolve(path)?;
+        if node.id() == id { self.remove_znode(&node, path) } else { Ok(()) }
+    }
+}
