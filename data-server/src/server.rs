@@ -40,6 +40,8 @@ const STOP_WAIT: Duration = Duration::from_millis(500);
 const CHANNEL_BYTES_MAX: usize = WRITES_BYTES_MAX + (32 << 20);
 /// Descriptors beside those of extent files, most of them a checkpoint's.
 const OTHER_FILES_MAX: u64 = 512;
+/// Of its file system, what the store leaves free: the reserve of a metadata server beside it, and half as much to grow.
+const LEFT_FREE_BYTES: u64 = 384 << 20;
 /// How long a clean stop waits for connections to be told.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(300);
 
@@ -209,6 +211,7 @@ async fn start_store(
     boot_id: &[u8],
 ) -> Result<(Arc<Store>, bool, Vec<u64>), StoreError> {
     let store = Arc::new(Store::open(dir, config)?);
+    store.leave_free(LEFT_FREE_BYTES);
     let noted = async {
         let clean = nothing_lost(&store, boot_id).await?;
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -16,13 +16,15 @@ struct FileSpace {
     longest: u32,
 }
 
-/// Invariant: a set bit is a block that is in use, or freed and not yet released.
+/// Invariant: a set bit is a block that is in use, freed and not yet released, or withheld.
 #[derive(Debug)]
 pub(super) struct Allocator {
     bits: Vec<u64>,
     files: Vec<FileSpace>,
     blocks_per_file: u32,
+    /// Set bits, those of withheld blocks too.
     allocated: u64,
+    withheld: u64,
     small_cursor: usize,
     large_cursor: usize,
 }
@@ -35,6 +37,7 @@ impl Allocator {
             files: Vec::new(),
             blocks_per_file,
             allocated: 0,
+            withheld: 0,
             small_cursor: 0,
             large_cursor: 0,
         }
@@ -55,7 +58,24 @@ impl Allocator {
     }
 
     pub(super) fn allocated_blocks(&self) -> u64 {
-        self.allocated
+        self.allocated - self.withheld
+    }
+
+    pub(super) fn is_free(&self, run: Run) -> bool {
+        run.words().all(|(word, mask)| self.bits.get(word as usize).is_some_and(|bits| bits & mask == 0))
+    }
+
+    /// Keeps free blocks from being allocated, without counting them as used.
+    pub(super) fn withhold(&mut self, run: Run) {
+        assert!(self.is_free(run), "blocks in use stay where they are");
+        self.mark(run);
+        self.withheld += u64::from(run.len);
+    }
+
+    /// The inverse.
+    pub(super) fn restore(&mut self, run: Run) {
+        self.release(run);
+        self.withheld -= u64::from(run.len);
     }
 
     /// Takes `count` blocks, at `hint` if that is free, else in as few runs as a quick search finds; `None` when fewer

@@ -512,7 +512,9 @@ impl Core {
     pub(super) fn checkpoint(&self) -> Result<(), StoreError> {
         let _one_at_a_time = locked(&self.checkpointing);
         self.index.look_for_space()?;
-        self.freeze()?.map_or(Ok(()), |frozen| self.thaw(frozen))
+        self.freeze()?.map_or(Ok(()), |frozen| self.thaw(frozen))?;
+        self.give_back();
+        Ok(())
     }
 
     /// Ends the active layer at a journal segment's end.

@@ -55,6 +55,21 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     fn allocate(&self, len: u64) -> io::Result<()>;
     /// Reserves the blocks of holes up to `end`, also behind the end of the file, whose length stays.
     fn reserve(&self, end: u64) -> io::Result<()>;
+    /// Gives the blocks of a range back to the file system. It reads as zeros, and the file's length stays.
+    fn punch_hole(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Reserves the blocks of a range again.
+    fn fill_hole(&self, _offset: u64, _len: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Whether it may have fewer blocks than its length takes.
+    fn has_holes(&self) -> bool {
+        false
+    }
+
     /// Fails for a file that [is gone](Self::is_gone): nothing in it survives this process.
     fn sync(&self) -> io::Result<()>;
     /// Whether somebody has removed it.
@@ -151,9 +166,9 @@ impl Disk for OsDisk {
 struct OsFile(File);
 
 impl OsFile {
-    fn fallocate(&self, flags: FallocateFlags, len: u64) -> Result<(), Errno> {
+    fn fallocate(&self, flags: FallocateFlags, offset: u64, len: u64) -> Result<(), Errno> {
         loop {
-            match rustix::fs::fallocate(&self.0, flags, 0, len) {
+            match rustix::fs::fallocate(&self.0, flags, offset, len) {
                 Err(Errno::INTR) => {}
                 result => return result,
             }
@@ -198,7 +213,7 @@ impl DiskFile for OsFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        match self.fallocate(FallocateFlags::empty(), len) {
+        match self.fallocate(FallocateFlags::empty(), 0, len) {
             // The filesystem cannot reserve: running out of space then shows at the write.
             Err(Errno::OPNOTSUPP) if self.len()? < len => self.set_len(len),
             Err(Errno::OPNOTSUPP) => Ok(()),
@@ -207,10 +222,26 @@ impl DiskFile for OsFile {
     }
 
     fn reserve(&self, end: u64) -> io::Result<()> {
-        match self.fallocate(FallocateFlags::KEEP_SIZE, end) {
+        match self.fallocate(FallocateFlags::KEEP_SIZE, 0, end) {
             Err(Errno::OPNOTSUPP) => Ok(()),
             result => Ok(result?),
         }
+    }
+
+    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
+        Ok(self.fallocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?)
+    }
+
+    fn fill_hole(&self, offset: u64, len: u64) -> io::Result<()> {
+        match self.fallocate(FallocateFlags::KEEP_SIZE, offset, len) {
+            Err(Errno::OPNOTSUPP) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    fn has_holes(&self) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        self.0.metadata().is_ok_and(|file| file.blocks() * 512 < file.len())
     }
 
     fn sync(&self) -> io::Result<()> {

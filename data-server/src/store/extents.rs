@@ -6,7 +6,7 @@ use std::{
     io,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -43,8 +43,12 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub(super) struct ExtentFiles {
     disk: Arc<dyn Disk>,
-    file_bytes: u64,
+    pub(super) file_bytes: u64,
     files_max: u64,
+    /// The first blocks of the granules that were [given back](super::spare).
+    pub(super) absent: Mutex<BTreeSet<u64>>,
+    /// Bytes of the file system that are left to others, once the store has a file.
+    pub(super) left_free: AtomicU64,
     files: RwLock<Vec<Arc<dyn DiskFile>>>,
     /// Files written to since their last sync.
     unsynced: Mutex<Unsynced>,
@@ -98,6 +102,8 @@ impl ExtentFiles {
             disk,
             file_bytes,
             files_max,
+            absent: Mutex::default(),
+            left_free: AtomicU64::new(0),
             files: RwLock::default(),
             unsynced: Mutex::default(),
             behind: Mutex::default(),
@@ -126,25 +132,39 @@ impl ExtentFiles {
         self.files.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
+    /// Of all files, without their absent granules.
     pub(super) fn bytes(&self) -> u64 {
-        self.count() as u64 * self.file_bytes
+        let absent = self.absent_bytes();
+        self.count() as u64 * self.file_bytes - absent
+    }
+
+    fn absent_bytes(&self) -> u64 {
+        locked(&self.absent).len() as u64 * self.granule_bytes()
+    }
+
+    fn index_reserve(&self) -> u64 {
+        INDEX_RESERVE_BYTES.max(self.bytes() / 100)
+    }
+
+    /// What the store does not take of its file system, unless for its first file.
+    fn reserve(&self) -> u64 {
+        self.index_reserve().max(self.left_free.load(Ordering::Relaxed))
+    }
+
+    /// By how many bytes the file system has less free than that.
+    pub(super) fn lacking(&self) -> u64 {
+        self.disk.free_bytes().map_or(0, |free| self.reserve().saturating_sub(free))
+    }
+
+    /// The file that has a block, and the block's offset in it.
+    pub(super) fn file_at(&self, block: u64) -> io::Result<(Arc<dyn DiskFile>, u64)> {
+        let (number, offset, _) = self.locate(block * BLOCK_BYTES as u64, 1);
+        Ok((self.file(number)?, offset))
     }
 
     /// Of as many files as may be open.
     pub(super) fn bytes_max(&self) -> u64 {
         self.files_max.saturating_mul(self.file_bytes)
-    }
-
-    /// [Makes](Self::make_file) one more file for new contents, if enough is left for the index then.
-    pub(super) fn grow(&self) -> io::Result<()> {
-        // Not left to the allocation: one that fails takes all free space for a moment.
-        if self.growth()? == 0 {
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "what is free is left to the index, or no more files may be open",
-            ));
-        }
-        self.make_file()
     }
 
     /// Whether another file could be made, with so many bytes left in those there are. A yes holds until
@@ -157,11 +177,21 @@ impl ExtentFiles {
         can_grow
     }
 
-    /// Bytes of all the files that could be made.
+    /// Bytes of the absent granules that could come back, and of all the files that could be made then.
     pub(super) fn growth(&self) -> io::Result<u64> {
         *locked(&self.could_grow_at) = None;
-        let free = self.disk.free_bytes()?.saturating_sub(INDEX_RESERVE_BYTES.max(self.bytes() / 100));
-        Ok((free / self.file_bytes * self.file_bytes).min(self.bytes_max().saturating_sub(self.bytes())))
+        let free = self.disk.free_bytes()?;
+        let first_file = self
+            .growth_into(free.saturating_sub(self.index_reserve()))
+            .min(self.file_bytes.saturating_sub(self.bytes()));
+        Ok(self.growth_into(free.saturating_sub(self.reserve())).max(first_file))
+    }
+
+    fn growth_into(&self, free: u64) -> u64 {
+        let absent = self.absent_bytes();
+        let Some(left) = free.checked_sub(absent) else { return free - free % self.granule_bytes() };
+        let files = (left / self.file_bytes).min(self.files_max.saturating_sub(self.count() as u64));
+        absent + files * self.file_bytes
     }
 
     /// Preallocates one more file, or takes no space at all. Durable with the next [`sync`](Self::sync), like what is written into it.

@@ -284,6 +284,12 @@ impl Store {
         self.core.set_full_ratio(ratio);
     }
 
+    /// From now on the store leaves so many bytes of its file system to others, unless that would leave it less than one extent
+    /// file. If they are not free, it gives back what it can spare.
+    pub fn leave_free(&self, bytes: u64) {
+        self.core.extents.left_free.store(bytes, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Whether ordinary transactions that need space are to be refused.
     pub fn is_full(&self) -> bool {
         self.core.is_full()

@@ -39,6 +39,7 @@ mod read;
 mod record;
 mod recover;
 mod sim_disk;
+mod spare;
 mod stage;
 mod superblock;
 #[cfg(test)]

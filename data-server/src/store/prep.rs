@@ -397,13 +397,12 @@ impl Preparer<'_> {
             if self.should_wait() {
                 return Err(StoreError::Busy);
             }
-            if let Err(error) = self.extents.grow() {
+            if let Err(error) = self.extents.extend(self.alloc) {
                 tracing::warn!(
                     "no further extent file could be preallocated: {error}; free space on its filesystem"
                 );
                 return Err(self.no_room(count));
             }
-            self.alloc.add_file();
         }
     }
 

@@ -275,6 +275,7 @@ impl Files {
         let record = CheckpointRecord { uuid: superblock.uuid, seq: last_seq, writer, segment };
         let freed = self.index.commit(&layer, &record)?;
         freed.into_iter().for_each(|run| self.alloc.release(run));
+        self.extents.find_absent(&mut self.alloc);
         let sizes = (superblock.journal_segment_bytes, u64::from(superblock.journal_segments));
         let (journal, first_header) =
             Journal::start(superblock.uuid, writer, sizes, segment, (last_seq + 1, last_seq));

@@ -42,6 +42,8 @@ struct Contents {
     /// The directory entry is on stable storage.
     linked: bool,
     writebacks_failed: u64,
+    /// Where holes were punched and not filled.
+    holes: std::collections::BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -178,7 +180,8 @@ impl SimDisk {
             for change in &contents.unsynced {
                 tear(&mut found, change, &mut random);
             }
-            Some(Contents { stable: found.clone(), live: found, linked: true, ..Contents::default() })
+            let holes = contents.holes.clone();
+            Some(Contents { stable: found.clone(), live: found, linked: true, holes, ..Contents::default() })
         })
     }
 
@@ -314,6 +317,24 @@ impl DiskFile for SimFile {
 
     fn reserve(&self, _end: u64) -> io::Result<()> {
         if locked(&self.faults).out_of_space { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
+        let (mut contents, zeros) = (locked(&self.contents), vec![0; len as usize]);
+        put(&mut contents.live, offset as usize, &zeros);
+        contents.unsynced.push(Change::Write(offset as usize, zeros));
+        contents.holes.insert(offset);
+        Ok(())
+    }
+
+    fn fill_hole(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.reserve(offset + len)?;
+        locked(&self.contents).holes.remove(&offset);
+        Ok(())
+    }
+
+    fn has_holes(&self) -> bool {
+        !locked(&self.contents).holes.is_empty()
     }
 
     fn sync(&self) -> io::Result<()> {

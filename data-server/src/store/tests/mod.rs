@@ -12,6 +12,7 @@ mod crash;
 mod damage;
 mod decoders;
 mod model;
+mod spare;
 mod threads;
 
 /// Small enough that a few operations fill a segment and need another extent file.
