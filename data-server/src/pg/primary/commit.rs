@@ -50,6 +50,13 @@ impl Primary {
         g.config().certain().count() >= g.view.min_size.max(1) || mutant!("writes-below-min-size")
     }
 
+    /// Whether too few members count, while others would lead with a shorter log if these were lost.
+    pub(super) fn may_be_overruled(&self, g: &Group) -> bool {
+        !self.has_quorum(g)
+            && g.config().in_sync.iter().any(|member| member.uncertain)
+            && !mutant!("last-member-shows-what-it-alone-has")
+    }
+
     /// Answers whatever became certain. Nothing is answered without a live session: a deposed primary
     /// acknowledges nothing.
     pub(in crate::pg) fn advance(&mut self, g: &mut Group, cx: &mut Context<'_>) {
@@ -65,6 +72,8 @@ impl Primary {
             let by_peers = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.written);
             let by_peers = by_peers.take(if mutant!("ack-before-all-members") { 1 } else { usize::MAX });
             self.committed = self.committed.max(by_peers.fold(written, u64::min));
+        } else if !self.may_be_overruled(g) {
+            self.committed = self.committed.max(self.inherited);
         }
         self.peers.values_mut().for_each(|peer| peer.committed = self.committed);
         self.answer_written(g);

@@ -80,6 +80,8 @@ pub(super) struct Primary {
     fetching: Option<(DataServerId, u64)>,
     /// Everything up to here is written by all certain members.
     committed: u64,
+    /// The end of the log when it began to serve.
+    inherited: u64,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
     reads: Vec<HeldRead>,
@@ -108,6 +110,7 @@ impl Primary {
             last_link: 0,
             fetching: None,
             committed: 0,
+            inherited: 0,
             pending: VecDeque::new(),
             pending_bytes: 0,
             reads: Vec::new(),

@@ -208,6 +208,9 @@ impl Primary {
     ) -> Judged<()> {
         let unit = Unit::Object(object);
         let until = self.pending.iter().rev().find(|p| touches(p.unit, unit)).map_or(0, |p| p.sequence);
+        let is_doubtful = self.committed < self.inherited
+            && g.copy.log.units_after(self.committed).any(|changed| touches(changed, unit));
+        let until = if is_doubtful { until.max(self.inherited) } else { until };
         let until = if mutant!("read-sees-what-may-be-lost") { 0 } else { until };
         if until <= self.committed {
             g.answer(token, reply, payload);

@@ -245,7 +245,10 @@ impl Primary {
     pub(super) fn activate(&mut self, g: &mut Group, cx: &mut Context<'_>) {
         self.phase = Phase::Active;
         self.leases = Leases::after_predecessor(cx.now, &g.settings);
-        self.committed = g.copy.head().sequence;
+        self.inherited = g.copy.head().sequence;
+        // So many operations may never have been acknowledged, and be nowhere but here.
+        let doubtful = if self.may_be_overruled(g) { g.settings.window_ops as u64 } else { 0 };
+        self.committed = self.inherited.saturating_sub(doubtful);
         // What was taken over from others was not counted.
         g.stats.recount();
         tracing::info!("placement group {} serves under configuration {}", g.copy.pg, g.version());

@@ -582,3 +582,27 @@ fn who_syncs_what_was_lost_everywhere_is_told() {
     }
     assert!(seen[0] > 0 && seen[1] > 0, "{seen:?}");
 }
+
+/// If it were lost, the others would go on without the write that a reader has seen.
+#[test]
+fn the_last_certain_member_shows_no_write_that_it_may_be_alone_with() {
+    for seed in seeds(10) {
+        let (mut world, primary, [last, other]) = world(seed);
+        world.silence(primary, other, 1000);
+        world.write_filled(INODE, 9, 77);
+        world.run_until(300, |_| false);
+        for server in [primary, other] {
+            world.stop(server, true, Some(100));
+            world.silence(last, server, 8000);
+        }
+        let leads =
+            |world: &World| world.meta.config().primary == Some(last) && world.meta.config().activated;
+        assert!(world.run_until(5000, leads), "seed {seed}\n{}", world.describe());
+        world.run_until(200, |_| false);
+        assert_eq!(read(&mut world, last), None, "seed {seed}\n{}", world.describe());
+        world.run_until(20_000, |world| world.meta.is_healthy());
+        world.run_until(200, |_| false);
+        let primary = world.meta.config().primary.expect("it is healthy");
+        assert_eq!(read(&mut world, primary), Some([77; 8]), "seed {seed}");
+    }
+}
