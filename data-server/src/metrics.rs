@@ -89,6 +89,9 @@ pub(crate) fn collect(driver: &Driver, requests: &Requests, connections: Endpoin
     metrics
         .counter("zabfs_data_recovered_bytes_total", "Data copied to other servers.")
         .set(report.copied_bytes);
+    metrics
+        .gauge("zabfs_data_longest_turn_seconds", protocol::metrics::LongestTurn::HELP)
+        .add_float(&[], driver.longest_turn.borrow().seconds());
     metrics.connections("data", connections);
     metrics
 }

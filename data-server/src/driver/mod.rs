@@ -15,6 +15,7 @@ mod admission;
 mod cold;
 mod disk_watch;
 mod leader_search;
+mod maps;
 mod outage;
 pub mod peers;
 mod ranges;
@@ -23,6 +24,7 @@ pub mod requests;
 mod room;
 mod scrub;
 pub mod session;
+mod sync_timer;
 mod unsettled;
 
 use crate::pg::{
@@ -37,7 +39,7 @@ use disk_watch::DiskWatch;
 use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::failover::PRIMARY_LEASE_MS;
-use protocol::map::{BLOCKED_MAX, ClusterMap, MapDelta, PgChange};
+use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
 use protocol::mask::WriteMask;
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
 use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
@@ -46,7 +48,7 @@ pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
 use room::WriteRoom;
 pub use scrub::ScrubIntervals;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -101,6 +103,8 @@ pub struct Driver {
     epoch: watch::Sender<MapEpoch>,
     /// Of that map.
     fences: RefCell<Rc<Fences>>,
+    /// Some replicas have not seen that map.
+    owes_map: Cell<bool>,
     lease_until: Cell<Tick>,
     primary_lease_until: Cell<Tick>,
     /// The cluster's version says that every data server keeps to its primary lease.
@@ -141,6 +145,8 @@ pub struct Driver {
     pub leaving: Notify,
     disk: Cell<DiskWatch>,
     checkpoints: Cell<DiskWatch>,
+    syncs: RefCell<sync_timer::SyncTimer>,
+    pub(crate) longest_turn: RefCell<protocol::metrics::LongestTurn>,
 }
 
 impl Driver {
@@ -168,6 +174,7 @@ impl Driver {
             map: RefCell::default(),
             epoch: watch::Sender::default(),
             fences: RefCell::default(),
+            owes_map: Cell::new(false),
             lease_until: Cell::default(),
             primary_lease_until: Cell::default(),
             all_have_primary_leases: Cell::default(),
@@ -194,6 +201,8 @@ impl Driver {
             leaving: Notify::new(),
             disk: Cell::default(),
             checkpoints: Cell::default(),
+            syncs: RefCell::default(),
+            longest_turn: RefCell::default(),
         };
         Ok((Rc::new(driver), wishes))
     }
@@ -252,67 +261,6 @@ impl Driver {
         self.map.borrow().as_ref().map_or(MapEpoch(0), |map| map.epoch)
     }
 
-    /// A new map: replicas of every group that this server is in, or holds, see it. An older one than that at
-    /// hand is ignored: what was learned is never unlearned.
-    pub fn adopt_map(self: &Rc<Self>, map: ClusterMap) {
-        if map.epoch < self.map_epoch() {
-            return;
-        }
-        let before = self.map.borrow().as_ref().map(|known| known.generation.number);
-        if before.is_some_and(|known| known < map.generation.number) {
-            tracing::warn!(
-                "the metadata was restored from a backup (generation {} now): groups serve again when all their members \
-                 are back",
-                map.generation.number
-            );
-        }
-        self.fences.replace(fences_of(&map));
-        let changed = map.pgs.keys().copied().collect();
-        *self.map.borrow_mut() = Some(map);
-        self.show_map(changed);
-    }
-
-    /// Applies a change in place: its cost must not grow with the cluster. `false` if the whole map is needed.
-    fn adopt_delta(self: &Rc<Self>, delta: MapDelta) -> bool {
-        let (changed, has_fences) = (delta.pgs.iter().map(|(pg, _)| *pg).collect(), delta.blocked.is_some());
-        {
-            let mut map = self.map.borrow_mut();
-            let Some(map) = map.as_mut() else { return false };
-            if map.apply(delta).is_err() {
-                return false;
-            }
-            if has_fences {
-                self.fences.replace(fences_of(map));
-            }
-        }
-        self.show_map(changed);
-        true
-    }
-
-    /// Shows the map to every replica, and makes replicas for those of the `changed` groups that this server has joined.
-    fn show_map(self: &Rc<Self>, changed: Vec<PgId>) {
-        let (views, orphans) = {
-            let (map, fences) = (self.map.borrow(), self.fences.borrow());
-            let Some(map) = map.as_ref() else { return };
-            let member = |pg: &PgId| map.pgs.get(pg).is_some_and(|c| c.member(self.me.server).is_some());
-            let mut concerned: BTreeSet<PgId> = changed.into_iter().filter(member).collect();
-            concerned.extend(self.groups.borrow().keys());
-            let views: Vec<(PgId, GroupView)> =
-                concerned.into_iter().filter_map(|pg| Some((pg, view_of(map, pg, &fences)?))).collect();
-            self.peers.adopt_groups(map, views.iter().map(|(_, view)| &view.config), self);
-            let removed = |pg: &PgId| map.removed_pools.contains(&pg.pool);
-            (views, self.groups.borrow().keys().copied().filter(removed).collect::<Vec<_>>())
-        };
-        for pg in orphans {
-            self.step(pg, |replica, cx| replica.handle_pool_removed(cx));
-        }
-        for (pg, view) in views {
-            self.ensure(pg);
-            self.step(pg, |replica, cx| replica.handle_view(cx, view));
-        }
-        self.epoch.send_replace(self.map_epoch());
-    }
-
     /// A split made a group: its replica begins, and sees the map at hand.
     fn begin(self: &Rc<Self>, pg: PgId, ticket: Ticket) {
         let mut access = Access::new(&self.store);
@@ -321,10 +269,7 @@ impl Driver {
             Err(error) => return self.fail(&format!("cannot load placement group {pg}: {error}")),
         }
         self.unsettled.borrow_mut().note(pg, ticket);
-        let view = self.map.borrow().as_ref().and_then(|map| view_of(map, pg, &self.fences.borrow()));
-        if let Some(view) = view {
-            self.step(pg, |replica, cx| replica.handle_view(cx, view));
-        }
+        self.show_group(pg);
     }
 
     fn ensure(self: &Rc<Self>, pg: PgId) {
@@ -359,6 +304,9 @@ impl Driver {
         let (answer, answered) = oneshot::channel();
         self.waiting.borrow_mut().insert(token, answer);
         self.last_request.set(now());
+        if self.owes_map.get() {
+            self.show_group(pg);
+        }
         if !self.step(pg, |replica, cx| replica.handle_masked_request(cx, token, body, payload, mask)) {
             // The receiver says "dropped", which its owner turns into "not the primary".
             self.waiting.borrow_mut().remove(&token);
@@ -405,6 +353,7 @@ impl Driver {
         if self.ending.borrow().is_some() {
             return false;
         }
+        let began = std::time::Instant::now();
         let mut access = Access { ratios: self.ratios.get(), ..Access::new(&self.store) };
         let outputs = {
             let mut groups = self.groups.borrow_mut();
@@ -430,12 +379,14 @@ impl Driver {
         };
         if let Some(ticket) = access.submitted {
             self.unsettled.borrow_mut().note(pg, ticket);
+            self.syncs.borrow_mut().submitted(access.bytes);
         }
         for output in outputs {
             if self.ending.borrow().is_none() {
                 self.carry_out(pg, output);
             }
         }
+        self.longest_turn.borrow_mut().note(began);
         true
     }
 
@@ -478,6 +429,7 @@ impl Driver {
                 driver.step(pg, |replica, cx| replica.handle_progress(cx, written, durable));
             });
         } else {
+            self.syncs.borrow_mut().requested(now(), ticket.0);
             self.unsettled.borrow_mut().note(pg, ticket);
         }
     }
@@ -566,6 +518,7 @@ impl Driver {
         if self.seen.replace((written, durable)) == (written, durable) {
             return;
         }
+        self.syncs.borrow_mut().advance(now(), durable);
         let concerned = self.unsettled.borrow_mut().advance(written, durable);
         for pg in concerned {
             self.step(pg, |replica, cx| replica.handle_progress(cx, written, durable));
@@ -578,11 +531,29 @@ impl Driver {
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
+            let began = std::time::Instant::now();
+            if self.owes_map.get() {
+                self.show_map(Vec::new());
+            }
             for pg in self.group_ids() {
                 self.step(pg, |replica, cx| replica.handle_tick(cx));
             }
             self.scrub_on(self.is_busy());
             self.watch_disk();
+            self.probe_disk();
+            self.longest_turn.borrow_mut().note(began);
+        }
+    }
+
+    /// Syncs a record of no meaning, if the disk was slow and no group asks for a sync.
+    fn probe_disk(&self) {
+        if !self.syncs.borrow().wants_probe(now()) || self.ending.borrow().is_some() {
+            return;
+        }
+        let ops = vec![crate::store::Op::PutMeta { key: b"probe".into(), value: Bytes::from_static(b"1") }];
+        if let Ok(Submitted { ticket, .. }) = self.store.submit(&Transaction { ops, use_reserve: true }) {
+            self.store.request_durable(ticket);
+            self.syncs.borrow_mut().requested(now(), ticket.0);
         }
     }
 }
@@ -627,12 +598,14 @@ pub struct Access<'a> {
     store: &'a Store,
     ratios: FullRatios,
     submitted: Option<Ticket>,
+    /// Of the contents that were submitted.
+    bytes: usize,
 }
 
 impl<'a> Access<'a> {
     /// For one step.
     pub fn new(store: &'a Store) -> Self {
-        Self { store, ratios: FullRatios::default(), submitted: None }
+        Self { store, ratios: FullRatios::default(), submitted: None, bytes: 0 }
     }
 }
 
@@ -640,6 +613,11 @@ impl PgStore for Access<'_> {
     fn submit(&mut self, transaction: Transaction) -> Result<Submitted, StoreError> {
         let submitted = self.store.submit(&transaction)?;
         self.submitted = Some(submitted.ticket);
+        for op in &transaction.ops {
+            if let crate::store::Op::Write { data, .. } = op {
+                self.bytes += data.len();
+            }
+        }
         Ok(submitted)
     }
 

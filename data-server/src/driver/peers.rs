@@ -189,6 +189,12 @@ impl Peers {
         }
     }
 
+    /// Whether it keeps a link to every other member of a group that is up.
+    pub(super) fn keeps_links_for(&self, config: &PgConfig) -> bool {
+        let (links, mut members) = (self.links.borrow(), config.in_sync.iter().chain(&config.learners));
+        members.all(|member| links.get(&member.server).is_none_or(|link| link.task.is_some()))
+    }
+
     fn is_linked(&self, server: DataServerId) -> bool {
         self.links.borrow().get(&server).is_some_and(|link| link.queue.borrow().is_some())
     }

@@ -42,6 +42,8 @@ const STARTS_KEY: &[u8] = b"starts";
 /// … and how many: after so many without a registration the store counts as uncertain.
 const STARTS_MAX: usize = 64;
 
+use protocol::health::Report;
+
 type Rpc = RpcClient<MetaRequest, MetaResponse>;
 
 /// What the session needs to know.
@@ -298,6 +300,10 @@ impl Session {
         let mut interval = tokio::time::interval(Duration::from_millis(interval_ms));
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut reported = Tick(0);
+        let newer = |since| calls.as_ref().filter(|_| rpc.connection().version() >= since);
+        if let Some(calls) = newer(version::MAP_CHANGES) {
+            call(calls, &call::Request::PreferMapChanges.into()).await??;
+        }
         loop {
             interval.tick().await;
             match &calls {
@@ -307,6 +313,10 @@ impl Session {
                 _ => {
                     reported = now();
                     self.confirm(driver, rpc, &MetaRequest::DataHeartbeat(driver.report())).await?;
+                    let slow = driver.syncs.borrow().estimate(now());
+                    if let Some((calls, ms)) = newer(version::HEALTH).zip(slow) {
+                        call(calls, &call::Request::Report(Report::SlowSyncs(ms)).into()).await??;
+                    }
                 }
             }
             confirmed.notify_one();
@@ -315,7 +325,7 @@ impl Session {
 
     /// Takes what the leader pushes, and fetches the map when a replica needs it.
     async fn follow_map(&self, driver: &Rc<Driver>, connection: &Connection, rpc: &Rpc) -> Result<(), Ended> {
-        let mut pushes: Option<FrameReceiver> = None;
+        let (mut pushes, mut notices) = (None, None);
         loop {
             tokio::select! {
                 () = driver.map_needed.notified() => self.fetch_map(driver, rpc).await?,
@@ -324,10 +334,21 @@ impl Session {
                         tokio::task::spawn_local(follow_revocations(self.endpoint.clone(), channel));
                     }
                     (channel_kind::PUSH, channel) => pushes = Some(channel.split().1),
+                    (channel_kind::NOTICES, channel) => notices = Some(channel.split().1),
                     (kind, _) => return Err(format!("it opened a channel of kind {kind}").into()),
                 },
                 push = next_push(&mut pushes) => self.take_push(driver, rpc, push?).await?,
+                notice = next_push(&mut notices) => self.take_notice(driver, rpc, notice?).await?,
             }
+        }
+    }
+
+    async fn take_notice(&self, driver: &Rc<Driver>, rpc: &Rpc, notice: call::Notice) -> Result<(), Ended> {
+        let call::Notice::MapChange(change) = notice else { return Ok(()) };
+        let delta = driver.map.borrow().as_ref().and_then(|map| change.to_delta(map).ok());
+        match delta {
+            Some(delta) => self.take_push(driver, rpc, Push::Map(delta)).await,
+            None => self.fetch_map(driver, rpc).await,
         }
     }
 
@@ -409,9 +430,9 @@ async fn follow_revocations(endpoint: Endpoint, channel: Channel) {
     }
 }
 
-async fn next_push(pushes: &mut Option<FrameReceiver>) -> Result<Push, String> {
+async fn next_push<P: DeserializeOwned>(pushes: &mut Option<FrameReceiver>) -> Result<P, String> {
     let Some(receiver) = pushes else { return std::future::pending().await };
-    match receiver.recv::<Push>().await {
+    match receiver.recv().await {
         Ok(Some((push, _))) => Ok(push),
         Ok(None) => Err("it ended its pushes".into()),
         Err(error) => Err(error.to_string()),

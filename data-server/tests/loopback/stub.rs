@@ -283,9 +283,14 @@ async fn serve(connection: Connection, state: Rc<RefCell<State>>) {
         let (state, connection) = (state.clone(), connection.clone());
         if kind == channel_kind::CALLS {
             let handler = move |_, call: Call, _| {
-                assert_eq!(call.request, Request::RenewPrimaryLease);
-                let lease = Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST));
-                let response = state.borrow().session(server).map(|_| lease);
+                let reply = match call.request {
+                    Request::RenewPrimaryLease => {
+                        Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST))
+                    }
+                    Request::PreferMapChanges | Request::Report(_) => Reply::Meta(MetaReply::Done),
+                    other => panic!("a data server asks for {other:?}"),
+                };
+                let response = state.borrow().session(server).map(|_| reply);
                 async move { (response, Bytes::new()) }
             };
             spawn_local(serve_rpc(channel, ServeLimits::default(), handler));
