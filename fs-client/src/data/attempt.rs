@@ -78,6 +78,11 @@ impl DataClient {
         let mut backoff = Backoff::new(Duration::from_millis(3), RETRY_MAX);
         let mut changes = self.map.watch_epoch();
         let mut patience = Patience::new();
+        let is_write = matches!(
+            request,
+            DataRequest::Write { .. } | DataRequest::Zero { .. } | DataRequest::Sync { .. }
+        );
+        let mut wait = None::<crate::meta::DataWait<'_>>;
         loop {
             changes.mark_unchanged();
             // A fence that the next session is told of is not for what the last one sent.
@@ -87,9 +92,15 @@ impl DataClient {
             let fence = self.meta.fence();
             let verdict = match (route(&self.map.current(), target), target) {
                 (Some(route), _) => {
+                    if wait.as_ref().is_none_or(|wait| wait.way.0 != route.key.id) {
+                        wait = Some(self.meta.data_progress.wait_for((route.key.id, is_write)));
+                    }
                     let request = addressed(request, route.pg_num, fence);
                     match self.attempt(route, target, &request, payload.clone(), &mut changes).await {
-                        Ok((Verdict::Done(reply), payload)) => return Ok((reply, payload)),
+                        Ok((Verdict::Done(reply), payload)) => {
+                            wait.into_iter().for_each(|wait| wait.answered());
+                            return Ok((reply, payload));
+                        }
                         Ok((verdict, _)) => verdict,
                         Err(why) => Verdict::WaitALittle(why),
                     }

@@ -105,8 +105,7 @@ fn install(client: &Rc<MetaClient>, found: &Found) -> bool {
         client.transmit(position);
     }
     client.progress.notify_waiters();
-    let subscriber = client.clone();
-    tokio::task::spawn_local(async move { subscriber.fetch_map().await });
+    tokio::task::spawn_local(client.clone().subscribe(found.link.clone()));
     if found.opened {
         client.tell(MetaEvent::SessionOpened(client.generation()));
     }
@@ -195,6 +194,12 @@ fn heartbeat_interval(client: &MetaClient) -> Duration {
 }
 
 async fn beat(client: Rc<MetaClient>, link: Rc<SessionLink>) {
+    if let Some(report) =
+        client.data_progress.report().filter(|_| link.version() >= protocol::version::HEALTH)
+    {
+        let link = link.clone();
+        tokio::task::spawn_local(async move { link.call_past(&Request::Report(report).into()).await });
+    }
     let low_water = client.state.borrow().low_water();
     // A renewal must not overtake the reassertion.
     let is_confirmed = client.cache.borrow().is_confirmed();

@@ -35,8 +35,10 @@ pub mod leader;
 mod link;
 mod locks;
 pub mod monitor;
+mod notices;
 mod ordered;
 mod presence;
+mod progress;
 mod protection;
 mod qualified;
 mod queued;
@@ -52,6 +54,7 @@ pub(crate) use caching::Upstream;
 pub(crate) use counts::CacheKind;
 pub use error::MetaFailure;
 pub use locks::{LockAsk, LockWait};
+pub(crate) use progress::Wait as DataWait;
 pub(crate) use protection::Protection;
 pub(crate) use qualified::Qualified;
 use queued::LeaseWait;
@@ -68,11 +71,10 @@ use crate::watch;
 use behind::Deferring;
 use link::SessionLink;
 use ordered::{ORDERED_MAX, Ordered, Outcome, Verdict, failure_of};
-use protocol::call::{Call, Notice, QueueTicket, Reply, Request, Response};
+use protocol::call::{Call, QueueTicket, Reply, Request, Response};
 use protocol::lease::{LeaseChange, WriteGrant};
 use protocol::meta::{
-    ClientInfo, ClusterStatus, LockResource, MetaError, MetaReply, MetaRequest, Push, REPLIES_MAX, ReadOp,
-    WriteOp,
+    ClientInfo, ClusterStatus, LockResource, MetaError, MetaReply, MetaRequest, REPLIES_MAX, ReadOp, WriteOp,
 };
 use protocol::transport::Endpoint;
 use protocol::transport::rpc::RpcError;
@@ -166,6 +168,7 @@ pub struct MetaClient {
     announcer: presence::Announcer,
     closing: Cell<bool>,
     pub(crate) counts: counts::Counts,
+    pub(crate) data_progress: progress::Progress,
 }
 
 /// A link that is attached to the session.
@@ -262,6 +265,7 @@ impl MetaClient {
             announcer: presence::Announcer::default(),
             closing: Cell::new(false),
             counts: counts::Counts::default(),
+            data_progress: progress::Progress::default(),
         });
         tokio::task::spawn_local(connector::run(client.clone()));
         tokio::task::spawn_local(caching::maintain(client.clone()));
@@ -795,22 +799,6 @@ impl MetaClient {
         }
     }
 
-    /// The server at `address` sent something without being asked.
-    fn noticed(self: &Rc<Self>, address: SocketAddr, notice: Notice) {
-        self.counts.notice(&notice);
-        let is_attached = self.leader_address() == Some(address);
-        match notice {
-            Notice::Meta(push) => self.pushed(push),
-            Notice::Recall(recall) if is_attached => self.recall(recall),
-            Notice::Retry(ticket) if is_attached => self.queue.wake(ticket),
-            Notice::ReturnWriteBehind(inode) if is_attached => self.return_write_behind(inode),
-            Notice::Leading if !is_attached => self.new_leader.notify_waiters(),
-            Notice::ZnodeEvents => self.znode_notices.send_replace(()),
-            Notice::Coordination(topic) => self.listeners.notice(topic),
-            _ => {}
-        }
-    }
-
     /// The leader confirmed the session after a request that was `sent` then.
     fn note_session(&self, sent: Duration, reply: &MetaReply) {
         let MetaReply::Session { session, timeout_ms, fence, now } = *reply else { return };
@@ -822,38 +810,6 @@ impl MetaClient {
             let renewed = connector::session_of(session, timeout_ms, sent, now);
             at_hand.valid_until = at_hand.valid_until.max(renewed.valid_until);
             at_hand.cluster_time = at_hand.cluster_time.max(now);
-        }
-    }
-
-    fn pushed(self: &Rc<Self>, push: Push) {
-        match push {
-            Push::LockGranted { resource, waiter, token, fence } => {
-                self.note_fence(fence);
-                self.waits.borrow_mut().granted((resource, waiter), token);
-            }
-            Push::RecallHold(inode) => self.tell(MetaEvent::RecallHold(inode)),
-            Push::Settle(inode) => self.tell(MetaEvent::Settle(inode)),
-            Push::ReturnLocks(resource) => {
-                self.listeners.lock_questions.send_replace(());
-                self.tell(MetaEvent::ReturnLocks(resource));
-            }
-            Push::Map(delta) => {
-                if let Err(gap) = self.map.apply(delta) {
-                    tracing::debug!(%gap, "asking for the whole map");
-                    let client = self.clone();
-                    tokio::task::spawn_local(async move { client.fetch_map().await });
-                }
-            }
-            Push::SessionExpired => self.lose_session("the metadata cluster says that it expired"),
-        }
-    }
-
-    /// Subscribes to the map and fetches it if there is a newer one.
-    async fn fetch_map(&self) {
-        match self.ask(MetaRequest::SubscribeMap { known: self.map.epoch() }).await {
-            Ok(MetaReply::Map(map)) => self.map.replace(map),
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "the metadata server does not give the cluster map"),
         }
     }
 
