@@ -365,6 +365,44 @@ const MUTANTS: &[Mutant] = &[
         "a read goes on although the kernel discarded the size",
     ),
     mutant("lost-changes-are-not-reported", "caching: deferral", &[Sim], "lost changes give no EIO later"),
+    mutant(
+        "preparations-are-not-sliced",
+        "⚠ bounded turns",
+        &[Core],
+        "a large multi or the end of a session is prepared in one turn",
+    ),
+    mutant(
+        "ephemerals-go-in-slices",
+        "⚠ bounded turns",
+        &[Core],
+        "the ephemeral znodes of a session go at several revisions",
+    ),
+    mutant("timeouts-never-grow", "⚠ election", &[Paper], "needless elections do not lengthen the timeout"),
+    mutant("slow-disk-leads", "⚠ election", &[Paper], "a leader with a slow disk keeps its office"),
+    mutant(
+        "recalls-have-no-deadline",
+        "⚠ recalls",
+        &[Core],
+        "a mount that is stuck keeps others waiting for ever",
+    ),
+    mutant(
+        "evictions-ignore-the-data-servers",
+        "⚠ recalls",
+        &[Core],
+        "a mount is evicted while the data servers are away",
+    ),
+    mutant(
+        "evictions-take-locks-early",
+        "⚠ recalls",
+        &[Core],
+        "an evicted mount loses its locks before its timeout",
+    ),
+    mutant(
+        "leases-block-paths-below",
+        "⚠ recalls",
+        &[Core],
+        "a directory is leased although other mounts pass through it",
+    ),
 ];
 
 #[cfg(test)]

@@ -131,7 +131,9 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
 
 #[test]
 fn zookeeper_clients_keep_their_guarantees_and_recover() {
-    let total = ZOOKEEPER.total(0..8).0.zookeeper;
+    let (all, _) = ZOOKEEPER.total(0..8);
+    let total = all.zookeeper;
+    assert!(all.parts > 0 && total.dispersed >= 8 * 1_900, "{all:?}");
     assert!(total.replies > 5_000 && total.increments > 100 && total.events > 100, "{total:?}");
     assert!(total.resumed > 50 && total.expired > 0 && total.missed_events > 0, "{total:?}");
 }

@@ -790,4 +790,23 @@ pub(super) const MUTANTS: &[Mutant] = &[
         UNITS,
         "a copy goes before those that replace it are in sync",
     ),
+    mutant(
+        "takeover-waits-for-the-dead",
+        "data: two of three",
+        &[Core, Contents],
+        "the last living member waits for a dead one",
+    ),
+    mutant(
+        "slow-disks-stay-members",
+        "data: slow disks",
+        &[Core, Contents],
+        "groups keep waiting for a slow disk",
+    ),
+    mutant(
+        "last-member-shows-what-it-alone-has",
+        "data: two of three",
+        &[Groups, Contents],
+        "the last member shows writes that were never acknowledged",
+    ),
+    mutant("free-space-is-kept", "data: space", CHUNKS, "a store never gives blocks back to its file system"),
 ];

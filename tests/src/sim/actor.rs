@@ -19,6 +19,8 @@ use crate::simulation::rng::Rng;
 pub(crate) enum Wish {
     Connect(PeerId),
     Send(u64, MetaRequest),
+    /// Its answer is not awaited.
+    Report(protocol::health::Report),
     Disconnect,
     /// To another actor.
     Post(u32, Box<Parcel>, Bytes),

@@ -10,7 +10,7 @@ use protocol::meta::MetaRequest;
 use zab::PeerId;
 
 use super::admin::ADMINISTRATORS;
-use super::faults::HEALING_MS;
+use super::rounds::HEALING_MS;
 use super::world::{World, identity};
 
 /// After this long without an answer the administrator starts over.

@@ -155,13 +155,25 @@ impl World {
             let (requests, others): (Vec<_>, Vec<_>) = inbox.into_iter().partition(is_request);
             self.server(id).inbox = requests.into_iter().chain(others).collect();
         }
-        while let Some(happening) = self.server(id).inbox.pop_front() {
-            self.happen(happening)?;
-            if self.server(id).is_paused {
-                return Ok(());
-            }
+        self.work_off(id)?;
+        if self.server(id).is_paused {
+            return Ok(());
         }
         self.step(id, |running, moment| running.peer.handle_tick(moment.tick))
+    }
+
+    /// Takes up what has waited for a paused or busy server, until that is busy again.
+    pub(crate) fn work_off(&mut self, id: PeerId) -> Result<(), String> {
+        while !self.server(id).is_paused && !self.server(id).inbox.is_empty() {
+            let idle_at = self.server(id).idle_at();
+            if idle_at > self.time {
+                self.schedule(idle_at, Happening::Idle { server: id });
+                break;
+            }
+            let happening = self.server(id).inbox.pop_front().expect("it is not empty");
+            self.happen_now(happening)?;
+        }
+        Ok(())
     }
 
     // ---- steps --------------------------------------------------------------------------------------------------
@@ -172,8 +184,11 @@ impl World {
         let server = self.server(id);
         let moment = server.moment(time);
         let Some(mut running) = server.running.take() else { return Ok(()) };
+        let before = running.core.work();
         call(&mut running, moment);
         let result = self.settle(id, &mut running, moment);
+        let took_ns = running.core.work().saturating_sub(before) * self.shape.row_ns();
+        running.busy_until_ns = running.busy_until_ns.max(time * 1_000_000) + took_ns;
         let failure = running.failure.take();
         self.server(id).running = Some(running);
         result?;
@@ -213,13 +228,18 @@ impl World {
     }
 
     fn note_proposals(&mut self, id: PeerId, running: &mut Running) -> Result<(), String> {
+        let mut proposed = Vec::new();
         for (zxid, txn) in std::mem::take(&mut running.proposals) {
             let value = value_of(zxid, &txn);
             self.counts.proposals += 1;
             self.log(|| format!("{id} proposes {zxid}"));
             self.checker.observe(&Event::Broadcast { node: id, txn: Txn { zxid, value } })?;
             let time = self.time;
-            for session in ended_sessions(&txn)? {
+            for session in ended_sessions(&mut proposed, &txn)? {
+                if running.core.is_condemned(session) {
+                    self.counts.late_mounts += 1;
+                    self.oracle.closing(session);
+                }
                 self.oracle.session_ending(session, time);
             }
         }
@@ -317,7 +337,7 @@ impl World {
             Output::Deliver { zxid, txn } => self.deliver(id, running, moment, zxid, &txn)?,
             Output::RoleChanged { role } => self.role_changed(id, running, moment, role)?,
             Output::ReadReady { request, zxid } => {
-                if running.core.applied_zxid() < zxid {
+                if running.core.applied_zxid().max(running.given) < zxid {
                     return Err(format!("{id}: read {request} is ready at {zxid}, which was not applied"));
                 }
                 let (core, mut quorum) = running.split(moment.tick);
@@ -345,6 +365,7 @@ impl World {
         zxid: Zxid,
         txn: &Bytes,
     ) -> Result<(), String> {
+        running.given = zxid;
         running.applied_bytes += txn.len() as u64 + TXN_BYTES;
         if zxid > self.base {
             let known = Txn { zxid, value: value_of(zxid, txn) };
@@ -353,7 +374,8 @@ impl World {
                 self.counts.committed += 1;
                 self.mix(known.value);
                 let time = self.time;
-                for session in ended_sessions(txn)? {
+                self.counts.parts += u64::from(txn.first() == Some(&0));
+                for session in ended_sessions(&mut self.committed_parts, txn)? {
                     self.mounts.session_ended(session, time);
                     self.oracle.session_ended(session, time)?;
                 }
@@ -463,7 +485,9 @@ impl World {
         if let Some(running) = &mut self.server(id).running {
             running.is_syncing = true;
         }
-        let latency = self.rng.between(0, self.shape.sync_max_ms);
+        let (slow_until, slow_ms) = self.server(id).slow;
+        let latency =
+            self.rng.between(0, self.shape.sync_max_ms) + if time < slow_until { slow_ms } else { 0 };
         self.schedule(time + latency, Happening::Synced { server: id, incarnation, count });
     }
 
@@ -660,12 +684,23 @@ fn install(
     images.retain(|id, _| *id == snapshot.id || running.receiving == Some(*id));
 }
 
-/// The sessions that a transaction ends.
-fn ended_sessions(txn: &Bytes) -> Result<Vec<SessionId>, String> {
-    if txn.is_empty() {
+/// The sessions that an entry of the log ends. `parts` collects a transaction that takes several.
+fn ended_sessions(parts: &mut Vec<u8>, entry: &[u8]) -> Result<Vec<SessionId>, String> {
+    let txn = match *entry {
         // A change of the membership.
-        return Ok(Vec::new());
-    }
+        [] => return Ok(Vec::new()),
+        [0, a, b, c, d, ref part @ ..] => {
+            if [a, b] == [0, 0] {
+                parts.clear();
+            }
+            parts.extend(part);
+            if u16::from_be_bytes([a, b]) + 1 < u16::from_be_bytes([c, d]) {
+                return Ok(Vec::new());
+            }
+            parts
+        }
+        _ => entry,
+    };
     let txn = StateTxn::decode(txn).map_err(|error| format!("a transaction does not decode: {error}"))?;
     let ended = txn.writes.iter().filter(|(k, v)| k.first() == Some(&key::SESSION) && v.is_none());
     let ended: Vec<SessionId> = ended.filter_map(|(k, _)| key::number_at(k, 1)).map(SessionId).collect();

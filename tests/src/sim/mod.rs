@@ -12,7 +12,7 @@
 //! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
 //! | `zookeeper` | the real ZooKeeper port of every server, and its clients, in the runs of [`run_with_zookeeper`] |
 //! | `admin`, `console` | changes of who the servers are; other calls of administrators |
-//! | `faults` | kinds of worlds, what goes wrong, healing and the demand for liveness |
+//! | `shape`, `faults`, `rounds` | kinds of worlds; what goes wrong; healing and the demand for liveness |
 //! | `oracle`, `linear` | what clients were told, judged |
 //!
 //! The named invariants are those of `zab/tests/simulation/invariants`.
@@ -32,7 +32,9 @@ mod network;
 mod oracle;
 mod program;
 mod reader;
+mod rounds;
 mod server;
+mod shape;
 mod trace;
 mod world;
 mod zookeeper;
@@ -89,6 +91,10 @@ pub struct Counts {
     pub power_losses: u64,
     /// Disks of data servers that were replaced or rolled back.
     pub lost_disks: u64,
+    /// Mounts that missed the deadline of a recall.
+    pub late_mounts: u64,
+    /// Entries of the log that were parts of a transaction.
+    pub parts: u64,
     /// Messages by the receiver's phase.
     pub coverage: Coverage,
 }
@@ -114,6 +120,8 @@ impl Counts {
             &mut self.member_reads,
             &mut self.power_losses,
             &mut self.lost_disks,
+            &mut self.late_mounts,
+            &mut self.parts,
         ];
         let theirs = [
             other.steps,
@@ -133,6 +141,8 @@ impl Counts {
             other.member_reads,
             other.power_losses,
             other.lost_disks,
+            other.late_mounts,
+            other.parts,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         self.mounts.add(&other.mounts);
@@ -189,7 +199,7 @@ pub fn run(
     caching: Option<Caching>,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape(seed).with_caching(caching), simulated_ms, mode)
 }
 
 /// As [`run`], with data servers that hold contents, and clients that read, write and sync them.
@@ -202,7 +212,7 @@ pub fn run_with_contents(
     caching: Option<Caching>,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape_with_contents(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_contents(seed).with_caching(caching), simulated_ms, mode)
 }
 
 /// As [`run`], with an exported directory and ZooKeeper clients.
@@ -215,7 +225,7 @@ pub fn run_with_zookeeper(
     caching: Option<Caching>,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape_with_zookeeper(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_zookeeper(seed).with_caching(caching), simulated_ms, mode)
 }
 
 /// As [`run`], with full mounts that are often killed or cut off while they have deferred changes.
@@ -228,15 +238,10 @@ pub fn run_with_losses(
     caching: Option<Caching>,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &faults::shape_with_losses(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_losses(seed).with_caching(caching), simulated_ms, mode)
 }
 
-fn live(
-    seed: u64,
-    shape: &faults::Shape,
-    simulated_ms: u64,
-    mode: TraceMode,
-) -> Result<Report, Box<Failure>> {
+fn live(seed: u64, shape: &shape::Shape, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {
     let described = format!("{shape:?}");
     let mut world = World::new(seed, shape.clone(), Trace::new(mode));
     let result = world.live(simulated_ms);

@@ -24,7 +24,7 @@ use zab::{
 };
 
 use super::disk::SimDisk;
-use super::faults::Shape;
+use super::shape::Shape;
 use super::world::Happening;
 use crate::simulation::rng::Rng;
 
@@ -122,6 +122,8 @@ pub(crate) struct Running {
     pub(crate) role: Role,
     pub(crate) state_id: u64,
     pub(crate) applied_bytes: u64,
+    /// The last entry that the core was given. It may be a part of a transaction.
+    pub(crate) given: Zxid,
     pub(crate) is_checkpointing: bool,
     pub(crate) checkpoint_at: u64,
     pub(crate) generation: u64,
@@ -130,6 +132,8 @@ pub(crate) struct Running {
     pub(crate) receiving: Option<u64>,
     pub(crate) is_syncing: bool,
     pub(crate) tick_at: Option<u64>,
+    /// Its work so far takes until then, in nanoseconds of the world's time. Meanwhile it hears nothing.
+    pub(crate) busy_until_ns: u64,
     /// The storage failed: the process ends.
     pub(crate) failure: Option<String>,
 }
@@ -150,6 +154,14 @@ impl Broadcast for Watched<'_> {
 
     fn read_index(&mut self, number: u64) -> Result<(), ReadError> {
         self.peer.read_index(number, self.tick)
+    }
+
+    fn read_index_soon(&mut self, number: u64) -> Result<(), ReadError> {
+        self.peer.read_index_soon(number, self.tick)
+    }
+
+    fn has_room(&self, txns: &[Bytes]) -> bool {
+        self.peer.has_room(txns)
     }
 
     fn lease_valid(&self) -> bool {
@@ -216,6 +228,9 @@ pub(crate) struct Server {
     pub(crate) is_paused: bool,
     pub(crate) inbox: VecDeque<Happening>,
     pub(crate) stalled_until: u64,
+    /// Until when its disk is slow, and what a sync then takes.
+    pub(crate) slow: (u64, u64),
+    turn_rows: u64,
     /// Every membership that may count after the next start, as the process that ended last left it.
     pub(crate) left: Vec<Membership>,
     /// Its machine was given away after it was removed: it never starts again.
@@ -263,6 +278,8 @@ impl Server {
             is_paused: false,
             inbox: Default::default(),
             stalled_until: 0,
+            slow: (0, 0),
+            turn_rows: shape.turn_rows,
             left: Vec::new(),
             is_gone: false,
             is_damaged: false,
@@ -282,6 +299,11 @@ impl Server {
 
     pub(crate) fn moment(&self, time: u64) -> Moment {
         Moment { tick: self.clocks.tick(time), now: self.clocks.now(time) }
+    }
+
+    /// The first time at which its process has finished what it was doing.
+    pub(crate) fn idle_at(&self) -> u64 {
+        self.running.as_ref().map_or(0, |running| running.busy_until_ns / 1_000_000)
     }
 
     pub(crate) fn is_leading(&self) -> bool {
@@ -321,7 +343,10 @@ impl Server {
         if record.snapshot.is_some_and(|snapshot| applied < snapshot.zxid) {
             return Err(BootError::Broken(format!("the installed state {state_id} is gone")));
         }
-        let core = Core::new(self.core.clone(), image).map_err(|e| BootError::Broken(e.to_string()))?;
+        let mut core = Core::new(self.core.clone(), image).map_err(|e| BootError::Broken(e.to_string()))?;
+        core.set_turn_rows(self.turn_rows);
+        // All parts of a transaction are in flight at once.
+        core.set_entry_bytes(self.zab.txn_bytes_max / self.zab.inflight_entries_max);
         let recovered = Recovered { record, log: entries, applied };
         let peer = Peer::new(self.zab.clone(), recovered, self.clocks.tick(time), seed)
             .map_err(|e| BootError::Broken(e.to_string()))?;
@@ -336,6 +361,7 @@ impl Server {
             role: Role::Looking,
             state_id,
             applied_bytes: 0,
+            given: applied,
             is_checkpointing: false,
             checkpoint_at: time,
             generation: 0,
@@ -344,6 +370,7 @@ impl Server {
             receiving: None,
             is_syncing: false,
             tick_at: None,
+            busy_until_ns: 0,
             failure: None,
         }));
         Ok(())

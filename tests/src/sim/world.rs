@@ -20,12 +20,12 @@ use super::actor::{Actor, Client, Stage, Wish};
 use super::admin::address;
 use super::contents::{self, Parcel, Ways};
 use super::data_server::DataServer;
-use super::faults::Shape;
 use super::mounts::{self, Caching, Inbound, Mounts};
 use super::network::{Network, Packet, Stream};
 use super::oracle::Oracle;
 use super::reader::Reader;
 use super::server::{Image, Server, Token};
+use super::shape::Shape;
 use super::trace::Trace;
 use super::zookeeper::{self, ZooKeeper};
 use crate::simulation::history::Txn;
@@ -118,6 +118,10 @@ pub(crate) enum Happening {
         is_suspend: bool,
         since: u64,
     },
+    /// A server has finished its work, and something waits for it.
+    Idle {
+        server: PeerId,
+    },
     Unstall {
         server: PeerId,
     },
@@ -200,6 +204,7 @@ pub(crate) struct World {
     pub(crate) leaders: BTreeMap<u64, (PeerId, u64)>,
     /// Everything that anybody delivered since the base, in order.
     pub(crate) committed: Vec<Txn>,
+    pub(crate) committed_parts: Vec<u8>,
     /// The histories that the checker looks at begin here.
     pub(crate) base: Zxid,
     pub(crate) snapshots: u64,
@@ -256,6 +261,7 @@ impl World {
             is_busy_time: true,
             leaders: BTreeMap::new(),
             committed: Vec::new(),
+            committed_parts: Vec::new(),
             base: Zxid::ZERO,
             snapshots: 0,
             administrators: 0,
@@ -343,12 +349,13 @@ impl World {
     }
 
     pub(crate) fn happen(&mut self, happening: Happening) -> Result<(), String> {
-        if let Some(id) = self.needs(&happening)
-            && self.server(id).is_paused
-        {
-            self.server(id).inbox.push_back(happening);
-            return Ok(());
-        }
+        let Some(id) = self.needs(&happening) else { return self.happen_now(happening) };
+        let inbox = &mut self.server(id).inbox;
+        inbox.push_back(happening);
+        if inbox.len() == 1 { self.work_off(id) } else { Ok(()) }
+    }
+
+    pub(crate) fn happen_now(&mut self, happening: Happening) -> Result<(), String> {
         if let Some(until) = self.held_until(&happening) {
             self.schedule(until, happening);
             return Ok(());
@@ -393,6 +400,7 @@ impl World {
             Happening::Resume { server, incarnation, is_suspend, since } => {
                 self.resume(server, incarnation, is_suspend, since)
             }
+            Happening::Idle { server } => self.work_off(server),
             Happening::Unstall { server } => {
                 self.start_sync(server);
                 Ok(())
@@ -476,13 +484,9 @@ impl World {
                 self.links.insert(actor, connection);
                 self.log(|| format!("actor {actor} connects to {server}"));
             }
-            Wish::Send(call, request) => {
-                let request = Box::new(Asked::Plain(request));
-                let Some(connection) = self.links.get(&actor).copied() else { return };
-                match self.network.arrival(connection, Stream::Requests, self.time, &mut self.rng) {
-                    Some(at) => self.schedule(at, Happening::Request { connection, call, request }),
-                    None => self.break_connection(connection),
-                }
+            Wish::Send(call, request) => self.ask(actor, call, Asked::Plain(request)),
+            Wish::Report(report) => {
+                self.ask(actor, 0, Asked::Call(protocol::call::Request::Report(report).into()))
             }
             Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
@@ -490,6 +494,16 @@ impl World {
                     self.hang_up(connection);
                 }
             }
+        }
+    }
+
+    fn ask(&mut self, actor: u32, call: u64, request: Asked) {
+        let Some(connection) = self.links.get(&actor).copied() else { return };
+        match self.network.arrival(connection, Stream::Requests, self.time, &mut self.rng) {
+            Some(at) => {
+                self.schedule(at, Happening::Request { connection, call, request: Box::new(request) })
+            }
+            None => self.break_connection(connection),
         }
     }
 

@@ -53,7 +53,11 @@ impl World {
                 self.block_ways(until);
                 Ok(())
             }
-            (42..48, _) => self.with_data_server(id, "has a disk that stalls", |server, _| {
+            (42..45, _) => self.with_data_server(id, "has a slow disk", |server, stage| {
+                server.slow = (until + 3_000, stage.rng.between(200, 2_000) as u32);
+                Ok(())
+            }),
+            (45..48, _) => self.with_data_server(id, "has a disk that stalls", |server, _| {
                 server.stalled_until = until;
                 Ok(())
             }),
@@ -110,7 +114,7 @@ impl World {
         servers.try_for_each(|id| self.end_data_server(id, End::PowerLost))
     }
 
-    fn with_data_server(
+    pub(super) fn with_data_server(
         &mut self,
         id: u32,
         what: &str,
@@ -123,7 +127,7 @@ impl World {
         })
     }
 
-    fn end_data_server(&mut self, id: u32, how: End) -> Result<(), String> {
+    pub(super) fn end_data_server(&mut self, id: u32, how: End) -> Result<(), String> {
         self.counts.power_losses += u64::from(matches!(how, End::PowerLost));
         self.counts.lost_disks += u64::from(matches!(how, End::DiskReplaced | End::RolledBack));
         self.with_data_server(id, &format!("ends: {how:?}"), |server, stage| {
@@ -315,7 +319,7 @@ impl World {
         Ok(Ok(copies.swap_remove(0).map(|(bytes, _)| bytes)))
     }
 
-    fn leaders_map(&self) -> Option<&ClusterMap> {
+    pub(super) fn leaders_map(&self) -> Option<&ClusterMap> {
         Some(self.servers[&self.leader()?].running.as_ref()?.core.machine().map())
     }
 

@@ -9,11 +9,13 @@
 //! | `file` | what may be found in a file that a process on a mount has to itself |
 //! | `session`, `sweeps` | how a client of blocks stays alive; what the metadata leader asks data servers |
 //! | `faults` | what goes wrong, what administrators do meanwhile, and what is demanded afterwards |
+//! | `illness` | faults that last, and the service that is demanded meanwhile |
 
 mod client;
 mod faults;
 mod file;
 mod groups;
+mod illness;
 mod ledger;
 mod server;
 mod session;

@@ -14,7 +14,7 @@ use protocol::{DataServerId, MapEpoch, SessionId};
 
 use super::Parcel;
 use super::groups::Groups;
-use crate::sim::actor::{Link, Stage};
+use crate::sim::actor::{Link, Stage, Wish};
 use crate::sim::world::DATA_SERVERS;
 use crate::simulation::rng::Rng;
 
@@ -51,6 +51,10 @@ pub(crate) struct ChunkServer {
     /// The disk was made to fail: that the store says so is no bug.
     pub(super) is_failing: bool,
     pub(super) stalled_until: u64,
+    /// Until when its disk is slow, and what a sync then takes.
+    pub(super) slow: (u64, u32),
+    /// It does not start before then.
+    pub(super) away_until: u64,
     /// Until then it counts as full with what it has.
     pub(super) full_until: u64,
     pub(super) groups: Option<Groups>,
@@ -80,6 +84,8 @@ impl ChunkServer {
             started_at: 0,
             is_failing: false,
             stalled_until: 0,
+            slow: (0, 0),
+            away_until: 0,
             full_until: 0,
             groups: None,
             link: Link::new(1_500),
@@ -110,6 +116,9 @@ impl ChunkServer {
             return Ok(());
         }
         self.tick_at = stage.time + TICK_MS;
+        if self.away_until > stage.time {
+            return Ok(());
+        }
         if self.groups.is_none() {
             let opened = Groups::open(self.id, &self.disk);
             let groups =
@@ -157,7 +166,9 @@ impl ChunkServer {
             groups.lease_until = groups.lease_until.max(until);
         }
         if self.disk_at.is_none() && (groups.needs_progress || groups.store.is_owed()) {
-            self.disk_at = Some(stage.time.max(self.stalled_until) + stage.rng.between(1, 20));
+            let slow_ms =
+                if stage.time < self.slow.0 && groups.store.is_owed() { self.slow.1.into() } else { 0 };
+            self.disk_at = Some(stage.time.max(self.stalled_until) + slow_ms + stage.rng.between(1, 20));
         }
         match result {
             Ok(()) => self.keep_session(stage),
@@ -205,6 +216,9 @@ impl ChunkServer {
         } else if !self.link.is_up || !self.link.waiting.is_empty() {
             return;
         } else if self.heartbeat_at <= stage.time {
+            if stage.time < self.slow.0 {
+                stage.wishes.push(Wish::Report(protocol::health::Report::SlowSyncs(self.slow.1)));
+            }
             let reports = groups.replicas.iter().filter_map(|(pg, replica)| Some((*pg, replica.report()?)));
             let Space { capacity, used, .. } = groups.store.space();
             MetaRequest::DataHeartbeat(DataServerReport {

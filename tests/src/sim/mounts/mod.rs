@@ -45,7 +45,8 @@ use protocol::{InodeId, SessionId};
 
 use super::admin::address;
 use super::contents::{Losses, Parcel};
-use super::faults::{HEALING_MS, Shape};
+use super::rounds::HEALING_MS;
+use super::shape::Shape;
 use super::world::{Happening, World};
 use env::Env;
 pub use env::MountCounts;
@@ -148,7 +149,11 @@ impl Mounts {
     }
 
     pub(crate) fn are_idle(&self) -> bool {
-        self.hosts.values().all(Host::is_idle)
+        self.are_idle_but(None)
+    }
+
+    pub(crate) fn are_idle_but(&self, except: Option<u32>) -> bool {
+        self.hosts.iter().all(|(id, host)| Some(*id) == except || host.is_idle())
     }
 
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> {

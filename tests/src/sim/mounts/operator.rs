@@ -65,6 +65,14 @@ impl World {
         Ok(())
     }
 
+    /// Where there are contents, mounts can be stuck. In half of those worlds they are evicted soon.
+    pub(crate) fn choose_recall_timeout(&mut self) -> Result<(), String> {
+        if self.shape.losses.is_none() || self.rng.chance(500) {
+            return Ok(());
+        }
+        self.configure(&[(settings::RECALL_TIMEOUT, "4s")])
+    }
+
     fn configure(&mut self, values: &[(&str, &str)]) -> Result<(), String> {
         self.at_console("a setting is not changed", |world, console| {
             for (name, value) in values {

@@ -36,7 +36,7 @@ impl World {
         let (directory, stage) = (format!("silence-{}", self.time), Rc::new(Cell::new(Stage::Working)));
         let lock = Path { directory: directory.clone(), name: "lock".to_owned() };
         self.host(silent).spawn(|process| work(process, directory, stage.clone()));
-        let end = self.time + crate::sim::faults::HEALING_MS;
+        let end = self.time + crate::sim::rounds::HEALING_MS;
         while stage.get() == Stage::Working && self.time < end {
             self.run_until(self.time + 1)?;
         }

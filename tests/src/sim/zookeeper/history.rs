@@ -17,6 +17,8 @@ pub(super) struct History {
     pub(super) counter: BTreeMap<u64, i32>,
     /// The children of [`MEMBERS`] likewise.
     pub(super) members: BTreeMap<u64, Vec<String>>,
+    /// The parents of [crowds](super::crowds), and how many children each has.
+    pub(super) crowds: BTreeMap<String, usize>,
     live: BTreeSet<SessionId>,
     /// The revision at which each session ended.
     pub(super) ended: BTreeMap<SessionId, u64>,
@@ -48,6 +50,19 @@ impl History {
             self.session_changed(session, connection.is_some(), time)?;
         }
         let read = |read| host.read(SessionId::default(), &[Id::superuser()], &read);
+        for (path, before) in self.crowds.clone() {
+            let Ok(Reading::Stat(stat)) = read(Read::Stat(path.clone())) else { continue };
+            match stat.num_children as usize {
+                0 if before > 0 => {
+                    self.counts.dispersed += before as u64;
+                    self.crowds.remove(&path);
+                }
+                count if count == before || count == before + super::crowds::MULTI => {
+                    _ = self.crowds.insert(path, count)
+                }
+                count => return Err(format!("{path} has {count} children after {before}")),
+            }
+        }
         if let Ok(Reading::Stat(stat)) = read(Read::Stat(COUNTER.into())) {
             self.counter.insert(stat.mzxid, stat.version);
         }

@@ -7,6 +7,7 @@
 //! | `socket` | TCP connections |
 //! | `client` | sessions, reconnects and the workload |
 //! | `replies` | the checks of what a client receives |
+//! | `crowds` | sessions with many ephemeral znodes |
 //! | `history` | what the committed state was at each revision |
 //!
 //! The invariants:
@@ -17,9 +18,11 @@
 //! * A counter that is raised by versioned writes is exact.
 //! * No reply shows a change before the event of a watch on it, across reconnects too; no event comes without a watch.
 //! * An ephemeral znode lives exactly as long as its session, which is not served after its end and does not expire early.
+//! * A multi takes effect at one revision, and so does the end of a session. Neither deposes a leader.
 //! * After healing every client is served, and then every session ends.
 
 mod client;
+mod crowds;
 mod export;
 mod gateway;
 mod history;
@@ -61,6 +64,8 @@ pub struct ZooKeeperCounts {
     pub resumed: u64,
     /// Sessions that expired.
     pub expired: u64,
+    /// Ephemeral znodes that went with large sessions.
+    pub dispersed: u64,
 }
 
 impl ZooKeeperCounts {
@@ -72,6 +77,7 @@ impl ZooKeeperCounts {
         self.missed_events += other.missed_events;
         self.resumed += other.resumed;
         self.expired += other.expired;
+        self.dispersed += other.dispersed;
     }
 }
 
