@@ -19,6 +19,7 @@ mod first_day;
 mod fsck;
 mod growth;
 mod hosts;
+mod illness;
 mod install;
 mod joining;
 mod load;
@@ -131,6 +132,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         bit_rot::TESTS,
         crash::TESTS,
         disks::TESTS,
+        illness::TESTS,
         maintenance::TESTS,
         upgrade::TESTS,
         upgrade::release_tests(),
