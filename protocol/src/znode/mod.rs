@@ -19,7 +19,7 @@ pub const TTL_MS_MAX: u64 = (1 << 40) - 1;
 /// Most znodes that one read lists or counts.
 pub const LISTED_MAX: usize = 250_000;
 /// Most ephemeral znodes of one session, all of which go at one revision.
-pub const EPHEMERALS_MAX: usize = 25_000;
+pub const EPHEMERALS_MAX: usize = 20_000;
 /// Most bytes of their paths.
 pub const EPHEMERAL_BYTES_MAX: usize = 3 << 20;
 /// The version that matches every version.
