@@ -412,7 +412,7 @@ impl ZabFs {
     ) -> Answer {
         self.check_running(request.pid, &operation)?;
         let node = request.node;
-        self.note_growth(node, &operation);
+        let _growth = self.note_growth(node, &operation);
         self.note_act(request, &operation);
         if self.behavior.get().relatime {
             Box::pin(self.note_access(node, &operation)).await;

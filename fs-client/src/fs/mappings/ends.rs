@@ -156,16 +156,37 @@ impl ZabFs {
             && os::is_own(request.pid)
     }
 
-    /// After some operations the kernel raises a size by itself.
-    pub(in crate::fs) fn note_growth(&self, node: u64, operation: &Operation) {
+    /// After some operations the kernel raises a size by itself. The result is kept until the operation is answered.
+    pub(in crate::fs) fn note_growth(&self, node: u64, operation: &Operation) -> Option<Growth<'_>> {
         let (node, offset, length) = match operation {
             Operation::Write(write) if !write.from_cache => (node, write.offset, write.data.len() as u64),
             Operation::Fallocate { offset, length, .. } => (node, *offset, *length),
             Operation::CopyFileRange { target_node, target_offset, length, .. } => {
                 (*target_node, *target_offset, *length)
             }
-            _ => return,
+            _ => return None,
         };
-        self.lending.amend(node, |given| given.size_max = given.size_max.max(offset.saturating_add(length)));
+        let growth = Growth { fs: self, node, end: offset.saturating_add(length) };
+        growth.note();
+        Some(growth)
+    }
+}
+
+/// A size that the kernel takes when an operation ends. It is noted again then, as a correction may have come in between.
+pub(in crate::fs) struct Growth<'a> {
+    fs: &'a ZabFs,
+    node: u64,
+    end: u64,
+}
+
+impl Growth<'_> {
+    fn note(&self) {
+        self.fs.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
+    }
+}
+
+impl Drop for Growth<'_> {
+    fn drop(&mut self) {
+        self.note();
     }
 }
