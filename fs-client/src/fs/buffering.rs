@@ -126,17 +126,23 @@ impl ZabFs {
         while may && !has_room() && node.buffer.is_in_round.get() {
             node.buffer.round_ended.notified().await;
         }
-        if may
+        while may
             && has_room()
             && let Some(size) = self.meta.may_buffer(generation, node.inode).await?
             && node.buffer.resizes.get() == 0
         {
             let size = node.buffer.size(node.lease.get().size(size));
             let offset = if flags & libc::O_APPEND != 0 { size } else { write.offset };
-            if offset.saturating_add(length as u64) <= END_MAX {
+            if offset.saturating_add(length as u64) > END_MAX {
+                break;
+            }
+            // A round that cannot enter the stream is sent run by run, and a crash could keep the later write alone.
+            let is_apart = node.buffer.extents.borrow().is_apart(offset, length as u64);
+            if !is_apart || !self.meta.stays_inline(node.inode, node.buffer.size(offset + length as u64)) {
                 self.add_to_buffer(node, offset, &write.data);
                 return Ok(true);
             }
+            self.drain(node).await;
         }
         self.drain(node).await;
         Ok(false)

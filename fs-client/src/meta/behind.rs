@@ -281,6 +281,11 @@ impl MetaClient {
         takes
     }
 
+    /// Whether a leased file with bytes up to `end` is small enough to be inline.
+    pub(crate) fn stays_inline(&self, inode: InodeId, end: u64) -> bool {
+        self.behind.get().stays_inline(inode, end)
+    }
+
     /// The time of a write that returns now and is committed later.
     pub(crate) fn write_time(&self) -> Option<Timestamp> {
         self.behind.core.borrow_mut().write_time(os::boottime())

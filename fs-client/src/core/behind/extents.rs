@@ -24,6 +24,11 @@ impl Extents {
         self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
     }
 
+    /// Whether a write would begin a second run.
+    pub(crate) fn is_apart(&self, offset: u64, length: u64) -> bool {
+        self.runs.first_key_value().is_some_and(|(start, _)| offset > self.end() || offset + length <= *start)
+    }
+
     /// Runs are sent one by one, and a crash may come between them, so those that a write touches become one.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) {
         if !data.is_empty() {

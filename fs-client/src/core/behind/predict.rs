@@ -371,6 +371,11 @@ impl Behind {
         Ok(lease.attr.size)
     }
 
+    /// Whether a file with bytes up to `end` is small enough to be inline.
+    pub(crate) fn stays_inline(&self, inode: InodeId, end: u64) -> bool {
+        self.leases.get(&inode).is_some_and(|lease| lease.attr.size.max(end) <= lease.inline_limit.into())
+    }
+
     /// Whether a file's buffered writes can enter the stream now, because it stays inline.
     pub(crate) fn takes_inline(&self, inode: InodeId, extents: &Extents) -> bool {
         // A file without a name ends with its last handle, whose close does not wait for the stream.
