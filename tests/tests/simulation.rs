@@ -137,3 +137,13 @@ fn zookeeper_clients_keep_their_guarantees_and_recover() {
     assert!(total.replies > 5_000 && total.increments > 100 && total.events > 100, "{total:?}");
     assert!(total.resumed > 50 && total.expired > 0 && total.missed_events > 0, "{total:?}");
 }
+
+/// Long runs found these: zeros after a slow append, a later write kept without an earlier one, and a twin that used up the
+/// retry of an `open`.
+#[test]
+fn worlds_with_rare_races_keep_every_promise() {
+    for (kind, seed) in [(LOSSES, 13_000_019), (LOSSES, 13_000_120), (PLAIN, 11_000_024)] {
+        let report = Kind { simulated_ms: CONTENTS.simulated_ms, ..kind }.live(seed);
+        assert!(report.counts.mounts.calls > 0, "{report:?}");
+    }
+}
