@@ -5,7 +5,7 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `world`, `drive` | the event loop; a server's driver |
+//! | `world`, `drive`, `storage` | the event loop; a server's driver; its log, checkpoints and snapshots |
 //! | `server`, `disk`, `network` | what runs, where it writes, how it talks |
 //! | `mounts` | the real client under a model of the kernel, its workloads and its invariants |
 //! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
@@ -35,6 +35,7 @@ mod reader;
 mod rounds;
 mod server;
 mod shape;
+mod storage;
 mod trace;
 mod world;
 mod zookeeper;
