@@ -11,7 +11,7 @@ pub const REPORTED_SYNC_MS: u32 = 20;
 pub enum Report {
     /// Of a data server: each of its last syncs took so many milliseconds, beside the time for its bytes.
     SlowSyncs(u32),
-    /// Of a mount whose leases are being recalled: it is writing to data servers, and the most silent of those that it waits
-    /// for has not answered for so many milliseconds.
+    /// Of a mount: the most silent of the data servers that it waits for has not answered for so many milliseconds. It is sent
+    /// by one that writes during a recall, and by any after some seconds of such silence.
     Writing(u32),
 }

@@ -57,7 +57,7 @@ impl<T> Default for Turns<T> {
     }
 }
 
-/// Whether it is cheap, keeps a session alive or only reads znodes, and changes nothing that a preparation reads.
+/// Whether it is cheap, keeps a session alive or finds the leader, and changes nothing that a preparation reads.
 pub(super) fn is_urgent(request: &MetaRequest) -> bool {
     matches!(
         request,
