@@ -49,6 +49,33 @@ def reads_beside_truncations_show_no_zeros(a, b):
     in_parallel((rewrite,), (read,), (read,))
 
 
+def reads_beside_a_cut_log_show_no_zeros(a, b):
+    """The appender's kernel goes on counting from the size before each cut."""
+    (a / "f").write_bytes(b"x" * 3000)
+    readers = [os.open(a / "f", os.O_RDONLY) for _ in range(2)]
+    done = threading.Event()
+
+    def append():
+        with open(a / "f", "ab", buffering=0) as file:
+            while not done.is_set():
+                file.write(b"y" * 10)
+
+    def cut():
+        try:
+            for _ in range(sized(60, 600)):
+                while os.stat(b / "f").st_size < 200:
+                    pass
+                os.truncate(b / "f", 100)
+        finally:
+            done.set()
+
+    def read(fd):
+        while not done.is_set():
+            expect(os.pread(fd, MIB, 0).count(0), 0, "zeros in a read")
+
+    in_parallel((append,), (cut,), *((read, fd) for fd in readers))
+
+
 def a_read_sees_an_append_that_has_returned(a, b):
     (b / "f").write_bytes(b"x" * 100_000)
     os.stat(a / "f")

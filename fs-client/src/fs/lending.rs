@@ -1,6 +1,6 @@
 //! What the kernel caches under this mount's read leases: timeouts in replies, and invalidations on recall.
 
-use super::mappings::WHOLE_FILE;
+use super::mappings::{Untaken, WHOLE_FILE};
 use super::{UNCACHED, ZabFs};
 use crate::core::behind::Dropped;
 use crate::core::cache::Name;
@@ -29,6 +29,7 @@ pub(super) struct Given {
     pub(super) size_min: u64,
     /// The kernel raises the size to this when the writers have taken their replies.
     pub(super) written_end: u64,
+    pub(super) untaken: Untaken,
     /// It has had a size that no write through this kernel gave it.
     pub(super) was_resized: bool,
 }

@@ -412,7 +412,7 @@ impl ZabFs {
     ) -> Answer {
         self.check_running(request.pid, &operation)?;
         let node = request.node;
-        let _growth = self.note_growth(node, &operation);
+        let growth = self.note_growth(request, &operation);
         self.note_act(request, &operation);
         if self.behavior.get().relatime {
             Box::pin(self.note_access(node, &operation)).await;
@@ -466,9 +466,14 @@ impl ZabFs {
                 let is_append = write.flags as i32 & libc::O_APPEND != 0;
                 let end =
                     offset.filter(|_| is_append).map(|offset| offset.saturating_add(write.data.len() as u64));
+                // The kernel has locked the pages of a cached descriptor's write, and fills them itself.
+                let is_direct = !self.handles.file(write.handle).is_ok_and(|file| file.is_cached.get());
                 let reply = self.write(node, write, &interrupt).await?;
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;
+                }
+                if let Some(growth) = growth.as_ref().filter(|_| is_direct) {
+                    growth.drop_padding(true, &interrupt).await;
                 }
                 self.note_written(node, offset, &reply);
                 Ok(reply)
@@ -500,7 +505,11 @@ impl ZabFs {
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
             Operation::Fallocate { handle, offset, length, mode } => {
-                self.fallocate(request, handle, offset, length, mode, &interrupt).await
+                let reply = self.fallocate(request, handle, offset, length, mode, &interrupt).await?;
+                if let Some(growth) = &growth {
+                    growth.drop_padding(false, &interrupt).await;
+                }
+                Ok(reply)
             }
             Operation::SyncFs => self.sync_for_kernel(request.pid).await,
             Operation::Ioctl { command, input, output_size, .. } => {
@@ -519,8 +528,12 @@ impl ZabFs {
                 ..
             } => {
                 let to = Cursor { node: target_node, handle: target_handle, offset: target_offset };
-                Box::pin(self.copy_range(request, (Cursor { node, handle, offset }, to), length, &interrupt))
-                    .await
+                let cursors = (Cursor { node, handle, offset }, to);
+                let reply = Box::pin(self.copy_range(request, cursors, length, &interrupt)).await?;
+                if let Some(growth) = &growth {
+                    growth.drop_padding(false, &interrupt).await;
+                }
+                Ok(reply)
             }
             // ENOSYS would switch polling off for queues and watches too.
             Operation::Poll { .. } => Ok(Reply::Poll(ALWAYS_READY)),

@@ -82,6 +82,7 @@ fn results(scene: &Scene) -> anyhow::Result<()> {
         for case in [
             "a_rename_succeeds_once",
             "reads_beside_truncations_show_no_zeros",
+            "reads_beside_a_cut_log_show_no_zeros",
             "a_read_sees_an_append_that_has_returned",
             "dirty_pages_are_data",
             "writes_without_write_drop_setuid",

@@ -9,10 +9,11 @@
 
 use crate::fs::ZabFs;
 use crate::fs::node::Node;
-use crate::fuse::{Interrupt, Operation, Reply, RequestHeader};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::os;
 use bytes::Bytes;
 use protocol::{Attr, Errno, mutant};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -33,14 +34,17 @@ impl ZabFs {
         request: RequestHeader,
         handle: u64,
     ) -> Result<Attr, Errno> {
-        let (id, attr) = (request.node, self.stat(request).await?);
+        let (id, mut attr) = (request.node, self.stat(request).await?);
+        let reads_pages = self.handles.file(handle).is_ok_and(|file| file.reads_pages.get());
+        // Here the reader holds no page that the writer could wait for.
+        if reads_pages && self.untaken_end(id) > attr.size {
+            self.outwait_growth(request, attr.size).await;
+            attr = self.stat(request).await?;
+        }
         let node = self.nodes.get(attr.inode);
         let is_known = node.cached_pages.raising.try_lock().is_ok()
             && self.lending.given(id).is_none_or(|given| given.size_min >= attr.size);
-        if is_known
-            || !self.handles.file(handle).is_ok_and(|file| file.reads_pages.get())
-            || mutant!("reads-end-at-an-old-size")
-        {
+        if is_known || !reads_pages || mutant!("reads-end-at-an-old-size") {
             return Ok(attr);
         }
         self.raise_size(request, &node, attr.size).await
@@ -92,6 +96,12 @@ impl ZabFs {
         if size > end && node.opened.get() > node.writers.get() && is_read() {
             // The bytes are written, whatever becomes of this.
             let _ = self.raise_size(request, &node, size).await;
+        } else if committed.is_some() && size < end && node.opened.get() > node.writers.get() && is_read() {
+            // The file was cut. No fill may reach up to the pages that the writer drops when it wakes, unless it ends there.
+            let correcting = node.cached_pages.correction.lock().await;
+            self.kernel.correct_size(node.inode, request.pid, 0..=size, PATIENCE_MIN).await;
+            drop(correcting);
+            node.cached_pages.padding.note(size, 0);
         }
     }
 
@@ -110,8 +120,18 @@ impl ZabFs {
         node: &Node,
         (handle, offset, size): (u64, u64, u32),
     ) -> Result<Vec<Bytes>, Errno> {
-        let id = request.node;
+        let (id, fill) = (request.node, node.cached_pages.fills());
         let may_exceed = |end: u64| self.lending.given(id).is_some_and(|given| given.size_max > end);
+        let has_waited_in_vain = Cell::new(false);
+        let padded = |parts, end| {
+            if has_waited_in_vain.get() {
+                self.extend_growth(id);
+            }
+            node.cached_pages.padding.note(end, fill);
+            Ok(parts)
+        };
+        // One at a time: during a correction, `size_max` says nothing. It holds up writes, which would undo each round.
+        let mut correcting = None;
         for round in 0..CORRECTIONS_MAX {
             let parts = self.read(id, handle, offset, size).await?;
             let end = match parts.iter().map(Bytes::len).sum::<usize>() as u64 {
@@ -124,14 +144,23 @@ impl ZabFs {
             self.lending.amend(id, |given| {
                 (given.size_min, given.written_end) = (given.size_min.min(end), given.written_end.min(end));
             });
-            // One at a time: during a correction, `size_max` says nothing.
-            let _correcting = node.cached_pages.correction.lock().await;
+            if correcting.is_none() {
+                correcting = Some(node.cached_pages.correction.lock().await);
+            }
             if !may_exceed(end) || caller.is_abandoned() {
-                return Ok(parts);
+                return padded(parts, end);
+            }
+            if self.untaken_end(id) > end {
+                // The write may be later than the read.
+                if round == 0 {
+                    continue;
+                }
+                has_waited_in_vain.set(!self.outwait_growth(request, end).await);
             }
             let before = self.lending.given(id).map_or(0, |given| given.size_max);
             // The kernel discards the attributes that are on their way to it.
-            self.lending.amend(id, |given| given.size_max = 0);
+            let untaken = self.untaken_end(id);
+            self.lending.amend(id, |given| given.size_max = untaken);
             self.kernel.invalidate_attributes(id);
             let believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
             self.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
@@ -141,7 +170,7 @@ impl ZabFs {
             }
             // A file that cannot be reached has no descriptor in the reader: it is a mapping's page, where zeros follow the end.
             if believed.is_none() || !may_exceed(end) {
-                return Ok(parts);
+                return padded(parts, end);
             }
         }
         tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of returning zeros");
@@ -154,39 +183,5 @@ impl ZabFs {
             .find(self.inode(request.node))
             .is_some_and(|node| node.cached_pages.correction.try_lock().is_err())
             && os::is_own(request.pid)
-    }
-
-    /// After some operations the kernel raises a size by itself. The result is kept until the operation is answered.
-    pub(in crate::fs) fn note_growth(&self, node: u64, operation: &Operation) -> Option<Growth<'_>> {
-        let (node, offset, length) = match operation {
-            Operation::Write(write) if !write.from_cache => (node, write.offset, write.data.len() as u64),
-            Operation::Fallocate { offset, length, .. } => (node, *offset, *length),
-            Operation::CopyFileRange { target_node, target_offset, length, .. } => {
-                (*target_node, *target_offset, *length)
-            }
-            _ => return None,
-        };
-        let growth = Growth { fs: self, node, end: offset.saturating_add(length) };
-        growth.note();
-        Some(growth)
-    }
-}
-
-/// A size that the kernel takes when an operation ends. It is noted again then, as a correction may have come in between.
-pub(in crate::fs) struct Growth<'a> {
-    fs: &'a ZabFs,
-    node: u64,
-    end: u64,
-}
-
-impl Growth<'_> {
-    fn note(&self) {
-        self.fs.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
-    }
-}
-
-impl Drop for Growth<'_> {
-    fn drop(&mut self) {
-        self.note();
     }
 }

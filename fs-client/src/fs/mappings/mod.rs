@@ -12,8 +12,10 @@
 
 mod baselines;
 mod ends;
+mod growth;
 
 pub(super) use baselines::Changes;
+pub(super) use growth::Untaken;
 
 use super::ZabFs;
 use super::node::Node;
@@ -99,6 +101,7 @@ pub(crate) struct CachedPages {
     correction: tokio::sync::Mutex<()>,
     /// Held by the `read` that raises it.
     raising: tokio::sync::Mutex<()>,
+    padding: growth::Padding,
 }
 
 impl CachedPages {
@@ -370,6 +373,9 @@ impl ZabFs {
             let (pages, _thread) = (&node.cached_pages, fs.mappings.threads.acquire().await);
             let fills = pages.fills.get();
             let result = fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await;
+            if result.is_ok() && range.end == u64::MAX {
+                pages.padding.dropped(range.start, fills);
+            }
             match &result {
                 Ok(()) if range == WHOLE_FILE => pages.dropped.set(pages.dropped.get().max(fills)),
                 Ok(()) => {}

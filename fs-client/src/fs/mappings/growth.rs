@@ -1,0 +1,176 @@
+//! Sizes that the kernel takes by itself: when a writer wakes with its reply, it raises the size to the end of the write.
+//!
+//! Another mount may have cut the file before that, so that the end lies in a page's padding. Therefore such a write is
+//! answered only when the kernel has no padded page below its end, and gets no new one until the writer has woken.
+
+use crate::backoff::Backoff;
+use crate::fs::ZabFs;
+use crate::fuse::{Interrupt, Operation, RequestHeader};
+use crate::os;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A writer that gives no other sign has woken so long after its reply.
+const WAKING_MAX: Duration = Duration::from_millis(250);
+
+/// Answered operations whose callers may still be asleep.
+#[derive(Clone, Copy, Default)]
+pub(in crate::fs) struct Untaken {
+    end: u64,
+    until: Duration,
+    /// The caller, or 0 for several and unknown ones.
+    thread: u32,
+    /// It is one append, so only its caller gives the kernel this very size.
+    is_append: bool,
+    /// It has had more time, because its caller may have waited for the page of a fill.
+    is_extended: bool,
+}
+
+/// Short fills whose pages the kernel may have: the lowest end, and the number of the last.
+#[derive(Default)]
+pub(super) struct Padding(Cell<Option<(u64, u64)>>);
+
+impl Padding {
+    pub(super) fn note(&self, end: u64, fill: u64) {
+        let (lowest, last) = self.0.get().unwrap_or((end, fill));
+        self.0.set(Some((lowest.min(end), last.max(fill))));
+    }
+
+    /// An invalidation from `start` on has ended, which began after `fills` fills had.
+    pub(super) fn dropped(&self, start: u64, fills: u64) {
+        self.0.set(self.0.get().filter(|(lowest, last)| *lowest < start || *last > fills));
+    }
+
+    fn below(&self, end: u64) -> Option<u64> {
+        self.0.get().map(|(lowest, _)| lowest).filter(|lowest| *lowest < end)
+    }
+}
+
+/// An operation after which the kernel raises the size. It is kept until the operation is answered.
+pub(in crate::fs) struct Growth<'a> {
+    fs: &'a Rc<ZabFs>,
+    node: u64,
+    end: u64,
+    thread: u32,
+    is_append: bool,
+}
+
+impl ZabFs {
+    pub(in crate::fs) fn note_growth(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        operation: &Operation,
+    ) -> Option<Growth<'_>> {
+        let id = request.node;
+        // An exclusive lock of the inode shows that earlier writers have woken, and so does their next call.
+        let (range, is_exclusive) = match operation {
+            Operation::Write(write) if !write.from_cache => {
+                (Some((id, write.offset, write.data.len() as u64)), write.flags as i32 & libc::O_APPEND != 0)
+            }
+            Operation::Fallocate { offset, length, .. } => (Some((id, *offset, *length)), true),
+            Operation::CopyFileRange { target_node, target_offset, length, .. } => {
+                (Some((*target_node, *target_offset, *length)), true)
+            }
+            Operation::SetAttr(_) => (None, true),
+            Operation::Flush { .. } | Operation::Read { .. } | Operation::GetAttr { .. } => (None, false),
+            _ => return None,
+        };
+        self.lending.amend(range.map_or(id, |(node, ..)| node), |given| {
+            if is_exclusive || (request.pid != 0 && given.untaken.thread == request.pid) {
+                given.untaken = Untaken::default();
+            }
+        });
+        let (node, offset, length) = range?;
+        let is_append = is_exclusive && matches!(operation, Operation::Write(_));
+        let growth =
+            Growth { fs: self, node, end: offset.saturating_add(length), thread: request.pid, is_append };
+        growth.note();
+        Some(growth)
+    }
+
+    fn untaken(&self, node: u64) -> Option<Untaken> {
+        self.lending.given(node).map(|given| given.untaken).filter(|untaken| os::boottime() < untaken.until)
+    }
+
+    /// The largest size that the kernel may yet take from an answered operation.
+    pub(super) fn untaken_end(&self, node: u64) -> u64 {
+        self.untaken(node).map_or(0, |untaken| untaken.end)
+    }
+
+    /// Returns when the operations that are answered by now raise the size above `end` no more. False if only time says so.
+    pub(super) async fn outwait_growth(&self, request: RequestHeader, end: u64) -> bool {
+        let (id, mut backoff) =
+            (request.node, Backoff::new(Duration::from_millis(1), Duration::from_millis(20)));
+        let Some(awaited) = self.untaken(id).filter(|untaken| untaken.end > end) else { return true };
+        let is_awaited = |untaken: Untaken| (untaken.end, untaken.until) == (awaited.end, awaited.until);
+        while os::boottime() < awaited.until {
+            let believed =
+                self.kernel.correct_size(self.inode(id), request.pid, 0..=u64::MAX, Duration::ZERO).await;
+            self.lending.amend(id, |given| {
+                if is_awaited(given.untaken) && awaited.is_append && believed == Some(awaited.end) {
+                    given.untaken = Untaken::default();
+                }
+            });
+            if self.lending.given(id).is_none_or(|given| given.untaken.end <= end) {
+                return true;
+            }
+            backoff.wait().await;
+        }
+        false
+    }
+
+    /// A fill ends that has waited in vain. Before it raises the size, a writer drops its pages, and may have waited for that.
+    pub(super) fn extend_growth(&self, node: u64) {
+        self.lending.amend(node, |given| {
+            if !std::mem::replace(&mut given.untaken.is_extended, true) {
+                given.untaken.until = os::boottime() + WAKING_MAX;
+            }
+            given.size_max = given.size_max.max(given.untaken.end);
+        });
+    }
+}
+
+impl Growth<'_> {
+    fn note(&self) {
+        self.fs.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
+    }
+
+    /// Returns when the kernel has no padded page below the end. The reply must follow without a wait.
+    pub(in crate::fs) async fn drop_padding(&self, is_write: bool, caller: &Interrupt) {
+        let Some(node) = self.fs.nodes.find(self.fs.inode(self.node)) else { return };
+        let pages = &node.cached_pages;
+        // The other operations keep the kernel from taking the size that a correction waits for.
+        if is_write && pages.correction.try_lock().is_err() {
+            drop(pages.correction.lock().await);
+        }
+        while let Some(start) = pages.padding.below(self.end) {
+            // So that the next short fill needs a correction, which takes longer than this.
+            self.note();
+            let is_dropped = tokio::select! {
+                biased;
+                dropped = self.fs.invalidate(node.clone(), start..u64::MAX) => dropped.unwrap_or(false),
+                () = caller.abandoned() => false,
+            };
+            if !is_dropped {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Growth<'_> {
+    fn drop(&mut self) {
+        // Again, as a correction may have come in between.
+        self.note();
+        let now = os::boottime();
+        self.fs.lending.amend(self.node, |given| {
+            let Self { end, thread, is_append, .. } = *self;
+            let own = Untaken { end, until: now + WAKING_MAX, thread, is_append, is_extended: false };
+            given.untaken = match now < given.untaken.until {
+                true => Untaken { end: given.untaken.end.max(end), thread: 0, is_append: false, ..own },
+                false => own,
+            };
+        });
+    }
+}
