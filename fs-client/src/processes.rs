@@ -134,6 +134,13 @@ fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
     Some(statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::SIZE).ok()?.stx_size)
 }
 
+/// Whether a thread runs, or waits for a processor.
+pub(crate) fn is_runnable(thread: u32) -> bool {
+    // Unlike `stat`, this takes no lock that a thread in `exec` holds.
+    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
+    status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"State:\tR"))
+}
+
 /// What a system call does with the name that it looks up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {

@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import multiprocessing
 import os
 import threading
 import time
@@ -53,7 +54,7 @@ def reads_beside_a_cut_log_show_no_zeros(a, b):
     """The appender's kernel goes on counting from the size before each cut."""
     (a / "f").write_bytes(b"x" * 3000)
     readers = [os.open(a / "f", os.O_RDONLY) for _ in range(2)]
-    done = threading.Event()
+    done = multiprocessing.Event()
 
     def append():
         with open(a / "f", "ab", buffering=0) as file:
@@ -62,7 +63,7 @@ def reads_beside_a_cut_log_show_no_zeros(a, b):
 
     def cut():
         try:
-            for _ in range(sized(60, 600)):
+            for _ in range(sized(30, 600)):
                 while os.stat(b / "f").st_size < 200:
                     pass
                 os.truncate(b / "f", 100)

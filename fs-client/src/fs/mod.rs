@@ -458,7 +458,13 @@ impl ZabFs {
                 match lock_owner {
                     Some(_) => self.read(node, handle, offset, size).await.map(Reply::DataParts),
                     // The kernel names one unless it reads for its page cache.
-                    None => self.read_pages(request, handle, offset, size, &interrupt).await,
+                    None => {
+                        self.count_fill(
+                            request,
+                            Box::pin(self.read_pages(request, handle, offset, size, &interrupt)),
+                        )
+                        .await
+                    }
                 }
             }
             Operation::Write(write) => {

@@ -35,19 +35,17 @@ impl ZabFs {
         handle: u64,
     ) -> Result<Attr, Errno> {
         let (id, mut attr) = (request.node, self.stat(request).await?);
-        let reads_pages = self.handles.file(handle).is_ok_and(|file| file.reads_pages.get());
-        // Here the reader holds no page that the writer could wait for.
-        if reads_pages && self.untaken_end(id) > attr.size {
-            self.outwait_growth(request, attr.size).await;
-            attr = self.stat(request).await?;
+        if !self.handles.file(handle).is_ok_and(|file| file.reads_pages.get()) {
+            return Ok(attr);
         }
         let node = self.nodes.get(attr.inode);
         let is_known = node.cached_pages.raising.try_lock().is_ok()
             && self.lending.given(id).is_none_or(|given| given.size_min >= attr.size);
-        if is_known || !reads_pages || mutant!("reads-end-at-an-old-size") {
-            return Ok(attr);
+        if !is_known && !mutant!("reads-end-at-an-old-size") {
+            attr = self.raise_size(request, &node, attr.size).await?;
         }
-        self.raise_size(request, &node, attr.size).await
+        self.admit_reader(request, &node.cached_pages.padding, attr.size).await;
+        Ok(attr)
     }
 
     /// Returns the attributes when the kernel believes at least `size`, or the file is no longer that large.
@@ -130,7 +128,7 @@ impl ZabFs {
             node.cached_pages.padding.note(end, fill);
             Ok(parts)
         };
-        // One at a time: during a correction, `size_max` says nothing. It holds up writes, which would undo each round.
+        // One at a time: during a correction, `size_max` says nothing.
         let mut correcting = None;
         for round in 0..CORRECTIONS_MAX {
             let parts = self.read(id, handle, offset, size).await?;

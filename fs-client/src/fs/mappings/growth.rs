@@ -1,18 +1,23 @@
 //! Sizes that the kernel takes by itself: when a writer wakes with its reply, it raises the size to the end of the write.
 //!
 //! Another mount may have cut the file before that, so that the end lies in a page's padding. Therefore such a write is
-//! answered only when the kernel has no padded page below its end, and gets no new one until the writer has woken.
+//! answered only when the kernel has no padded page below its end, and no `read` is under way. The next one
+//! begins when the writer has woken.
 
 use crate::backoff::Backoff;
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, Operation, RequestHeader};
-use crate::os;
-use std::cell::Cell;
+use crate::{os, processes};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// A writer that gives no other sign has woken so long after its reply.
 const WAKING_MAX: Duration = Duration::from_millis(250);
+/// How long an operation waits for the reads under way. The faults of a mapping may never pause.
+const READS_END_MAX: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Answered operations whose callers may still be asleep.
 #[derive(Clone, Copy, Default)]
@@ -27,23 +32,45 @@ pub(in crate::fs) struct Untaken {
     is_extended: bool,
 }
 
-/// Short fills whose pages the kernel may have: the lowest end, and the number of the last.
+/// The padded pages of one file.
 #[derive(Default)]
-pub(super) struct Padding(Cell<Option<(u64, u64)>>);
+pub(super) struct Padding {
+    /// Short fills whose pages the kernel may have: the lowest end, and the number of the last.
+    fills: Cell<Option<(u64, u64)>>,
+    /// Operations that are about to be answered. No `read` begins until then.
+    answering: Cell<u32>,
+    /// Fills that are not answered.
+    filling: Cell<u32>,
+    /// Threads that were lately answered within a `read` and have made no call since, and until when they may be in it.
+    readers: RefCell<BTreeMap<u32, Duration>>,
+}
 
 impl Padding {
     pub(super) fn note(&self, end: u64, fill: u64) {
-        let (lowest, last) = self.0.get().unwrap_or((end, fill));
-        self.0.set(Some((lowest.min(end), last.max(fill))));
+        let (lowest, last) = self.fills.get().unwrap_or((end, fill));
+        self.fills.set(Some((lowest.min(end), last.max(fill))));
+    }
+
+    fn note_reader(&self, thread: u32) {
+        let (now, mut readers) = (os::boottime(), self.readers.borrow_mut());
+        readers.retain(|_, until| now < *until);
+        readers.insert(thread, now + WAKING_MAX);
+    }
+
+    /// A reader keeps its page although that is dropped, and looks at the size only when it gets a processor again.
+    fn has_runnable_reader(&self) -> bool {
+        let (now, mut readers) = (os::boottime(), self.readers.borrow_mut());
+        readers.retain(|thread, until| now < *until && processes::is_runnable(*thread));
+        !readers.is_empty()
     }
 
     /// An invalidation from `start` on has ended, which began after `fills` fills had.
     pub(super) fn dropped(&self, start: u64, fills: u64) {
-        self.0.set(self.0.get().filter(|(lowest, last)| *lowest < start || *last > fills));
+        self.fills.set(self.fills.get().filter(|(lowest, last)| *lowest < start || *last > fills));
     }
 
     fn below(&self, end: u64) -> Option<u64> {
-        self.0.get().map(|(lowest, _)| lowest).filter(|lowest| *lowest < end)
+        self.fills.get().map(|(lowest, _)| lowest).filter(|lowest| *lowest < end)
     }
 }
 
@@ -73,7 +100,12 @@ impl ZabFs {
                 (Some((*target_node, *target_offset, *length)), true)
             }
             Operation::SetAttr(_) => (None, true),
-            Operation::Flush { .. } | Operation::Read { .. } | Operation::GetAttr { .. } => (None, false),
+            Operation::Flush { .. } | Operation::Read { .. } | Operation::GetAttr { .. } => {
+                if let Some(node) = self.nodes.find(self.inode(id)) {
+                    node.cached_pages.padding.readers.borrow_mut().remove(&request.pid);
+                }
+                (None, false)
+            }
             _ => return None,
         };
         self.lending.amend(range.map_or(id, |(node, ..)| node), |given| {
@@ -120,6 +152,40 @@ impl ZabFs {
         false
     }
 
+    /// Runs a fill for this caller.
+    pub(in crate::fs) async fn count_fill<T>(
+        &self,
+        request: RequestHeader,
+        fill: impl Future<Output = T>,
+    ) -> T {
+        let node = self.nodes.get(self.inode(request.node));
+        let padding = &node.cached_pages.padding;
+        padding.filling.set(padding.filling.get() + 1);
+        let answer = fill.await;
+        padding.filling.set(padding.filling.get() - 1);
+        if self.kernel.device().is_some() {
+            padding.note_reader(request.pid);
+        }
+        answer
+    }
+
+    /// Returns when a `read` of a file of `size` may begin. Here the reader holds no page that a writer could wait for.
+    pub(super) async fn admit_reader(&self, request: RequestHeader, padding: &Padding, size: u64) {
+        let until = os::boottime() + 2 * READS_END_MAX;
+        while os::boottime() < until {
+            if padding.answering.get() > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if self.untaken_end(request.node) > size {
+                self.outwait_growth(request, size).await;
+            } else {
+                break;
+            }
+        }
+        if self.kernel.device().is_some() {
+            padding.note_reader(request.pid);
+        }
+    }
+
     /// A fill ends that has waited in vain. Before it raises the size, a writer drops its pages, and may have waited for that.
     pub(super) fn extend_growth(&self, node: u64) {
         self.lending.amend(node, |given| {
@@ -136,26 +202,34 @@ impl Growth<'_> {
         self.fs.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
     }
 
-    /// Returns when the kernel has no padded page below the end. The reply must follow without a wait.
+    /// Returns when no reader has a padded page below the end. The reply must follow without a wait.
     pub(in crate::fs) async fn drop_padding(&self, is_write: bool, caller: &Interrupt) {
         let Some(node) = self.fs.nodes.find(self.fs.inode(self.node)) else { return };
-        let pages = &node.cached_pages;
-        // The other operations keep the kernel from taking the size that a correction waits for.
-        if is_write && pages.correction.try_lock().is_err() {
-            drop(pages.correction.lock().await);
+        let padding = &node.cached_pages.padding;
+        // The other operations keep the kernel from taking the size that a fill may wait for.
+        let is_read = || (is_write && padding.filling.get() > 0) || padding.has_runnable_reader();
+        if padding.below(self.end).is_none() && padding.readers.borrow().is_empty() && !is_read() {
+            return;
         }
-        while let Some(start) = pages.padding.below(self.end) {
-            // So that the next short fill needs a correction, which takes longer than this.
-            self.note();
-            let is_dropped = tokio::select! {
-                biased;
-                dropped = self.fs.invalidate(node.clone(), start..u64::MAX) => dropped.unwrap_or(false),
-                () = caller.abandoned() => false,
-            };
-            if !is_dropped {
-                return;
+        // From here on every `read` asks for attributes first.
+        self.fs.kernel.invalidate_attributes(self.node);
+        padding.answering.set(padding.answering.get() + 1);
+        let until = os::boottime() + READS_END_MAX;
+        while os::boottime() < until && !caller.is_abandoned() {
+            // A reader that sleeps may have just asked for a page.
+            let was_read = is_read();
+            self.fs.kernel.drain_requests().await;
+            match padding.below(self.end) {
+                _ if was_read || is_read() => tokio::time::sleep(POLL_INTERVAL).await,
+                Some(start) => tokio::select! {
+                    biased;
+                    _ = self.fs.invalidate(node.clone(), start..u64::MAX) => {}
+                    () = caller.abandoned() => {}
+                },
+                None => break,
             }
         }
+        padding.answering.set(padding.answering.get() - 1);
     }
 }
 
