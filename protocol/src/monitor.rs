@@ -60,6 +60,8 @@ pub enum Request {
     /// The [stale](crate::presence) sessions, which the status leaves out. Since
     /// [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) → [`Reply::StaleSessions`]
     StaleSessions,
+    /// Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Reply::ZooKeeper`]
+    ZooKeeper,
 }
 
 /// A successful answer.
@@ -72,6 +74,18 @@ pub enum Reply {
     Clock(Timestamp),
     Versions(crate::version::Versions),
     StaleSessions(Vec<crate::meta::SessionStatus>),
+    /// `None` if no directory is exported.
+    ZooKeeper(Option<ZooKeeper>),
+}
+
+/// The ZooKeeper clients of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ZooKeeper {
+    /// Their sessions, with or without a connection.
+    pub sessions: u64,
+    /// The servers that have clients.
+    pub servers: BTreeMap<crate::MetadataServerId, crate::znode::forward::Figures>,
 }
 
 /// The requests that one mount has answered, per second.

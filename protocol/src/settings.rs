@@ -28,6 +28,9 @@ pub const ELECTION_TIMEOUT: &str = "election_timeout";
 /// For how long a mount may keep a recalled lease without making progress.
 pub const RECALL_TIMEOUT: &str = "recall_timeout";
 
+/// The largest request of a ZooKeeper client, as ZooKeeper's `jute.maxbuffer`.
+pub const ZOOKEEPER_MAX_BUFFER: &str = "zookeeper_max_buffer";
+
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
@@ -99,6 +102,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "the size beyond which the oldest entries leave the trash early",
         since: version::REMOVALS,
         parse: canonical_limit,
+    },
+    Setting {
+        name: ZOOKEEPER_MAX_BUFFER,
+        default: "1M",
+        accepted: "a size from 1M to 4M, such as 2M or 4000000",
+        description: "the size that requests of ZooKeeper clients, and so znodes, stay below",
+        since: version::FULL_ZOOKEEPER,
+        parse: canonical_buffer,
     },
 ];
 
@@ -231,6 +242,19 @@ fn canonical_limit(text: &str) -> Option<String> {
         return Some("off".to_owned());
     }
     let bytes = limit_bytes(text).filter(|bytes| *bytes >= units::KIB && text.parse::<f64>().is_err())?;
+    canonical_size(bytes)
+}
+
+/// It takes the values of `jute.maxbuffer`, whose default is 0xfffff.
+fn canonical_buffer(text: &str) -> Option<String> {
+    let hexadecimal =
+        text.to_ascii_lowercase().strip_prefix("0x").map(|digits| u64::from_str_radix(digits, 16));
+    let bytes = hexadecimal.map_or_else(|| limit_bytes(text), Result::ok)?;
+    let is_accepted = (1_000_000..=crate::znode::BUFFER_BYTES_MAX as u64).contains(&bytes);
+    canonical_size(bytes.max(1 << 20)).filter(|_| is_accepted)
+}
+
+fn canonical_size(bytes: u64) -> Option<String> {
     let units = [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K'), (0, 'B')];
     let (shift, suffix) = units.into_iter().find(|(shift, _)| bytes.is_multiple_of(1 << shift))?;
     Some(format!("{}{suffix}", bytes >> shift))

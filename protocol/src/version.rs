@@ -40,6 +40,12 @@ pub const HEALTH: u16 = 24;
 /// From this version on a connection carries [`Notice::MapChange`](crate::call::Notice::MapChange).
 pub const MAP_CHANGES: u16 = 24;
 
+/// From this version on a connection carries pages of a znode's children, the operations on zxids and
+/// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes
+/// forwarded requests again, and has long names, former ACLs, the event log in blocks, and the setting
+/// [`ZOOKEEPER_MAX_BUFFER`](crate::settings::ZOOKEEPER_MAX_BUFFER).
+pub const FULL_ZOOKEEPER: u16 = 24;
+
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;
 

@@ -2,12 +2,14 @@
 
 use crate::forwarder::Forwarder;
 use crate::watches::Watches;
-use crate::{Config, Host};
+use crate::{Config, ConnectionId, Host};
+use protocol::metrics::Operations;
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 /// Milliseconds between two warnings with the same cause.
 const WARNING_INTERVAL_MS: u64 = 60_000;
@@ -17,18 +19,28 @@ pub(crate) struct Shared {
     pub(crate) watches: Watches,
     pub(crate) forwarder: Forwarder,
     pub(crate) traffic: Traffic,
+    /// The connections that are listing children in pages.
+    pub(crate) listers: BTreeSet<ConnectionId>,
+    /// Microseconds within the present millisecond.
+    pub(crate) microseconds: u64,
+    /// Open files of the process, and its limit.
+    pub(crate) count_files: Option<fn() -> (u64, u64)>,
     random: ChaCha20Rng,
     warned_at: BTreeMap<&'static str, u64>,
 }
 
 impl Shared {
     pub(crate) fn new(config: Config, seed: [u8; 32]) -> Self {
+        let mut random = ChaCha20Rng::from_seed(seed);
         Self {
             config,
             watches: Watches::default(),
-            forwarder: Forwarder::default(),
+            forwarder: Forwarder::new(random.next_u64()),
             traffic: Traffic::default(),
-            random: ChaCha20Rng::from_seed(seed),
+            listers: BTreeSet::new(),
+            microseconds: 0,
+            count_files: None,
+            random,
             warned_at: BTreeMap::new(),
         }
     }
@@ -71,25 +83,35 @@ impl Context<'_> {
     pub(crate) fn zxid(&self) -> i64 {
         self.host.revision().cast_signed()
     }
+
+    /// The time in microseconds.
+    pub(crate) fn stamp(&self) -> u64 {
+        self.now * 1000 + self.shared.microseconds
+    }
 }
 
-/// Counters for the four-letter words.
-#[derive(Clone, Copy, Debug, Default)]
+/// Counters for the four-letter words and the metrics.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) received: u64,
     pub(crate) replies: u64,
     pub(crate) events: u64,
-    pub(crate) latency_min_ms: Option<u64>,
-    pub(crate) latency_max_ms: u64,
-    pub(crate) latency_sum_ms: u64,
+    pub(crate) latency_min_us: Option<u64>,
+    pub(crate) latency_max_us: u64,
+    pub(crate) latency_sum_us: u64,
+    /// Without pings.
+    pub(crate) requests: Operations,
 }
 
 impl Traffic {
-    pub(crate) fn count_reply(&mut self, latency_ms: u64) {
+    pub(crate) fn count_reply(&mut self, kind: Option<&'static str>, latency_us: u64) {
         self.replies += 1;
-        self.latency_min_ms = Some(self.latency_min_ms.map_or(latency_ms, |min| min.min(latency_ms)));
-        self.latency_max_ms = self.latency_max_ms.max(latency_ms);
-        self.latency_sum_ms += latency_ms;
+        self.latency_min_us = Some(self.latency_min_us.map_or(latency_us, |min| min.min(latency_us)));
+        self.latency_max_us = self.latency_max_us.max(latency_us);
+        self.latency_sum_us += latency_us;
+        if let Some(kind) = kind {
+            self.requests.record(kind, Duration::from_micros(latency_us), 0);
+        }
     }
 
     pub(crate) fn sent(&self) -> u64 {

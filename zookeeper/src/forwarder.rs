@@ -2,14 +2,13 @@
 
 use crate::ConnectionId;
 use crate::limits::RECEIPT_TIMEOUT_MS;
+use crate::renewals::Renewals;
 use protocol::SessionId;
-use protocol::znode::forward::{Batch, OUTSTANDING_BYTES_MAX, OUTSTANDING_MAX, Request, Tag};
+use protocol::znode::forward::{Batch, Figures, OUTSTANDING_BYTES_MAX, OUTSTANDING_MAX, Request, Tag};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A batch takes no further request once it has so many bytes, so that it fits into a frame between servers.
+/// A batch of several requests has no more bytes, so that it fits into a frame between servers.
 const BATCH_BYTES: usize = 1 << 20;
-/// Most sessions that one batch reports.
-const HEARD_MAX: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(crate) struct Forwarder {
@@ -22,22 +21,71 @@ pub(crate) struct Forwarder {
     outstanding_bytes: usize,
     /// Served round-robin, one request at a time.
     waiting: VecDeque<ConnectionId>,
-    heard: BTreeSet<SessionId>,
+    pub(crate) renewals: Renewals,
+    /// Whether reports ask for their confirmation.
+    pub(crate) asks_for_renewals: bool,
+    /// The tag of the last request that is this server's own.
+    own: (ConnectionId, u64),
+    /// The own request whose receipt shows that all of earlier leaders have come. Nothing else is sent until then.
+    barrier: Option<u64>,
 }
 
 impl Forwarder {
+    /// `id` names no connection of any server.
+    pub(crate) fn new(id: ConnectionId) -> Self {
+        Self { own: (id, 0), ..Self::default() }
+    }
+
+    fn own_tag(&mut self) -> Tag {
+        self.own.1 += 1;
+        Tag { connection: self.own.0, sequence: self.own.1 }
+    }
+
+    pub(crate) fn is_own(&self, tag: Tag) -> bool {
+        tag.connection == self.own.0
+    }
+
+    pub(crate) fn awaits(&self, tag: Tag) -> bool {
+        self.is_own(tag) || self.outstanding.contains_key(&(tag.connection, tag.sequence))
+    }
+
+    pub(crate) fn raise_barrier(&mut self) {
+        let tag = self.own_tag();
+        self.barrier = Some(tag.sequence);
+        self.unsent.push_back((
+            tag,
+            Request::Change { session: SessionId(0), caller: Vec::new(), ops: Vec::new() },
+            0,
+        ));
+    }
+
+    /// An own request has a receipt. Returns whether that ends the barrier.
+    pub(crate) fn pass_barrier(&mut self, tag: Tag) -> bool {
+        self.barrier.take_if(|barrier| *barrier <= tag.sequence).is_some()
+    }
+
+    pub(crate) fn report_figures(&mut self, figures: Figures) {
+        let tag = Tag { connection: self.own.0, sequence: 0 };
+        if self.has_leader() && self.unsent.is_empty() {
+            self.unsent.push_back((tag, Request::Report(Box::new(figures)), 0));
+        }
+    }
+
     pub(crate) fn has_leader(&self) -> bool {
         self.epoch.is_some()
     }
 
     /// Forgets all requests: they may or may not take effect.
-    pub(crate) fn reset(&mut self, epoch: Option<u64>) {
-        let (waiting, heard) = (std::mem::take(&mut self.waiting), std::mem::take(&mut self.heard));
-        *self = Self { epoch, waiting, heard, ..Self::default() };
+    pub(crate) fn reset(&mut self, epoch: Option<u64>, now: u64) {
+        (self.epoch, self.barrier, self.outstanding_bytes) = (epoch, None, 0);
+        self.unsent.clear();
+        self.outstanding.clear();
+        self.renewals.repeat(now);
     }
 
     fn has_capacity(&self) -> bool {
         self.has_leader()
+            && self.barrier.is_none()
             && self.outstanding.len() < OUTSTANDING_MAX
             && self.outstanding_bytes < OUTSTANDING_BYTES_MAX
     }
@@ -62,6 +110,11 @@ impl Forwarder {
 
     pub(crate) fn send(&mut self, tag: Tag, request: Request, bytes: usize, now: u64) {
         assert!(self.has_capacity(), "a request waits for its turn");
+        self.send_again(tag, request, bytes, now);
+    }
+
+    /// Sends a request that has had its turn.
+    pub(crate) fn send_again(&mut self, tag: Tag, request: Request, bytes: usize, now: u64) {
         self.outstanding.insert((tag.connection, tag.sequence), (bytes, now));
         self.outstanding_bytes += bytes;
         self.unsent.push_back((tag, request, bytes));
@@ -85,16 +138,12 @@ impl Forwarder {
             }
             !is_overdue
         });
-        self.unsent.retain(|(tag, ..)| self.outstanding.contains_key(&(tag.connection, tag.sequence)));
+        self.unsent.retain(|(tag, ..)| !overdue.contains(&tag.connection));
         overdue
     }
 
-    pub(crate) fn report_heard(&mut self, session: SessionId) {
-        self.heard.insert(session);
-    }
-
     pub(crate) fn has_batch(&self) -> bool {
-        self.has_leader() && !(self.unsent.is_empty() && self.heard.is_empty())
+        self.has_leader() && (!self.unsent.is_empty() || self.renewals.has_report())
     }
 
     pub(crate) fn poll_batch(&mut self) -> Option<Batch> {
@@ -102,13 +151,17 @@ impl Forwarder {
         let (mut batch, mut batch_bytes) = (Batch::default(), 0);
         batch.epoch = epoch;
         batch.requests.reserve(self.unsent.len());
-        while batch_bytes < BATCH_BYTES
-            && let Some((tag, request, bytes)) = self.unsent.pop_front()
+        while let Some((tag, request, bytes)) =
+            self.unsent.pop_front_if(|(.., bytes)| batch_bytes == 0 || batch_bytes + *bytes <= BATCH_BYTES)
         {
             batch.requests.push((tag, request));
             batch_bytes += bytes;
         }
-        batch.heard.extend(std::iter::from_fn(|| self.heard.pop_first()).take(HEARD_MAX));
+        if self.renewals.has_report() {
+            let tag = self.asks_for_renewals.then(|| self.own_tag());
+            batch.heard = self.renewals.report(tag.map(|tag| tag.sequence));
+            batch.requests.extend(tag.map(|tag| (tag, Request::Renew)));
+        }
         Some(batch)
     }
 }

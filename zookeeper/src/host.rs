@@ -20,6 +20,59 @@ pub trait Host {
 
     /// Figures for the four-letter words.
     fn status(&self) -> ServerStatus;
+
+    /// Further figures for `mntr`, which take longer to find.
+    fn census(&self) -> Option<Census> {
+        None
+    }
+
+    /// What the cluster allows at present.
+    fn terms(&self) -> Terms {
+        Terms::default()
+    }
+
+    /// Whether a znode's mode closes it to all but the superuser, and an event will tell when that ends.
+    fn is_closed(&self, _path: &str) -> bool {
+        false
+    }
+}
+
+/// See [`Host::terms`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Terms {
+    /// Longest request.
+    pub request_bytes_max: usize,
+    /// The leader confirms renewals and takes requests again, so connections outlast its change.
+    pub has_renewals: bool,
+    /// The host answers [`Read::Page`]. A listing of more children than this takes several.
+    pub page_names: Option<usize>,
+}
+
+impl Default for Terms {
+    fn default() -> Self {
+        Self { request_bytes_max: crate::limits::REQUEST_BYTES_MAX, has_renewals: false, page_names: None }
+    }
+}
+
+/// See [`Host::census`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Census {
+    /// Sessions of ZooKeeper's clients in the cluster.
+    pub sessions: u64,
+    /// Ephemeral znodes.
+    pub ephemerals: u64,
+    /// Bytes of all znodes' data.
+    pub data_bytes: u64,
+    /// Servers with a vote.
+    pub voters: u64,
+    /// At the leader: voters that are in sync with it.
+    pub synced_followers: u64,
+    /// Likewise the servers without a vote.
+    pub synced_observers: u64,
+    /// At the leader: servers that are connected to it.
+    pub learners: u64,
 }
 
 /// A server's part in the quorum.

@@ -110,7 +110,7 @@ impl<'a> Writer<'a> {
         self.out.len() - self.body_start
     }
 
-    fn raw(&mut self, bytes: &[u8]) -> &mut Self {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.out.extend_from_slice(bytes);
         self
     }

@@ -10,6 +10,7 @@
 //! | `connection` | the order of one connection's requests and replies |
 //! | `local` | the requests that need no leader |
 //! | `forwarder` | requests on their way to the leader |
+//! | `renewals` | which reports of active sessions a quorum has confirmed |
 //! | `watches` | which connection watches which path |
 //! | `auth`, `sasl` | identities |
 //! | `words` | the four-letter words |
@@ -26,6 +27,7 @@ mod host;
 pub mod jute;
 pub mod limits;
 mod local;
+mod renewals;
 mod reply;
 mod request;
 mod sasl;
@@ -34,7 +36,7 @@ mod watches;
 mod words;
 
 pub use config::{Config, CredentialsError, SaslUsers, SuperDigest};
-pub use host::{Commit, Host, Mode, ServerStatus};
+pub use host::{Census, Commit, Host, Mode, ServerStatus, Terms};
 pub use server::Server;
 
 /// Names a connection among those of all servers. It is random.

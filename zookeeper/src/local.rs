@@ -96,6 +96,20 @@ impl Execution<'_, '_> {
 
     fn query(&mut self, query: &Query) -> Result<Reading, i32> {
         let result = self.context.host.read(self.session, self.identities.ids(), &query.read);
+        self.conclude(query, result)
+    }
+
+    /// Sets the watch of a query that has this result.
+    pub(crate) fn conclude(&mut self, query: &Query, result: Result<Reading, Error>) -> Result<Reading, i32> {
+        // A client that is refused sets no watch, and would never learn that the file is complete.
+        let result = match (&query.read, result) {
+            (Read::Stat(path) | Read::Data(path), Err(Error::NoAuth))
+                if query.sets_watch && self.context.host.is_closed(path) =>
+            {
+                Err(Error::NoNode)
+            }
+            (_, result) => result,
+        };
         let lookups = match &result {
             Ok(Reading::Descendants(count)) => *count as usize,
             Ok(Reading::Children(names, _) | Reading::Paths(names)) => names.len(),

@@ -8,6 +8,9 @@ use protocol::SessionId;
 use protocol::znode::forward::Password;
 use protocol::znode::{Lifetime, Op, Read};
 
+/// Larger changes might not fit into a frame between servers.
+const FORWARDABLE_BYTES_MAX: usize = 6 << 20;
+
 /// The first frame of a connection.
 #[derive(Debug)]
 pub(crate) struct Handshake {
@@ -36,8 +39,8 @@ pub(crate) enum Request {
     Ping,
     /// This server answers it.
     Local(Local),
-    /// The leader executes it.
-    Write(Vec<Op>, Layout),
+    /// The leader executes it. The last field is the frame.
+    Write(Vec<Op>, Layout, Box<[u8]>),
 }
 
 #[derive(Debug)]
@@ -95,12 +98,20 @@ impl Request {
     pub(crate) fn decode(frame: &[u8]) -> Result<(i32, Self), Malformed> {
         let mut fields = Reader::new(frame);
         let (xid, code) = (fields.int()?, fields.int()?);
-        Ok((xid, body(code, &mut fields).unwrap_or(Self::Local(Local::Invalid(error::MARSHALLING)))))
+        let request = match body(code, &mut fields) {
+            // Text that is not UTF-8 has grown.
+            Ok(Self::Write(ops, ..)) if ops.iter().map(Op::bytes).sum::<usize>() > FORWARDABLE_BYTES_MAX => {
+                Self::Local(Local::Refused(error::BAD_ARGUMENTS))
+            }
+            Ok(Self::Write(ops, layout, _)) => Self::Write(ops, layout, frame.into()),
+            request => request.unwrap_or(Self::Local(Local::Invalid(error::MARSHALLING))),
+        };
+        Ok((xid, request))
     }
 
     /// Whether the connection ends with its reply.
     pub(crate) fn is_last(&self) -> bool {
-        matches!(self, Self::Write(_, Layout::Close) | Self::Local(Local::Invalid(_)))
+        matches!(self, Self::Write(_, Layout::Close, _) | Self::Local(Local::Invalid(_)))
     }
 }
 
@@ -113,22 +124,22 @@ impl Local {
 
 fn body(code: i32, fields: &mut Reader) -> Result<Request, Malformed> {
     if let Some(op) = change(code, fields)? {
-        return Ok(Request::Write(vec![op], Layout::Single(code)));
+        return Ok(Request::Write(vec![op], Layout::Single(code), Box::default()));
     }
     if let Some(query) = query(code, fields)? {
         return Ok(Request::Local(Local::Query(query)));
     }
     Ok(match code {
         opcode::PING => Request::Ping,
-        opcode::CLOSE => Request::Write(Vec::new(), Layout::Close),
-        opcode::SYNC => Request::Write(Vec::new(), Layout::Sync(fields.string()?)),
+        opcode::CLOSE => Request::Write(Vec::new(), Layout::Close, Box::default()),
+        opcode::SYNC => Request::Write(Vec::new(), Layout::Sync(fields.string()?), Box::default()),
         opcode::MULTI => {
             let item = |code, fields: &mut Reader| match code {
                 opcode::SET_ACL => Ok(None),
                 _ => Ok(change(code, fields)?.map(|op| (op, code))),
             };
             let (ops, codes) = items(fields, item)?.into_iter().unzip();
-            Request::Write(ops, Layout::Multi(codes))
+            Request::Write(ops, Layout::Multi(codes), Box::default())
         }
         _ => Request::Local(local(code, fields)?),
     })

@@ -4,13 +4,18 @@ use crate::codes::event;
 use crate::connection::Connection;
 use crate::context::{Context, Shared};
 use crate::limits::{BUFFERED_BYTES_MAX, LEADERLESS_TIMEOUT_MS};
-use crate::{Commit, Config, ConnectionId, Host, watches, words};
+use crate::{Commit, Config, ConnectionId, Host, words};
 use protocol::SessionId;
-use protocol::znode::forward::Batch;
-use protocol::znode::{Acl, EventKind, Id};
+use protocol::metrics::Operations;
+use protocol::znode::forward::{Batch, Figures, Tag};
+use protocol::znode::{Acl, Event, EventKind, Id, acl, path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Milliseconds between two reports of figures to the leader.
+const REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// ZooKeeper's protocol on one metadata server. Times are milliseconds of a monotonic clock.
 ///
@@ -20,7 +25,7 @@ use std::net::SocketAddr;
 /// poll_ready          connections whose cycle must run although their socket has no news
 /// poll_batch          for the leader
 /// handle_commit       directly after every applied transaction
-/// handle_leader, handle_snapshot, handle_tick
+/// handle_leader, handle_renewed, handle_snapshot, handle_tick
 /// ```
 pub struct Server {
     shared: Shared,
@@ -31,6 +36,8 @@ pub struct Server {
     /// Of all connections.
     buffered_bytes: usize,
     leaderless_since: Option<u64>,
+    /// When figures were last reported, and the requests until then.
+    reported: (u64, Operations),
 }
 
 impl Server {
@@ -43,7 +50,27 @@ impl Server {
             ready: BTreeSet::new(),
             buffered_bytes: 0,
             leaderless_since: None,
+            reported: Default::default(),
         }
+    }
+
+    /// Has `mntr` show the process's open files and its limit, as `count` finds them.
+    pub fn set_file_count(&mut self, count: fn() -> (u64, u64)) {
+        self.shared.count_files = Some(count);
+    }
+
+    /// The microseconds within the millisecond of the next calls. They make latencies more precise.
+    pub fn set_microseconds(&mut self, microseconds: u64) {
+        self.shared.microseconds = microseconds % 1000;
+    }
+
+    /// Its clients now, and their requests since the start.
+    pub fn figures(&self) -> Figures {
+        let mut figures = Figures::default();
+        (figures.connections, figures.sessions) = (self.connections.len() as u64, self.sessions.len() as u64);
+        figures.watches = self.shared.watches.counts().2 as u64;
+        figures.requests = self.shared.traffic.requests.clone();
+        figures
     }
 
     // ---- one connection -----------------------------------------------------------------------------------------
@@ -99,7 +126,7 @@ impl Server {
     pub fn serve(&mut self, id: ConnectionId, host: &dyn Host, now: u64) -> bool {
         let word = self.connections.get(&id).and_then(|connection| connection.first_word());
         let connections = self.connections.values().map(Box::as_ref);
-        let text = word.and_then(|word| words::answer(&word, &self.shared, connections, host));
+        let text = word.and_then(|word| words::answer(&word, &self.shared, connections, host, now));
         let serve = |connection: &mut Connection, shared: &mut Shared| {
             if let Some(text) = &text {
                 connection.close_with(text, shared, now);
@@ -145,16 +172,52 @@ impl Server {
 
     /// There is a new link to the leader of this epoch, or none any more.
     ///
-    /// Nothing is ever sent twice, so connections with forwarded requests are closed. The others are kept for a while.
+    /// Forwarded requests without a receipt are sent again where the [terms](crate::Terms) allow that. Otherwise their
+    /// connections are closed.
     pub fn handle_leader(&mut self, epoch: Option<u64>, host: &dyn Host, now: u64) {
-        self.shared.forwarder.reset(epoch);
+        self.note_terms(host, now);
+        self.shared.forwarder.reset(epoch, now);
         self.leaderless_since = if epoch.is_some() { None } else { self.leaderless_since.or(Some(now)) };
-        self.close_where(now, Connection::awaits_receipt);
+        match self.shared.forwarder.asks_for_renewals && !protocol::mutant!("a-new-leader-cuts-writers") {
+            true => self.close_where(now, Connection::is_opening),
+            false => self.close_where(now, Connection::awaits_receipt),
+        }
+        if epoch.is_some() && self.connections.values().any(|connection| connection.awaits_receipt()) {
+            self.shared.forwarder.raise_barrier();
+        }
         for connection in self.connections.values_mut() {
-            connection.report_if_heard(&mut self.shared);
+            connection.report_if_heard(&mut self.shared, now);
             self.ready.insert(connection.id);
         }
         self.grant_turns(host, now);
+    }
+
+    /// The leader has refused a batch as too much. The connections with forwarded requests are closed.
+    pub fn handle_overrun(&mut self, epoch: u64, host: &dyn Host, now: u64) {
+        self.close_where(now, Connection::awaits_receipt);
+        self.shared.forwarder.reset(Some(epoch), now);
+        self.grant_turns(host, now);
+    }
+
+    /// The leader has answered the [renewal](protocol::znode::forward::Request::Renew) with this tag.
+    pub fn handle_renewed(&mut self, tag: Tag, now: u64) {
+        if self.shared.forwarder.is_own(tag) {
+            for (session, at) in self.shared.forwarder.renewals.confirm(tag.sequence) {
+                if let Some(connection) =
+                    self.sessions.get(&session).and_then(|id| self.connections.get_mut(id))
+                {
+                    connection.renew(at, now);
+                }
+            }
+        }
+    }
+
+    /// When an upgrade is finished, the sessions that are connected count as renewed.
+    fn note_terms(&mut self, host: &dyn Host, now: u64) {
+        if !self.shared.forwarder.asks_for_renewals && host.terms().has_renewals {
+            self.connections.values_mut().for_each(|connection| connection.begin_renewals(now));
+            self.shared.forwarder.asks_for_renewals = true;
+        }
     }
 
     /// The state was replaced, so events are missing. Clients get them from setWatches when they reconnect.
@@ -162,26 +225,34 @@ impl Server {
         self.close_where(now, |connection| !connection.awaits_handshake());
     }
 
+    /// Whether the events of the next transaction could matter.
+    pub fn wants_events(&self) -> bool {
+        self.shared.watches.counts().0 > 0 || !self.shared.listers.is_empty()
+    }
+
+    /// Whether the receipt with this tag could matter.
+    pub fn wants_receipt(&self, tag: Tag) -> bool {
+        self.connections.contains_key(&tag.connection) || self.shared.forwarder.awaits(tag)
+    }
+
     /// A transaction was applied. Call this before the next one is.
     pub fn handle_commit(&mut self, commit: &Commit, host: &dyn Host, now: u64) {
-        for change in &commit.events {
-            let kind = match change.kind {
-                EventKind::Created => event::CREATED,
-                EventKind::Deleted => event::DELETED,
-                _ => event::DATA_CHANGED,
-            };
-            self.fire(kind, &change.path, change.acl.as_deref(), host, now);
-            if let Some(parent) = watches::parent(&change.path).filter(|_| kind != event::DATA_CHANGED) {
-                self.fire(event::CHILDREN_CHANGED, parent, change.parent_acl.as_deref(), host, now);
-            }
-        }
+        commit.events.iter().for_each(|event| self.handle_event(event, host, now));
         for (session, owner) in &commit.sessions {
             let Some(&id) = self.sessions.get(session).filter(|id| Some(**id) != *owner) else { continue };
             if owner.is_some() || !self.connections[&id].is_ending_session() {
                 self.wake(id, now, |connection, shared| connection.close(shared, now));
             }
         }
-        if let Some(receipt) = &commit.receipt {
+        if let Some(receipt) =
+            commit.receipt.as_ref().filter(|receipt| self.shared.forwarder.is_own(receipt.tag))
+        {
+            self.handle_renewed(receipt.tag, now);
+            if self.shared.forwarder.pass_barrier(receipt.tag) {
+                self.connections.values().for_each(|connection| connection.forward_again(&mut self.shared));
+                self.grant_turns(host, now);
+            }
+        } else if let Some(receipt) = &commit.receipt {
             self.shared.forwarder.complete(receipt.tag);
             self.wake(receipt.tag.connection, now, |connection, shared| {
                 connection.handle_receipt(receipt, &mut Context { shared, host, now });
@@ -192,7 +263,10 @@ impl Server {
 
     /// Call this every [`TICK_MS`](crate::limits::TICK_MS).
     pub fn handle_tick(&mut self, host: &dyn Host, now: u64) {
-        if self.leaderless_since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT_MS) {
+        self.note_terms(host, now);
+        if self.shared.forwarder.asks_for_renewals {
+            self.report_figures(now);
+        } else if self.leaderless_since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT_MS) {
             self.close_where(now, |connection| !connection.awaits_handshake());
         }
         for id in self.shared.forwarder.expire(now) {
@@ -209,10 +283,57 @@ impl Server {
         self.grant_turns(host, now);
     }
 
-    fn fire(&mut self, kind: i32, path: &str, acl: Option<&[Acl]>, host: &dyn Host, now: u64) {
-        for id in self.shared.watches.fire(kind, path) {
+    fn report_figures(&mut self, now: u64) {
+        let interval = now.saturating_sub(self.reported.0);
+        if interval >= REPORT_INTERVAL_MS {
+            let mut figures = self.figures();
+            let rates = figures.requests.rates_since(&self.reported.1, Duration::from_millis(interval));
+            self.reported = (now, std::mem::replace(&mut figures.requests, rates));
+            if figures != Figures::default() {
+                self.shared.forwarder.report_figures(figures);
+            }
+        }
+    }
+
+    fn handle_event(&mut self, change: &Event, host: &dyn Host, now: u64) {
+        let kind = match change.kind {
+            EventKind::Created | EventKind::Opened => event::CREATED,
+            EventKind::Deleted => event::DELETED,
+            // Clients that reconnect find out by themselves.
+            EventKind::OpenedBelow => {
+                let watchers = self.shared.watches.below(&change.path);
+                return self.close_where(now, |connection| watchers.contains(&connection.id));
+            }
+            _ => event::DATA_CHANGED,
+        };
+        // The superuser has heard of a closed znode already.
+        let is_news = change.kind != EventKind::Opened;
+        self.fire((kind, &change.path), change.acl.as_deref(), is_news, host, now);
+        let child = path::split(&change.path).filter(|_| change.path != "/" && kind != event::DATA_CHANGED);
+        let Some((parent, name)) = child else { return };
+        self.fire((event::CHILDREN_CHANGED, parent), change.parent_acl.as_deref(), is_news, host, now);
+        for id in &self.shared.listers {
+            if let Some(connection) = self.connections.get_mut(id) {
+                connection.note_child(parent, name, kind == event::CREATED);
+            }
+        }
+    }
+
+    fn fire(
+        &mut self,
+        (kind, path): (i32, &str),
+        acl: Option<&[Acl]>,
+        is_news: bool,
+        host: &dyn Host,
+        now: u64,
+    ) {
+        let hears = |id| {
+            let ids = self.connections.get(&id).map_or(&[][..], |connection| connection.ids());
+            acl.is_none_or(|acl| acl::permits(acl, acl::READ, ids)) && (is_news || !acl::is_superuser(ids))
+        };
+        for id in self.shared.watches.fire(kind, path, hears) {
             self.wake(id, now, |connection, shared| {
-                connection.notify(kind, path, acl, &mut Context { shared, host, now })
+                connection.notify(kind, path, &mut Context { shared, host, now })
             });
         }
     }

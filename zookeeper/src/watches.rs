@@ -5,6 +5,7 @@ use crate::codes::event;
 use crate::limits::{ALL_WATCH_BYTES_MAX, ALL_WATCHES_MAX, WATCH_BYTES_MAX, WATCHES_MAX};
 use protocol::znode::path;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 /// A set of kinds of watches.
@@ -131,21 +132,36 @@ impl Watches {
         }
     }
 
-    /// The connections that hear of an event, each once. Their one-shot watches are removed.
-    pub(crate) fn fire(&mut self, kind: i32, path: &str) -> Vec<ConnectionId> {
+    /// The connections that hear of an event, each once. Their one-shot watches are removed; those of
+    /// connections that may not hear of it stay.
+    pub(crate) fn fire(
+        &mut self,
+        kind: i32,
+        path: &str,
+        hears: impl Fn(ConnectionId) -> bool,
+    ) -> Vec<ConnectionId> {
         let fired = Kinds::fired_by(kind);
-        let mut reached: Vec<_> = self.watchers(path, fired).collect();
+        let mut reached: Vec<_> = self.watchers(path, fired).filter(|id| hears(*id)).collect();
         for &connection in &reached {
             self.remove(connection, path, Kinds(fired.0 & Kinds::ONE_SHOT.0));
         }
         if self.recursive > 0 && fired.overlaps(Kinds::RECURSIVE) {
             for ancestor in std::iter::successors(parent(path), |path| parent(path)) {
-                reached.extend(self.watchers(ancestor, Kinds::RECURSIVE));
+                reached.extend(self.watchers(ancestor, Kinds::RECURSIVE).filter(|id| hears(*id)));
             }
             reached.sort_unstable();
             reached.dedup();
         }
         reached
+    }
+
+    /// The connections with a watch that an event below `path` could fire.
+    pub(crate) fn below(&self, path: &str) -> BTreeSet<ConnectionId> {
+        let (from, to) = (format!("{path}/"), format!("{path}0"));
+        let inside = self.by_path.range::<str, _>((Bound::Included(&*from), Bound::Excluded(&*to)));
+        let above = std::iter::successors(Some(path), |path| parent(path));
+        let recursive = above.flat_map(|ancestor| self.watchers(ancestor, Kinds::RECURSIVE));
+        inside.flat_map(|(_, watchers)| watchers.keys().copied()).chain(recursive).collect()
     }
 
     fn watchers(&self, path: &str, kinds: Kinds) -> impl Iterator<Item = ConnectionId> {

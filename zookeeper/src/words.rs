@@ -16,6 +16,7 @@ pub(crate) fn answer<'a>(
     shared: &Shared,
     connections: impl Iterator<Item = &'a Connection>,
     host: &dyn Host,
+    now: u64,
 ) -> Option<String> {
     let is_serving = shared.forwarder.has_leader() && host.is_exported();
     let report: fn(&Report) -> String = match word {
@@ -39,7 +40,7 @@ pub(crate) fn answer<'a>(
         _ => return None,
     };
     Some(match host.status().mode.filter(|_| is_serving) {
-        Some(mode) => report(&Report { shared, connections: connections.collect(), host, mode }),
+        Some(mode) => report(&Report { shared, connections: connections.collect(), host, mode, now }),
         None => NOT_SERVING.into(),
     })
 }
@@ -53,6 +54,7 @@ struct Report<'a> {
     connections: Vec<&'a Connection>,
     host: &'a dyn Host,
     mode: Mode,
+    now: u64,
 }
 
 impl Report<'_> {
@@ -65,6 +67,14 @@ impl Report<'_> {
         }
     }
 
+    fn peer_state(&self) -> &'static str {
+        match self.mode {
+            Mode::Standalone | Mode::Leader => "leading - broadcast",
+            Mode::Follower => "following - broadcast",
+            Mode::Observer => "observing - broadcast",
+        }
+    }
+
     fn outstanding(&self) -> usize {
         self.connections.iter().map(|connection| connection.unanswered()).sum()
     }
@@ -72,8 +82,12 @@ impl Report<'_> {
     /// Minimum, average and maximum, in milliseconds.
     fn latencies(&self) -> (u64, String, u64) {
         let traffic = &self.shared.traffic;
-        let average = traffic.latency_sum_ms as f64 / traffic.replies.max(1) as f64;
-        (traffic.latency_min_ms.unwrap_or(0), format!("{average:.4}"), traffic.latency_max_ms)
+        let average = traffic.latency_sum_us as f64 / 1000.0 / traffic.replies.max(1) as f64;
+        (
+            traffic.latency_min_us.unwrap_or(0) / 1000,
+            format!("{average:.4}"),
+            traffic.latency_max_us.div_ceil(1000),
+        )
     }
 
     fn summary(&self) -> String {
@@ -107,6 +121,7 @@ impl Report<'_> {
         let metrics = [
             ("version", format!("{VERSION}, {BUILT_ON}")),
             ("server_state", self.mode().into()),
+            ("peer_state", self.peer_state().into()),
             ("avg_latency", average),
             ("max_latency", max.to_string()),
             ("min_latency", min.to_string()),
@@ -117,7 +132,35 @@ impl Report<'_> {
             ("znode_count", self.host.status().inodes.to_string()),
             ("watch_count", self.shared.watches.counts().2.to_string()),
         ];
-        metrics.iter().map(|(name, value)| format!("zk_{name}\t{value}\n")).collect()
+        let counts = self.counts().into_iter().map(|(name, count)| (name, count.to_string()));
+        metrics.into_iter().chain(counts).map(|(name, value)| format!("zk_{name}\t{value}\n")).collect()
+    }
+
+    /// The figures of `mntr` that are about the cluster and the process.
+    fn counts(&self) -> Vec<(&'static str, u64)> {
+        let Some(census) = self.host.census() else { return Vec::new() };
+        let mut counts = vec![
+            ("ephemerals_count", census.ephemerals),
+            ("approximate_data_size", census.data_bytes),
+            ("global_sessions", census.sessions),
+            ("local_sessions", 0),
+            ("quorum_size", census.voters),
+            ("uptime", self.now),
+        ];
+        if let Some((open, most)) = self.shared.count_files.map(|count| count()) {
+            counts.extend([("open_file_descriptor_count", open), ("max_file_descriptor_count", most)]);
+        }
+        if self.mode == Mode::Leader {
+            counts.extend([
+                ("followers", census.synced_followers),
+                ("synced_followers", census.synced_followers),
+                ("synced_non_voting_followers", 0),
+                ("synced_observers", census.synced_observers),
+                ("learners", census.learners),
+                ("pending_syncs", 0),
+            ]);
+        }
+        counts
     }
 
     fn settings(&self) -> String {

@@ -1,10 +1,14 @@
 //! What a metadata server sends to the leader on behalf of its ZooKeeper clients.
 //!
-//! Nothing travels back. The leader turns every request into a transaction, also one that fails, and that transaction
+//! The leader turns every request of a client into a transaction, also one that fails, and that transaction
 //! carries the [`Receipt`]. So a server learns each result at the very revision at which it holds, and can serve a
 //! client's reads between two of its writes.
 //!
 //! Within one epoch the leader drops no request and keeps each session's order. A request of another epoch is dropped.
+//!
+//! Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) a server that has a new link sends its unanswered requests again.
+//! It waits for one receipt of the present leader first: by then it has applied whatever earlier ones committed. The present
+//! leader drops those that it has had.
 
 use super::{Id, Op, Outcomes};
 use crate::SessionId;
@@ -58,6 +62,25 @@ pub enum Request {
     },
     /// Ends a session → [`Answer::Closed`] once its ephemeral znodes are gone, or [`Answer::Moved`]
     Close(SessionId),
+    /// Asks for a quorum's confirmation that the leader has renewed the sessions that were reported up to this batch. A leader
+    /// with a lease sends the tag back on the channel; otherwise the answer is any receipt
+    Renew,
+    /// What the server has done lately. It has no answer
+    Report(Box<Figures>),
+}
+
+/// The ZooKeeper clients of one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Figures {
+    /// Open connections.
+    pub connections: u64,
+    /// Those of them that have a session.
+    pub sessions: u64,
+    /// Watched paths, once for each connection.
+    pub watches: u64,
+    /// Answered requests, as `read` and `write`. In a report they are per second.
+    pub requests: crate::metrics::Operations,
 }
 
 /// The result of a [`Request`].

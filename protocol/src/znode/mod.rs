@@ -12,8 +12,17 @@ pub use acl::{Acl, Id};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of a znode's data, and the inline limit of every file in the export.
+/// Most bytes of a znode's data, and the inline limit of every file in the export, unless a setting allows
+/// [more](data_bytes_max).
 pub const DATA_BYTES_MAX: usize = 1 << 20;
+/// The largest value of [`ZOOKEEPER_MAX_BUFFER`](crate::settings::ZOOKEEPER_MAX_BUFFER).
+pub const BUFFER_BYTES_MAX: usize = 4 << 20;
+/// Most bytes of the names that a ZooKeeper client is sent in one listing, with four more for each.
+pub const LISTING_BYTES_MAX: usize = 128 << 20;
+/// Most names in a [`Reading::Page`].
+pub const PAGE_NAMES_MAX: usize = 4096;
+/// The highest zxid that [`Op::Advance`] takes.
+pub const ZXID_MAX: u64 = 1 << 56;
 /// Longest time to live in milliseconds, as in ZooKeeper.
 pub const TTL_MS_MAX: u64 = (1 << 40) - 1;
 /// Most znodes that one read lists or counts.
@@ -24,6 +33,11 @@ pub const EPHEMERALS_MAX: usize = 20_000;
 pub const EPHEMERAL_BYTES_MAX: usize = 3 << 20;
 /// The version that matches every version.
 pub const ANY_VERSION: i32 = -1;
+
+/// Most bytes of a znode's data where requests stay below `buffer_bytes`. No request has fewer than 20 bytes beside them.
+pub const fn data_bytes_max(buffer_bytes: usize) -> usize {
+    if buffer_bytes > DATA_BYTES_MAX + 20 { buffer_bytes - 20 } else { DATA_BYTES_MAX }
+}
 
 /// A znode's metadata. Times are milliseconds since 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +138,34 @@ pub enum Op {
         /// The original's metadata.
         stat: Stat,
     },
+    /// Makes every later revision higher than this zxid of another ensemble. For the superuser only, and alone in its list.
+    /// Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Outcome::Checked`]
+    Advance(u64),
+    /// Gives a copy the zxids of its original, which revisions have [passed](Self::Advance). For the superuser only. Since
+    /// [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Outcome::Changed`]
+    RestoreZxids {
+        /// The copy.
+        path: String,
+        /// The original's metadata.
+        stat: Stat,
+    },
+}
+
+impl Op {
+    /// About the bytes that it takes in a message.
+    pub fn bytes(&self) -> usize {
+        let of_acl =
+            |acl: &[Acl]| acl.iter().map(|Acl { id, .. }| id.scheme.len() + id.id.len() + 8).sum::<usize>();
+        let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
+        8 + match self {
+            Self::Create { path, data, acl, .. } => path.len() + of_data(data) + of_acl(acl),
+            Self::SetData { path, data, .. } => path.len() + of_data(data),
+            Self::SetAcl { path, acl, .. } => path.len() + of_acl(acl),
+            Self::Delete { path, .. } | Self::Check { path, .. } => path.len(),
+            Self::Restore { path, .. } | Self::RestoreZxids { path, .. } => path.len() + size_of::<Stat>(),
+            Self::Advance(_) => 0,
+        }
+    }
 }
 
 /// The result of one [`Op`].
@@ -168,6 +210,9 @@ pub enum Read {
     Descendants(String),
     /// The session's own ephemeral znodes whose paths start with this string → [`Reading::Paths`]
     Ephemerals(String),
+    /// The children of a path from a position on, which is empty at first. Since
+    /// [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Reading::Page`], or [`Reading::Children`] if they are few
+    Page(String, String),
 }
 
 /// The result of a [`Read`].
@@ -186,6 +231,8 @@ pub enum Reading {
     Descendants(u32),
     /// Paths.
     Paths(Vec<String>),
+    /// Some names of children, the position of the next page if there is one, and the metadata.
+    Page(Vec<String>, Option<String>, Stat),
 }
 
 /// Why a znode operation failed.
@@ -221,6 +268,8 @@ pub enum Error {
     NotExported,
     #[error("the metadata is damaged; run `zabfs fsck`")]
     Damaged,
+    #[error("the cluster's protocol version is too old for this; run `zabfs upgrade finish`")]
+    OldCluster,
 }
 
 /// What happened to a znode.
@@ -233,6 +282,10 @@ pub enum EventKind {
     Deleted,
     /// Its data was set.
     DataChanged,
+    /// A mode that closed it to all but the superuser does so no more. Pages of the log leave this out.
+    Opened,
+    /// More znodes below it were opened than a transaction has events for. Pages of the log leave this out.
+    OpenedBelow,
 }
 
 /// One entry of the event log. A transaction's events are in the order in which they happened.

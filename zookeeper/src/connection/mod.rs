@@ -8,6 +8,7 @@
 //! replies ◄─ in_flight: write read read write write ◄─ queued: read write … ◄─ input
 //! ```
 
+mod listing;
 mod requests;
 mod writes;
 
@@ -19,11 +20,12 @@ use crate::limits::{CLOSE_TIMEOUT_MS, HANDSHAKE_TIMEOUT_MS, OUTPUT_BYTES_MAX, OU
 use crate::reply::{self, Grant};
 use crate::request::{Layout, Local, Request};
 use protocol::SessionId;
-use protocol::znode::{Acl, DATA_BYTES_MAX, Id, acl, forward};
+use protocol::znode::{DATA_BYTES_MAX, Id, forward};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 const NOT_READING: &str = "it does not read its replies and events";
+const UNCONFIRMED: &str = "for two thirds of its timeout it was silent, or this server reached no quorum";
 
 #[derive(Debug)]
 enum Phase {
@@ -42,13 +44,15 @@ enum Phase {
 struct Entry<T> {
     xid: i32,
     bytes: usize,
+    /// In microseconds.
     received_at: u64,
     request: T,
 }
 
 #[derive(Debug)]
 enum InFlight {
-    Forwarded(Layout),
+    /// With the request as it came, in case it has to be sent again.
+    Forwarded(Layout, Box<[u8]>),
     Overtaken(Local),
 }
 
@@ -59,6 +63,14 @@ pub(crate) struct Connection {
     phase: Phase,
     /// When the phase `Accepted` or `Closed` began.
     since: u64,
+    /// The session's timeout, and when a quorum last confirmed that it began anew.
+    timeout_ms: u32,
+    renewed_at: u64,
+    request_bytes_max: usize,
+    /// Of the first queued request.
+    listing: Option<listing::Listing>,
+    /// The longest listing in the output, which does not count against its limit.
+    listed_bytes: usize,
     identities: Identities,
     input: Buffer,
     output: Buffer,
@@ -97,6 +109,11 @@ impl Connection {
             address,
             phase: Phase::Accepted,
             since: now,
+            timeout_ms: 0,
+            renewed_at: now,
+            request_bytes_max: crate::limits::REQUEST_BYTES_MAX,
+            listing: None,
+            listed_bytes: 0,
             identities: Identities::new(address.ip()),
             input: Buffer::default(),
             output: Buffer::default(),
@@ -127,13 +144,43 @@ impl Connection {
         matches!(self.phase, Phase::Accepted)
     }
 
+    pub(crate) fn is_opening(&self) -> bool {
+        matches!(self.phase, Phase::Opening(_))
+    }
+
+    pub(crate) fn ids(&self) -> &[Id] {
+        self.identities.ids()
+    }
+
+    /// Whether its session may expire within a third of its timeout. The client must learn that it is cut off before then.
+    pub(crate) fn is_unconfirmed(&self, now: u64) -> bool {
+        self.session().is_some()
+            && now >= self.renewed_at + u64::from(self.timeout_ms) * 2 / 3
+            && !protocol::mutant!("pings-need-no-quorum")
+    }
+
+    /// A confirmation that comes too late may be of a session that has expired.
+    pub(crate) fn renew(&mut self, at: u64, now: u64) {
+        if !self.is_unconfirmed(now) {
+            self.renewed_at = self.renewed_at.max(at);
+        }
+    }
+
+    pub(crate) fn begin_renewals(&mut self, now: u64) {
+        self.renewed_at = now;
+    }
+
+    fn is_output_full(&self) -> bool {
+        self.output.len() >= OUTPUT_BYTES_MAX + self.listed_bytes
+    }
+
     pub(crate) fn awaits_receipt(&self) -> bool {
         self.completed < self.forwarded
     }
 
     /// Whether the leader has its request to end the session.
     pub(crate) fn is_ending_session(&self) -> bool {
-        matches!(self.in_flight.back(), Some(Entry { request: InFlight::Forwarded(Layout::Close), .. }))
+        matches!(self.in_flight.back(), Some(Entry { request: InFlight::Forwarded(Layout::Close, _), .. }))
     }
 
     pub(crate) fn unanswered(&self) -> usize {
@@ -141,7 +188,10 @@ impl Connection {
     }
 
     pub(crate) fn buffered_bytes(&self) -> usize {
-        self.input.len() + self.request_bytes + self.output.len()
+        self.input.len()
+            + self.request_bytes
+            + self.output.len()
+            + self.listing.as_ref().map_or(0, |listing| listing.names.len())
     }
 
     /// False while a whole frame waits to be decoded.
@@ -171,6 +221,7 @@ impl Connection {
         // A client whose input is paused can only show that it lives by reading.
         self.is_heard |= !self.wants_input();
         self.output.consume(count);
+        self.listed_bytes = self.listed_bytes.min(self.output.len());
         was_paused
     }
 
@@ -180,13 +231,10 @@ impl Connection {
         }
     }
 
-    /// Sends a watch event, unless `acl` hides it.
-    pub(crate) fn notify(&mut self, kind: i32, path: &str, acl: Option<&[Acl]>, context: &mut Context) {
-        if self.output.len() >= OUTPUT_BYTES_MAX {
+    pub(crate) fn notify(&mut self, kind: i32, path: &str, context: &mut Context) {
+        if self.is_output_full() {
             self.abort(NOT_READING, context.shared, context.now);
-        } else if !self.is_closed()
-            && acl.is_none_or(|acl| acl::permits(acl, acl::READ, self.identities.ids()))
-        {
+        } else if !self.is_closed() {
             reply::event(self.output.tail(), context.zxid(), kind, path);
             self.sent += 1;
             context.shared.traffic.events += 1;
@@ -200,7 +248,8 @@ impl Connection {
         if self.is_closed() {
             return;
         }
-        self.report_if_heard(shared);
+        self.report_if_heard(shared, now);
+        shared.listers.remove(&self.id);
         if self.turn == Turn::Waiting {
             shared.forwarder.stop_waiting(self.id);
         }
@@ -232,17 +281,20 @@ impl Connection {
                 self.refuse("it sent no handshake in time", shared, now);
             }
             Phase::Closed if now >= self.since + CLOSE_TIMEOUT_MS => self.output = Buffer::default(),
-            _ => self.report_if_heard(shared),
+            _ if shared.forwarder.asks_for_renewals && self.is_unconfirmed(now) => {
+                self.refuse(UNCONFIRMED, shared, now)
+            }
+            _ => self.report_if_heard(shared, now),
         }
     }
 
-    pub(crate) fn report_if_heard(&mut self, shared: &mut Shared) {
+    pub(crate) fn report_if_heard(&mut self, shared: &mut Shared, now: u64) {
         // Its pings are not read while it waits for the leader with a full queue.
         let is_held_back = !self.wants_input() && self.output.len() == 0;
         if let Some(session) = self.session()
             && (std::mem::take(&mut self.is_heard) || is_held_back)
         {
-            shared.forwarder.report_heard(session);
+            shared.forwarder.renewals.note_heard(session, now);
         }
     }
 }

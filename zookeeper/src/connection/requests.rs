@@ -1,12 +1,9 @@
 //! Decodes a connection's input, and executes the requests that wait for no write.
 
-use super::{Connection, Entry, Phase, Turn};
+use super::{Connection, Entry, Phase, Turn, UNCONFIRMED};
 use crate::codes::error;
 use crate::context::Context;
-use crate::limits::{
-    HANDSHAKE_BYTES_MAX, OUTPUT_BYTES_MAX, OUTPUT_PAUSE_BYTES, QUEUED_BYTES_MAX, QUEUED_MAX,
-    REQUEST_BYTES_MAX,
-};
+use crate::limits::{HANDSHAKE_BYTES_MAX, OUTPUT_PAUSE_BYTES, QUEUED_BYTES_MAX, QUEUED_MAX};
 use crate::local::Execution;
 use crate::reply::{self, Grant, NO_ZXID};
 use crate::request::{Handshake, Local, Request};
@@ -36,21 +33,30 @@ impl Connection {
     }
 
     fn try_serve(&mut self, context: &mut Context) -> Result<bool, &'static str> {
+        let terms = context.host.terms();
+        self.request_bytes_max = terms.request_bytes_max;
         if self.awaits_handshake() {
             self.decode_handshake(context)?;
         }
         if matches!(self.phase, Phase::Introduced(..)) && self.take_turn(context.shared) {
             self.forward_handshake(context);
         }
-        let Some(session) = self.session().filter(|_| context.shared.forwarder.has_leader()) else {
+        let has_leader = context.shared.forwarder.has_leader();
+        let Some(session) = self.session().filter(|_| has_leader || terms.has_renewals) else {
             return Ok(false);
         };
+        if context.shared.forwarder.asks_for_renewals && self.is_unconfirmed(context.now) {
+            return Err(UNCONFIRMED);
+        }
         let mut cost = 0;
         while cost < TURN_COST {
-            // Decoding goes on meanwhile: some clients do not read until they have written a whole request.
-            let is_paused = self.output.len() >= OUTPUT_PAUSE_BYTES;
-            if !is_paused
-                && self.in_flight.is_empty()
+            // Decoding goes on meanwhile: pings are answered, and some clients do not read until they have written a whole request.
+            let is_paused = self.output.len() >= OUTPUT_PAUSE_BYTES || !has_leader;
+            let may_read = !is_paused && self.in_flight.is_empty();
+            if may_read && let Some(listed) = self.list_page(session, context) {
+                cost += listed;
+                while self.listing.is_some() && self.decode_request(context)? {}
+            } else if may_read
                 && let Some(entry) =
                     self.queued.pop_front_if(|entry| matches!(entry.request, Request::Local(_)))
             {
@@ -71,7 +77,9 @@ impl Connection {
             length if self.awaits_handshake() && length > HANDSHAKE_BYTES_MAX => {
                 Err("it sent neither a handshake nor a four-letter word; TLS needs the TLS port")
             }
-            length if length > REQUEST_BYTES_MAX => Err("it sent a request of more than 1,048,575 bytes"),
+            length if length > self.request_bytes_max => {
+                Err("it sent a request that is too large for the setting zookeeper_max_buffer")
+            }
             length => Ok(rest.get(..length)),
         }
     }
@@ -115,15 +123,14 @@ impl Connection {
         let Phase::Introduced(request, grant) = std::mem::replace(&mut self.phase, Phase::Closed) else {
             unreachable!("the caller checked the phase")
         };
-        self.phase = Phase::Opening(grant);
+        (self.phase, self.timeout_ms, self.renewed_at) =
+            (Phase::Opening(grant), grant.timeout_ms, context.now);
         self.forward(request, size_of::<Handshake>(), context);
     }
 
     /// Returns whether there was a request, and space for it.
     fn decode_request(&mut self, context: &mut Context) -> Result<bool, &'static str> {
-        if self.unanswered() >= QUEUED_MAX
-            || self.request_bytes >= QUEUED_BYTES_MAX
-            || self.output.len() >= OUTPUT_BYTES_MAX
+        if self.unanswered() >= QUEUED_MAX || self.request_bytes >= QUEUED_BYTES_MAX || self.is_output_full()
         {
             return Ok(false);
         }
@@ -138,10 +145,10 @@ impl Connection {
             // A zxid ahead of a queued setWatches would hide events from the next one.
             let zxid = if self.unanswered() == 0 { context.zxid() } else { NO_ZXID };
             reply::header(self.output.tail(), xid, zxid, error::OK);
-            self.count_reply(0, context.now, context);
+            self.count_reply(None, 0, context.stamp(), context);
         } else {
             self.request_bytes += bytes;
-            self.queued.push_back(Entry { xid, bytes, received_at: context.now, request });
+            self.queued.push_back(Entry { xid, bytes, received_at: context.stamp(), request });
         }
         Ok(true)
     }
@@ -154,18 +161,29 @@ impl Connection {
         context: &mut Context,
     ) -> Result<usize, &'static str> {
         let before = self.output.len();
-        self.count_reply(entry.bytes, entry.received_at, context);
+        self.count_reply(Some("read"), entry.bytes, entry.received_at, context);
         let (connection, address, identities) = (self.id, self.address, &mut self.identities);
         let mut execution = Execution { context, connection, address, session, identities, cost: 0 };
         execution.run(entry.xid, entry.request, self.output.tail())?;
         let cost = execution.cost + self.output.len() - before;
-        self.read_cost = cost.max(self.read_cost - self.read_cost / 8);
+        self.note_read_cost(cost);
         Ok(cost)
     }
 
-    pub(super) fn count_reply(&mut self, request_bytes: usize, received_at: u64, context: &mut Context) {
+    pub(super) fn note_read_cost(&mut self, cost: usize) {
+        self.read_cost = cost.max(self.read_cost - self.read_cost / 8);
+    }
+
+    pub(super) fn count_reply(
+        &mut self,
+        kind: Option<&'static str>,
+        request_bytes: usize,
+        received_at: u64,
+        context: &mut Context,
+    ) {
         self.request_bytes -= request_bytes;
         self.sent += 1;
-        context.shared.traffic.count_reply(context.now.saturating_sub(received_at));
+        let latency = context.stamp().saturating_sub(received_at);
+        context.shared.traffic.count_reply(kind, latency);
     }
 }

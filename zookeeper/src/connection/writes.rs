@@ -3,10 +3,11 @@
 use super::{Connection, Entry, InFlight, NOT_READING, Phase, Turn};
 use crate::codes::error;
 use crate::context::{Context, Shared};
-use crate::limits::{FORWARDED_BYTES_MAX, FORWARDED_MAX, OUTPUT_BYTES_MAX};
+use crate::limits::{FORWARDED_BYTES_MAX, FORWARDED_MAX};
 use crate::reply::{self, Grant};
 use crate::request::{Layout, Request};
 use protocol::SessionId;
+use protocol::znode::Op;
 use protocol::znode::forward::{self, Answer, Receipt, Tag};
 
 /// The expected cost (about reply bytes) of all overtaken reads of a connection.
@@ -45,25 +46,57 @@ impl Connection {
             |entry: &&Entry<Request>| matches!(&entry.request, Request::Local(local) if !local.is_barrier());
         let reads = self.queued.iter().take(allowance).take_while(is_read).count();
         let has_write = matches!(self.queued.get(reads), Some(Entry { request: Request::Write(..), .. }));
-        if !has_write || !self.take_turn(context.shared) {
+        let is_long = |entry: &Entry<Request>| self.is_long_listing(session, &entry.request, context);
+        if !has_write || self.queued.iter().take(reads).any(is_long) || !self.take_turn(context.shared) {
             return false;
         }
         assert!(reads == 0 || outstanding > 0, "reads that follow no write were executed");
         let overtake = |entry: Entry<Request>| entry.map(|read| InFlight::Overtaken(read.into_local()));
         self.in_flight.extend(self.queued.drain(..reads).map(overtake));
-        let Some(Entry { xid, bytes, received_at, request: Request::Write(ops, layout) }) =
+        let Some(Entry { xid, bytes, received_at, request: Request::Write(ops, layout, frame) }) =
             self.queued.pop_front()
         else {
             unreachable!("a write follows the reads")
         };
-        let request = match layout {
-            Layout::Close => forward::Request::Close(session),
-            _ => forward::Request::Change { session, caller: self.identities.ids().to_vec(), ops },
-        };
+        let request = self.to_forward(session, ops, &layout);
         self.forward(request, bytes + self.identities.bytes(), context);
         self.forwarded_bytes += bytes;
-        self.in_flight.push_back(Entry { xid, bytes, received_at, request: InFlight::Forwarded(layout) });
+        self.in_flight.push_back(Entry {
+            xid,
+            bytes,
+            received_at,
+            request: InFlight::Forwarded(layout, frame),
+        });
         true
+    }
+
+    /// The identities do not change while a request is in flight.
+    fn to_forward(&self, session: SessionId, ops: Vec<Op>, layout: &Layout) -> forward::Request {
+        match layout {
+            Layout::Close => forward::Request::Close(session),
+            _ => forward::Request::Change { session, caller: self.identities.ids().to_vec(), ops },
+        }
+    }
+
+    /// Forwards the requests that have no receipt again, with the same tags.
+    pub(crate) fn forward_again(&self, shared: &mut Shared) {
+        let Some(session) = self.session() else { return };
+        let mut sequence = self.completed;
+        for entry in &self.in_flight {
+            let InFlight::Forwarded(layout, frame) = &entry.request else { continue };
+            let Ok((_, Request::Write(ops, ..))) = Request::decode(frame) else {
+                unreachable!("it was decoded before")
+            };
+            let (tag, bytes) = (Tag { connection: self.id, sequence }, entry.bytes + self.identities.bytes());
+            shared.forwarder.send_again(
+                tag,
+                self.to_forward(session, ops, layout),
+                bytes,
+                entry.received_at / 1000,
+            );
+            sequence += 1;
+        }
+        assert_eq!(sequence, self.forwarded, "every outstanding request is in flight");
     }
 
     /// Answers the oldest forwarded request, and the overtaken reads behind it.
@@ -96,7 +129,7 @@ impl Connection {
             self.in_flight.pop_front_if(|entry| matches!(entry.request, InFlight::Overtaken(_)))
         {
             let entry = Entry { xid, bytes, received_at, request };
-            let has_space = self.output.len() < OUTPUT_BYTES_MAX;
+            let has_space = !self.is_output_full();
             if let Err(cause) =
                 if has_space { self.execute(session, entry, context) } else { Err(NOT_READING) }
             {
@@ -107,13 +140,13 @@ impl Connection {
 
     /// Returns whether the connection stays open.
     fn answer_write(&mut self, answer: &Answer, context: &mut Context) -> bool {
-        let Some(Entry { xid, bytes, received_at, request: InFlight::Forwarded(layout) }) =
+        let Some(Entry { xid, bytes, received_at, request: InFlight::Forwarded(layout, _) }) =
             self.in_flight.pop_front()
         else {
             unreachable!("a write is first in flight")
         };
         self.forwarded_bytes -= bytes;
-        self.count_reply(bytes, received_at, context);
+        self.count_reply(Some("write"), bytes, received_at, context);
         let (out, zxid) = (self.output.tail(), context.zxid());
         match (answer, &layout) {
             (Answer::Closed | Answer::Expired, Layout::Close) => {

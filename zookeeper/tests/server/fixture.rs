@@ -7,12 +7,13 @@ use protocol::znode::{Acl, Error, Event, EventKind, Failure, Id, Op, Outcome, Re
 use std::collections::{BTreeMap, VecDeque};
 use zookeeper::codes::{opcode, xid};
 use zookeeper::jute::{Reader, Writer};
-use zookeeper::{Commit, Config, ConnectionId, Host, Mode, Server, ServerStatus};
+use zookeeper::{Commit, Config, ConnectionId, Host, Mode, Server, ServerStatus, Terms};
 
 #[derive(Default)]
 pub(crate) struct Tree {
     pub(crate) revision: u64,
     pub(crate) is_exported: bool,
+    pub(crate) terms: Terms,
     pub(crate) nodes: BTreeMap<String, (Option<Bytes>, Stat)>,
 }
 
@@ -35,10 +36,21 @@ impl Host for Tree {
                     self.nodes.keys().filter_map(|path| path::split(path)).filter(|child| child.0 == parent);
                 Reading::Children(children.map(|child| child.1.into()).collect(), node(parent)?.1)
             }
+            Read::Page(parent, after) => {
+                let children = self.nodes.range(format!("{parent}/{after}\0")..format!("{parent}0"));
+                let most = self.terms.page_names.unwrap();
+                let names: Vec<String> =
+                    children.take(most).map(|(path, _)| path[parent.len() + 1..].into()).collect();
+                Reading::Page(names.clone(), names.get(most - 1).cloned(), node(parent)?.1)
+            }
             Read::Acl(path) => Reading::Acl(Acl::open(), node(path)?.1),
             Read::Descendants(_) => Reading::Descendants(self.nodes.len() as u32),
             _ => Reading::Paths(Vec::new()),
         })
+    }
+
+    fn terms(&self) -> Terms {
+        self.terms
     }
 
     fn status(&self) -> ServerStatus {
@@ -98,6 +110,8 @@ pub(crate) struct Fixture {
     pub(crate) now: u64,
     forwarded: VecDeque<(Tag, Request)>,
     pub(crate) heard: Vec<SessionId>,
+    /// The last renewal that was asked for.
+    pub(crate) renewal: Option<Tag>,
 }
 
 impl Fixture {
@@ -107,7 +121,8 @@ impl Fixture {
 
     pub(crate) fn with(config: Config) -> Self {
         let (server, tree) = (Server::new(config, [1; 32]), Tree { is_exported: true, ..Tree::default() });
-        let mut fixture = Self { server, tree, now: 0, forwarded: VecDeque::new(), heard: Vec::new() };
+        let mut fixture =
+            Self { server, tree, now: 0, forwarded: VecDeque::new(), heard: Vec::new(), renewal: None };
         fixture.set_leader(Some(1));
         fixture
     }
@@ -124,7 +139,7 @@ impl Fixture {
         self.serve_ready();
     }
 
-    fn serve(&mut self, id: ConnectionId) {
+    pub(crate) fn serve(&mut self, id: ConnectionId) {
         while self.server.serve(id, &self.tree, self.now) {}
     }
 
@@ -139,7 +154,13 @@ impl Fixture {
     /// The requests that the leader has, and has not executed.
     pub(crate) fn forwarded(&mut self) -> &mut VecDeque<(Tag, Request)> {
         while let Some(batch) = self.server.poll_batch() {
-            self.forwarded.extend(batch.requests);
+            for (tag, request) in batch.requests {
+                match request {
+                    Request::Renew => self.renewal = Some(tag),
+                    Request::Report(_) => {}
+                    request => self.forwarded.push_back((tag, request)),
+                }
+            }
             self.heard.extend(batch.heard);
         }
         &mut self.forwarded

@@ -6,7 +6,9 @@
 mod auth;
 mod fixture;
 mod frames;
+mod leaders;
 mod limits;
+mod listings;
 mod ordering;
 mod sessions;
 mod watches;
