@@ -6,11 +6,14 @@
 //!
 //! A file that turns out to be damaged is renamed to `state-ID.damaged`. That it is missing tells the next start to get another.
 
+mod runs;
+
 use crate::paced_file::PacedFile;
 use crate::quorum::{CheckpointJob, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource, StateError};
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::record::{Progress, encode};
+use crate::state::rows::Changes;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use checked_file::CheckedFile;
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
@@ -130,7 +133,11 @@ impl StateFile {
 
     /// The job that writes one frozen layer, which ends at `zxid`.
     pub fn checkpoint(&self, writes: Arc<Writes>, zxid: Zxid) -> Checkpoint {
-        Checkpoint { file: self.clone(), writes, zxid }
+        self.checkpoint_rows(Arc::new(Changes::of(&writes)), zxid)
+    }
+
+    pub(crate) fn checkpoint_rows(&self, changes: Arc<Changes>, zxid: Zxid) -> Checkpoint {
+        Checkpoint { file: self.clone(), changes, zxid }
     }
 
     /// Rows of the last checkpoint, to be sent to another server.
@@ -167,7 +174,7 @@ impl Disk for DiskLayer {
 /// Writes one frozen layer.
 pub struct Checkpoint {
     file: StateFile,
-    writes: Arc<Writes>,
+    changes: Arc<Changes>,
     zxid: Zxid,
 }
 
@@ -176,15 +183,7 @@ impl CheckpointJob for Checkpoint {
         let mut write = self.file.database.begin_write()?;
         // Otherwise a server that was killed reads the whole file before it starts.
         write.set_quick_repair(true);
-        {
-            let mut table = write.open_table(STATE)?;
-            for (key, value) in self.writes.iter() {
-                match value {
-                    Some(value) => drop(table.insert(key.as_slice(), &value[..])?),
-                    None => drop(table.remove(key.as_slice())?),
-                }
-            }
-        }
+        runs::write(&mut write.open_table(STATE)?, &self.changes)?;
         write.commit()?;
         Ok(self.zxid)
     }

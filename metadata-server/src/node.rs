@@ -20,7 +20,7 @@ use protocol::metrics::LongestTurn;
 use protocol::metrics::Metrics;
 use protocol::transport::rpc::Responder;
 use protocol::transport::{Connection, JoinCall};
-use protocol::znode::forward::Batch;
+use protocol::znode::forward::{Batch, Tag};
 use protocol::{MetadataServerId, Revision, Timestamp};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -101,6 +101,8 @@ pub struct Node {
     core: Core<DiskLayer, Responder<MetaResponse>>,
     quorum: Quorum,
     file: StateFile,
+    /// What the checkpoint under way writes.
+    frozen: Option<std::sync::Arc<crate::state::rows::Changes>>,
     links: BTreeMap<ClientId, Link>,
     trims: mpsc::Sender<Trim>,
     /// What finds no room there, of this leadership.
@@ -141,6 +143,7 @@ impl Node {
             core,
             quorum,
             file,
+            frozen: None,
             links: BTreeMap::new(),
             trims,
             waiting_trims: VecDeque::new(),
@@ -165,15 +168,19 @@ impl Node {
         &self.file
     }
 
-    fn now(&self) -> Now {
+    fn now(&mut self) -> Now {
         Now { ms: self.begin_turn(), wall: wall_clock() }
     }
 
     /// Milliseconds since the start.
-    fn begin_turn(&self) -> u64 {
+    fn begin_turn(&mut self) -> u64 {
         let now = Instant::now();
         self.turn_began.set(self.turn_began.get().or(Some(now)));
-        (now - self.started).as_millis() as u64
+        let elapsed = now - self.started;
+        self.gateway
+            .iter_mut()
+            .for_each(|gateway| gateway.server.set_microseconds(elapsed.subsec_micros().into()));
+        elapsed.as_millis() as u64
     }
 
     /// When [`tick`](Self::tick) is due; `None` while there is nothing to wait for.
@@ -238,7 +245,15 @@ impl Node {
             all.gauge("zabfs_metadata_disk_free_bytes", "Free space in the file system of its directory.")
                 .set(free);
         }
+        if let Some(gateway) = &self.gateway {
+            metrics::add_zookeeper(&mut all, &gateway.server.figures());
+        }
         if self.core.is_leader() {
+            all.gauge(
+                "zabfs_cluster_zookeeper_sessions",
+                "Sessions of ZooKeeper clients, with or without a connection.",
+            )
+            .set(self.core.zookeeper_sessions());
             let status = self.core.cluster_status(&mut self.quorum, now);
             metrics::add_cluster(&mut all, &status, &self.core.servers_in_maintenance());
             let (stale, stopped) = self.core.mount_counts();
@@ -349,14 +364,17 @@ impl Node {
         self.carry_out();
     }
 
-    /// Takes requests of the ZooKeeper clients of server `from`. Returns false if that server has sent too many.
-    pub(crate) fn forwarded(&mut self, from: MetadataServerId, batch: Batch) -> bool {
+    /// Takes requests of the ZooKeeper clients of server `from`. Returns the renewal that is confirmed, if any; `None` if the
+    /// batch is refused.
+    pub(crate) fn forwarded(&mut self, from: MetadataServerId, batch: Batch) -> Option<Option<Tag>> {
         let now = self.now();
+        let is_leader = self.core.role() == Role::Leading { epoch: batch.epoch };
         let result = self.core.handle_forwarded(from, batch, &mut self.quorum, now);
         self.carry_out();
         result
             .inspect_err(|overrun| tracing::warn!("dropped requests from metadata server {from}: {overrun}"))
-            .is_ok()
+            .ok()?;
+        is_leader.then(|| self.core.take_renewal())
     }
 
     /// Runs `step` with the committed state and the time, then passes on what it caused. `None` without a gateway.
@@ -365,20 +383,28 @@ impl Node {
         step: impl FnOnce(&mut Gateway, &dyn Host, u64) -> T,
     ) -> Option<T> {
         let now = self.gateway.is_some().then(|| self.begin_turn())?;
-        let gateway = self.gateway.as_mut()?;
-        let result = step(gateway, &self.core.znode_host(&self.quorum), now);
-        while let Some((id, batch)) = self.gateway.as_mut().and_then(Gateway::poll_own_batch) {
-            let epoch = batch.epoch;
-            if !self.forwarded(id, batch)
-                && let Some(gateway) = &mut self.gateway
-            {
-                gateway.server.handle_leader(Some(epoch), &self.core.znode_host(&self.quorum), now);
-            }
-        }
-        self.gateway.as_mut()?.wake_tasks();
+        let result = step(self.gateway.as_mut()?, &self.core.znode_host(&self.quorum), now);
+        self.pass_on(now);
         // A read may have found the state damaged.
         self.carry_out();
         Some(result)
+    }
+
+    /// Hands the gateway's requests to this server, if it leads, and wakes the gateway's tasks.
+    fn pass_on(&mut self, now: u64) -> Option<()> {
+        while let Some((id, batch)) = self.gateway.as_mut().and_then(Gateway::poll_own_batch) {
+            let epoch = batch.epoch;
+            let (taken, server) = (self.forwarded(id, batch), &mut self.gateway.as_mut()?.server);
+            match taken {
+                Some(renewal) => renewal.into_iter().for_each(|tag| server.handle_renewed(tag, now)),
+                None if self.core.is_leader() => {
+                    server.handle_overrun(epoch, &self.core.znode_host(&self.quorum), now)
+                }
+                // The change of role follows.
+                None => {}
+            }
+        }
+        self.gateway.as_mut().map(Gateway::wake_tasks)
     }
 
     fn carry_out(&mut self) {
@@ -492,8 +518,11 @@ impl StateMachine for NodeMachine {
         let node = &mut *self.0.borrow_mut();
         let now = node.now();
         node.core.handle_applied(zxid, txn, &mut node.quorum, now);
-        let commit = node.core.take_znode_commit();
-        node.with_gateway(|gateway, host, now| gateway.applied(commit.as_ref(), host, now));
+        if let Some(gateway) = &mut node.gateway {
+            let commit = node.core.take_znode_commit_for(&gateway.server);
+            gateway.applied(commit.as_ref(), &node.core.znode_host(&node.quorum), now.ms);
+            node.pass_on(now.ms);
+        }
         node.carry_out();
     }
 
@@ -522,8 +551,9 @@ impl StateMachine for NodeMachine {
 
     fn checkpoint(&mut self) -> Option<Box<dyn CheckpointJob>> {
         let node = &mut *self.0.borrow_mut();
-        let (writes, zxid) = node.core.checkpoint()?;
-        Some(Box::new(node.file.checkpoint(writes, zxid)))
+        let (changes, zxid) = node.core.checkpoint_rows()?;
+        node.frozen = Some(changes.clone());
+        Some(Box::new(node.file.checkpoint_rows(changes, zxid)))
     }
 
     fn is_damaged(&self) -> bool {
@@ -534,7 +564,8 @@ impl StateMachine for NodeMachine {
         let node = &mut *self.0.borrow_mut();
         match node.file.view() {
             Ok(view) => {
-                let frozen = node.core.checkpointed(view);
+                node.core.checkpointed(view);
+                let frozen = node.frozen.take();
                 // Up to millions of rows, which take longer than anybody should have to wait for this thread.
                 tokio::task::spawn_blocking(move || drop(frozen));
             }

@@ -60,6 +60,8 @@ const TIMEOUT_MS: u32 = 4_000;
 struct Quorum {
     epoch: u64,
     proposed: Vec<(Zxid, Bytes)>,
+    /// Each value that the election timeout was changed to.
+    timeouts: Vec<Option<u64>>,
     rounds: Vec<u64>,
     has_lease: bool,
     is_overloaded: bool,
@@ -67,6 +69,12 @@ struct Quorum {
 }
 
 impl Broadcast for Quorum {
+    fn set_election_timeout(&mut self, ms: Option<u64>) {
+        if self.timeouts.last().copied().flatten() != ms {
+            self.timeouts.push(ms);
+        }
+    }
+
     fn propose(&mut self, txn: Bytes) -> Result<Zxid, ProposeError> {
         if self.is_overloaded {
             return Err(ProposeError::Overloaded);

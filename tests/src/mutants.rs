@@ -31,6 +31,8 @@ pub enum Suite {
     Chunks,
     /// The client library, beside small servers.
     Client,
+    /// ZooKeeper's protocol, beside a toy tree.
+    Port,
 }
 
 /// A known bug.
@@ -47,7 +49,7 @@ pub struct Mutant {
     pub suites: &'static [Suite],
 }
 
-use Suite::{Core, Model, Namespace, Paper, Sim, Units, ZabSim};
+use Suite::{Core, Model, Namespace, Paper, Port, Sim, Units, ZabSim};
 
 const ZAB: &[Suite] = &[Paper, ZabSim, Sim, Model];
 const CLUSTER: &[Suite] = &[Core, Units, Sim];
@@ -377,6 +379,30 @@ const MUTANTS: &[Mutant] = &[
         &[Core],
         "the ephemeral znodes of a session go at several revisions",
     ),
+    mutant(
+        "forwarded-twice",
+        "⚠ ZooKeeper",
+        &[Core],
+        "the leader executes a request that is forwarded again",
+    ),
+    mutant(
+        "a-new-leader-cuts-writers",
+        "⚠ ZooKeeper",
+        &[Port],
+        "a change of leader closes the connections that have writes in flight",
+    ),
+    mutant(
+        "pings-need-no-quorum",
+        "⚠ ZooKeeper",
+        &[Port],
+        "a server without a quorum keeps its clients beyond their sessions",
+    ),
+    mutant(
+        "listings-miss-changes",
+        "⚠ ZooKeeper",
+        &[Port],
+        "a listing in pages lacks what changed between them",
+    ),
     mutant("timeouts-never-grow", "⚠ election", &[Paper], "needless elections do not lengthen the timeout"),
     mutant("slow-disk-leads", "⚠ election", &[Paper], "a leader with a slow disk keeps its office"),
     mutant(
@@ -428,7 +454,14 @@ mod tests {
     fn every_switch_has_a_row_and_every_row_a_switch() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
         let mut found = BTreeSet::new();
-        let crates = ["zab/src", "protocol/src", "metadata-server/src", "data-server/src", "fs-client/src"];
+        let crates = [
+            "zab/src",
+            "protocol/src",
+            "metadata-server/src",
+            "data-server/src",
+            "fs-client/src",
+            "zookeeper/src",
+        ];
         for sources in crates.into_iter().chain(["tests/mutants"]) {
             switches(&root.join(sources), &mut found);
         }

@@ -135,7 +135,10 @@ fn zookeeper_clients_keep_their_guarantees_and_recover() {
     let total = all.zookeeper;
     assert!(all.parts > 0 && total.dispersed >= 8 * 1_900, "{all:?}");
     assert!(total.replies > 5_000 && total.increments > 100 && total.events > 100, "{total:?}");
-    assert!(total.resumed > 50 && total.expired > 0 && total.missed_events > 0, "{total:?}");
+    assert!(
+        total.resumed > 50 && total.expired > 0 && total.missed_events > 0 && total.survivors > 8,
+        "{total:?}"
+    );
 }
 
 /// Long runs found these: zeros after a slow append, a later write kept without an earlier one, and a twin that used up the

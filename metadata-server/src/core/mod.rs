@@ -569,11 +569,18 @@ impl<D: Disk, T> Core<D, T> {
     /// Freezes the committed state: what to write below, and the zxid that it ends at. `None` if nothing changed
     /// since the last checkpoint, or that one is still being written.
     pub fn checkpoint(&mut self) -> Option<(Arc<Writes>, Zxid)> {
-        if self.machine.is_freezing() || !self.machine.needs_checkpoint() {
-            return None;
-        }
-        let zxid = self.applied_zxid();
+        let zxid = self.checkpoint_zxid()?;
         Some((self.machine.freeze().0, zxid))
+    }
+
+    /// As [`checkpoint`](Self::checkpoint), without a copy of the rows. The caller frees them.
+    pub(crate) fn checkpoint_rows(&mut self) -> Option<(Arc<crate::state::rows::Changes>, Zxid)> {
+        let zxid = self.checkpoint_zxid()?;
+        Some((self.machine.freeze_rows(), zxid))
+    }
+
+    fn checkpoint_zxid(&self) -> Option<Zxid> {
+        (!self.machine.is_freezing() && self.machine.needs_checkpoint()).then(|| self.applied_zxid())
     }
 
     /// What was frozen is durable and visible in `disk`. Returns it, because freeing it takes a while.
@@ -620,7 +627,9 @@ impl<D: Disk, T> Core<D, T> {
     /// The bottom layer cannot be read.
     pub fn rows(&self) -> Result<Vec<(Key, bytes::Bytes)>, StoreError> {
         use crate::state::layers::View;
-        self.machine.committed().scan(&[], &[0xff], usize::MAX)
+        let mut rows = BTreeMap::from_iter(self.machine.committed().scan(&[], &[0xff], usize::MAX)?);
+        rows.extend(self.machine.event_log().head());
+        Ok(rows.into_iter().collect())
     }
 
     fn turn<'a>(&'a mut self, quorum: &'a mut dyn Broadcast, now: Now) -> Turn<'a, D, T> {

@@ -97,6 +97,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.guard(client, Basis::Committed, |guard| guard.global())?;
                 answer(Reply::StaleSessions(self.stale_sessions()?))
             }
+            Request::ZooKeeper => {
+                self.guard(client, Basis::Committed, |guard| guard.global())?;
+                answer(Reply::ZooKeeper(self.zookeeper_overview()?))
+            }
             Request::Versions => self.show_versions(client),
             Request::FinishUpgrade if is_admin => self.settle(Step::FinishUpgrade),
             Request::FinishUpgrade => Err(MetaError::Refused("only administrators finish an upgrade".into())),

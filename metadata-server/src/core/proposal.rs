@@ -16,6 +16,9 @@ use crate::state::parts::{self, WHOLE_BYTES_MAX};
 use crate::state::prep::version::cluster_version;
 use protocol::version::LARGE_TRANSACTIONS;
 
+/// A draft has a further herald for so many bytes.
+const HERALD_BYTES: usize = 4 << 20;
+
 fn is_recall(push: &Push) -> bool {
     matches!(push, Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_))
 }
@@ -140,10 +143,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Proposing a large transaction is one long turn, and so is applying it. Peers are more patient after a large entry, so
-    /// one without meaning goes ahead once a draft has outgrown an entry.
+    /// one without meaning goes ahead once a draft has outgrown an entry, and more as it grows.
     fn herald(&mut self, bytes_before: usize, bytes: usize) {
         let entry_bytes = self.core.turns.entry_bytes;
-        if (bytes_before..bytes).contains(&entry_bytes) && self.allows_parts() {
+        let step = HERALD_BYTES.max(entry_bytes);
+        if ((bytes_before..bytes).contains(&entry_bytes) || bytes_before / step < bytes / step)
+            && self.allows_parts()
+        {
             // A quorum that refuses it is loaded, and patient already.
             _ = self.quorum.propose(parts::herald(entry_bytes));
         }

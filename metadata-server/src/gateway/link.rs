@@ -1,12 +1,12 @@
 //! The channel on which a follower or observer forwards its clients' requests to the leader.
 //!
 //! It shares the connection of Zab's messages. A frame has an empty header, and a [`Batch`] in postcard as its payload.
-//! The leader sends nothing; it ends the channel to refuse it.
+//! The leader sends back the tags of the renewals that it confirms, as headers. It ends the channel to refuse a batch.
 
 use crate::node::Node;
 use crate::quorum::Quorum;
 use protocol::transport::{Channel, FrameSender};
-use protocol::znode::forward::Batch;
+use protocol::znode::forward::{Batch, Tag};
 use protocol::{MetadataServerId, channel_kind};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -40,7 +40,11 @@ pub(super) async fn send_batches(
             tokio::select! {
                 biased;
                 () = pump(&node, sender, &work) => {}
-                _ = receiver.recv::<()>() => {}
+                () = async {
+                    while let Ok(Some((tag, _))) = receiver.recv::<Tag>().await {
+                        node.borrow_mut().with_gateway(|gateway, _, now| gateway.server.handle_renewed(tag, now));
+                    }
+                } => {}
             }
             set_linked(None);
         }
@@ -66,14 +70,17 @@ async fn pump(node: &RefCell<Node>, mut sender: FrameSender, work: &Notify) {
 /// Serves a channel that another metadata server opened.
 pub(crate) async fn receive_batches(node: Rc<RefCell<Node>>, channel: Channel) {
     let from = MetadataServerId(channel.connection().peer().id);
-    let (_open_until_dropped, mut receiver) = channel.split();
+    let (mut sender, mut receiver) = channel.split();
     while let Ok(Some(((), payload))) = receiver.recv::<()>().await {
         let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(&payload) else {
             return receiver
                 .connection()
                 .close_malformed("it forwarded a malformed batch of ZooKeeper requests");
         };
-        if !node.borrow_mut().forwarded(from, batch) {
+        let Some(renewal) = node.borrow_mut().forwarded(from, batch) else { return };
+        if let Some(tag) = renewal
+            && sender.send(&tag, bytes::Bytes::new()).await.is_err()
+        {
             return;
         }
     }

@@ -48,7 +48,9 @@ impl Ports {
             options.tls.as_ref().map(|port| bind(port.listen, Some(tls::acceptor(port)?))).transpose()?;
         config.connections_max = reserve_files(config.connections_max);
         let seed = random_bytes().map_err(|error| error.to_string())?;
-        Ok(Self { listeners, server: Server::new(config, seed) })
+        let mut server = Server::new(config, seed);
+        server.set_file_count(count_files);
+        Ok(Self { listeners, server })
     }
 
     /// Gives `node` its gateway. Dropping the result closes the ports and their connections.
@@ -69,6 +71,12 @@ fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     socket.bind(address)?;
     let bound = socket.local_addr()?;
     Ok((socket.listen(BACKLOG)?, bound))
+}
+
+/// The open files, and their limit.
+fn count_files() -> (u64, u64) {
+    let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    (open as u64, getrlimit(Resource::Nofile).current.unwrap_or(i64::MAX.cast_unsigned()))
 }
 
 /// Raises the soft limit on open files to the hard one. Returns how many of `wanted` connections fit.

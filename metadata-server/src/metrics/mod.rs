@@ -90,3 +90,20 @@ pub(crate) fn add_zab(metrics: &mut Metrics, quorum: &QuorumStatus, disk: &Opera
     }
     metrics.connections("metadata", quorum.transport);
 }
+
+pub(crate) fn add_zookeeper(metrics: &mut Metrics, figures: &protocol::znode::forward::Figures) {
+    metrics
+        .gauge("zabfs_zookeeper_connections", "Open connections of ZooKeeper clients.")
+        .set(figures.connections);
+    metrics
+        .gauge("zabfs_zookeeper_sessions", "Sessions of ZooKeeper clients that are connected here.")
+        .set(figures.sessions);
+    metrics
+        .gauge("zabfs_zookeeper_watches", "Paths that they watch, once for each connection.")
+        .set(figures.watches);
+    metrics.latencies(
+        "zabfs_zookeeper_request_duration_seconds",
+        "Time that a ZooKeeper client's request waited for its reply.",
+        &figures.requests,
+    );
+}

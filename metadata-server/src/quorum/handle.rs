@@ -46,6 +46,8 @@ impl QuorumConfig {
     pub fn new(id: PeerId, peers: BTreeMap<PeerId, String>) -> QuorumConfig {
         let zab = zab::Config {
             txn_bytes_max: TXN_BYTES_MAX,
+            // All parts of the largest transaction.
+            inflight_bytes_max: 48 << 20,
             // The log is in memory too. Beyond the bound, which checkpoints that lag behind reach, clients wait.
             log_window_bytes: 16 << 20,
             log_bytes_max: 128 << 20,

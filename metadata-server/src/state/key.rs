@@ -28,8 +28,8 @@
 //! | 16 | ephemeral znodes | session, inode | path |
 //! | 17 | sessions that ended and still have ephemeral znodes | session | – |
 //! | 18 | znodes to sweep | milliseconds, inode | – |
-//! | 19 | event log | revision | events |
-//! | 1a | the answer to the last forwarded request | – | `Receipt` |
+//! | 19 | event log before format 11 | revision | events |
+//! | 1a | transient: the answer to a forwarded request | – | `Receipt` |
 //! | 1b | rosters of named locks | name | `Roster` |
 //! | 1c | owners and modes of names | kind, name | `Permissions` |
 //! | 1d | claims | session, number | `Claim` |
@@ -43,6 +43,10 @@
 //! | 29 | reserved inode numbers | session | `Reserved` |
 //! | 2a | sessions that may become stale | session | since when it is, if so |
 //! | 2b | counts of ephemeral znodes | session | number, bytes of paths |
+//! | 2c | long names of znodes | parent, alias | name |
+//! | 2d | what znodes had that mounts removed | path | `Former` |
+//! | 2e | those by age | number | path |
+//! | 2f | blocks of the event log | revision, index | records |
 //! | 30 | the authority | – | `AuthorityRow` |
 //! | 31 | join tokens | hash | `TokenRow` |
 //! | 32 | certificates | name | `Holder` |
@@ -55,6 +59,10 @@
 //! | 44 | the trash | id | `Trashed` |
 //! | 45 | inodes that the trash keeps | inode | number of entries |
 //! | 46 | when entries of the trash expire | seconds, id | – |
+//! | 70 | transient: events | index | events |
+//! | 71 | transient: revisions are skipped | – | the revision before |
+//!
+//! Transient rows are only part of a transaction, and never of the state.
 
 use protocol::meta::LockResource;
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, SessionId, StoreUuid};
@@ -147,6 +155,14 @@ tables! {
     GRACE = 0x2a,
     /// session → number of its ephemeral znodes, bytes of their paths
     EPHEMERAL_COUNT = 0x2b,
+    /// parent, alias → name
+    LONG_NAME = 0x2c,
+    /// path → Former
+    FORMER = 0x2d,
+    /// number → path
+    FORMER_AGE = 0x2e,
+    /// revision, index → records
+    EVENT_BLOCK = 0x2f,
     /// → AuthorityRow
     AUTHORITY = 0x30,
     /// hash → TokenRow
@@ -171,6 +187,10 @@ tables! {
     TRASHED = 0x45,
     /// seconds, id
     TRASH_DUE = 0x46,
+    /// index → events
+    NEW_EVENTS = 0x70,
+    /// → the revision before
+    SKIP = 0x71,
 }
 
 /// Kinds of [`MAP`] keys.
@@ -353,6 +373,18 @@ pub(crate) fn event_row(revision: u64, index: u8) -> Key {
     key
 }
 
+/// Key of the name that an alias stands for.
+pub(crate) fn long_name(parent: InodeId, alias: &EntryName) -> Key {
+    let mut key = table1(LONG_NAME, parent.0);
+    key.extend_from_slice(alias.as_bytes());
+    key
+}
+
+/// Whether a row is only part of a transaction, and never of the state.
+pub(crate) fn is_transient(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&RECEIPT | &NEW_EVENTS | &SKIP))
+}
+
 /// Key of the state of the totals and the number of quotas.
 pub(crate) fn ledger() -> Key {
     system("totals")
@@ -450,7 +482,8 @@ pub fn purge(inode: InodeId) -> Key {
 
 /// Key of a single value by name.
 pub fn system(name: &str) -> Key {
-    let mut key = vec![SYSTEM];
+    let mut key = Vec::with_capacity(1 + name.len());
+    key.push(SYSTEM);
     key.extend_from_slice(name.as_bytes());
     key
 }

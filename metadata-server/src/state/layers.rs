@@ -12,9 +12,9 @@
 //!
 //! Rows of the disk layer that were read lately stay in a [`RowCache`], absent ones too.
 
-use super::key::{Key, is_written_once};
+use super::key::{Key, is_transient, is_written_once};
 use super::row_cache::RowCache;
-use super::rows::Rows;
+use super::rows::{Blocks, Changes, RowKey, Rows};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,8 +66,11 @@ pub struct Layers<D> {
     disk: D,
     /// What `disk` says; nothing that `committed` or `frozen` say anything about.
     cache: RefCell<RowCache>,
-    frozen: Option<Rows<Option<Bytes>>>,
-    committed: Rows<Option<Bytes>>,
+    frozen: Option<Arc<Changes>>,
+    /// The same, if [`Self::freeze`] gave it out.
+    frozen_writes: Option<Arc<Writes>>,
+    committed: Changes,
+    blocks: Blocks,
     committed_bytes: usize,
     /// Each with the revision that wrote it last.
     speculative: Rows<(u64, Option<Bytes>)>,
@@ -99,6 +102,8 @@ impl<D: Disk> Layers<D> {
             disk,
             cache: RefCell::default(),
             frozen: None,
+            frozen_writes: None,
+            blocks: Blocks::default(),
             committed: Rows::default(),
             committed_bytes: 0,
             speculative: Rows::default(),
@@ -112,36 +117,40 @@ impl<D: Disk> Layers<D> {
 
     /// Adds a proposed transaction's changes on top.
     pub fn speculate(&mut self, revision: u64, writes: &Writes) {
+        self.take_proposal(revision, writes.clone());
+    }
+
+    pub(super) fn take_proposal(&mut self, revision: u64, writes: Writes) {
         self.work.add(writes.len());
-        for (key, value) in writes {
-            self.speculative.insert(key.clone(), (revision, value.clone()));
+        for (key, value) in writes.into_iter().filter(|(key, _)| !is_transient(key)) {
+            self.speculative.insert(RowKey::new(&key), (revision, value));
         }
     }
 
     /// Moves a transaction's changes to the committed layer.
     pub fn commit(&mut self, revision: u64, writes: Writes) {
-        self.work.add(writes.len());
-        for (key, value) in writes {
-            self.speculative.remove_if(&key, |(by, _)| *by == revision);
-            self.cache.get_mut().forget(&key);
-            self.commit_row(key, value);
-        }
+        writes.iter().for_each(|(key, value)| self.commit_row(revision, key, value.as_deref()));
     }
 
-    fn commit_row(&mut self, key: Key, value: Option<Bytes>) {
+    pub(super) fn commit_row(&mut self, revision: u64, key: &[u8], value: Option<&[u8]>) {
+        self.work.add(1);
+        let row = RowKey::new(key);
+        self.speculative.remove_if(&row, |(by, _)| *by == revision);
+        self.cache.get_mut().forget(&row);
+        let value = value.map(|value| self.blocks.copy(value));
         // A reply that comes and goes within this layer leaves no trace: nothing below can have it, so nothing has to
         // be hidden.
-        let once = is_written_once(&key);
+        let once = is_written_once(key);
         if once
             && value.is_none()
-            && let Some(reply) = self.committed.remove_if(&key, Option::is_some)
+            && let Some(reply) = self.committed.remove_if(&row, Option::is_some)
         {
             self.committed_bytes -= row_bytes(key.len(), reply.as_ref());
             return;
         }
         let key_bytes = key.len();
         self.committed_bytes += row_bytes(key_bytes, value.as_ref());
-        if let Some(before) = self.committed.insert(key, value) {
+        if let Some(before) = self.committed.insert(row, value) {
             debug_assert!(!once, "a reply is put once and deleted once");
             self.committed_bytes -= row_bytes(key_bytes, before.as_ref());
         }
@@ -154,7 +163,7 @@ impl<D: Disk> Layers<D> {
 
     /// Whether any uncommitted change stands on `key`.
     pub fn is_speculative(&self, key: &[u8]) -> bool {
-        self.speculative.contains_key(key)
+        self.speculative.get(&RowKey::new(key)).is_some()
     }
 
     /// Bytes in the committed layer: what the next checkpoint will write.
@@ -169,23 +178,28 @@ impl<D: Disk> Layers<D> {
 
     /// Starts a checkpoint: the committed layer becomes immutable and a new one begins.
     pub fn freeze(&mut self) -> Arc<Writes> {
+        let writes = Arc::new(self.freeze_rows().to_writes());
+        self.frozen_writes.insert(writes).clone()
+    }
+
+    /// As [`Self::freeze`], without a copy.
+    pub(super) fn freeze_rows(&mut self) -> Arc<Changes> {
         assert!(self.frozen.is_none(), "one checkpoint at a time");
         let mut frozen = std::mem::take(&mut self.committed);
         if mutant!("checkpoint-holds-speculation") {
-            for (key, (_, value)) in self.speculative.share().iter() {
-                frozen.insert(key.clone(), value.clone());
+            for (key, (_, value)) in self.speculative.iter() {
+                frozen.insert(RowKey::new(key), value.clone());
             }
         }
         self.committed_bytes = 0;
-        let shared = frozen.share();
-        self.frozen = Some(frozen);
-        shared
+        self.frozen.insert(Arc::new(frozen)).clone()
     }
 
     /// Ends a checkpoint: `disk` holds what was frozen. Returns that, because freeing it takes a while.
     pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
         self.disk = disk;
-        self.frozen.take().map(Rows::into_shared)
+        self.frozen = None;
+        self.frozen_writes.take()
     }
 
     /// What is committed.
@@ -236,19 +250,18 @@ impl<D: Disk> Layers<D> {
 
     /// What stands above the disk in `[from, to)`.
     fn overlay(&self, from: &[u8], to: &[u8], with_speculative: bool) -> Overlay<'_> {
-        let range = (Bound::Included(from), Bound::Excluded(to));
         let mut layers: Vec<Peekable<LayerRows<'_>>> = Vec::with_capacity(3);
         if with_speculative {
-            let rows = self.speculative.range(range).map(|(key, (_, value))| (key, value));
+            let rows = self.speculative.range(from, to).map(|(key, (_, value))| (key, value));
             layers.push((Box::new(rows) as LayerRows<'_>).peekable());
         }
-        for layer in [Some(&self.committed), self.frozen.as_ref()].into_iter().flatten() {
-            layers.push((Box::new(layer.range(range)) as LayerRows<'_>).peekable());
+        for layer in [Some(&self.committed), self.frozen.as_deref()].into_iter().flatten() {
+            layers.push((Box::new(layer.range(from, to)) as LayerRows<'_>).peekable());
         }
         Overlay { layers, work: &self.work }
     }
 
-    fn get_committed(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    fn get_committed(&self, key: &RowKey) -> Result<Option<Bytes>, StoreError> {
         self.work.add(1);
         if let Some(value) = self.committed.get(key) {
             return Ok(value.clone());
@@ -259,7 +272,7 @@ impl<D: Disk> Layers<D> {
         if let Some(known) = self.cache.borrow().get(key) {
             return Ok(known.clone());
         }
-        let value = self.disk.get(key)?;
+        let value = self.disk.get(key.as_slice())?;
         self.cache.borrow_mut().note(key, value.clone());
         Ok(value)
     }
@@ -270,7 +283,7 @@ pub(super) fn row_bytes(key_bytes: usize, value: Option<&Bytes>) -> usize {
     key_bytes + value.map_or(0, Bytes::len) + 64
 }
 
-type LayerRows<'a> = Box<dyn Iterator<Item = (&'a Key, &'a Option<Bytes>)> + 'a>;
+type LayerRows<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a Option<Bytes>)> + 'a>;
 
 /// Several layers read as one, the newest first. Looks at no more rows than it is asked for.
 struct Overlay<'a> {
@@ -279,7 +292,7 @@ struct Overlay<'a> {
 }
 
 impl<'a> Overlay<'a> {
-    fn first_key(&mut self) -> Option<&'a Key> {
+    fn first_key(&mut self) -> Option<&'a [u8]> {
         self.layers.iter_mut().filter_map(|layer| layer.peek().map(|(key, _)| *key)).min()
     }
 
@@ -287,7 +300,7 @@ impl<'a> Overlay<'a> {
     fn take(&mut self, key: &[u8]) -> Option<&'a Option<Bytes>> {
         let mut newest = None;
         for layer in &mut self.layers {
-            let row = layer.next_if(|(other, _)| other.as_slice() == key);
+            let row = layer.next_if(|(other, _)| *other == key);
             newest = newest.or(row.map(|(_, value)| value));
         }
         newest
@@ -297,11 +310,11 @@ impl<'a> Overlay<'a> {
     fn take_below(&mut self, end: Option<&[u8]>, limit: usize, result: &mut Vec<(Key, Bytes)>) {
         while result.len() < limit
             && let Some(key) = self.first_key()
-            && end.is_none_or(|end| key.as_slice() < end)
+            && end.is_none_or(|end| key < end)
         {
             self.work.add(1);
             let value = self.take(key).and_then(Option::as_ref);
-            result.extend(value.map(|value| (key.clone(), value.clone())));
+            result.extend(value.map(|value| (key.to_vec(), value.clone())));
         }
     }
 }
@@ -311,7 +324,7 @@ pub struct Committed<'a, D>(&'a Layers<D>);
 
 impl<D: Disk> View for Committed<'_, D> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.0.get_committed(key)
+        self.0.get_committed(&RowKey::new(key))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>, StoreError> {
@@ -324,6 +337,7 @@ pub struct Proposed<'a, D>(&'a Layers<D>);
 
 impl<D: Disk> View for Proposed<'_, D> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let key = &RowKey::new(key);
         match self.0.speculative.get(key) {
             Some((_, value)) => Ok(value.clone()),
             None => self.0.get_committed(key),
@@ -448,7 +462,11 @@ impl View for Draft<'_> {
         if from >= to {
             return Ok(Vec::new());
         }
-        let own: Vec<_> = self.writes.range(from.to_vec()..to.to_vec()).collect();
+        let own: Vec<_> =
+            self.writes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).collect();
+        if own.is_empty() {
+            return self.base.scan(from, to, limit);
+        }
         let mut merged: BTreeMap<Key, Bytes> =
             self.base.scan(from, to, limit.saturating_add(own.len()))?.into_iter().collect();
         let deleted: BTreeSet<&Key> = own.iter().filter(|(_, v)| v.is_none()).map(|(k, _)| *k).collect();

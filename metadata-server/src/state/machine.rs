@@ -8,8 +8,9 @@ use super::parts::{Entry, Parts};
 use super::prep::{Paused, settings};
 use super::prep::{Prep, PrepError, load, version};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
-use super::txn::Txn;
-use super::znode::CommitRows;
+use super::rows::Changes;
+use super::txn::{Row, Txn, Wire};
+use super::znode::{CommitRows, EventLog};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::map::{ClusterMap, DataServerInfo, MapDelta, PgConfig, Pool};
@@ -26,6 +27,9 @@ pub(super) const AHEAD_MAX_S: i64 = 24 * 3600;
 /// A clock that shows an earlier second since 1970 was never set: there was no zabfs before November 2025.
 const RIGHT_CLOCKS_FROM_S: i64 = 1_761_955_200;
 
+/// Several times what it takes to propose the rows between two heralds.
+const HERALD_MS: u64 = 400;
+
 /// See the module.
 pub struct Machine<D> {
     layers: Layers<D>,
@@ -35,15 +39,17 @@ pub struct Machine<D> {
     frozen_revision: u64,
     /// Revision and time of the newest proposal, or of the committed state if there is none.
     proposed: (u64, Timestamp),
-    /// Proposals under way, oldest first, with their wire form: what comes back from the log need not be decoded.
-    /// Bounded as what the quorum has in flight is.
-    under_way: VecDeque<(Bytes, Txn)>,
+    /// The revisions and rows of the proposals under way, oldest first. Bounded as what the quorum has in flight is.
+    under_way: VecDeque<(u64, usize)>,
     /// The rows that they write.
     rows_under_way: usize,
     parts: Parts,
     map: ClusterMap,
     /// The committed setting, in milliseconds.
     election_timeout: Option<u64>,
+    /// The committed setting.
+    buffer_bytes: usize,
+    events: EventLog,
     /// The committed protocol version of the cluster.
     version: u16,
     /// Of the transaction that was applied last.
@@ -115,8 +121,11 @@ impl<D: Disk> Machine<D> {
         let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
         let (under_way, election_timeout) = (VecDeque::new(), settings::election_timeout_ms(&state)?);
+        let (buffer_bytes, events) = (settings::buffer_bytes(&state)?, EventLog::load(&state)?);
         Ok(Self {
             layers,
+            buffer_bytes,
+            events,
             progress,
             frozen_revision: progress.revision,
             proposed,
@@ -149,9 +158,23 @@ impl<D: Disk> Machine<D> {
         self.version
     }
 
-    /// The committed setting in milliseconds, if it is set.
+    /// The committed setting in milliseconds, if it is set, or the longer time that a very large transaction takes.
     pub(crate) fn election_timeout(&self) -> Option<u64> {
-        self.election_timeout
+        self.election_timeout.max(self.patience())
+    }
+
+    /// Milliseconds that servers wait for each other from the heralds of a very large transaction until the next small one.
+    pub(crate) fn patience(&self) -> Option<u64> {
+        (self.parts.firsts >= 3).then_some(self.parts.firsts * HERALD_MS)
+    }
+
+    /// What requests of ZooKeeper's clients stay below.
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
+    }
+
+    pub(crate) fn event_log(&self) -> &EventLog {
+        &self.events
     }
 
     pub(crate) fn work(&self) -> &super::layers::Work {
@@ -189,15 +212,6 @@ impl<D: Disk> Machine<D> {
     /// Whether committed or proposed state may have write-behind leases.
     pub(crate) fn has_write_behind(&self) -> bool {
         self.has_write_behind
-    }
-
-    fn note_write_behind(&mut self, writes: &Writes) {
-        self.has_write_behind |= writes
-            .keys()
-            .rev()
-            .map(|row| row.first().copied().unwrap_or(0))
-            .take_while(|table| *table >= key::RESERVED)
-            .any(|table| table == key::RESERVED);
     }
 
     /// Whether proposals are under way.
@@ -259,13 +273,13 @@ impl<D: Disk> Machine<D> {
         })
     }
 
-    /// The transaction was proposed as `wire`: later ones build on it.
-    pub fn speculate(&mut self, txn: Txn, wire: Bytes) {
-        self.note_write_behind(&txn.writes);
-        self.layers.speculate(txn.revision, &txn.writes);
+    /// The transaction was proposed: later ones build on it.
+    pub fn speculate(&mut self, txn: Txn, _wire: Bytes) {
+        self.has_write_behind |= txn.writes.keys().any(|row| row.first() == Some(&key::RESERVED));
         self.proposed = (txn.revision, txn.time);
         self.rows_under_way += txn.writes.len();
-        self.under_way.push_back((wire, txn));
+        self.under_way.push_back((txn.revision, txn.writes.len()));
+        self.layers.take_proposal(txn.revision, txn.writes);
     }
 
     /// The role ended: proposals that did not commit so far are no longer ours.
@@ -279,7 +293,8 @@ impl<D: Disk> Machine<D> {
     /// Applies a committed transaction: the only way in which committed state changes.
     /// An empty one is the quorum's own business and moves only the position.
     pub fn apply(&mut self, zxid: zab::Zxid, bytes: &[u8]) -> Result<Applied, ApplyError> {
-        (self.commit_rows, self.announcements) = Default::default();
+        self.commit_rows.clear();
+        self.announcements = Announcements::default();
         let whole;
         let bytes = match self.parts.take(bytes) {
             Entry::Plain => bytes,
@@ -294,21 +309,19 @@ impl<D: Disk> Machine<D> {
             self.progress = Progress { zab_epoch: zxid.epoch, counter: zxid.counter, ..self.progress };
             return Ok(Applied::default());
         }
-        let txn = self.decode(bytes).map_err(|_| ApplyError::Undecodable(zxid))?;
+        let undecodable = |_| ApplyError::Undecodable(zxid);
+        let txn: Wire<'_> = postcard::from_bytes(bytes).map_err(undecodable)?;
+        let skips_from = txn.rows.last().filter(|(row, _)| *row == [key::SKIP]).and_then(|(_, value)| *value);
         let expected = self.progress.revision + 1;
-        if txn.revision != expected {
+        let is_skip = txn.revision > expected
+            && decode(skips_from).map_err(undecodable)? == Some(self.progress.revision);
+        if txn.revision != expected && !is_skip {
             return Err(ApplyError::Gap { zxid, found: txn.revision, expected });
         }
-        let applied = self.consequences(&txn).map_err(|_| ApplyError::Undecodable(zxid))?;
-        static VERSION_ROW: LazyLock<Key> = LazyLock::new(version::row);
-        if let Some(value) = txn.writes.get(&*VERSION_ROW) {
-            self.version = decode(value.as_ref()).ok().flatten().ok_or(ApplyError::Undecodable(zxid))?;
-        }
-        static TIMEOUT_ROW: LazyLock<Key> =
-            LazyLock::new(|| settings::row(protocol::settings::ELECTION_TIMEOUT));
-        if let Some(value) = txn.writes.get(&*TIMEOUT_ROW) {
-            let value = decode::<String>(value.as_ref()).map_err(|_| ApplyError::Undecodable(zxid))?;
-            self.election_timeout = value.as_deref().and_then(protocol::settings::milliseconds);
+        let applied = self.consequences(&txn.rows).map_err(undecodable)?;
+        self.note_settings(&txn.rows).map_err(undecodable)?;
+        while let Some((_, rows)) = self.under_way.pop_front_if(|(revision, _)| *revision <= txn.revision) {
+            self.rows_under_way -= rows;
         }
         self.progress = Progress {
             zab_epoch: zxid.epoch,
@@ -320,10 +333,18 @@ impl<D: Disk> Machine<D> {
         if self.proposed.0 < txn.revision {
             self.proposed = (txn.revision, txn.time);
         }
-        self.commit_rows = CommitRows::of(&txn.writes);
-        self.note_write_behind(&txn.writes);
-        self.announcements = Announcements::of(&txn.writes);
-        self.layers.commit(txn.revision, txn.writes);
+        self.commit_rows.note(&txn.rows);
+        self.announcements = Announcements::of(&txn.rows);
+        for &(row, value) in &txn.rows {
+            self.has_write_behind |= row.first() == Some(&key::RESERVED);
+            match (row, value) {
+                (&[key::NEW_EVENTS, index], Some(events)) => {
+                    self.layers.commit(txn.revision, self.events.append(txn.revision, index, events));
+                }
+                _ if key::is_transient(row) => {}
+                _ => self.layers.commit_row(txn.revision, row, value),
+            }
+        }
         if let Some(delta) = applied.map.clone() {
             self.map_change = Some(MapChange::new(&self.map, &delta));
             self.map.apply(delta).expect("the map follows the same transactions");
@@ -337,8 +358,11 @@ impl<D: Disk> Machine<D> {
     }
 
     /// What that transaction means for ZooKeeper's clients.
-    pub(crate) fn take_commit_rows(&mut self) -> CommitRows {
-        std::mem::take(&mut self.commit_rows)
+    pub(crate) fn take_commit(
+        &mut self,
+        server: Option<&zookeeper::Server>,
+    ) -> Result<Option<zookeeper::Commit>, StoreError> {
+        self.commit_rows.take(server)
     }
 
     /// What that transaction means for sessions that coordinate.
@@ -351,25 +375,44 @@ impl<D: Disk> Machine<D> {
         self.map_change.take()
     }
 
-    /// The transaction with this wire form: if it is the very bytes that were proposed here, the one at hand.
-    fn decode(&mut self, bytes: &[u8]) -> Result<Txn, postcard::Error> {
-        match self.under_way.pop_front() {
-            Some((wire, txn)) if std::ptr::eq::<[u8]>(&*wire, bytes) || *wire == *bytes => {
-                self.rows_under_way -= txn.writes.len();
-                Ok(txn)
-            }
-            _ => {
-                (self.under_way, self.rows_under_way) = (VecDeque::new(), 0);
-                Txn::decode(bytes)
+    /// Keeps the settings decoded that every turn needs.
+    fn note_settings(&mut self, rows: &[Row<'_>]) -> Result<(), postcard::Error> {
+        static ROWS: LazyLock<[Key; 3]> = LazyLock::new(|| {
+            use protocol::settings::{ELECTION_TIMEOUT, ZOOKEEPER_MAX_BUFFER};
+            [version::row(), settings::row(ELECTION_TIMEOUT), settings::row(ZOOKEEPER_MAX_BUFFER)]
+        });
+        let [version, timeout, buffer] = &*ROWS;
+        for &(row, value) in rows {
+            if row == version {
+                self.version = postcard::from_bytes(value.unwrap_or_default())?;
+            } else if row == timeout {
+                self.election_timeout =
+                    decode::<String>(value)?.as_deref().and_then(protocol::settings::milliseconds);
+            } else if row == buffer {
+                self.buffer_bytes = settings::parse_buffer(decode::<String>(value)?);
             }
         }
+        Ok(())
+    }
+
+    /// Writes what is kept in memory between checkpoints.
+    fn close_layer(&mut self) {
+        self.layers.commit_row(0, &key::system("progress"), Some(&encode(&self.progress)));
+        if let Some((row, head)) = self.events.take_head() {
+            self.layers.commit_row(0, &row, Some(&head));
+        }
+        self.frozen_revision = self.progress.revision;
+    }
+
+    /// As [`Self::freeze`], without a copy of the rows. The caller frees them.
+    pub(crate) fn freeze_rows(&mut self) -> Arc<Changes> {
+        self.close_layer();
+        self.layers.freeze_rows()
     }
 
     /// Starts a checkpoint: what to write, ending exactly at the current progress.
     pub fn freeze(&mut self) -> (Arc<Writes>, Progress) {
-        let record = Writes::from([(key::system("progress"), Some(encode(&self.progress)))]);
-        self.layers.commit(0, record);
-        self.frozen_revision = self.progress.revision;
+        self.close_layer();
         let mut writes = self.layers.freeze();
         if mutant!("checkpoint-without-sessions") {
             Arc::make_mut(&mut writes).retain(|key, _| key.first() != Some(&key::SESSION));
@@ -387,16 +430,16 @@ impl<D: Disk> Machine<D> {
         self.layers.thaw(disk)
     }
 
-    fn consequences(&self, txn: &Txn) -> Result<Applied, postcard::Error> {
+    fn consequences(&self, rows: &[Row<'_>]) -> Result<Applied, postcard::Error> {
         let mut applied = Applied::default();
         let mut delta = unchanged(self.map.epoch);
-        for (key, value) in &txn.writes {
+        for &(key, value) in rows {
             match key.first() {
                 Some(&key::SESSION) => applied.sessions.extend(key::number_at(key, 1).map(SessionId)),
                 Some(&key::PURGE | &key::MEASURE) => applied.purge = true,
-                Some(&key::PG | &key::MAP) => map_change(&self.map, &mut delta, key, value.as_ref())?,
-                Some(&key::SYSTEM) if *key == key::system("map_epoch") => {
-                    delta.to = decode(value.as_ref())?.unwrap_or(delta.to);
+                Some(&key::PG | &key::MAP) => map_change(&self.map, &mut delta, key, value)?,
+                Some(&key::SYSTEM) if &key[1..] == b"map_epoch" => {
+                    delta.to = decode(value)?.unwrap_or(delta.to);
                 }
                 _ => {}
             }
@@ -413,8 +456,8 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     }
 }
 
-fn decode<T: DeserializeOwned>(value: Option<&Bytes>) -> Result<Option<T>, postcard::Error> {
-    value.map(|bytes| postcard::from_bytes(bytes)).transpose()
+fn decode<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Option<T>, postcard::Error> {
+    value.map(postcard::from_bytes).transpose()
 }
 
 /// Digest of everything up to and including `bytes`.
@@ -461,8 +504,8 @@ fn unchanged(epoch: MapEpoch) -> MapDelta {
 fn map_change(
     map: &ClusterMap,
     delta: &mut MapDelta,
-    key: &Key,
-    value: Option<&Bytes>,
+    key: &[u8],
+    value: Option<&[u8]>,
 ) -> Result<(), postcard::Error> {
     if key[0] == key::PG {
         if let (Some(id), Some(config)) = (key::number_at(key, 1), decode::<PgConfig>(value)?) {

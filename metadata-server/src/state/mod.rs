@@ -24,7 +24,7 @@ pub(crate) mod protection;
 pub mod read;
 pub mod record;
 mod row_cache;
-mod rows;
+pub(crate) mod rows;
 pub(crate) mod trash;
 pub mod txn;
 pub(crate) mod usage;

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes};
 /// The mark, the part's index, and the number of parts.
 const HEADER_BYTES: usize = 5;
 /// The largest transaction. All of it is in flight at once.
-pub(crate) const WHOLE_BYTES_MAX: usize = 24 << 20;
+pub(crate) const WHOLE_BYTES_MAX: usize = 44 << 20;
 
 /// The entries for a transaction, with at most `part_bytes` of it in each.
 pub(crate) fn split(wire: &[u8], part_bytes: usize) -> Vec<Bytes> {
@@ -48,6 +48,8 @@ pub(crate) enum Entry {
 pub(crate) struct Parts {
     bytes: Vec<u8>,
     count: u16,
+    /// Heralds and first parts since the last plain transaction.
+    pub(crate) firsts: u64,
 }
 
 impl Parts {
@@ -63,11 +65,12 @@ impl Parts {
             _ if index == before.count => before.bytes,
             _ => return Entry::Stray,
         };
+        self.firsts = before.firsts + u64::from(index == 0);
         bytes.extend_from_slice(chunk);
         if index + 1 == count {
             return Entry::Last(bytes);
         }
-        *self = Self { bytes, count: index + 1 };
+        (self.bytes, self.count) = (bytes, index + 1);
         Entry::Incomplete
     }
 }

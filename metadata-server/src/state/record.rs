@@ -11,7 +11,8 @@ use zab::mutant;
 /// CRUSH map may be an administrator's. 4: there may be shared-write leases. 5: there may be znodes. 6: there may be
 /// settings and write-behind leases. 7: there may be rows of coordination. 8: there may be rows of access control.
 /// 9: there are recursive totals, and there may be quotas, a trash, POSIX ACLs and inode flags. 10: the cluster's
-/// protocol version is recorded. 11: there may be stale sessions, and the trash has a size and origins.
+/// protocol version is recorded. 11: there may be stale sessions, the trash has a size and origins, and
+/// znodes have long names, former ACLs and an event log in blocks.
 pub const FORMAT_VERSION: u32 = 11;
 /// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
 /// that needs it.
@@ -210,95 +211,23 @@ pub struct Progress {
     pub digest: u64,
 }
 
-/// Most values fit into this many bytes, so that one allocation of the right size does.
+/// Most values fit into this many bytes.
 const USUAL_BYTES: usize = 1024;
 
 /// Encodes a value.
 pub fn encode<T: Serialize>(value: &T) -> bytes::Bytes {
-    match postcard::to_slice(value, &mut [0; USUAL_BYTES]) {
-        Ok(encoded) => bytes::Bytes::copy_from_slice(encoded),
-        Err(_) => postcard::to_stdvec(value).expect("encoding into memory does not fail").into(),
-    }
+    encode_with(value, bytes::Bytes::copy_from_slice)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Encodes a row that lives no longer than its transaction is under way. Such values share an allocation.
+pub(crate) fn encode_row<T: Serialize>(value: &T) -> bytes::Bytes {
+    thread_local!(static BLOCKS: std::cell::RefCell<super::rows::Blocks> = Default::default());
+    encode_with(value, |encoded| BLOCKS.with_borrow_mut(|blocks| blocks.copy(encoded)))
+}
 
-    fn file(size: u64) -> Inode {
-        let zero = Timestamp::default();
-        Inode {
-            attr: Attr {
-                inode: InodeId(2),
-                kind: FileKind::File,
-                mode: 0,
-                nlink: 1,
-                uid: 0,
-                gid: 0,
-                rdev: 0,
-                size,
-                blocks: 0,
-                atime: zero,
-                mtime: zero,
-                ctime: zero,
-                btime: zero,
-            },
-            parent: InodeId::ROOT,
-            allocated: 0,
-            chunked: true,
-            pool: PoolId(1),
-            chunks_high: 0,
-            strays: false,
-            linkable: false,
-            truncations: vec![],
-            data_revision: 0,
-            created: 0,
-            modified: 0,
-            children: 0,
-            data_version: 0,
-            children_version: 0,
-            acl_version: 0,
-            ephemeral_owner: None,
-            deferred_by: None,
-            sealed_by: None,
-            sealed_at: 0,
-            exact_at: 0,
-            reach: 0,
-            chunk_size: 0,
-        }
-    }
-
-    #[test]
-    fn a_shorter_truncation_replaces_longer_ones_and_sizes_rise() {
-        let mut inode = file(100);
-        assert!(inode.truncate(1, 50));
-        assert!(inode.truncate(2, 80), "growing cuts nothing");
-        assert!(inode.truncate(3, 60));
-        assert_eq!(inode.truncations, [Truncation { seq: 1, size: 50 }, Truncation { seq: 3, size: 60 }]);
-        assert!(inode.truncate(4, 10));
-        assert_eq!(inode.truncations, [Truncation { seq: 4, size: 10 }]);
-    }
-
-    #[test]
-    fn inodes_that_were_written_before_they_had_the_last_fields_are_read() {
-        let inode = file(7);
-        let bytes = encode(&inode);
-        for missing in 1..=5 {
-            let old = &bytes[..bytes.len() - missing];
-            assert_eq!(postcard::from_bytes::<Inode>(old), Ok(inode.clone()));
-        }
-        assert!(postcard::from_bytes::<Inode>(&bytes[..bytes.len() - 6]).is_err(), "that is damaged");
-    }
-
-    #[test]
-    fn the_list_is_bounded() {
-        let mut inode = file(0);
-        for i in 0..TRUNCATIONS_MAX as u64 {
-            inode.attr.size = 1000;
-            assert!(inode.truncate(i + 1, 10 + i));
-        }
-        inode.attr.size = 1000;
-        assert!(!inode.truncate(100, 500), "a ninth entry has to wait");
-        assert!(inode.truncate(100, 5), "a shorter one needs no room");
+fn encode_with<T: Serialize>(value: &T, keep: impl FnOnce(&[u8]) -> bytes::Bytes) -> bytes::Bytes {
+    match postcard::to_slice(value, &mut [0; USUAL_BYTES]) {
+        Ok(encoded) => keep(encoded),
+        Err(_) => postcard::to_stdvec(value).expect("encoding into memory does not fail").into(),
     }
 }

@@ -19,6 +19,19 @@ pub struct Txn {
     pub pushes: Vec<(SessionId, Push)>,
 }
 
+/// One change; `None` deletes.
+pub(crate) type Row<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// A [`Txn`] within its wire form.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Wire<'a> {
+    pub(crate) revision: u64,
+    pub(crate) time: Timestamp,
+    #[serde(borrow)]
+    pub(crate) rows: Vec<Row<'a>>,
+    pub(crate) pushes: Vec<(SessionId, Push)>,
+}
+
 /// Keys as strings of bytes. On the wire this is what a map of vectors of bytes is too, but not byte by byte.
 mod writes_form {
     use super::Writes;

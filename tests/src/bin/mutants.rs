@@ -44,9 +44,10 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 11] = [
+const SUITES: [Suite; 12] = [
     Suite::Paper,
     Suite::Core,
+    Suite::Port,
     Suite::Units,
     Suite::Namespace,
     Suite::ZabSim,
@@ -130,7 +131,7 @@ type Programs = BTreeMap<(String, String), PathBuf>;
 fn build(with_tests: bool) -> anyhow::Result<Programs> {
     let mut programs = compile(&["build", "--bin", "sim"])?;
     if with_tests {
-        programs.extend(compile(&["test", "--no-run", "--lib", "--test=integration"])?);
+        programs.extend(compile(&["test", "--no-run", "--lib", "--test=integration", "--test=server"])?);
     }
     Ok(programs)
 }
@@ -175,6 +176,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Units => ("metadata-server", "test metadata_server", &[]),
         Suite::Groups => ("data-server", "test data_server", &["pg::"]),
         Suite::Chunks => ("data-server", "test data_server", &["store::"]),
+        Suite::Port => ("zookeeper", "test server", &[]),
         Suite::Client => ("fs-client", "test fs_client", &[]),
     };
     let key = (package.to_owned(), target.to_owned());

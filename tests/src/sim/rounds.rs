@@ -51,6 +51,7 @@ impl World {
             self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_harmless_burst()?;
+            self.demand_unbroken_connections()?;
             self.demand_service_beside_the_sick()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
@@ -83,7 +84,7 @@ impl World {
     }
 
     /// Everybody is served, then everybody rests, and all states are one.
-    fn demand_liveness(&mut self) -> Result<(), String> {
+    pub(crate) fn demand_liveness(&mut self) -> Result<(), String> {
         let end = self.time + HEALING_MS;
         let before = self.completed();
         self.is_busy_time = true;

@@ -7,8 +7,12 @@ use crate::state::znode::event_page;
 use protocol::call::{Notice, QueueTicket, Reply};
 use protocol::identity::Role;
 use protocol::meta::MetaError;
+use protocol::monitor;
 use protocol::znode::{DATA_BYTES_MAX, Error, Id, Read, Reading, export};
 use zookeeper::Host;
+
+/// A server's figures count for this long, in milliseconds.
+const REPORT_LIFETIME_MS: u64 = 3_000;
 
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
@@ -29,7 +33,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Likewise.
     pub(in crate::core) fn read_events(&mut self, client: ClientId, after: Option<u64>) -> Flow {
-        let page = event_page(&self.core.machine.committed(), self.revision().0, after);
+        let page = event_page(
+            &self.core.machine.committed(),
+            self.core.machine.event_log(),
+            self.revision().0,
+            after,
+        );
         let page = self.core.stored(page)?;
         if page.as_ref().is_ok_and(|page| page.is_last) && self.core.clients.contains_key(&client) {
             self.core.leader.znodes.watchers.insert(client);
@@ -69,6 +78,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             (None, Err(error)) => Step::Say(Err(error)),
         };
         Ok(Next::Applied(zxid, step))
+    }
+
+    /// The sessions, and what the servers have reported lately.
+    pub(in crate::core) fn zookeeper_overview(&mut self) -> Result<Option<monitor::ZooKeeper>, MetaError> {
+        let export = crate::state::znode::export(&self.core.machine.committed());
+        let (mut overview, now) = (monitor::ZooKeeper::default(), self.now.ms);
+        self.core.leader.znodes.figures.retain(|_, (at, _)| now <= *at + REPORT_LIFETIME_MS);
+        let figures = self.core.leader.znodes.figures.iter();
+        overview.servers = figures.map(|(server, (_, figures))| (*server, figures.clone())).collect();
+        overview.sessions = self.core.zookeeper_sessions();
+        Ok(self.core.stored(export)?.map(|_| overview))
     }
 
     pub(in crate::core) fn show_export(&mut self) -> Flow {

@@ -1,6 +1,7 @@
 //! When the sessions of ZooKeeper's clients expire. Pure; times are milliseconds of the leader's clock.
 
 use protocol::SessionId;
+use protocol::znode::forward::Tag;
 use std::collections::BTreeMap;
 
 /// Most sessions.
@@ -17,6 +18,8 @@ struct Clock {
     timeout_ms: u32,
     /// `None` once the session is being ended.
     heard: Option<u64>,
+    /// The connection that speaks for it, and the lowest sequence number that this leader has not had.
+    next: Tag,
 }
 
 #[derive(Debug, Default)]
@@ -35,15 +38,34 @@ impl Clocks {
     }
 
     /// A session was opened or resumed. That does not call off its end.
-    pub(super) fn start(&mut self, now: u64, session: SessionId, timeout_ms: u32) {
+    pub(super) fn start(&mut self, now: u64, session: SessionId, timeout_ms: u32, connection: u64) {
         if !self.is_ending(session) {
-            self.sessions.insert(session, Clock { timeout_ms, heard: Some(now) });
+            self.sessions.insert(
+                session,
+                Clock { timeout_ms, heard: Some(now), next: Tag { connection, sequence: 0 } },
+            );
         }
     }
 
     pub(super) fn heard(&mut self, now: u64, session: SessionId) {
         if let Some(Clock { heard: Some(heard), .. }) = self.sessions.get_mut(&session) {
             *heard = now.max(*heard);
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// Notes a request. `false` if it has come before. Those of other connections, and of ended sessions, have no effect anyway.
+    pub(super) fn admit(&mut self, session: SessionId, tag: Tag) -> bool {
+        match self.sessions.get_mut(&session).filter(|clock| clock.next.connection == tag.connection) {
+            Some(clock) if tag.sequence < clock.next.sequence => protocol::mutant!("forwarded-twice"),
+            Some(clock) => {
+                clock.next.sequence = tag.sequence + 1;
+                true
+            }
+            None => true,
         }
     }
 
@@ -83,19 +105,19 @@ mod tests {
     #[test]
     fn a_silent_session_expires_once_and_is_not_revived() {
         let mut clocks = Clocks::new(0);
-        clocks.start(0, SESSION, 1_000);
+        clocks.start(0, SESSION, 1_000, 1);
         clocks.heard(400, SESSION);
         assert_eq!([clocks.expire(1_000), clocks.expire(1_900)], [[], []]);
         assert_eq!(clocks.expire(1_901), [SESSION]);
         clocks.heard(2_000, SESSION);
-        clocks.start(2_000, SESSION, 1_000);
+        clocks.start(2_000, SESSION, 1_000, 1);
         assert!(clocks.is_ending(SESSION) && clocks.expire(2_100).is_empty());
     }
 
     #[test]
     fn a_pause_of_the_leader_expires_nobody() {
         let mut clocks = Clocks::new(0);
-        clocks.start(0, SESSION, 1_000);
+        clocks.start(0, SESSION, 1_000, 1);
         assert_eq!(clocks.expire(60_000), []);
     }
 }

@@ -4,8 +4,7 @@ use super::lanes::{HANDSHAKES, SWEEPS, Work};
 use crate::core::{Broadcast, Core, Now, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::znode::EVENT_BYTES_MAX;
-use crate::state::znode::{export, milliseconds};
+use crate::state::znode::{EVENT_BYTES_MAX, export, milliseconds};
 use protocol::call::Reply;
 use protocol::meta::MetaError;
 use protocol::znode::forward::{Answer, Batch, Request, Tag};
@@ -45,6 +44,7 @@ impl<D: Disk, T> Core<D, T> {
             return Ok(());
         }
         let znodes = &mut self.leader.znodes;
+        znodes.renewal = None;
         batch.heard.iter().for_each(|session| znodes.clocks.heard(now.ms, *session));
         if !batch.requests.is_empty() && !znodes.lanes.has_room_for(from) {
             return Err(Overrun);
@@ -53,14 +53,27 @@ impl<D: Disk, T> Core<D, T> {
         let mut turn = self.turn(quorum, now);
         for (tag, request) in batch.requests {
             let lane = match &request {
-                Request::Change { session, .. } | Request::Close(session) => *session,
+                Request::Change { session, .. } | Request::Close(session) => {
+                    if !turn.core.leader.znodes.clocks.admit(*session, tag) {
+                        continue;
+                    }
+                    *session
+                }
+                Request::Renew if turn.quorum.lease_valid() => {
+                    turn.core.leader.znodes.renewal = Some(tag);
+                    continue;
+                }
+                Request::Report(figures) => {
+                    turn.core.leader.znodes.figures.insert(from, (now.ms, (**figures).clone()));
+                    continue;
+                }
                 // It must not be told that a session goes on which is about to end.
                 Request::Resume { session, .. } if turn.core.leader.znodes.clocks.is_ending(*session) => {
                     *session
                 }
                 _ => HANDSHAKES,
             };
-            turn.enqueue(lane, Work::Forwarded { from, tag, request });
+            turn.enqueue(lane, Work::forwarded(from, tag, request));
         }
         // Whatever has waited goes first, at the next tick.
         if !had_backlog {
@@ -68,6 +81,16 @@ impl<D: Disk, T> Core<D, T> {
             turn.run_lanes(true);
         }
         Ok(())
+    }
+
+    /// The [renewal](Request::Renew) of the last batch, if the leader's lease confirms it. It goes back to the batch's server.
+    pub fn take_renewal(&mut self) -> Option<Tag> {
+        self.leader.znodes.renewal.take()
+    }
+
+    /// At the leader.
+    pub(crate) fn zookeeper_sessions(&self) -> u64 {
+        self.leader.znodes.clocks.count() as u64
     }
 }
 
@@ -126,7 +149,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Proposes the next transaction of `work`. `false` if it needs another.
     fn attempt(&mut self, work: &Work) -> Result<bool, MetaError> {
         match work {
-            Work::Forwarded { from, tag, request } => {
+            Work::Forwarded { from, tag, request, .. } => {
                 let is_answered = self.execute_forwarded(*tag, request)?;
                 if *from != self.core.config.id {
                     self.quorum.expedite(PeerId(from.0));
@@ -155,7 +178,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Request::Open { timeout_ms, .. } | Request::Resume { timeout_ms, .. },
                 Some(Answer::Session(session)),
             ) => {
-                clocks.start(self.now.ms, *session, *timeout_ms);
+                clocks.start(self.now.ms, *session, *timeout_ms, tag.connection);
             }
             (Request::Close(session), None | Some(Answer::Closed)) => clocks.remove(*session),
             _ => {}
@@ -169,11 +192,20 @@ impl<D: Disk, T> Turn<'_, D, T> {
             tracing::info!("ZooKeeper session {:#x} was silent for its timeout and ends", session.0);
             self.enqueue(session, Work::End(session));
         }
+        if self.core.machine.patience().is_some() && !self.core.machine.has_proposals() {
+            // Any small transaction ends it. If this one is refused, the next tick tries again.
+            let _ = self.propose(|_| Ok(()));
+        }
         let export = export(&self.core.machine.proposed());
         let Ok(Some(export)) = self.core.stored(export) else { return };
-        if export.event_bytes > EVENT_BYTES_MAX {
+        // Rows from before an upgrade go when the blocks behind them do.
+        let (most, kept) = match self.core.machine.event_log().trimmed_through() {
+            0 => (EVENT_BYTES_MAX, EVENT_BYTES_MAX / 16 * 15),
+            _ => (1, 1),
+        };
+        if export.event_bytes > most {
             // If it is refused, the next tick tries again.
-            let _ = self.propose(|prep| prep.trim_events(EVENT_BYTES_MAX / 16 * 15));
+            let _ = self.propose(|prep| prep.trim_events(kept));
         }
         let due = self.due_work();
         for (lane, work) in self.core.stored(due).unwrap_or_default() {

@@ -4,10 +4,11 @@ use crate::core::{Broadcast, Core};
 use crate::state::layers::{Disk, StoreError};
 use crate::state::znode::{self, Reader};
 use protocol::SessionId;
-use protocol::znode::{Error, Id, Read, Reading};
+use protocol::version::FULL_ZOOKEEPER;
+use protocol::znode::{Error, Id, PAGE_NAMES_MAX, Read, Reading};
 use std::fmt::Write;
 use zab::{Membership, Role};
-use zookeeper::{Commit, Host, Mode, ServerStatus};
+use zookeeper::{Census, Commit, Host, Mode, ServerStatus, Terms};
 
 struct CoreHost<'a, D, T> {
     core: &'a Core<D, T>,
@@ -23,12 +24,23 @@ impl<D: Disk, T> Core<D, T> {
 
     /// What the transaction that was just applied means for ZooKeeper's clients, if anything.
     pub fn take_znode_commit(&mut self) -> Option<Commit> {
-        let commit = self.machine.take_commit_rows().decode();
+        let commit = self.machine.take_commit(None);
+        self.stored(commit).ok().flatten()
+    }
+
+    /// The part of it that concerns the clients of `server`.
+    pub(crate) fn take_znode_commit_for(&mut self, server: &zookeeper::Server) -> Option<Commit> {
+        let commit = self.machine.take_commit(Some(server));
         self.stored(commit).ok().flatten()
     }
 }
 
 impl<D: Disk, T> CoreHost<'_, D, T> {
+    /// A page is a quarter of a turn.
+    fn page_names(&self) -> usize {
+        usize::try_from(self.core.turns.budget / 4).unwrap_or(usize::MAX).clamp(2, PAGE_NAMES_MAX)
+    }
+
     fn stored<V>(&self, result: Result<V, StoreError>) -> Result<V, Error> {
         result.map_err(|error| {
             self.core.read_failure.set(Some(error));
@@ -48,8 +60,37 @@ impl<D: Disk, T> Host for CoreHost<'_, D, T> {
     }
 
     fn read(&self, session: SessionId, caller: &[Id], read: &Read) -> Result<Reading, Error> {
-        let reader = Reader { session, caller, config: &|| config_text(&self.quorum.membership().0) };
+        let reader = Reader {
+            session,
+            caller,
+            page_names: self.page_names(),
+            config: &|| config_text(&self.quorum.membership().0),
+        };
         self.stored(znode::read(&self.core.machine.committed(), &reader, read))?
+    }
+
+    fn terms(&self) -> Terms {
+        let mut terms = Terms::default();
+        terms.request_bytes_max = self.core.machine.buffer_bytes() - 1;
+        terms.has_renewals = self.core.machine.cluster_version() >= FULL_ZOOKEEPER;
+        terms.page_names = Some(self.page_names());
+        terms
+    }
+
+    fn is_closed(&self, path: &str) -> bool {
+        self.core.machine.cluster_version() >= FULL_ZOOKEEPER
+            && self.stored(znode::is_closed(&self.core.machine.committed(), path)).unwrap_or(false)
+    }
+
+    fn census(&self) -> Option<Census> {
+        let mut census = self.stored(znode::census(&self.core.machine.committed())).ok()?;
+        census.voters = self.quorum.membership().0.voters.len() as u64;
+        for peer in self.quorum.peers() {
+            census.learners += u64::from(peer.connected);
+            census.synced_followers += u64::from(peer.connected && peer.counts == Some(true));
+            census.synced_observers += u64::from(peer.connected && peer.counts == Some(false));
+        }
+        Some(census)
     }
 
     fn status(&self) -> ServerStatus {

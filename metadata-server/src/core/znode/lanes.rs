@@ -22,6 +22,7 @@ pub(super) enum Work {
         from: MetadataServerId,
         tag: Tag,
         request: Request,
+        bytes: usize,
     },
     /// Ends a session, or goes on with its ephemeral znodes.
     End(SessionId),
@@ -29,22 +30,15 @@ pub(super) enum Work {
 }
 
 impl Work {
+    pub(super) fn forwarded(from: MetadataServerId, tag: Tag, request: Request) -> Self {
+        let bytes =
+            if let Request::Change { ops, .. } = &request { ops.iter().map(Op::bytes).sum() } else { 0 };
+        Self::Forwarded { from, tag, request, bytes }
+    }
+
     /// The server that it counts against, and its bytes.
     fn load(&self) -> Option<(MetadataServerId, usize)> {
-        let Self::Forwarded { from, request, .. } = self else { return None };
-        let acl_bytes =
-            |acl: &[protocol::znode::Acl]| acl.iter().map(|entry| entry.id.id.len() + 12).sum::<usize>();
-        let bytes = |op: &Op| match op {
-            Op::Create { path, data, acl, .. } => {
-                path.len() + data.as_ref().map_or(0, |data| data.len()) + acl_bytes(acl)
-            }
-            Op::SetData { path, data, .. } => path.len() + data.as_ref().map_or(0, |data| data.len()),
-            Op::SetAcl { path, acl, .. } => path.len() + acl_bytes(acl),
-            Op::Delete { path, .. } | Op::Check { path, .. } => path.len(),
-            _ => 0,
-        };
-        let ops = if let Request::Change { ops, .. } = request { &ops[..] } else { &[] };
-        Some((*from, ops.iter().map(|op| bytes(op) + 8).sum()))
+        if let Self::Forwarded { from, bytes, .. } = self { Some((*from, *bytes)) } else { None }
     }
 }
 

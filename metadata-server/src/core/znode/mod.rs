@@ -23,8 +23,9 @@ use crate::state::prep::load;
 use crate::state::znode::ZnodeSession;
 use clocks::Clocks;
 use lanes::Lanes;
-use protocol::SessionId;
-use std::collections::BTreeSet;
+use protocol::znode::forward::{Figures, Tag};
+use protocol::{MetadataServerId, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Leader memory.
 #[derive(Debug, Default)]
@@ -33,6 +34,10 @@ pub(super) struct Znodes {
     lanes: Lanes,
     /// Connections that have read the event log to its end.
     watchers: BTreeSet<ClientId>,
+    /// What the last batch asked to be confirmed, if it is.
+    renewal: Option<Tag>,
+    /// The last report of each server, and when it came.
+    figures: BTreeMap<MetadataServerId, (u64, Figures)>,
 }
 
 impl Znodes {
@@ -41,7 +46,7 @@ impl Znodes {
         let mut clocks = Clocks::new(now);
         for (row, _) in state.scan(&[key::ZNODE_SESSION], &[key::ZNODE_SESSION + 1], usize::MAX)? {
             if let (Some(id), Some(session)) = (key::number_at(&row, 1), load::<ZnodeSession>(state, &row)?) {
-                clocks.start(now, SessionId(id), session.timeout_ms);
+                clocks.start(now, SessionId(id), session.timeout_ms, session.connection);
             }
         }
         Ok(Self { clocks, ..Self::default() })

@@ -34,10 +34,10 @@ pub(crate) struct Announcements {
 }
 
 impl Announcements {
-    pub(crate) fn of(writes: &Writes) -> Self {
+    pub(crate) fn of(rows: &[super::txn::Row<'_>]) -> Self {
         let mut found = Self::default();
-        for (row, value) in coordination_rows(writes) {
-            match (row[0], value) {
+        for &(row, value) in rows {
+            match (row.first().copied().unwrap_or_default(), value) {
                 (key::PERMISSION, _) => found.permissions = true,
                 (key::CHANGE, Some(_)) => found.changes = true,
                 (key::CLAIM, Some(value))

@@ -40,7 +40,7 @@ pub(crate) use slice::Paused;
 use super::key;
 use super::layers::{Draft, StoreError, View};
 use super::open::OpenTable;
-use super::record::{Counters, Inode, encode};
+use super::record::{Counters, Inode, encode_row};
 use super::txn::Txn;
 use super::znode::ExportRow;
 use protocol::access::Scope;
@@ -92,6 +92,8 @@ pub struct Prep<'a> {
     last_cookie: u64,
     /// Once it has been read.
     export: Cell<Option<Option<ExportRow>>>,
+    /// Likewise the cluster's protocol version before this transaction.
+    version: Cell<Option<u16>>,
     events: znode::Events,
     /// A mount has acknowledged the change that is being executed.
     is_deferred: bool,
@@ -129,6 +131,7 @@ impl<'a> Prep<'a> {
             cookies: 0,
             last_cookie: 0,
             export: Cell::new(None),
+            version: Cell::new(None),
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
@@ -225,7 +228,7 @@ impl<'a> Prep<'a> {
         finished: impl IntoIterator<Item = u64>,
     ) {
         self.forget_replies(session, finished);
-        self.draft.put(key::reply(session, sequence), encode(reply));
+        self.draft.put(key::reply(session, sequence), encode_row(reply));
     }
 
     /// Forgets replies that the client has seen.
@@ -244,7 +247,7 @@ impl<'a> Prep<'a> {
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {
             let epoch = self.map_epoch()?;
-            self.draft.put(key::system("map_epoch"), encode(&MapEpoch(epoch.0 + 1)));
+            self.draft.put(key::system("map_epoch"), encode_row(&MapEpoch(epoch.0 + 1)));
         }
         Ok(Txn {
             revision: self.revision,
@@ -296,7 +299,7 @@ impl<'a> Prep<'a> {
     }
 
     fn put_inode(&mut self, inode: &Inode) {
-        self.draft.put(key::inode(inode.attr.inode), encode(inode));
+        self.draft.put(key::inode(inode.attr.inode), encode_row(inode));
     }
 
     fn counters(&self) -> Result<Counters> {
@@ -304,7 +307,7 @@ impl<'a> Prep<'a> {
     }
 
     fn put_counters(&mut self, counters: &Counters) {
-        self.draft.put(key::system("counters"), encode(counters));
+        self.draft.put(key::system("counters"), encode_row(counters));
     }
 
     fn map_epoch(&self) -> Result<MapEpoch> {
@@ -321,7 +324,7 @@ impl<'a> Prep<'a> {
         self.cookies += 1;
         self.last_cookie += 1;
         if self.last_cookie >> 3 > self.revision {
-            self.draft.put(key::system("last_cookie"), encode(&self.last_cookie));
+            self.draft.put(key::system("last_cookie"), encode_row(&self.last_cookie));
         }
         Ok(self.last_cookie)
     }

@@ -3,7 +3,7 @@
 use super::{DEFAULT_POOL, Prep, PrepError, Result};
 use crate::state::key;
 use crate::state::layers::View;
-use crate::state::record::{Dentry, Inode, Purge, encode};
+use crate::state::record::{Dentry, Inode, Purge, encode_row};
 use protocol::attr_rules::{self, LINKS_MAX};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT};
 use protocol::meta::{MetaReply, NewNode, RenameMode, SYMLINK_MAX};
@@ -337,7 +337,7 @@ impl Prep<'_> {
     pub(super) fn add_entry(&mut self, directory: &mut Inode, name: &EntryName, inode: &Inode, cookie: u64) {
         let parent = directory.attr.inode;
         let dentry = Dentry { inode: inode.attr.inode, kind: inode.attr.kind, cookie };
-        self.draft.put(key::dentry(parent, name), encode(&dentry));
+        self.draft.put(key::dentry(parent, name), encode_row(&dentry));
         self.draft.put(key::order(parent, cookie), name.as_bytes().to_vec().into());
         self.draft.put(key::link(inode.attr.inode, parent, name), bytes::Bytes::new());
         directory.attr.size += 1;
@@ -471,7 +471,7 @@ impl Prep<'_> {
                 deleted: true,
                 chunk_size: inode.chunk_size,
             };
-            self.draft.put(key::purge(id), encode(&purge));
+            self.draft.put(key::purge(id), encode_row(&purge));
         }
         self.draft.delete(key::inline(id));
         self.draft.delete(key::inode(id));

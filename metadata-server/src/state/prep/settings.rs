@@ -8,7 +8,7 @@ use crate::state::record::encode;
 use protocol::meta::MetaError;
 use protocol::settings::{
     ELECTION_TIMEOUT, RECALL_TIMEOUT, SETTINGS, STALE_TIMEOUT, Setting, SettingError, TRASH, TRASH_LIMIT,
-    Values, limit_bytes, milliseconds, retention_seconds,
+    Values, ZOOKEEPER_MAX_BUFFER, limit_bytes, milliseconds, retention_seconds,
 };
 
 pub(crate) fn row(name: &str) -> Key {
@@ -34,6 +34,15 @@ pub(crate) fn stale_seconds(view: &dyn View) -> std::result::Result<Option<u64>,
 /// `None` unless it is set.
 pub(crate) fn election_timeout_ms(view: &dyn View) -> std::result::Result<Option<u64>, StoreError> {
     Ok(load::<String>(view, &row(ELECTION_TIMEOUT))?.as_deref().and_then(milliseconds))
+}
+
+/// What requests of ZooKeeper's clients stay below.
+pub(crate) fn buffer_bytes(view: &dyn View) -> std::result::Result<usize, StoreError> {
+    Ok(parse_buffer(load(view, &row(ZOOKEEPER_MAX_BUFFER))?))
+}
+
+pub(crate) fn parse_buffer(value: Option<String>) -> usize {
+    value.as_deref().and_then(limit_bytes).map_or(protocol::znode::DATA_BYTES_MAX, |bytes| bytes as usize)
 }
 
 /// `None` if nobody is evicted.

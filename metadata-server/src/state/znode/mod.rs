@@ -6,18 +6,24 @@
 //! | `tree` | from paths to inodes and back; stat, data and rights of one znode |
 //! | `read` | reads |
 //! | `system` | `/zookeeper` |
-//! | `log` | the event log, and what one transaction means for clients |
+//! | `log` | the event log |
+//! | `commit` | what one transaction means for clients |
+//! | `census` | counts for monitoring |
 //!
 //! Changes are in [`prep::znode`](super::prep).
 
+mod census;
+mod commit;
 mod log;
 mod read;
 mod record;
 pub(crate) mod system;
 mod tree;
 
-pub(crate) use log::{CommitRows, PAGE_BYTES_MAX, event_page, page_bytes};
-pub(crate) use read::{Reader, read};
+pub(crate) use census::census;
+pub(crate) use commit::CommitRows;
+pub(crate) use log::{EVENT_BYTES_MAX, EventLog, PAGE_BYTES_MAX, event_page, page_bytes};
+pub(crate) use read::{Reader, is_closed, read};
 pub(crate) use record::{Access, ExportRow, Znode, ZnodeSession, export};
 pub(crate) use tree::{Node, Tree};
 

@@ -6,14 +6,19 @@ use crate::state::layers::{StoreError, View};
 use crate::state::prep::{PrepError, load};
 use crate::state::record::{Dentry, Inode};
 use bytes::Bytes;
-use protocol::znode::path::{DATA_NAME, SYSTEM_NAME};
+use protocol::znode::path::{self, DATA_NAME, SYSTEM_NAME};
 use protocol::znode::{Acl, Error, Id, LISTED_MAX, Read, Reading, Stat, acl};
 use protocol::{FileKind, InodeId, SessionId};
+
+/// Most long names of a page.
+const PAGE_ALIASES_MAX: usize = 128;
 
 /// The client of a read.
 pub(crate) struct Reader<'a> {
     pub(crate) session: SessionId,
     pub(crate) caller: &'a [Id],
+    /// Most names of a page.
+    pub(crate) page_names: usize,
     /// Makes the data of `/zookeeper/config`.
     pub(crate) config: &'a dyn Fn() -> String,
 }
@@ -35,10 +40,26 @@ pub(crate) fn read(
     }
 }
 
+/// Whether `path` is a znode that modes close to all but the superuser.
+pub(crate) fn is_closed(state: &dyn View, path: &str) -> Result<bool, StoreError> {
+    let Some(export) = export(state)? else { return Ok(false) };
+    let tree = Tree { state, top: export.directory };
+    match tree.resolve(path).and_then(|node| tree.rights(&node)) {
+        Err(Fault::Prep(PrepError::Store(error))) => Err(error),
+        rights => Ok(rights.is_ok_and(|rights| rights.is_closed())),
+    }
+}
+
 impl Reader<'_> {
     fn read(&self, tree: Tree<'_>, read: &Read) -> Result<Reading, Fault> {
         let (path, needed) = match read {
             Read::Ephemerals(prefix) => return self.ephemerals(tree, prefix),
+            Read::Page(path, _)
+                if path::is_within(path, system::PATH) || path::is_within(path, "/.zabfs") =>
+            {
+                return self.read(tree, &Read::Children(path.clone()));
+            }
+            Read::Page(path, _) => (path, acl::READ),
             Read::Acl(path) => (path, acl::READ | acl::ADMIN),
             Read::Stat(path) | Read::Data(path) | Read::Children(path) | Read::Descendants(path) => {
                 (path, acl::READ)
@@ -63,7 +84,13 @@ impl Reader<'_> {
                 }
                 None => Reading::Data(tree.data(&node)?, stat),
             },
-            Read::Children(_) => Reading::Children(children(tree, &node, &stat)?, stat),
+            Read::Page(_, position)
+                if !position.is_empty() || stat.num_children as usize > self.page_names =>
+            {
+                let (names, next) = page(tree, &node, position, self.page_names)?;
+                Reading::Page(names, next, stat)
+            }
+            Read::Children(_) | Read::Page(..) => Reading::Children(children(tree, &node, &stat)?, stat),
             Read::Descendants(_) => {
                 let builtin = if node.id() == tree.top { 1 + builtin_descendants(tree)? } else { 0 };
                 Reading::Descendants(builtin + descendants(tree, &node)?)
@@ -151,17 +178,49 @@ fn children(tree: Tree<'_>, node: &Node, stat: &Stat) -> Result<Vec<String>, Fau
         _ => return Err(Error::TooLarge.into()),
     }
     let rows = entries(tree, node.id(), node.inode.attr.size as usize)?;
-    let names = rows.iter().map(|(row, _)| String::from_utf8_lossy(&row[9..]).into_owned());
-    let mut names: Vec<String> = names.filter(|name| name != DATA_NAME).collect();
-    if node.id() == tree.top
-        && let Err(index) = names.binary_search_by(|name| name.as_str().cmp(SYSTEM_NAME))
-    {
-        names.insert(index, SYSTEM_NAME.into());
-    }
+    let mut names = names(tree, node, &rows, true)?;
+    names.sort_unstable();
     Ok(names)
 }
 
+/// The children among these entries. `/zookeeper` belongs to the first ones.
+fn names(
+    tree: Tree<'_>,
+    node: &Node,
+    rows: &[(key::Key, Bytes)],
+    are_first: bool,
+) -> Result<Vec<String>, StoreError> {
+    let is_top = node.id() == tree.top;
+    let is_child =
+        |name: &&[u8]| *name != DATA_NAME.as_bytes() && !(is_top && *name == SYSTEM_NAME.as_bytes());
+    let entries = rows.iter().map(|(row, _)| &row[9..]).filter(is_child);
+    let system = (is_top && are_first).then(|| Ok(SYSTEM_NAME.into()));
+    entries.map(|entry| tree.name_of(node.id(), entry)).chain(system).collect()
+}
+
+/// The children behind the entry `after`, and the entry to go on behind.
+fn page(
+    tree: Tree<'_>,
+    node: &Node,
+    after: &str,
+    most: usize,
+) -> Result<(Vec<String>, Option<String>), StoreError> {
+    let prefix = key::prefix1(key::DENTRY, node.id().0);
+    let mut rows =
+        tree.state.scan(&[&prefix, after.as_bytes(), &[0]].concat(), &key::prefix_end(&prefix), most)?;
+    // Long names are far longer than their entries, and the page has to fit a frame.
+    let aliases = rows.iter().enumerate().filter(|(_, (row, _))| path::may_be_alias(&row[9..]));
+    let end = aliases.map(|(index, _)| index + 1).nth(PAGE_ALIASES_MAX - 1).unwrap_or(most);
+    let next = rows.get(end - 1).map(|(row, _)| String::from_utf8_lossy(&row[9..]).into_owned());
+    rows.truncate(end);
+    Ok((names(tree, node, &rows, after.is_empty())?, next))
+}
+
 fn descendants(tree: Tree<'_>, node: &Node) -> Result<u32, Fault> {
+    // Without subdirectories.
+    if node.inode.attr.nlink == 2 && node.id() != tree.top {
+        return Ok(tree.stat(node)?.num_children.cast_unsigned());
+    }
     let mut count = 0;
     walk(tree, node, |name, _| {
         count += u32::from(name != DATA_NAME.as_bytes());

@@ -5,10 +5,11 @@ use crate::state::examine::find;
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::prep::load;
+use crate::state::prep::settings::buffer_bytes;
 use crate::state::record::{Dentry, Inode};
 use bytes::Bytes;
 use protocol::znode::path::{self, DATA_NAME, PATH_BYTES_MAX, SYSTEM_NAME};
-use protocol::znode::{Acl, DATA_BYTES_MAX, Error, Id, Stat, acl};
+use protocol::znode::{Acl, DATA_BYTES_MAX, Error, Id, Stat, acl, data_bytes_max};
 use protocol::{EntryName, FileKind, InodeId};
 
 /// No directory in the export lies deeper.
@@ -58,6 +59,10 @@ impl Rights {
         if self.permits(rights, caller) { Ok(()) } else { Err(Error::NoAuth) }
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
     pub(crate) fn into_list(self) -> Vec<Acl> {
         match self.access {
             Access::List(list) => list,
@@ -103,11 +108,32 @@ impl Tree<'_> {
         Ok(Node { parent: node.inode.parent, ..node })
     }
 
+    /// The long name that an entry is the alias of.
+    pub(crate) fn long_name(&self, directory: InodeId, entry: &[u8]) -> Result<Option<String>, StoreError> {
+        let Some(alias) = path::may_be_alias(entry).then(|| EntryName::new(entry).ok()).flatten() else {
+            return Ok(None);
+        };
+        let name = self.state.get(&key::long_name(directory, &alias))?;
+        Ok(name.map(|name| String::from_utf8_lossy(&name).into_owned()))
+    }
+
+    /// The name of the znode that an entry is, or would be.
+    pub(crate) fn name_of(&self, directory: InodeId, entry: &[u8]) -> Result<String, StoreError> {
+        Ok(self.long_name(directory, entry)?.unwrap_or_else(|| String::from_utf8_lossy(entry).into_owned()))
+    }
+
     fn child_entry(&self, directory: InodeId, name: &str) -> Result<Option<Dentry>, StoreError> {
-        match EntryName::new(name) {
-            Ok(entry) if path::is_znode_name(name) => self.entry(directory, &entry),
-            _ => Ok(None),
+        let entry = path::entry_name(name);
+        // Clients cannot use an alias.
+        if !path::is_legal_name(name)
+            || name == DATA_NAME
+            || self.long_name(directory, entry.as_bytes())?.as_deref().unwrap_or(&entry) != name
+        {
+            return Ok(None);
         }
+        let mut row = key::prefix1(key::DENTRY, directory.0);
+        row.extend_from_slice(entry.as_bytes());
+        load(self.state, &row)
     }
 
     pub(crate) fn child(&self, parent: &Node, name: &str) -> Result<Option<Node>, Fault> {
@@ -168,17 +194,33 @@ impl Tree<'_> {
         let Some(file) = file.filter(|file| file.attr.size > 0) else {
             return Ok((!node.znode.is_null).then(Bytes::new));
         };
-        let size =
-            usize::try_from(file.attr.size).ok().filter(|size| *size <= DATA_BYTES_MAX && !file.chunked);
-        let size = size.ok_or(Error::TooLarge)?;
+        let size = usize::try_from(file.attr.size).ok().filter(|_| !file.chunked).ok_or(Error::TooLarge)?;
         let bytes = self.state.get(&key::inline(file.attr.inode))?.unwrap_or_default();
         if bytes.len() == size {
             return Ok(Some(bytes));
         }
+        self.check_size(size)?;
         // A file that was extended by truncation ends in a hole.
         let mut padded = bytes.to_vec();
         padded.resize(size, 0);
         Ok(Some(padded.into()))
+    }
+
+    /// Refuses more data than a znode may get.
+    pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Fault> {
+        let fits = bytes <= DATA_BYTES_MAX || bytes <= data_bytes_max(buffer_bytes(self.state)?);
+        if fits { Ok(()) } else { Err(Error::TooLarge.into()) }
+    }
+
+    /// The ACL that a child of `directory` has without one of its own.
+    pub(crate) fn inherited(&self, directory: InodeId) -> Result<Access, Fault> {
+        Ok(self.rights(&self.directory(directory)?)?.access)
+    }
+
+    /// Whether modes close the children of `node` that have no ACL.
+    pub(crate) fn hides_children(&self, node: &Node) -> Result<bool, Fault> {
+        Ok(node.znode.access == Access::Inherited
+            && (is_private(&node.inode) || self.rights(node)?.is_hidden))
     }
 
     pub(crate) fn rights(&self, node: &Node) -> Result<Rights, Fault> {
@@ -191,9 +233,7 @@ impl Tree<'_> {
             if node.id() == self.top {
                 break;
             }
-            let needed =
-                if node.inode.is_directory() { libc::S_IROTH | libc::S_IXOTH } else { libc::S_IROTH };
-            let is_private = node.inode.attr.mode & needed != needed;
+            let is_private = is_private(&node.inode);
             is_closed |= is_private;
             is_hidden |= is_private && ancestor.is_some();
             if ancestor.is_none() {
@@ -235,8 +275,8 @@ impl Tree<'_> {
         let Some(chain) = self.ancestry(directory)? else { return Ok(None) };
         let mut found = String::from("/");
         for id in chain.into_iter().rev() {
-            let Some((_, name)) = self.link(id)? else { return Ok(None) };
-            found = path::join(&found, &String::from_utf8_lossy(name.as_bytes()));
+            let Some((parent, name)) = self.link(id)? else { return Ok(None) };
+            found = path::join(&found, &self.name_of(parent, name.as_bytes())?);
         }
         Ok(Some(found))
     }
@@ -248,9 +288,15 @@ impl Tree<'_> {
             return Ok(None);
         }
         let Some((parent, name)) = self.link(inode.attr.inode)? else { return Ok(None) };
-        let name = String::from_utf8_lossy(name.as_bytes());
+        let name = self.name_of(parent, name.as_bytes())?;
         Ok(self.directory_path(parent)?.map(|directory| (parent, path::join(&directory, &name))))
     }
+}
+
+/// Whether its mode keeps other users from reading it.
+fn is_private(inode: &Inode) -> bool {
+    let needed = if inode.is_directory() { libc::S_IROTH | libc::S_IXOTH } else { libc::S_IROTH };
+    inode.attr.mode & needed != needed
 }
 
 /// A counter as ZooKeeper shows it. It is never negative, which would mean "any version".

@@ -121,3 +121,21 @@ fn a_session_is_refused_more_ephemerals_than_one_transaction_removes() {
     assert_eq!(zoo.request(connection, forward::Request::Close(session)), Answer::Closed);
     assert_eq!((zoo.children(&parent).len(), zoo.commits.last().unwrap().events.len()), (0, room));
 }
+
+#[test]
+fn servers_wait_longer_for_each_other_during_a_very_large_multi_only() {
+    let mut zoo = Zoo::sliced();
+    zoo.must([plain("/a")]);
+    let large = |number| Op::Create {
+        path: format!("/a/{number}"),
+        data: Some(vec![0; 20_000].into()),
+        acl: Acl::open(),
+        lifetime: Lifetime::Persistent,
+        is_sequential: false,
+    };
+    zoo.send((0..600).map(large).collect());
+    zoo.tick_until_parts();
+    assert!(matches!(zoo.quorum.timeouts[..], [Some(1_200..), ..]), "{:?}", zoo.quorum.timeouts);
+    zoo.wait(1_000);
+    assert_eq!((zoo.quorum.timeouts.last(), zoo.stat("/a").unwrap().num_children), (Some(&None), 600));
+}

@@ -5,7 +5,9 @@ mod locks;
 mod model;
 mod mounts;
 mod operations;
+mod saving;
 mod sessions;
+mod sizes;
 
 use super::*;
 use metadata_server::state::examine::examine;
@@ -158,12 +160,14 @@ impl Zoo {
         }
     }
 
-    /// The events since the last time: `+` for created, `-` for deleted, `=` for data.
+    /// The events since the last time: `+` for created, `-` for deleted, `=` for data, `!` for opened.
     fn events(&mut self) -> Vec<String> {
         let events = self.commits.iter_mut().flat_map(|commit| std::mem::take(&mut commit.events));
         let sign = |kind| match kind {
             EventKind::Created => '+',
             EventKind::Deleted => '-',
+            EventKind::Opened => '!',
+            EventKind::OpenedBelow => '*',
             _ => '=',
         };
         events.map(|event| format!("{}{}", sign(event.kind), event.path)).collect()

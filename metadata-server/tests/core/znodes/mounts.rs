@@ -179,13 +179,18 @@ fn an_existing_directory_is_served_once_its_files_are_adopted() {
 }
 
 #[test]
-fn a_file_that_is_private_while_it_is_copied_fires_watches() {
+fn a_file_that_is_private_while_it_is_copied_fires_watches_when_it_is_readable() {
     let mut zoo = Zoo::new();
     let node = NewNode { kind: FileKind::File, mode: 0o600, uid: 5, gid: 6, rdev: 0, target: Vec::new() };
     let parent = zoo.top;
     zoo.mounted(WriteOp::Create { parent, name: name("f"), node, handle: None }).unwrap();
-    assert_eq!(zoo.commits.last().unwrap().events[0].acl, None);
+    let event = zoo.commits.last().unwrap().events[0].clone();
+    assert_eq!((event.acl, event.parent_acl), (Some(Vec::new()), None));
     assert_eq!(zoo.data("/f"), Err(Error::NoAuth));
+    let (inode, change) =
+        (zoo.lookup(parent, "f").unwrap().inode, SetAttr { mode: Some(0o644), ..SetAttr::default() });
+    zoo.mounted(WriteOp::Setattr { inode, change }).unwrap();
+    assert_eq!(zoo.commits.last().unwrap().events[0].acl, None);
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn errors_come_in_the_order_of_zookeeper() {
         (plain("/p/\n"), Error::BadPath),
         (plain("/p/.znode"), Error::BadPath),
         (plain("/.zabfs"), Error::BadPath),
-        (plain(&format!("/{}", "n".repeat(256))), Error::BadPath),
+        (plain(&format!("/{}", "n".repeat(protocol::znode::path::LONG_PATH_BYTES_MAX))), Error::BadPath),
         (plain("p"), Error::BadPath),
         (plain("/p/c"), Error::NodeExists),
         (plain("/zookeeper"), Error::NodeExists),
@@ -92,7 +92,7 @@ fn a_multi_has_one_zxid_or_no_effect() {
         (zoo.children("/a").len(), zoo.read(Read::Descendants("/".into()))),
         (119, Ok(Reading::Descendants(123)))
     );
-    let large = (0..5).map(|n| set(&format!("/a/{n:010}"), &"x".repeat(DATA_BYTES_MAX))).collect();
+    let large = (0..43).map(|n| set(&format!("/a/{n:010}"), &"x".repeat(DATA_BYTES_MAX))).collect();
     assert_eq!(zoo.multi(large).map_err(|failure| failure.error), Err(Error::TooLarge));
     zoo.check();
 }
@@ -186,7 +186,7 @@ fn the_event_log_announces_events_is_bounded_and_reports_a_gap() {
     }
     zoo.wait(500);
     let later = page(&mut zoo, Some(start));
-    assert!(later.has_gap && !later.is_last && zoo.rows(key::EVENT) < 17);
+    assert!(later.has_gap && !later.is_last && zoo.rows(key::EVENT_BLOCK) < 17);
     assert!(!page(&mut zoo, Some(later.through)).has_gap);
 }
 

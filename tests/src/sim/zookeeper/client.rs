@@ -206,7 +206,8 @@ impl Client {
     }
 
     fn own_path(&self) -> String {
-        format!("/own-{}", self.id)
+        // Every other one needs an alias.
+        format!("/own-{}{}", self.id, "n".repeat(self.id as usize % 2 * 300))
     }
 
     fn request<'a>(&mut self, out: &'a mut Vec<u8>, code: i32, sent: Sent) -> Writer<'a> {

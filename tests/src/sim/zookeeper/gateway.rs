@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use protocol::MetadataServerId;
-use protocol::znode::forward::Batch;
+use protocol::znode::forward::{Batch, Tag};
 use zab::{PeerId, Role};
 use zookeeper::limits::TICK_MS;
 use zookeeper::{Config, ConnectionId, Server};
 
 use super::Event;
+use super::client::Client;
 use super::socket::Direction;
 use crate::sim::server::{Moment, Running};
 use crate::sim::world::{Happening, World};
@@ -194,6 +195,9 @@ impl World {
             let output = gateway.server.output(connection).to_vec();
             gateway.server.handle_written(connection, output.len(), now);
             let is_finished = gateway.server.is_finished(connection);
+            if !output.is_empty() && !is_finished {
+                self.check_served(socket)?;
+            }
             if !output.is_empty() {
                 self.write_socket(socket, Direction::ToClient, output);
             }
@@ -208,6 +212,8 @@ impl World {
             };
             let Some(link) = link else {
                 let result = core.handle_forwarded(MetadataServerId(id.0), batch, &mut quorum, moment.now);
+                let server = &mut self.gateway(id).server;
+                core.take_renewal().into_iter().for_each(|tag| server.handle_renewed(tag, moment.now.ms));
                 return result.map(|()| true).map_err(|overrun| overrun.to_string());
             };
             if let Some(open) = self.zookeeper.links.get_mut(&link) {
@@ -222,21 +228,56 @@ impl World {
 
     pub(super) fn batch_arrives(&mut self, leader: PeerId, link: u64, batch: Batch) -> Result<(), String> {
         let Some(&Link { from, incarnation, .. }) = self.zookeeper.links.get(&link) else { return Ok(()) };
-        let is_there =
-            self.server(leader).running.is_some() && self.server(leader).incarnation == incarnation;
+        let leads = |running: &Running| running.core.role() == Role::Leading { epoch: batch.epoch };
+        let is_there = self.server(leader).running.as_deref().is_some_and(leads)
+            && self.server(leader).incarnation == incarnation;
         if !is_there || !self.network.is_open(from, leader) || self.rng.chance(self.network.weather.loss / 4)
         {
             self.zookeeper.links.remove(&link);
-            let after = self.rng.between(1, 2_000);
+            let longest = self.rng.pick(&[20, 2_000]);
+            let after = self.rng.between(1, longest);
             self.schedule_in(after, Happening::ZooKeeper(Event::LinkLost { server: from, link }));
             return Ok(());
         }
-        let mut result = Ok(());
+        let (mut result, mut renewal) = (Ok(()), None);
         self.step(leader, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
             result = core.handle_forwarded(MetadataServerId(from.0), batch, &mut quorum, moment.now);
+            renewal = core.take_renewal();
         })?;
+        if let Some(tag) = renewal.filter(|_| self.network.is_open(leader, from)) {
+            let after = 1 + self.rng.below(self.network.weather.delay_max_ms);
+            self.schedule_in(after, Happening::ZooKeeper(Event::Renewed { server: from, link, tag }));
+        }
         result.map_err(|overrun| overrun.to_string())
+    }
+
+    pub(super) fn renewal_arrives(&mut self, id: PeerId, link: u64, tag: Tag) {
+        let now = self.servers[&id].moment(self.time).now.ms;
+        if let Some(gateway) =
+            self.zookeeper.gateways.get_mut(&id).filter(|gateway| gateway.link == Some(link))
+        {
+            gateway.server.handle_renewed(tag, now);
+        }
+    }
+
+    /// A client that is sent anything believes that its session lives. A deposed server must not let it.
+    fn check_served(&self, socket: u64) -> Result<(), String> {
+        let client =
+            self.zookeeper.sockets.get(&socket).and_then(|socket| self.zookeeper.clients.get(&socket.client));
+        let uses_it = |client: &&Client| {
+            client.connection.as_ref().is_some_and(|own| own.socket == socket && own.is_established)
+        };
+        match client
+            .filter(uses_it)
+            .filter(|client| !client.is_closing)
+            .and_then(|client| client.session.as_ref())
+        {
+            Some((session, _)) if self.zookeeper.history.ended.contains_key(session) => {
+                Err(format!("ZooKeeper session {session} is served over {socket} after it has expired"))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn link_lost(&mut self, id: PeerId, link: u64) -> Result<(), String> {

@@ -8,6 +8,7 @@
 //! | `client` | sessions, reconnects and the workload |
 //! | `replies` | the checks of what a client receives |
 //! | `crowds` | sessions with many ephemeral znodes |
+//! | `survivors` | the clients of other servers when the leader is killed |
 //! | `history` | what the committed state was at each revision |
 //!
 //! The invariants:
@@ -19,6 +20,7 @@
 //! * No reply shows a change before the event of a watch on it, across reconnects too; no event comes without a watch.
 //! * An ephemeral znode lives exactly as long as its session, which is not served after its end and does not expire early.
 //! * A multi takes effect at one revision, and so does the end of a session. Neither deposes a leader.
+//! * A change of leader cuts no client of another server, and no server answers a session after it has expired.
 //! * After healing every client is served, and then every session ends.
 
 mod client;
@@ -28,10 +30,11 @@ mod gateway;
 mod history;
 mod replies;
 mod socket;
+mod survivors;
 
 use std::collections::BTreeMap;
 
-use protocol::znode::forward::Batch;
+use protocol::znode::forward::{Batch, Tag};
 use zab::PeerId;
 
 use super::world::{Happening, World};
@@ -66,6 +69,8 @@ pub struct ZooKeeperCounts {
     pub expired: u64,
     /// Ephemeral znodes that went with large sessions.
     pub dispersed: u64,
+    /// Connections that outlasted the kill of a leader.
+    pub survivors: u64,
 }
 
 impl ZooKeeperCounts {
@@ -78,6 +83,7 @@ impl ZooKeeperCounts {
         self.resumed += other.resumed;
         self.expired += other.expired;
         self.dispersed += other.dispersed;
+        self.survivors += other.survivors;
     }
 }
 
@@ -106,6 +112,11 @@ pub(crate) enum Event {
         link: u64,
         batch: Batch,
     },
+    Renewed {
+        server: PeerId,
+        link: u64,
+        tag: Tag,
+    },
     LinkLost {
         server: PeerId,
         link: u64,
@@ -120,6 +131,7 @@ impl Event {
             Self::ToServer { server, .. }
             | Self::Tick { server, .. }
             | Self::Batch { leader: server, .. }
+            | Self::Renewed { server, .. }
             | Self::LinkLost { server, .. } => Some(*server),
         }
     }
@@ -202,6 +214,10 @@ impl World {
             Event::ToServer { server, socket, bytes } => self.gateway_receives(server, socket, bytes),
             Event::Tick { server, incarnation } => self.gateway_tick(server, incarnation),
             Event::Batch { leader, link, batch } => self.batch_arrives(leader, link, batch),
+            Event::Renewed { server, link, tag } => {
+                self.renewal_arrives(server, link, tag);
+                Ok(())
+            }
             Event::LinkLost { server, link } => self.link_lost(server, link),
         }
     }

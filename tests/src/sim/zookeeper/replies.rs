@@ -193,7 +193,8 @@ impl Client {
                 })?;
             }
             (Sent::GetMembers, error::OK) => {
-                let names = fields.list(Reader::string)?;
+                let mut names = fields.list(Reader::string)?;
+                names.sort();
                 let has_own =
                     self.session.as_ref().is_some_and(|(session, _)| names.contains(&session.to_string()));
                 ensure(has_own && at(&history.members, zxid) == Some(&names), || {

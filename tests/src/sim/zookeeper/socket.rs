@@ -7,7 +7,7 @@ use crate::sim::world::{Happening, World};
 
 pub(super) struct Socket {
     pub(super) client: u32,
-    server: PeerId,
+    pub(super) server: PeerId,
     /// Of the server, when the client connected.
     pub(super) incarnation: u64,
     /// When the last bytes of each direction arrive.

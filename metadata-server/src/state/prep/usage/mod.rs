@@ -11,7 +11,7 @@ mod quota;
 use super::{Prep, Result};
 use crate::state::examine::{Found, find};
 use crate::state::key::{self, Key};
-use crate::state::record::{Inode, encode};
+use crate::state::record::{Inode, encode_row};
 use crate::state::usage::{Ancestors, Ledger, Quota, Usage, home, oldest_link, row};
 use protocol::{EntryName, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +130,8 @@ impl Prep<'_> {
     fn charge_quotas(&mut self, recharges: &[Recharge]) -> Result<()> {
         for (directory, gain) in self.quota_gains(recharges)? {
             if let Some(quota) = row::<Quota>(&self.draft, &key::quota(directory))? {
-                self.draft.put(key::quota(directory), encode(&Quota { used: quota.used + gain, ..quota }));
+                self.draft
+                    .put(key::quota(directory), encode_row(&Quota { used: quota.used + gain, ..quota }));
             }
         }
         let mut destroyed = recharges.iter().filter(|inode| inode.is_directory && inode.is_destroyed);
@@ -155,7 +156,7 @@ impl Prep<'_> {
             let stored = |charge: Option<Charge>| charge.filter(|it| it.is_displaced).map(|it| it.home);
             match stored(after) {
                 home if home == stored(before) || !ledger.counts(id) => {}
-                Some(home) => self.draft.put(key::home(id), encode(&home)),
+                Some(home) => self.draft.put(key::home(id), encode_row(&home)),
                 None => self.draft.delete(key::home(id)),
             }
         }
@@ -178,13 +179,13 @@ impl Prep<'_> {
         match find::<Usage>(&self.draft, &at)? {
             Found::Broken => {}
             Found::Value(old) if old + gain == Usage::ZERO => self.draft.delete(at),
-            found => self.draft.put(at, encode(&(found.value().unwrap_or_default() + gain))),
+            found => self.draft.put(at, encode_row(&(found.value().unwrap_or_default() + gain))),
         }
         Ok(())
     }
 
     pub(super) fn put_ledger(&mut self, ledger: Ledger) {
-        self.draft.put(key::ledger(), encode(&ledger));
+        self.draft.put(key::ledger(), encode_row(&ledger));
         self.raise_format();
     }
 
@@ -199,7 +200,7 @@ impl Prep<'_> {
     /// Dates a link that was just added.
     pub(super) fn set_link_age(&mut self, inode: &Inode, parent: InodeId, name: &EntryName, age: u64) {
         if age > 0 && !inode.is_directory() && inode.attr.nlink > 1 {
-            self.draft.put(key::link(inode.attr.inode, parent, name), encode(&age));
+            self.draft.put(key::link(inode.attr.inode, parent, name), encode_row(&age));
         }
     }
 }

@@ -7,8 +7,8 @@ use crate::state::record::Inode;
 use crate::state::znode::{Access, Node, Znode, constant_name, system};
 use bytes::Bytes;
 use protocol::meta::NewNode;
-use protocol::znode::path::{self, DATA_NAME, PATH_BYTES_MAX, SYSTEM_NAME};
-use protocol::znode::{Acl, DATA_BYTES_MAX, Error, EventKind, Lifetime, Outcome, Stat, TTL_MS_MAX, acl};
+use protocol::znode::path::{self, DATA_NAME, NAME_BYTES_MAX, SYSTEM_NAME};
+use protocol::znode::{Acl, Error, EventKind, LISTING_BYTES_MAX, Lifetime, Outcome, Stat, TTL_MS_MAX, acl};
 use protocol::{EntryName, FileKind};
 
 /// The fields of [`Op::Create`](protocol::znode::Op::Create).
@@ -26,7 +26,11 @@ impl Prep<'_> {
             return Err(Error::BadTtl.into());
         }
         let (parent_path, prefix) = path::split(new.path).ok_or(Error::BadPath)?;
-        let access = Access::of(acl::normalize(new.acl, caller.ids)?);
+        let access = if acl::is_open(new.acl) {
+            Access::Open
+        } else {
+            Access::of(acl::normalize(new.acl, caller.ids)?)
+        };
         if !new.is_sequential && (new.path == "/" || system::is_builtin(new.path)) {
             return Err(Error::NodeExists.into());
         }
@@ -44,11 +48,14 @@ impl Prep<'_> {
         };
         let name = &path[new.path.len() - prefix.len()..];
         let is_reserved = parent.id() == tree.top && name.as_bytes() == super::super::RESERVED_NAME;
-        if !path::is_legal(&path) || !path::is_znode_name(name) || path.len() > PATH_BYTES_MAX || is_reserved
-        {
+        let is_long = name.len() > NAME_BYTES_MAX;
+        if !path::is_legal(&path) || name == DATA_NAME || !path::fits(&path) || is_reserved {
             return Err(Error::BadPath.into());
         }
-        let entry = EntryName::new(name).map_err(|_| Error::BadPath)?;
+        if is_long && !self.is_full_zookeeper()? {
+            return Err(Error::BadPath.into());
+        }
+        let entry = entry_of(&path)?;
         if tree.entry(parent.id(), &entry)?.is_some() {
             return Err(Error::NodeExists.into());
         }
@@ -61,6 +68,15 @@ impl Prep<'_> {
         if !parent.inode.is_directory() {
             parent = self.promote_file(parent, parent_path)?;
         }
+        // Whoever cannot list children cannot remove them.
+        if parent.inode.attr.size.saturating_mul((name.len() as u64 + 4).max(32)) >= LISTING_BYTES_MAX as u64
+        {
+            return Err(Error::TooLarge.into());
+        }
+        if is_long {
+            self.draft.put(key::long_name(parent.id(), &entry), name.to_owned().into());
+        }
+        self.take_former(&path)?;
         let node = self.add_znode(caller, &mut parent, (&entry, &path), access, new)?;
         self.note_child(EventKind::Created, path.clone(), &node, &parent)?;
         Ok(Outcome::Created(path, self.tree()?.stat(&node)?))
@@ -75,9 +91,7 @@ impl Prep<'_> {
         new: &New<'_>,
     ) -> Result<Node> {
         let data = new.data.clone().unwrap_or_default();
-        if data.len() > DATA_BYTES_MAX {
-            return Err(Error::TooLarge.into());
-        }
+        self.tree()?.check_size(data.len())?;
         let mut inode = if new.lifetime == Lifetime::Container {
             let mut directory = self.add_inode(&mut parent.inode, name, FileKind::Directory, &access)?;
             if !data.is_empty() {
@@ -143,7 +157,7 @@ impl Prep<'_> {
 
     /// Replaces a file by a directory that is the same znode. The file becomes its `.znode`, unless it is empty.
     fn promote_file(&mut self, file: Node, path: &str) -> Result<Node> {
-        let name = path::split(path).and_then(|(_, name)| EntryName::new(name).ok()).ok_or(Error::Damaged)?;
+        let name = entry_of(path)?;
         let entry = self.tree()?.entry(file.parent, &name)?.ok_or(Error::Damaged)?;
         let (mut above, old) = (self.inode(file.parent)?, &file.inode);
         let searchable = old.attr.mode & 0o777 | (old.attr.mode & 0o444) >> 2;
@@ -197,6 +211,12 @@ impl Prep<'_> {
         }
         Ok(())
     }
+}
+
+/// The directory entry of the znode at `path`.
+pub(super) fn entry_of(path: &str) -> Result<EntryName> {
+    let (_, name) = path::split(path).ok_or(Error::BadPath)?;
+    Ok(EntryName::new(path::entry_name(name).as_bytes()).map_err(|_| Error::BadPath)?)
 }
 
 /// The number of children that were ever created: `cversion` counts each of the deleted ones twice.

@@ -27,7 +27,11 @@ impl Prep<'_> {
     /// Removes a znode that has no children.
     pub(super) fn remove_znode(&mut self, node: &Node, path: &str) -> Result<()> {
         let (parent_path, name) = path::split(path).ok_or(Error::Damaged)?;
-        let name = EntryName::new(name).map_err(|_| Error::Damaged)?;
+        let is_long = name.len() > path::NAME_BYTES_MAX;
+        let name = super::create::entry_of(path)?;
+        if is_long {
+            self.draft.delete(crate::state::key::long_name(node.parent, &name));
+        }
         let parent = self.tree()?.directory(node.parent)?;
         self.note_child(EventKind::Deleted, path.into(), node, &parent)?;
         node.inode.ephemeral_owner.map_or(Ok(()), |owner| self.count_ephemeral(owner, path, false))?;

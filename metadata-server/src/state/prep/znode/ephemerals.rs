@@ -87,7 +87,7 @@ impl Prep<'_> {
     ) -> prep::Result<bool> {
         let (count_max, bytes_max, page_bytes_max) = match cluster_version(&self.draft)? {
             ..LARGE_TRANSACTIONS => (4096, 2 << 20, PAGE_BYTES_MAX / 2),
-            _ => (EPHEMERALS_MAX, WHOLE_BYTES_MAX - (4 << 20), 2 * EPHEMERAL_BYTES_MAX),
+            _ => (EPHEMERALS_MAX, WHOLE_BYTES_MAX / 2, 2 * EPHEMERAL_BYTES_MAX),
         };
         let end = key::prefix_end(&key::prefix1(key::EPHEMERAL, session.0));
         loop {

@@ -6,14 +6,14 @@ use super::Result;
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::prep::{self, Prep};
-use crate::state::record::{Inode, encode};
+use crate::state::record::{Inode, encode_row};
 use crate::state::znode::{ExportRow, Fault, Node, page_bytes};
 use protocol::FileKind;
 use protocol::znode::path::{self, DATA_NAME};
-use protocol::znode::{Event, EventKind};
+use protocol::znode::{Acl, Event, EventKind};
 
-/// The leader trims the log when it takes more.
-pub(crate) const EVENT_BYTES_MAX: u64 = 4 << 20;
+/// A transaction's events take several rows beyond this size. One that is a single entry of the log has fewer.
+const EVENT_ROW_BYTES: usize = super::CHANGE_BYTES_MAX;
 /// What a row takes beside its value.
 const ROW_BYTES: u64 = 32;
 /// Most rows that one transaction trims.
@@ -25,8 +25,8 @@ pub(in crate::state::prep) struct Events {
     list: Vec<Event>,
     /// Where the rows end, apart from the last.
     row_ends: Vec<usize>,
-    /// How many of them are of named locks.
-    of_locks: usize,
+    /// How many of them are of named locks or opened znodes.
+    incidental: usize,
     /// At least what they take when encoded.
     pub(in crate::state::prep) bytes: usize,
     /// What they take in a page of the log, which has all or none of them.
@@ -38,7 +38,7 @@ impl Events {
         let entries = event.acl.iter().chain(&event.parent_acl).flatten();
         let acl_bytes: usize = entries.map(|entry| entry.id.scheme.len() + entry.id.id.len() + 12).sum();
         self.bytes += event.path.len() + acl_bytes + 16;
-        if self.bytes > (self.row_ends.len() + 1) * super::CHANGE_BYTES_MAX {
+        if self.bytes > (self.row_ends.len() + 1) * EVENT_ROW_BYTES {
             self.row_ends.push(self.list.len());
         }
         self.page_bytes += page_bytes(&event);
@@ -56,15 +56,28 @@ impl Prep<'_> {
         parent: &Node,
     ) -> Result<()> {
         let (tree, mut event) = (self.tree()?, Event::new(kind, path));
-        event.acl = tree.rights(node)?.into_listeners();
+        event.acl = self.listeners(kind, node)?;
         event.parent_acl = tree.rights(parent)?.into_listeners();
+        self.events.incidental += usize::from(kind == EventKind::Opened);
         self.events.push(event);
         Ok(())
     }
 
+    pub(super) fn note_opened_below(&mut self, path: &str) {
+        self.events.incidental += 1;
+        self.events.push(Event::new(EventKind::OpenedBelow, path.into()));
+    }
+
+    /// Clients hear of a closed znode when it is opened: until then they could not read it, and would lose their watches.
+    fn listeners(&self, kind: EventKind, node: &Node) -> Result<Option<Vec<Acl>>> {
+        let rights = self.tree()?.rights(node)?;
+        let is_silent = rights.is_closed() && kind != EventKind::Deleted && self.is_full_zookeeper()?;
+        Ok(if is_silent { Some(Vec::new()) } else { rights.into_listeners() })
+    }
+
     pub(super) fn note_data(&mut self, path: String, node: &Node) -> Result<()> {
         let mut event = Event::new(EventKind::DataChanged, path);
-        event.acl = self.tree()?.rights(node)?.into_listeners();
+        event.acl = self.listeners(event.kind, node)?;
         self.events.push(event);
         Ok(())
     }
@@ -73,20 +86,26 @@ impl Prep<'_> {
     pub(in crate::state::prep) fn log_events(&mut self) -> prep::Result<()> {
         let Some(mut export) = self.export()?.filter(|export| export.is_served) else { return Ok(()) };
         // An operation that notes any event notes all of its own.
-        if self.events.list.len() == self.events.of_locks {
+        if self.events.list.len() == self.events.incidental {
             for file in self.written_files() {
                 self.note_if_exported(&file)?;
             }
         }
         if !self.events.list.is_empty() {
             let ends = self.events.row_ends.iter().copied().chain([self.events.list.len()]);
-            let mut start = 0;
+            let (mut start, has_blocks) = (0, self.is_full_zookeeper()?);
             for (index, end) in (0..).zip(ends) {
-                let row = encode(&&self.events.list[std::mem::replace(&mut start, end)..end]);
-                export.event_bytes += row.len() as u64 + ROW_BYTES;
-                self.draft.put(key::event_row(self.revision, index), row);
+                let row = encode_row(&&self.events.list[std::mem::replace(&mut start, end)..end]);
+                if has_blocks {
+                    self.draft.put(vec![key::NEW_EVENTS, index], row);
+                } else {
+                    export.event_bytes += row.len() as u64 + ROW_BYTES;
+                    self.draft.put(key::event_row(self.revision, index), row);
+                }
             }
-            self.put_export(Some(export));
+            if !has_blocks {
+                self.put_export(Some(export));
+            }
         }
         Ok(())
     }
@@ -114,7 +133,7 @@ impl Prep<'_> {
         path: impl FnOnce() -> Option<String>,
     ) -> prep::Result<()> {
         if let Some(path) = self.is_export_served()?.then(path).flatten() {
-            self.events.of_locks += 1;
+            self.events.incidental += 1;
             self.events.push(Event::new(kind, path));
         }
         Ok(())
@@ -135,7 +154,7 @@ impl Prep<'_> {
         }
     }
 
-    /// Deletes the oldest events, towards a log of `bytes`. `false` if another transaction has to go on.
+    /// Deletes the oldest rows from before format 11, towards a log of `bytes`. `false` if another transaction has to go on.
     pub(crate) fn trim_events(&mut self, bytes: u64) -> prep::Result<bool> {
         let Some(mut export) = self.export()? else { return Ok(true) };
         let excess_rows = (export.event_bytes.saturating_sub(bytes) / ROW_BYTES) as usize + 1;

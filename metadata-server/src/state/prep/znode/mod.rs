@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `create`, `delete`, `set` | the operations |
 //! | `mounted` | the rules and events of file operations in the export |
+//! | `former` | what a znode had that a mount removed, for the file that takes its place |
+//! | `opening` | events for znodes that modes close no more |
 //! | `session` | sessions of ZooKeeper's clients |
 //! | `ephemerals` | the limit on a session's ephemeral znodes, and their end |
 //! | `sweep` | containers and znodes with a time to live |
@@ -17,21 +19,23 @@ mod create;
 mod delete;
 mod ephemerals;
 mod export;
+mod former;
 mod log;
 mod mounted;
+mod opening;
 mod session;
 mod set;
 mod sweep;
 
-pub(crate) use log::EVENT_BYTES_MAX;
 pub(super) use log::Events;
 pub(crate) use mounted::inline_limit;
 
 use super::{Prep, PrepError};
 use crate::state::key;
-use crate::state::record::encode;
+use crate::state::record::encode_row;
 use crate::state::znode::{Access, ExportRow, Fault, Node, PAGE_BYTES_MAX, Tree, Znode};
 use protocol::meta::MetaError;
+use protocol::version::FULL_ZOOKEEPER;
 use protocol::znode::{ANY_VERSION, Error, Failure, Id, Op, Outcome, Outcomes};
 use protocol::{Errno, InodeId, SessionId};
 
@@ -39,8 +43,11 @@ use super::slice::Progress;
 
 type Result<T> = std::result::Result<T, Fault>;
 
-/// Most bytes of rows, events and outcomes in one transaction. The rest of its 4 MiB is for bookkeeping.
+/// Most bytes of rows, events and outcomes in a transaction that is one entry of the log. The rest of its 4 MiB is for
+/// bookkeeping.
 const CHANGE_BYTES_MAX: usize = (4 << 20) - (256 << 10);
+/// Likewise in one that takes several.
+const LARGE_CHANGE_BYTES_MAX: usize = crate::state::parts::WHOLE_BYTES_MAX - (2 << 20);
 /// An outcome without its path takes no more.
 const OUTCOME_BYTES_MAX: usize = 96;
 
@@ -70,15 +77,20 @@ impl Prep<'_> {
             }
         };
         for (index, op) in ops.iter().enumerate().skip(outcomes.len()) {
-            let outcome = self.apply_op(caller, op).and_then(|outcome| {
+            let applied = match op {
+                Op::Advance(_) if ops.len() > 1 => Err(Error::BadPath.into()),
+                op => self.apply_op(caller, op),
+            };
+            let outcome = applied.and_then(|outcome| {
                 outcome_bytes += OUTCOME_BYTES_MAX;
                 if let Outcome::Created(path, _) = &outcome {
                     outcome_bytes += path.len();
                 }
                 let bytes = self.draft.bytes() + self.events.bytes + outcome_bytes;
-                if bytes > CHANGE_BYTES_MAX
-                    || outcome_bytes > caller.reply_bytes_max
-                    || self.events.page_bytes > PAGE_BYTES_MAX
+                let is_large = bytes > CHANGE_BYTES_MAX || self.events.page_bytes > PAGE_BYTES_MAX;
+                if outcome_bytes > caller.reply_bytes_max
+                    || bytes > LARGE_CHANGE_BYTES_MAX
+                    || (is_large && !self.is_full_zookeeper()?)
                 {
                     return Err(Error::TooLarge.into());
                 }
@@ -123,8 +135,18 @@ impl Prep<'_> {
             Op::SetAcl { path, acl, version } => self.set_acl(caller, path, acl, *version),
             Op::Check { path, version } => self.check_znode(caller, path, *version),
             Op::Restore { path, stat } => self.restore_stat(caller, path, stat),
+            Op::Advance(zxid) => self.advance(caller, *zxid),
+            Op::RestoreZxids { path, stat } => self.restore_zxids(caller, path, stat),
             _ => Err(Error::BadPath.into()),
         }
+    }
+
+    /// Whether the cluster may have the rows and events of [`FULL_ZOOKEEPER`].
+    fn is_full_zookeeper(&self) -> super::Result<bool> {
+        let version =
+            self.version.get().map_or_else(|| super::version::cluster_version(self.draft.base()), Ok)?;
+        self.version.set(Some(version));
+        Ok(version >= FULL_ZOOKEEPER)
     }
 
     /// The export as this transaction found it or has set it.
@@ -142,7 +164,7 @@ impl Prep<'_> {
     fn put_export(&mut self, export: Option<ExportRow>) {
         self.export.set(Some(export));
         match export {
-            Some(export) => self.draft.put(key::export(), encode(&export)),
+            Some(export) => self.draft.put(key::export(), encode_row(&export)),
             None => self.draft.delete(key::export()),
         }
     }
@@ -160,7 +182,7 @@ impl Prep<'_> {
     fn put_znode(&mut self, node: &Node) {
         match node.znode == Znode::default() {
             true => self.draft.delete(key::znode(node.id())),
-            false => self.draft.put(key::znode(node.id()), encode(&node.znode)),
+            false => self.draft.put(key::znode(node.id()), encode_row(&node.znode)),
         }
     }
 

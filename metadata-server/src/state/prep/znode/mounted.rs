@@ -3,13 +3,15 @@
 //! Nothing crosses the export's border, so an inode is inside or outside for its whole life.
 
 use super::Result;
+use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::prep::{self, Prep, PrepError};
 use crate::state::record::{Dentry, Inode};
-use crate::state::znode::{ExportRow, Fault, Node, Tree, Znode, export, system};
+use crate::state::znode::{Access, ExportRow, Fault, Node, Tree, Znode, export, system};
 use protocol::meta::{MetaReply, RenameMode, WriteOp};
-use protocol::znode::path::{self, DATA_NAME, PATH_BYTES_MAX};
-use protocol::znode::{DATA_BYTES_MAX, EventKind};
+use protocol::posix_acl::ACCESS_XATTR;
+use protocol::znode::path::{self, DATA_NAME};
+use protocol::znode::{EventKind, data_bytes_max};
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
 
 /// A name in a directory of the export.
@@ -36,7 +38,7 @@ impl Place<'_> {
         if !is_legal || is_system || (self.is_data() && kind != FileKind::File) {
             return refuse(Errno::EINVAL);
         }
-        if self.path.len() > PATH_BYTES_MAX && !self.is_data() { refuse(Errno::ENAMETOOLONG) } else { Ok(()) }
+        if !path::fits(&self.path) && !self.is_data() { refuse(Errno::ENAMETOOLONG) } else { Ok(()) }
     }
 }
 
@@ -48,7 +50,8 @@ fn refuse<T>(errno: Errno) -> Result<T> {
 pub(crate) fn inline_limit(state: &dyn View, file: &Inode) -> std::result::Result<Option<u32>, StoreError> {
     let Some(export) = export(state)? else { return Ok(None) };
     let tree = Tree { state, top: export.directory };
-    Ok(tree.contains(file.parent)?.then_some(DATA_BYTES_MAX as u32))
+    let limit = || Ok(data_bytes_max(prep::settings::buffer_bytes(state)?) as u32);
+    tree.contains(file.parent)?.then(limit).transpose()
 }
 
 impl Prep<'_> {
@@ -108,6 +111,12 @@ impl Prep<'_> {
                     _ => refuse(Errno::EXDEV),
                 }
             }
+            WriteOp::Setattr { inode, change } if change.mode.is_some() && export.is_served => {
+                self.change_mode(*inode, plain)
+            }
+            WriteOp::Setxattr { inode, name, .. } if name == ACCESS_XATTR && export.is_served => {
+                self.change_mode(*inode, plain)
+            }
             _ => plain(self),
         }
     }
@@ -119,8 +128,8 @@ impl Prep<'_> {
         directory: InodeId,
         name: &'a EntryName,
     ) -> Result<Option<Place<'a>>> {
-        let found = self.tree_at(export.directory).directory_path(directory)?;
-        let text = String::from_utf8_lossy(name.as_bytes());
+        let tree = self.tree_at(export.directory);
+        let (found, text) = (tree.directory_path(directory)?, tree.name_of(directory, name.as_bytes())?);
         Ok(found.map(|parent| Place { directory, name, path: path::join(&parent, &text) }))
     }
 
@@ -203,8 +212,35 @@ impl Prep<'_> {
             let parent = self.count_child(export, place.directory)?;
             self.note_child(EventKind::Deleted, place.path.clone(), node, &parent)?;
             self.child_removed(&parent)?;
+            self.leave_former(place, node)?;
         }
         Ok(())
+    }
+
+    fn leave_former(&mut self, place: &Place<'_>, node: &Node) -> Result<()> {
+        let tree = self.tree()?;
+        let long_name = tree.long_name(place.directory, place.name.as_bytes())?;
+        let is_own = node.znode.access != Access::Open || tree.inherited(place.directory)? != Access::Open;
+        if long_name.is_some() {
+            self.draft.delete(key::long_name(place.directory, place.name));
+        }
+        self.put_former(
+            &place.path,
+            if is_own { node.znode.access.clone() } else { Access::Inherited },
+            long_name,
+        )
+    }
+
+    /// Gives a new znode what the last one at its place had, unless it brings an ACL. Returns its path.
+    fn take_over_former(&mut self, place: &Place<'_>, node: &mut Node) -> Result<String> {
+        let Some(former) = self.take_former(&place.path)? else { return Ok(place.path.clone()) };
+        if node.znode.access == Access::Inherited {
+            node.znode.access = former.access;
+        }
+        let Some(name) = former.long_name else { return Ok(place.path.clone()) };
+        let path = path::join(path::split(&place.path).expect("a place has a directory").0, &name);
+        self.draft.put(key::long_name(place.directory, place.name), name.into());
+        Ok(path)
     }
 
     /// An inode was given the name at `place`. It is a new znode, or a new version of the one that it has `replaced`.
@@ -222,6 +258,10 @@ impl Prep<'_> {
             }
             return Ok(node.inode);
         }
+        let path = match replaced {
+            Some(_) => place.path.clone(),
+            None => self.take_over_former(place, &mut node)?,
+        };
         let inode = &mut node.inode;
         inode.modified = self.revision;
         if let Some(old) = &replaced {
@@ -230,7 +270,9 @@ impl Prep<'_> {
             (inode.data_version, inode.children_version, inode.acl_version) =
                 (old.inode.data_version + 1, old.inode.children_version, old.inode.acl_version);
             let data_time = inode.is_directory().then_some(self.time);
-            node.znode = Znode { is_null: false, data_time, ..old.znode.clone() };
+            let access =
+                if old.znode.access == Access::Inherited { &node.znode.access } else { &old.znode.access };
+            node.znode = Znode { access: access.clone(), is_null: false, data_time, ..old.znode.clone() };
             self.forget_znode(old);
         } else {
             (inode.created, inode.children, inode.attr.btime) = (self.revision, self.revision, self.time);
@@ -244,10 +286,10 @@ impl Prep<'_> {
             self.put_znode(&node);
         }
         if replaced.is_some() {
-            self.note_data(place.path.clone(), &node)?;
+            self.note_data(path, &node)?;
         } else {
             let parent = self.count_child(export, place.directory)?;
-            self.note_child(EventKind::Created, place.path.clone(), &node, &parent)?;
+            self.note_child(EventKind::Created, path, &node, &parent)?;
         }
         Ok(node.inode)
     }

@@ -5,7 +5,7 @@
 use super::Caller;
 use crate::state::key;
 use crate::state::prep::{self, Prep};
-use crate::state::record::encode;
+use crate::state::record::encode_row;
 use crate::state::znode::ZnodeSession;
 use protocol::SessionId;
 use protocol::znode::forward::{Answer, Password, Receipt, Request, Tag};
@@ -51,7 +51,7 @@ impl Prep<'_> {
 
     pub(crate) fn put_receipt(&mut self, tag: Tag, answer: Answer) -> Answer {
         let receipt = Receipt { tag, answer };
-        self.draft.put(vec![key::RECEIPT], encode(&receipt));
+        self.draft.put(vec![key::RECEIPT], encode_row(&receipt));
         receipt.answer
     }
 
@@ -60,7 +60,7 @@ impl Prep<'_> {
     }
 
     fn bind_session(&mut self, session: SessionId, record: ZnodeSession) -> Answer {
-        self.draft.put(key::znode_session(session), encode(&record));
+        self.draft.put(key::znode_session(session), encode_row(&record));
         Answer::Session(session)
     }
 }

@@ -7,7 +7,7 @@ use crate::state::prep::{self, Prep};
 use crate::state::record::Inode;
 use crate::state::znode::{Access, Node, system};
 use bytes::Bytes;
-use protocol::znode::{Acl, DATA_BYTES_MAX, Error, Outcome, Stat, acl, path};
+use protocol::znode::{Acl, Error, Outcome, Stat, ZXID_MAX, acl, path};
 use protocol::{SessionId, Timestamp};
 
 /// A session that has no lease.
@@ -51,9 +51,7 @@ impl Prep<'_> {
         if !node.is_regular() {
             return Err(Error::SpecialFile.into());
         }
-        if bytes.len() > DATA_BYTES_MAX {
-            return Err(Error::TooLarge.into());
-        }
+        self.tree()?.check_size(bytes.len())?;
         let was_null = std::mem::replace(&mut node.znode.is_null, data.is_none());
         if node.inode.is_directory() {
             match self.tree()?.data_file(&node.inode)? {
@@ -127,8 +125,7 @@ impl Prep<'_> {
         (file.attr.size, file.data_revision) = (data.len() as u64, self.revision);
         file.set_allocated(file.attr.size);
         if !data.is_empty() {
-            // A copy: the row outlives the request, whose whole buffer it would keep.
-            self.draft.put(key::inline(file.attr.inode), Bytes::copy_from_slice(&data));
+            self.draft.put(key::inline(file.attr.inode), data);
         }
     }
 
@@ -146,6 +143,7 @@ impl Prep<'_> {
         if !node.is_regular() {
             return Err(Error::SpecialFile.into());
         }
+        let veil = self.veil(&node)?;
         if let Some(mut file) = self.tree()?.data_file(&node.inode)? {
             self.set_mode(&mut file, &access);
         }
@@ -153,6 +151,7 @@ impl Prep<'_> {
         self.set_mode(&mut node.inode, &access);
         node.znode.access = access;
         self.put_znode(&node);
+        self.note_opened(&node, path, veil)?;
         self.changed(&node)
     }
 
@@ -185,6 +184,45 @@ impl Prep<'_> {
         self.schedule_sweep_of(&mut node);
         self.put_inode(&node.inode);
         self.put_znode(&node);
+        self.changed(&node)
+    }
+
+    fn check_import(&self, caller: Caller<'_>) -> Result<()> {
+        match (acl::is_superuser(caller.ids), self.is_full_zookeeper()?) {
+            (false, _) => Err(Error::NoAuth.into()),
+            (_, false) => Err(Error::OldCluster.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives this transaction, which has changed nothing yet, a revision above `zxid`.
+    pub(super) fn advance(&mut self, caller: Caller<'_>, zxid: u64) -> Result<Outcome> {
+        self.check_import(caller)?;
+        if zxid > ZXID_MAX {
+            return Err(Error::TooLarge.into());
+        }
+        if zxid >= self.revision {
+            self.draft.put(vec![key::SKIP], crate::state::record::encode(&(self.revision - 1)));
+            self.revision = zxid + 1;
+        }
+        Ok(Outcome::Checked)
+    }
+
+    pub(super) fn restore_zxids(
+        &mut self,
+        caller: Caller<'_>,
+        path: &str,
+        original: &Stat,
+    ) -> Result<Outcome> {
+        check_path(path)?;
+        self.check_import(caller)?;
+        let (mut node, _) = self.target(caller, path, acl::ADMIN)?;
+        let zxids = [original.czxid, original.mzxid, original.pzxid];
+        if zxids.iter().any(|zxid| *zxid >= self.revision) {
+            return Err(Error::BadVersion.into());
+        }
+        [node.inode.created, node.inode.modified, node.inode.children] = zxids;
+        self.put_inode(&node.inode);
         self.changed(&node)
     }
 }
