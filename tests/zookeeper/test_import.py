@@ -37,7 +37,7 @@ def as_superuser(tmp_path):
 
 def describe(client, path):
     data, stat = client.get(path)
-    return data, client.get_acls(path)[0], stat.version, stat.aversion, stat.cversion, stat.ctime, stat.mtime
+    return data, client.get_acls(path)[0], stat
 
 
 def test_an_ensemble_is_copied_and_its_sequence_numbers_continue(source, as_superuser):
@@ -51,7 +51,7 @@ def test_an_ensemble_is_copied_and_its_sequence_numbers_continue(source, as_supe
     source.create("/kafka/bobs", b"secret")
     source.set("/kafka/bobs", b"secret 2")
     source.set_acls("/kafka/bobs", BOBS)
-    source.create("/kafka/emptied")
+    source.create("/kafka/emptied", None)
     source.delete(source.create("/kafka/emptied/n-", sequence=True))
     source.create("/live/broker", ephemeral=True, makepath=True)
 
@@ -75,11 +75,11 @@ def test_what_cannot_be_copied_is_listed(source, top, as_superuser):
     source.create(f"{top}/closed", acl=BOBS)
     source.create(f"{top}/hidden", acl=[*BOBS, make_acl("world", "anyone", read=True)])
     message = failure("zookeeper", "import", SOURCE + top)
-    for cause in ("name is reserved", "longer than 255", "does not allow reading", "hashes are hidden", "4 znodes"):
+    for cause in ("name is reserved", "does not allow reading", "hashes are hidden", "3 znodes"):
         assert cause in message
-    assert zabfs("znode", "ls", top) == "fine\n"
-    assert "2 znodes were not copied" in failure("zookeeper", "import", SOURCE + top, *as_superuser)
-    assert zabfs("znode", "ls", top) == "closed\nfine\nhidden\n"
+    assert zabfs("znode", "ls", top) == f"fine\n{'n' * 256}\n"
+    assert "1 znodes were not copied" in failure("zookeeper", "import", SOURCE + top, *as_superuser)
+    assert zabfs("znode", "ls", top) == f"closed\nfine\nhidden\n{'n' * 256}\n"
     assert "has no znode /none" in failure("zookeeper", "import", f"{SOURCE}/none")
 
 
@@ -97,3 +97,17 @@ def test_different_znodes_are_replaced_only_on_request(source, top):
     assert "dataVersion = 2" in zabfs("znode", "stat", conf)
     assert "replaced 1" in zabfs(*command, "--overwrite")
     assert "dataVersion = 1" in zabfs("znode", "stat", conf)
+
+
+def test_a_second_import_reports_and_prunes_what_the_source_has_deleted(source, top):
+    for path in ("done/deep/part", "kept", "leader"):
+        source.create(f"{top}/{path}", makepath=True)
+    command = ("zookeeper", "import", SOURCE + top, "--overwrite")
+    zabfs(*command)
+    source.delete(f"{top}/done", recursive=True)
+    source.delete(f"{top}/leader")
+    source.create(f"{top}/leader", ephemeral=True)
+    assert "2 more exist only in zabfs" in zabfs(*command[:-1])
+    assert f"{top}/done: it exists only in zabfs" in failure(*command)
+    assert "Deleted 4 that the source does not have" in zabfs(*command, "--prune")
+    assert zabfs("znode", "ls", top) == "kept\n"

@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use fs_client::meta::znodes::ZnodeFailure;
 use protocol::text::escape;
 use protocol::units;
-use protocol::znode::{Acl, DATA_BYTES_MAX, Id, TTL_MS_MAX, acl, path};
+use protocol::znode::{Acl, BUFFER_BYTES_MAX, DATA_BYTES_MAX, Id, TTL_MS_MAX, acl, path};
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
@@ -96,14 +97,27 @@ pub(super) fn read_data(argument: OsString) -> anyhow::Result<Bytes> {
             eprintln!("Reading the data from standard input; Ctrl-D ends it.");
         }
         data.clear();
-        let mut input = std::io::stdin().lock().take(DATA_BYTES_MAX as u64 + 1);
+        let mut input = std::io::stdin().lock().take(BUFFER_BYTES_MAX as u64 + 1);
         input.read_to_end(&mut data).context("cannot read standard input")?;
     }
-    ensure!(
-        data.len() <= DATA_BYTES_MAX,
-        "the data is larger than a znode's limit of {DATA_BYTES_MAX} bytes"
-    );
+    ensure!(data.len() <= BUFFER_BYTES_MAX, too_large());
     Ok(data.into())
+}
+
+fn too_large() -> String {
+    format!(
+        "the data is larger than a znode's limit of {DATA_BYTES_MAX} bytes, which zookeeper_max_buffer raises up to 4M"
+    )
+}
+
+/// Names the cause if a change with so many bytes of data was refused for them.
+pub(super) fn explain(error: anyhow::Error, bytes: usize) -> anyhow::Error {
+    let refusal = error.downcast_ref::<ZnodeFailure>().and_then(ZnodeFailure::refusal);
+    if refusal == Some(protocol::znode::Error::TooLarge) && bytes > DATA_BYTES_MAX {
+        anyhow::anyhow!(too_large())
+    } else {
+        error
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::client_arguments::ClientArguments;
 use crate::runtime::Termination;
 use crate::znode_session::{INTERRUPTED, create_parents, until_signal, with_session};
 use anyhow::{Context as _, bail};
-use arguments::{AclArgument, parse_acl, path_prefix, read_data, ttl, znode_path};
+use arguments::{AclArgument, explain, parse_acl, path_prefix, read_data, ttl, znode_path};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use fs_client::meta::znodes::{CreateOptions, Znodes};
@@ -153,7 +153,11 @@ impl ZnodeCommand {
             Self::Set(command) => {
                 let data = read_data(command.arguments.data.clone())?;
                 command.print(async |znodes, SetArguments { path, version, .. }, is_json| {
-                    let stat = znodes.set(path, Some(data), version.unwrap_or(ANY_VERSION)).await?;
+                    let (bytes, version) = (data.len(), version.unwrap_or(ANY_VERSION));
+                    let stat = znodes
+                        .set(path, Some(data), version)
+                        .await
+                        .map_err(|error| explain(error.into(), bytes))?;
                     Ok(changed(path, &stat, is_json))
                 })
             }
@@ -167,7 +171,8 @@ impl ZnodeCommand {
                 let data = command.arguments.data.clone().map(read_data).transpose()?;
                 let With { arguments, json, client } = command;
                 with_session(client.resolve(ROLES)?, async |znodes, _| {
-                    create(znodes, &arguments, data, json).await
+                    let bytes = data.as_ref().map_or(0, Bytes::len);
+                    create(znodes, &arguments, data, json).await.map_err(|error| explain(error, bytes))
                 })
             }
             Self::Rm(command) => command.print(rm),

@@ -13,7 +13,7 @@ use clap::Args;
 use fs_client::meta::znodes::{CreateOptions, ZnodeFailure, Znodes};
 use futures_util::future::try_join_all;
 use protocol::text::escape;
-use protocol::znode::{DATA_BYTES_MAX, LISTED_MAX, Op, Stat, acl, path};
+use protocol::znode::{BUFFER_BYTES_MAX, Error, Op, Stat, acl, path};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -35,6 +35,9 @@ pub(crate) struct ImportCommand {
     /// Replace the data and ACL of existing znodes that differ, instead of listing them
     #[arg(long)]
     overwrite: bool,
+    /// Delete the persistent znodes below the top that the source does not have
+    #[arg(long)]
+    prune: bool,
     #[command(flatten)]
     client: ClientArguments,
 }
@@ -54,12 +57,16 @@ impl ImportCommand {
                 let source = Source::connect(&servers, &from, top, &credentials).await?;
                 source.sync().await?;
                 if matches!(source.read_all(std::slice::from_ref(top)).await?[..], [Found::Missing]) {
+                    source.close().await;
                     bail!("the source has no znode {}", escape(&from));
                 }
                 create_parents(znodes, top).await?;
-                let failed = Import::new(znodes, &source, top, self.overwrite).run().await?;
+                let failed = Import::new(znodes, &source, top, (self.overwrite, self.prune)).run().await?;
                 source.sync().await?;
-                let differences = verify::run(znodes, &source, top, &failed, started).await?;
+                let expected =
+                    verify::Expected { failed: &failed, started, is_exact: self.overwrite || self.prune };
+                let differences = verify::run(znodes, &source, top, &expected).await?;
+                source.close().await;
                 ensure!(
                     failed.is_empty() && differences == 0,
                     "the copy is incomplete: {} znodes were not copied and {differences} differ, as listed above",
@@ -85,12 +92,10 @@ enum Action {
 
 impl Action {
     fn choose(original: &Original, existing: Option<&Existing>, is_top: bool, may_overwrite: bool) -> Self {
-        let is_ahead =
-            |copy: &Stat| copy.version > original.stat.version || copy.aversion > original.stat.aversion;
         match existing {
             None => Self::Create,
-            Some(existing) if may_overwrite && is_ahead(&existing.stat) => Self::Replace,
-            Some(existing) if existing.data == original.data && existing.has_acl_of(original) => Self::Keep,
+            Some(existing) if may_overwrite && is_ahead(&existing.stat, &original.stat) => Self::Replace,
+            Some(existing) if existing.has_bytes_of(original) && existing.has_acl_of(original) => Self::Keep,
             Some(existing) if may_overwrite || (is_top && existing.is_unused()) => Self::Replace,
             Some(_) => Self::Conflict,
         }
@@ -102,6 +107,10 @@ struct Import<'a> {
     source: &'a Source,
     top: &'a str,
     may_overwrite: bool,
+    may_prune: bool,
+    /// Revisions have passed this zxid. `None` if the cluster is too old to keep zxids.
+    advanced_to: Option<u64>,
+    deleted: u64,
     report: Report,
     failed: BTreeSet<String>,
     created: u64,
@@ -111,13 +120,21 @@ struct Import<'a> {
 }
 
 impl<'a> Import<'a> {
-    fn new(znodes: &'a Znodes, source: &'a Source, top: &'a str, may_overwrite: bool) -> Self {
+    fn new(
+        znodes: &'a Znodes,
+        source: &'a Source,
+        top: &'a str,
+        (may_overwrite, may_prune): (bool, bool),
+    ) -> Self {
         let (report, failed) = (Report::new("copied"), BTreeSet::new());
         Self {
             znodes,
             source,
             top,
             may_overwrite,
+            may_prune,
+            advanced_to: Some(0),
+            deleted: 0,
             report,
             failed,
             created: 0,
@@ -131,9 +148,14 @@ impl<'a> Import<'a> {
     async fn run(mut self) -> anyhow::Result<BTreeSet<String>> {
         self.report.advance(1, 0);
         self.copy_subtrees(&[self.top.to_owned()], true).await?;
-        let Self { created, kept, replaced, ephemeral, .. } = self;
+        let Self { created, kept, replaced, ephemeral, deleted, .. } = self;
+        let pruned = if self.may_prune {
+            format!(" Deleted {deleted} that the source does not have.")
+        } else {
+            String::new()
+        };
         self.report.end(&format!(
-            "Created {created} znodes, replaced {replaced}, kept {kept} equal ones and skipped {ephemeral} ephemeral ones."
+            "Created {created} znodes, replaced {replaced}, kept {kept} equal ones and skipped {ephemeral} ephemeral ones.{pruned}"
         ));
         Ok(self.failed)
     }
@@ -153,41 +175,104 @@ impl<'a> Import<'a> {
         for batch in children.chunks(BATCH_MAX) {
             Box::pin(self.copy_subtrees(batch, may_exist)).await?;
         }
-        let restores = try_join_all(copied.iter().map(|copy| self.restore_op(copy))).await?;
+        for copy in copied.iter().filter(|copy| copy.has_children) {
+            if self.may_prune {
+                self.prune_children(copy).await?;
+            }
+        }
+        self.advance(copied.iter().flat_map(|copy| verify::zxids(&copy.stat)).max().unwrap_or(0)).await?;
+        let restores = try_join_all(copied.iter().map(|copy| self.restore_ops(copy))).await?;
         self.apply(restores.into_iter().flatten().collect()).await
+    }
+
+    /// Makes the cluster's revisions pass a zxid of the source.
+    async fn advance(&mut self, zxid: u64) -> anyhow::Result<()> {
+        if self.advanced_to.is_some_and(|passed| passed < zxid) {
+            self.advanced_to = match self.znodes.multi(&[Op::Advance(zxid)]).await {
+                Ok(_) => Some(zxid),
+                Err(ZnodeFailure::Refused {
+                    error: error @ (Error::OldCluster | Error::TooLarge), ..
+                }) => {
+                    self.report.warn(self.top, format_args!("warning: zxids are not copied: {error}"));
+                    None
+                }
+                Err(failure) => return Err(failure.into()),
+            };
+        }
+        Ok(())
+    }
+
+    /// Deletes the children that the original does not have.
+    async fn prune_children(&mut self, copy: &Copied<'_>) -> anyhow::Result<()> {
+        let names =
+            if_present(self.znodes.children(copy.path).await)?.map(|(names, _)| names).unwrap_or_default();
+        let extra = names.iter().filter(|name| copy.children.binary_search(name).is_err());
+        self.prune(extra.map(|name| path::join(copy.path, name)).filter(|path| !is_system(path)).collect())
+            .await
+    }
+
+    /// Deletes these subtrees, apart from ephemeral znodes, whose owners live.
+    async fn prune(&mut self, paths: Vec<String>) -> anyhow::Result<()> {
+        for batch in paths.chunks(BATCH_MAX) {
+            let mut ops = Vec::new();
+            let stats =
+                try_join_all(batch.iter().map(async |path| if_present(self.znodes.stat(path).await))).await?;
+            for (path, stat) in batch.iter().zip(stats) {
+                let Some(stat) = stat.filter(|stat| stat.ephemeral_owner == 0) else { continue };
+                if stat.num_children > 0
+                    && let Some((names, _)) = if_present(self.znodes.children(path).await)?
+                {
+                    Box::pin(self.prune(names.iter().map(|name| path::join(path, name)).collect())).await?;
+                }
+                ops.push((&**path, Op::Delete { path: path.clone(), version: stat.version }));
+            }
+            let (count, failed) = (ops.len(), self.failed.len());
+            self.apply(ops).await?;
+            self.deleted += (count + failed - self.failed.len()) as u64;
+        }
+        Ok(())
     }
 
     /// Writes data and ACLs. Returns the znodes that exist now.
     async fn copy<'p>(&mut self, paths: &'p [String], may_exist: bool) -> anyhow::Result<Vec<Copied<'p>>> {
         let existing = Existing::read_all(self.znodes, if may_exist { paths } else { &[] });
         let (found, existing) = tokio::try_join!(self.source.read_all(paths), existing)?;
-        let (mut copied, mut ops) = (Vec::new(), Vec::new());
+        let (mut copied, mut ops, mut displaced) = (Vec::new(), Vec::new(), Vec::new());
         for (index, (path, found)) in paths.iter().zip(found).enumerate() {
-            let Some(original) = self.copyable(path, found) else { continue };
             let existing = existing.get(index).and_then(Option::as_ref);
-            let action = Action::choose(&original, existing, path == self.top, self.may_overwrite);
+            if self.may_prune && existing.is_some() && matches!(found, Found::Ephemeral) {
+                displaced.push(path.clone());
+            }
+            let Some(original) = self.copyable(path, found) else { continue };
+            let has_children = existing.is_some_and(|existing| existing.stat.num_children > 0);
+            let mut action = Action::choose(&original, existing, path == self.top, self.may_overwrite);
             let Original { data, acl, lifetime, stat, children } = original;
             match (action, existing) {
                 (Action::Create, _) => {
-                    ops.push((
-                        &**path,
-                        CreateOptions::default().acl(acl).lifetime(lifetime).op(path, Some(data)),
-                    ));
+                    ops.push((&**path, CreateOptions::default().acl(acl).lifetime(lifetime).op(path, data)));
                 }
                 (Action::Replace, Some(Existing { stat, .. })) => {
                     ops.push((path, Op::SetAcl { path: path.clone(), acl, version: stat.aversion }));
+                    ops.push((path, Op::SetData { path: path.clone(), data, version: stat.version }));
+                }
+                // An earlier release copied null as empty data.
+                (Action::Keep, Some(existing))
+                    if existing.data != data && existing.stat.version <= stat.version =>
+                {
                     ops.push((
                         path,
-                        Op::SetData { path: path.clone(), data: Some(data), version: stat.version },
+                        Op::SetData { path: path.clone(), data, version: existing.stat.version },
                     ));
+                    action = Action::Replace;
                 }
                 (Action::Conflict, _) => {
                     self.fail(path, "it exists with other data or another ACL; see --overwrite")
                 }
                 _ => {}
             }
-            copied.push(Copied { path, action, stat, children });
+            copied.push(Copied { path, action, stat, children, has_children });
         }
+        self.prune(displaced).await?;
         self.apply(ops).await?;
         copied.retain(|copy| copy.action == Action::Conflict || !self.failed.contains(copy.path));
         let count = |action| copied.iter().filter(|copy| copy.action == action).count() as u64;
@@ -214,23 +299,38 @@ impl<'a> Import<'a> {
         None
     }
 
-    /// `None` if the copy's metadata is to stay as it is.
-    async fn restore_op<'p>(&self, copy: &Copied<'p>) -> Result<Option<(&'p str, Op)>, ZnodeFailure> {
-        let stat = match copy.action {
-            Action::Create => Some(copy.stat),
-            Action::Conflict => None,
-            Action::Keep | Action::Replace => {
-                let present = if_present(self.znodes.stat(copy.path).await)?;
-                present.and_then(|present| restored(copy.stat, &present, copy.action))
-            }
+    /// What gives the copy the original's metadata.
+    async fn restore_ops<'p>(&self, copy: &Copied<'p>) -> Result<Vec<(&'p str, Op)>, ZnodeFailure> {
+        let (stat, needs_zxids) = match copy.action {
+            Action::Create => (Some(copy.stat), true),
+            Action::Conflict => (None, false),
+            Action::Keep | Action::Replace => match if_present(self.znodes.stat(copy.path).await)? {
+                Some(present) => {
+                    let is_own = copy.action == Action::Keep && is_ahead(&present, &copy.stat);
+                    (
+                        restored(copy.stat, &present, is_own),
+                        !is_own && verify::zxids(&present) != verify::zxids(&copy.stat),
+                    )
+                }
+                None => (None, false),
+            },
         };
-        Ok(stat.map(|stat| (copy.path, Op::Restore { path: copy.path.to_owned(), stat })))
+        let path = || copy.path.to_owned();
+        let zxids = (needs_zxids && self.advanced_to.is_some())
+            .then(|| Op::RestoreZxids { path: path(), stat: copy.stat });
+        let ops = stat.map(|stat| Op::Restore { path: path(), stat }).into_iter().chain(zxids);
+        Ok(ops.map(|op| (copy.path, op)).collect())
     }
 
     async fn apply(&mut self, ops: Vec<(&str, Op)>) -> anyhow::Result<()> {
         let (paths, ops): (Vec<&str>, Vec<Op>) = ops.into_iter().unzip();
         for (index, error) in apply_each(self.znodes, &ops).await? {
-            self.fail(paths[index], error);
+            match error {
+                Error::TooLarge => {
+                    self.fail(paths[index], format_args!("{error}; see the setting zookeeper_max_buffer"))
+                }
+                _ => self.fail(paths[index], error),
+            }
         }
         Ok(())
     }
@@ -248,13 +348,19 @@ struct Copied<'p> {
     /// The original's.
     stat: Stat,
     children: Vec<String>,
+    /// The copy had some before.
+    has_children: bool,
+}
+
+/// Whether clients of zabfs have changed the copy.
+fn is_ahead(copy: &Stat, original: &Stat) -> bool {
+    copy.version > original.version || copy.aversion > original.aversion
 }
 
 /// The metadata to give an existing copy, if it needs any. The versions of a znode that is kept never go back: clients
 /// may have seen them. The leader guarantees the same for sequence numbers.
-fn restored(mut original: Stat, present: &Stat, action: Action) -> Option<Stat> {
-    if action == Action::Keep && (present.version > original.version || present.aversion > original.aversion)
-    {
+fn restored(mut original: Stat, present: &Stat, is_own: bool) -> Option<Stat> {
+    if is_own {
         original = Stat { cversion: original.cversion, num_children: original.num_children, ..*present };
     }
     verify::stat_difference(&original, present).map(|_| original)
@@ -266,17 +372,9 @@ fn obstacle(path: &str, original: &Original) -> Option<String> {
     let is_hidden = |entry: &acl::Acl| entry.id.scheme == "digest" && entry.id.id.ends_with(":x");
     Some(match name {
         path::DATA_NAME => "the name is reserved".to_owned(),
-        _ if name.len() > path::NAME_BYTES_MAX => {
-            format!("the name is longer than {} bytes", path::NAME_BYTES_MAX)
-        }
-        _ if path.len() > path::PATH_BYTES_MAX => {
-            format!("the path is longer than {} bytes", path::PATH_BYTES_MAX)
-        }
-        _ if original.children.len() > LISTED_MAX => {
-            format!("it has more than {LISTED_MAX} children, which no client could list")
-        }
-        _ if original.data.len() > DATA_BYTES_MAX => {
-            format!("the data is larger than {DATA_BYTES_MAX} bytes")
+        _ if !path::fits(path) => "the path is too long".to_owned(),
+        _ if original.stat.data_length as usize > BUFFER_BYTES_MAX => {
+            format!("the data is larger than {BUFFER_BYTES_MAX} bytes")
         }
         _ if original.acl.iter().any(is_hidden) => {
             "its ACL's password hashes are hidden without the admin right; see --auth-file".to_owned()
@@ -298,9 +396,9 @@ mod tests {
 
     #[test]
     fn a_repeated_import_moves_no_version_back() {
-        assert_eq!(restored(stat(3, 8, 2), &stat(0, 2, 2), Action::Keep), Some(stat(3, 8, 2)));
-        assert_eq!(restored(stat(3, 8, 2), &stat(3, 9, 1), Action::Keep), None);
-        assert_eq!(restored(stat(3, 8, 2), &stat(5, 2, 2), Action::Keep), Some(stat(5, 8, 2)));
-        assert_eq!(restored(stat(3, 8, 2), &stat(5, 20, 2), Action::Replace), Some(stat(3, 8, 2)));
+        assert_eq!(restored(stat(3, 8, 2), &stat(0, 2, 2), false), Some(stat(3, 8, 2)));
+        assert_eq!(restored(stat(3, 8, 2), &stat(3, 9, 1), false), None);
+        assert_eq!(restored(stat(3, 8, 2), &stat(5, 2, 2), true), Some(stat(5, 8, 2)));
+        assert_eq!(restored(stat(3, 8, 2), &stat(5, 20, 2), false), Some(stat(3, 8, 2)));
     }
 }

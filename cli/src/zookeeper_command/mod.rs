@@ -3,6 +3,7 @@
 mod adopt;
 pub(crate) mod export;
 mod import;
+mod nulls;
 mod report;
 mod source;
 mod verify;
@@ -42,7 +43,7 @@ pub(crate) enum ZooKeeperCommand {
     },
     /// Copy the persistent znodes of a running ZooKeeper ensemble into the export, and verify the copy
     ///
-    /// Data, ACLs, versions, times and sequence numbers are copied; ephemeral znodes and /zookeeper are not. The source
+    /// Data, ACLs, versions, times, zxids and sequence numbers are copied; ephemeral znodes and /zookeeper are not. The source
     /// is only read. Exits with 1 if a znode could not be copied or differs afterwards. It can be run again.
     Import(import::ImportCommand),
 }

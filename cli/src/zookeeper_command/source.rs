@@ -15,7 +15,8 @@ const RETRIES_MAX: u32 = 5;
 
 /// A znode of the source.
 pub(super) struct Original {
-    pub(super) data: Bytes,
+    /// `None` is null.
+    pub(super) data: Option<Bytes>,
     pub(super) acl: Vec<Acl>,
     pub(super) lifetime: Lifetime,
     pub(super) stat: Stat,
@@ -32,6 +33,7 @@ pub(super) enum Found {
 
 pub(super) struct Source {
     client: Client,
+    nulls: super::nulls::Nulls,
     /// The subtree that is copied, and its path in the export.
     from: String,
     into: String,
@@ -57,7 +59,12 @@ impl Source {
                 client.with_context(|| format!("cannot connect to ZooKeeper at {}", escape(servers)))?
             }
         };
-        Ok(Self { client, from: from.to_owned(), into: into.to_owned() })
+        Ok(Self {
+            client,
+            nulls: super::nulls::Nulls::new(servers, credentials),
+            from: from.to_owned(),
+            into: into.to_owned(),
+        })
     }
 
     /// Lets the server that answers catch up with its leader.
@@ -67,7 +74,22 @@ impl Source {
 
     /// The originals of these paths in the export, read at once.
     pub(super) async fn read_all(&self, copies: &[String]) -> anyhow::Result<Vec<Found>> {
-        try_join_all(copies.iter().map(|copy| self.read(copy))).await
+        let mut found = try_join_all(copies.iter().map(|copy| self.read(copy))).await?;
+        let (mut paths, mut empty) = (Vec::new(), Vec::new());
+        for (copy, found) in copies.iter().zip(&mut found) {
+            if let Found::Znode(Original { data, stat: Stat { data_length: 0, .. }, .. }) = found {
+                paths.push(rebase(copy, &self.into, &self.from));
+                empty.push(data);
+            }
+        }
+        for (data, is_null) in empty.into_iter().zip(self.nulls.read(&paths).await?) {
+            data.take_if(|_| is_null);
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn close(&self) {
+        self.nulls.close().await;
     }
 
     async fn read(&self, copy: &str) -> anyhow::Result<Found> {
@@ -95,7 +117,13 @@ impl Source {
         children.retain(|name| !is_system(&path::join(&path, name)));
         children.sort();
         let acl = acl.iter().map(convert_acl).collect();
-        Ok(Found::Znode(Original { data: data.into(), acl, lifetime, stat: convert_stat(&stat), children }))
+        Ok(Found::Znode(Original {
+            data: Some(data.into()),
+            acl,
+            lifetime,
+            stat: convert_stat(&stat),
+            children,
+        }))
     }
 }
 
@@ -163,7 +191,21 @@ fn convert_stat(stat: &zookeeper_client::Stat) -> Stat {
     let zookeeper_client::Stat {
         ctime, mtime, version, cversion, aversion, data_length, num_children, ..
     } = *stat;
-    Stat { ctime, mtime, version, cversion, aversion, data_length, num_children, ..Stat::default() }
+    let [czxid, mzxid, pzxid] =
+        [stat.czxid, stat.mzxid, stat.pzxid].map(|zxid| u64::try_from(zxid).unwrap_or(0));
+    Stat {
+        czxid,
+        mzxid,
+        pzxid,
+        ctime,
+        mtime,
+        version,
+        cversion,
+        aversion,
+        data_length,
+        num_children,
+        ephemeral_owner: 0,
+    }
 }
 
 #[cfg(test)]

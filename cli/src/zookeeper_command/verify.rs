@@ -11,8 +11,7 @@ use std::collections::BTreeSet;
 
 /// A znode of the export.
 pub(super) struct Existing {
-    /// Empty for null, which the source's client library does not tell apart.
-    pub(super) data: Bytes,
+    pub(super) data: Option<Bytes>,
     pub(super) acl: Vec<Acl>,
     pub(super) stat: Stat,
 }
@@ -25,11 +24,16 @@ impl Existing {
 
     async fn read(znodes: &Znodes, path: &str) -> anyhow::Result<Option<Self>> {
         let (data, acl) = tokio::join!(znodes.get(path), znodes.acl(path));
-        match data.and_then(|(data, stat)| Ok(Self { data: data.unwrap_or_default(), acl: acl?.0, stat })) {
+        match data.and_then(|(data, stat)| Ok(Self { data, acl: acl?.0, stat })) {
             // Creating it is refused too, which reports it.
             Err(failure) if matches!(failure.refusal(), Some(Error::TooLarge | Error::BadPath)) => Ok(None),
             read => Ok(if_present(read)?),
         }
+    }
+
+    /// Null counts as empty here.
+    pub(super) fn has_bytes_of(&self, original: &Original) -> bool {
+        self.data.as_deref().unwrap_or_default() == original.data.as_deref().unwrap_or_default()
     }
 
     pub(super) fn has_acl_of(&self, original: &Original) -> bool {
@@ -38,7 +42,9 @@ impl Existing {
 
     /// Whether neither its data nor its ACL was ever set.
     pub(super) fn is_unused(&self) -> bool {
-        self.data.is_empty() && acl::is_open(&self.acl) && (self.stat.version, self.stat.aversion) == (0, 0)
+        self.stat.data_length == 0
+            && acl::is_open(&self.acl)
+            && (self.stat.version, self.stat.aversion) == (0, 0)
     }
 }
 
@@ -46,6 +52,10 @@ impl Existing {
 fn next_sequence(stat: &Stat) -> i64 {
     // ZooKeeper's cversion is twice that number less the children, and overflows.
     i64::from(stat.cversion.wrapping_add(stat.num_children).cast_unsigned() / 2)
+}
+
+pub(super) fn zxids(stat: &Stat) -> [u64; 3] {
+    [stat.czxid, stat.mzxid, stat.pzxid]
 }
 
 /// What of the original's metadata the copy lacks.
@@ -68,15 +78,24 @@ fn difference(original: &Original, copy: &Existing) -> Option<&'static str> {
     }
 }
 
-/// Prints and counts the differences at and below `top`, but for the znodes in `failed`. The import began after the
-/// revision `started`.
+/// What the import has left.
+pub(super) struct Expected<'a> {
+    /// The znodes that are reported already.
+    pub(super) failed: &'a BTreeSet<String>,
+    /// The revision after which it began.
+    pub(super) started: u64,
+    /// A znode that only zabfs has is a difference.
+    pub(super) is_exact: bool,
+}
+
+/// Prints and counts the differences at and below `top`.
 pub(super) async fn run(
     znodes: &Znodes,
     source: &Source,
     top: &str,
-    failed: &BTreeSet<String>,
-    started: u64,
+    expected: &Expected<'_>,
 ) -> anyhow::Result<u64> {
+    let (&Expected { failed, started, is_exact }, mut extra) = (expected, 0_u64);
     let (mut report, mut pending, mut equal) = (Report::new("verified"), vec![top.to_owned()], 0_u64);
     report.advance(1, 0);
     while !pending.is_empty() {
@@ -98,8 +117,12 @@ pub(super) async fn run(
                 (_, Some(copy)) if copy.stat.czxid > started && copy.stat.ephemeral_owner == 0 => {
                     Some("it was deleted in the source, or created in zabfs, during the import")
                 }
-                (_, Some(_)) => {
+                (_, Some(copy)) if is_exact && copy.stat.ephemeral_owner == 0 => {
+                    Some("it exists only in zabfs; --prune deletes it")
+                }
+                (_, Some(copy)) => {
                     report.warn(path, "warning: it exists only in zabfs, and is left there");
+                    extra += u64::from(copy.stat.ephemeral_owner == 0);
                     None
                 }
                 (_, None) => None,
@@ -117,9 +140,16 @@ pub(super) async fn run(
         report.advance(pending.len() - before, paths.len());
     }
     let differences = report.problems();
-    report.end(&format!("Verified {equal} znodes against the source, and found {differences} differences."));
+    let extra = if extra > 0 {
+        format!(" {extra} more exist only in zabfs; --prune deletes them.")
+    } else {
+        String::new()
+    };
+    report.end(&format!(
+        "Verified {equal} znodes against the source, and found {differences} differences.{extra}"
+    ));
     if differences > 0 {
-        eprintln!("Stop the clients of both sides, and run the import again with --overwrite.");
+        eprintln!("Stop the clients of both sides, and run the import again with --overwrite --prune.");
     }
     Ok(differences)
 }

@@ -100,6 +100,23 @@ impl Monitor {
         }
     }
 
+    /// The ZooKeeper clients. `None` if nothing is exported, or the leader is too old to tell.
+    pub async fn zookeeper(
+        &mut self,
+        limit: Duration,
+    ) -> Result<Option<protocol::monitor::ZooKeeper>, String> {
+        if self.leader.is_none() {
+            self.overview(Query::default(), limit).await?;
+        }
+        if self.leader.as_ref().is_some_and(|link| link.version() < version::FULL_ZOOKEEPER) {
+            return Ok(None);
+        }
+        match self.ask_leader_since(version::FULL_ZOOKEEPER, Request::ZooKeeper, limit).await? {
+            Reply::ZooKeeper(clients) => Ok(clients),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
         match self.ask_leader_since(version::UPGRADES, request, limit).await? {
             Reply::Versions(versions) => Ok(versions),

@@ -210,6 +210,11 @@ impl Znodes {
     pub async fn multi(&self, ops: &[Op]) -> Result<Vec<Outcome>, ZnodeFailure> {
         let refused =
             |index: usize, error| ZnodeFailure::refused(index, ops.get(index).map_or("", path_of), error);
+        if let Some(index) = ops.iter().position(|op| matches!(op, Op::Advance(_) | Op::RestoreZxids { .. }))
+            && !self.has_new_leader().await
+        {
+            return Err(refused(index, znode::Error::OldCluster));
+        }
         let (mut backoff, mut ticket) = (Backoff::short(), None);
         loop {
             let call = move |sequence, low_water| {
@@ -251,12 +256,40 @@ impl Znodes {
         }
     }
 
-    /// The names of a znode's children, in byte order.
+    /// The names of a znode's children, in byte order. More than 1 MiB of them are read in pages: then a child that is created or
+    /// deleted meanwhile may or may not be listed.
     pub async fn children(&self, path: &str) -> Result<(Vec<String>, Stat), ZnodeFailure> {
-        match self.read(Read::Children(path.to_owned())).await?.0 {
-            Reading::Children(names, stat) => Ok((names, stat)),
-            _ => Err(WRONG_REPLY),
+        match self.read(Read::Children(path.to_owned())).await {
+            Ok((Reading::Children(names, stat), _)) => Ok((names, stat)),
+            Ok(_) => Err(WRONG_REPLY),
+            Err(failure)
+                if failure.refusal() == Some(znode::Error::TooLarge) && self.has_new_leader().await =>
+            {
+                self.children_in_pages(path).await
+            }
+            Err(failure) => Err(failure),
         }
+    }
+
+    async fn children_in_pages(&self, path: &str) -> Result<(Vec<String>, Stat), ZnodeFailure> {
+        let (mut all, mut position) = (Vec::new(), String::new());
+        loop {
+            let (names, next, stat) = match self.read(Read::Page(path.to_owned(), position)).await?.0 {
+                Reading::Page(names, next, stat) => (names, next, stat),
+                Reading::Children(names, stat) => (names, None, stat),
+                _ => return Err(WRONG_REPLY),
+            };
+            all.extend(names);
+            let Some(next) = next else {
+                all.sort_unstable();
+                return Ok((all, stat));
+            };
+            position = next;
+        }
+    }
+
+    async fn has_new_leader(&self) -> bool {
+        self.meta.leader_version().await >= protocol::version::FULL_ZOOKEEPER
     }
 
     /// A znode's ACL.
@@ -301,7 +334,8 @@ fn path_of(op: &Op) -> &str {
         | Op::SetData { path, .. }
         | Op::SetAcl { path, .. }
         | Op::Check { path, .. }
-        | Op::Restore { path, .. } => path,
+        | Op::Restore { path, .. }
+        | Op::RestoreZxids { path, .. } => path,
         _ => "",
     }
 }
@@ -313,7 +347,8 @@ fn path_read_by(read: &Read) -> &str {
         | Read::Children(path)
         | Read::Acl(path)
         | Read::Descendants(path)
-        | Read::Ephemerals(path) => path,
+        | Read::Ephemerals(path)
+        | Read::Page(path, _) => path,
         _ => "",
     }
 }
