@@ -7,7 +7,7 @@ import os
 import pytest
 from browser import chromium
 from steps import CLIENT, cluster, eventually, http, running, status, writing
-from support import background, failure
+from support import background, failure, session
 
 URL = "http://127.0.0.1:7080/"
 HOSTILE = "<img src=x onerror=alert(1)>\"'&lt;\u202e\n"
@@ -29,6 +29,13 @@ def page(tmp_path_factory):
 
 def shows(page, element, *texts):
     return eventually(lambda: page.text(element), lambda shown: all(text in shown for text in texts))
+
+
+def test_zookeeper_clients(page):
+    with session() as client:
+        client.exists("/awaited", lambda _: None)
+        shows(page, "zookeeper", "Watches", "1 session.")
+    shows(page, "zookeeper", "0 sessions.")
 
 
 def test_a_healthy_cluster(page):

@@ -8,7 +8,7 @@ import socket
 import subprocess
 
 from steps import REPOSITORY, eventually, http
-from support import TIMEOUT, failure
+from support import TIMEOUT, failure, session
 
 METADATA, DATA, MOUNT = [9101, 9102, 9103], [9201, 9202, 9203, 9204], [9300]
 RULES = REPOSITORY / "contrib/prometheus/alerts.yml"
@@ -81,6 +81,27 @@ def test_the_queries_of_grafana_parse(tmp_path):
     assert rules
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "grafana", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "rules.yml")
+
+
+def word(host, letters):
+    with socket.create_connection(host.split(":"), TIMEOUT) as connection:
+        connection.sendall(letters)
+        return connection.makefile().read()
+
+
+def test_zookeeper_clients_are_counted():
+    with session() as client:
+        client.create("/counted", b"12345", ephemeral=True)
+        client.get("/counted", lambda _: None)
+        text = scrape(METADATA)
+        for name in ("zookeeper_sessions", "zookeeper_watches", "cluster_zookeeper_sessions"):
+            assert total(text, name) == 1
+        assert total(text, "zookeeper_request_duration_seconds_sum", 'operation="write"') > 0
+        reports = [word(host, b"mntr").splitlines() for host in os.environ["ZK_HOSTS"].split(",")]
+        (leader,) = (dict(line.split("\t") for line in lines) for lines in reports if "zk_server_state\tleader" in lines)
+        names = ("synced_followers", "ephemerals_count", "approximate_data_size", "global_sessions", "quorum_size")
+        assert [leader[f"zk_{name}"] for name in names] == ["2", "1", "5", "1", "3"]
+        assert 0 < int(leader["zk_open_file_descriptor_count"]) < int(leader["zk_max_file_descriptor_count"])
 
 
 def test_rules_grafana_and_manual_name_the_metrics_that_exist():

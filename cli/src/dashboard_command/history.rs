@@ -26,7 +26,7 @@ struct Point {
 }
 
 #[derive(Serialize)]
-struct Requests {
+pub(super) struct Requests {
     count: u64,
     /// Seconds.
     p99: Option<f64>,

@@ -46,6 +46,20 @@ fn cluster(Sample { status, overview }: &Sample, map: &ClusterMap) -> Value {
     })
 }
 
+pub(super) fn zookeeper(clients: &protocol::monitor::ZooKeeper) -> Value {
+    let server = |(id, figures): (_, &protocol::znode::forward::Figures)| {
+        let requests = |kind| super::history::Requests::from(figures.requests.sum(|name| name == kind));
+        json!({
+            "id": id,
+            "sessions": figures.sessions,
+            "watches": figures.watches,
+            "read": requests("read"),
+            "write": requests("write"),
+        })
+    };
+    json!({"sessions": clients.sessions, "servers": clients.servers.iter().map(server).collect::<Value>()})
+}
+
 fn lock(lock: &Lock, now: Timestamp) -> Value {
     let path = |inode| lock.path.as_ref().map_or(format!("inode {inode}"), |path| escape(path).to_string());
     let (kind, name) = match &lock.resource {

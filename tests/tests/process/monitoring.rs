@@ -23,7 +23,12 @@ fn dashboard(scene: &Scene) -> anyhow::Result<()> {
 
 /// Runs these files in order, with the environment that their `conftest.py` describes.
 fn run(scene: &Scene, files: &[&str]) -> anyhow::Result<()> {
-    let settings = Settings { down_out: Some(3), metrics_port: Some(9100), ..Settings::default() };
+    let settings = Settings {
+        down_out: Some(3),
+        metrics_port: Some(9100),
+        zookeeper_port: Some(2181),
+        ..Settings::default()
+    };
     let cluster = scene.cluster_with(&Options { data: 4, settings, ..Options::default() })?;
     scene.mount_with(&cluster, "a", "metrics_listen=9300")?;
     scene.mount(&cluster, "b")?;

@@ -1,6 +1,6 @@
 // The panels that are text and tables. Each takes the state of state.json.
 
-import { bar, bytes, count, duration, el, muted, name, pill, plural, rate, show, sum, table } from "./text.js";
+import { bar, bytes, count, duration, el, latency, muted, name, pill, plural, rate, show, sum, table } from "./text.js";
 
 /** Most sessions that are listed, busiest first. */
 const SESSIONS_MAX = 200;
@@ -125,6 +125,21 @@ export function sessions({ status, stale, loads }) {
     "sessions",
     table(["Id", "Host", "Mount", "Certificate", "Requests/s", "Read", "Written"], 4, listed.map(row)),
     busiest.length > listed.length && el("p.muted.note", `${count(busiest.length - listed.length)} less busy ones are not listed.`),
+  );
+}
+
+export function zookeeper({ zookeeper: clients, stale }) {
+  if (stale) return show("zookeeper", muted(NO_LEADER));
+  document.getElementById("zookeeper-panel").hidden = !clients;
+  if (!clients) return;
+  const requests = ({ count: number, p99 }) => [count(number), p99 === null ? "–" : latency(p99)];
+  const row = ({ id, sessions: connected, watches, read, write }) => [id, count(connected), count(watches), ...requests(read), ...requests(write)];
+  const titles = ["Server", "Sessions", "Watches", "Reads/s", "Read p99", "Writes/s", "Write p99"];
+  const away = Math.max(0, clients.sessions - sum(clients.servers, (server) => server.sessions));
+  show(
+    "zookeeper",
+    clients.servers.length > 0 && table(titles, 1, clients.servers.map(row)),
+    el("p.muted.note", `${plural(clients.sessions, "session")}${away > 0 ? `, ${count(away)} without a connection` : ""}.`),
   );
 }
 
