@@ -17,6 +17,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("zookeeper::mounts_commands_and_clients_see_each_other", (120, 120), mapping),
     ("zookeeper::a_directory_is_exported_and_an_ensemble_imported", (120, 120), moving_in),
     ("zookeeper::locks_sessions_and_watches_outlive_leaders", (150, 900), failover),
+    ("zookeeper::a_new_leader_cuts_no_client_of_a_survivor", (150, 900), survivors),
 ];
 
 /// Every port is free in a test's network namespace.
@@ -59,7 +60,7 @@ fn mapping(scene: &Scene) -> anyhow::Result<()> {
     let cluster = cluster(scene)?;
     cluster.issue_client("reader", true)?;
     scene.mount(&cluster, "mnt")?;
-    finish(start(scene, &cluster, &["test_mount.py", "test_commands.py"])?)
+    finish(start(scene, &cluster, &["test_mount.py", "test_commands.py", "test_saving.py"])?)
 }
 
 fn moving_in(scene: &Scene) -> anyhow::Result<()> {
@@ -71,12 +72,20 @@ fn moving_in(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn failover(scene: &Scene) -> anyhow::Result<()> {
+    kill_leaders(scene, &["test_failover.py"], scene.sizes(2, 3, 60))
+}
+
+fn survivors(scene: &Scene) -> anyhow::Result<()> {
+    kill_leaders(scene, &["-s", "test_survivors.py"], scene.sizes(2, 3, 50))
+}
+
+fn kill_leaders(scene: &Scene, arguments: &[&str], kills: usize) -> anyhow::Result<()> {
     let cluster = cluster(scene)?;
-    let mut clients = start(scene, &cluster, &["test_failover.py"])?;
+    let (mut clients, mut killed) = (start(scene, &cluster, arguments)?, String::new());
     // The clients create this file whenever each of them has made progress since it was removed.
     let progress = scene.dir().join("progress");
     let mut next_kill = Instant::now();
-    for kills_left in (0..=scene.sizes(2, 3, 60)).rev() {
+    for kills_left in (0..=kills).rev() {
         let has_progressed =
             wait_until("the clients to make progress", Duration::from_secs(40) * PATIENCE, || {
                 let is_running = clients.is_running().unwrap_or(false);
@@ -89,6 +98,10 @@ fn failover(scene: &Scene) -> anyhow::Result<()> {
         thread::sleep(next_kill.saturating_duration_since(Instant::now()));
         next_kill = Instant::now() + KILL_EVERY;
         let leader = cluster.leader(Duration::from_secs(30) * PATIENCE)?;
+        let index =
+            cluster.servers()?.iter().position(|server| *server == leader).context("it is a server")?;
+        killed += &format!("{index}\n");
+        fs::write(scene.dir().join("killed"), &killed)?;
         cluster.kill(&Target::Server(leader), Signal::KILL)?;
         cluster.leader(Duration::from_secs(30) * PATIENCE)?;
         fs::remove_file(&progress)?;
