@@ -274,7 +274,7 @@ impl Upstream for ZabFs {
             let dropping = self.invalidate(node.clone(), WHOLE_FILE);
             spawn_local(async move {
                 let _ = dropping.await;
-                node.cached_pages.end_stale();
+                node.cached_pages.end_stale().await;
             });
         }
     }

@@ -64,6 +64,14 @@ impl Padding {
         !readers.is_empty()
     }
 
+    /// Returns when no reader may be about to copy from a page that was dropped.
+    pub(super) async fn outwait_readers(&self) {
+        let until = os::boottime() + WAKING_MAX;
+        while self.has_runnable_reader() && os::boottime() < until {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// An invalidation from `start` on has ended, which began after `fills` fills had.
     pub(super) fn dropped(&self, start: u64, fills: u64) {
         self.fills.set(self.fills.get().filter(|(lowest, last)| *lowest < start || *last > fills));

@@ -132,7 +132,9 @@ impl CachedPages {
         self.recalls.get()
     }
 
-    pub(super) fn end_stale(&self) {
+    /// The pages are dropped. The next size would show their padding to a reader that still has one.
+    pub(super) async fn end_stale(&self) {
+        self.padding.outwait_readers().await;
         self.stale.set(self.stale.get() - 1);
         if !self.are_stale() {
             self.fresh.notify_waiters();

@@ -92,7 +92,7 @@ fn a_multi_has_one_zxid_or_no_effect() {
         (zoo.children("/a").len(), zoo.read(Read::Descendants("/".into()))),
         (119, Ok(Reading::Descendants(123)))
     );
-    let large = (0..43).map(|n| set(&format!("/a/{n:010}"), &"x".repeat(DATA_BYTES_MAX))).collect();
+    let large = (10..53).map(|n| set(&format!("/a/{n:010}"), &"x".repeat(DATA_BYTES_MAX))).collect();
     assert_eq!(zoo.multi(large).map_err(|failure| failure.error), Err(Error::TooLarge));
     zoo.check();
 }
