@@ -29,7 +29,7 @@ impl ZabFs {
                 "1 if it has lost deferred work, and refuses changes until 'zabfs resume'.",
             )
             .set(self.meta.is_stopped());
-        let reads = self.data.read_counts();
+        let reads = self.engine.files.read_counts();
         metrics
             .counter("zabfs_mount_chunk_reads_total", "Reads of chunks, by the replica that answered.")
             .add(&[("replica", "primary")], reads.by_primaries)
@@ -92,7 +92,7 @@ impl ZabFs {
             .set(deferred);
         metrics
             .gauge("zabfs_mount_deferred_bytes", "Acknowledged writes that no server has yet.")
-            .set(self.buffered_bytes() as u64);
+            .set(self.engine.files.buffered_bytes() as u64);
     }
 
     /// Tells the leader every second what the mount has done. An idle mount says that once.

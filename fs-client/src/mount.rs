@@ -25,8 +25,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long committing what is on its way may take at the end.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(30);
 /// How long closing the session may take.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 /// How long users of a mount that is taken away have until their calls fail.
@@ -165,7 +163,7 @@ pub async fn run_with_options(
     };
     let fs = ZabFs::new(meta.clone(), data, fs_config, waiting.clone());
     fs.set_cache_options(&cache);
-    fs.set_rescue_directories(rescue_directories(rescue_dir));
+    fs.engine.files.enable_rescues(rescue_dir);
     let timeout = options.request_timeout;
     fs.set_behavior(Behavior { relatime: user_flags.has_relatime(), timeout });
     tokio::task::spawn_local(fs.clone().keep_last_known());
@@ -188,11 +186,11 @@ pub async fn run_with_options(
     ];
     let leaving = async {
         shutdown.await;
-        fs.is_leaving.set(true);
+        fs.leave();
     };
     let ended = serve(&mount, dispatcher, leaving).await;
     monitoring.iter().for_each(tokio::task::JoinHandle::abort);
-    let settled = settle(&fs, &meta).await;
+    let settled = settle(&fs).await;
     drop(mount);
     endpoint.close("the mount ends");
     let _ = tokio::time::timeout(FAREWELL_PATIENCE, endpoint.wait_idle()).await;
@@ -225,16 +223,6 @@ fn meta_config(config: &MountConfig) -> MetaConfig {
 /// The mode that the cluster's setting gives to mounts that do not choose one.
 fn default_cache_mode(setting: &str) -> Result<CacheMode, String> {
     setting.parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
-}
-
-/// Where dropped work is saved: the first of these that takes it.
-fn rescue_directories(chosen: Option<PathBuf>) -> Vec<PathBuf> {
-    let user = os::own_ids().0;
-    let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
-    let state = if user == 0 { Some("/var/lib".into()) } else { state };
-    let first = chosen.or(state.map(|state| state.join("zabfs-rescue")));
-    first.into_iter().chain([format!("/var/tmp/zabfs-rescue-{user}").into()]).collect()
 }
 
 /// As [`resolve`]. A certificate with a subtree can look up the directories above it, but not use them.
@@ -310,38 +298,20 @@ async fn serve(
 }
 
 /// Commits what is on its way and closes the session. Fails if deferred work may be lost.
-async fn settle(fs: &Rc<ZabFs>, meta: &Rc<MetaClient>) -> std::io::Result<()> {
+async fn settle(fs: &ZabFs) -> std::io::Result<()> {
     if tokio::time::timeout(PAGES_PATIENCE, fs.settle_pages()).await.is_err() {
         tracing::error!(
             "no data server has taken pages that programs changed through mappings for {PAGES_PATIENCE:?}: unless one does within \
              a minute, they are lost"
         );
     }
-    if tokio::time::timeout(SETTLE_PATIENCE, fs.settle()).await.is_err() {
-        tracing::warn!("some closed files were not closed in the cluster; they are when the session expires");
-    }
     // As on a local disk: what was written before the file system was unmounted survives a power failure.
-    let synced = tokio::time::timeout(SETTLE_PATIENCE, fs.syncfs()).await;
-    if !matches!(synced, Ok(Ok(_))) {
+    let ended = fs.shut_down().await;
+    if ended != Ok(true) {
         tracing::warn!(
             "the data servers have not confirmed that what was written last is on their disks: a power failure of all of \
              them in the next seconds could take it away"
         );
     }
-    let (changes, bytes) = (meta.behind_usage().map_or(0, |usage| usage.changes), fs.buffered_bytes());
-    fs.finish_rescues().await;
-    meta.close(CLOSE_PATIENCE).await;
-    let loss = match synced {
-        _ if changes > 0 || bytes > 0 => {
-            format!(
-                "no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost"
-            )
-        }
-        Ok(Err(_)) if meta.writes_behind() => {
-            "deferred changes or writes were lost; the log names them".to_owned()
-        }
-        _ => return Ok(()),
-    };
-    tracing::error!("{loss}");
-    Err(std::io::Error::other(loss))
+    ended.map(drop).inspect_err(|loss| tracing::error!("{loss}")).map_err(std::io::Error::other)
 }

@@ -45,7 +45,14 @@ impl Stop {
             Some(place) => format!("what is left of it is in {} on its host", crate::text::escape(place)),
             None => "what is left of it is not saved yet, see its log".to_owned(),
         };
-        let mountpoint = crate::text::escape_word(mountpoint);
-        format!("lost deferred work and refuses changes until 'zabfs resume {mountpoint}'; {saved}")
+        format!("lost deferred work and refuses changes until {}; {saved}", Self::remedy(mountpoint))
+    }
+
+    /// What ends the stop of the client with this mountpoint, to follow "until ". A library client's is no path.
+    pub fn remedy(mountpoint: &str) -> String {
+        match mountpoint.starts_with('(') {
+            true => "its program resumes it or starts again".to_owned(),
+            false => format!("'zabfs resume {}'", crate::text::escape_word(mountpoint)),
+        }
     }
 }

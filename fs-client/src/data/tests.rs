@@ -1,7 +1,7 @@
 //! The client against small data servers over QUIC on loopback.
 
 use super::*;
-use crate::fs::testing::{attr, chunk_view};
+use crate::engine::testing::{attr, chunk_view};
 use crate::meta::MetaConfig;
 use crate::testing::Ca;
 use protocol::call::{Call, Reply, Request, Response};

@@ -3,11 +3,8 @@
 use super::handles::Handle;
 use super::{FileHandle, ZabFs};
 use crate::fuse::Operation;
-use crate::meta::Qualified;
 use crate::os;
-use protocol::meta::{SetAttr, WriteOp};
-use protocol::qualifier::Qualifier;
-use protocol::{Attr, FileKind, InodeId, attr_rules};
+use protocol::{Attr, FileKind};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -26,14 +23,7 @@ impl ZabFs {
         }
         let (fs, inode) = (self.clone(), self.inode(node));
         let updating = spawn_local(async move {
-            fs.settle_inode(inode).await;
-            if fs.is_atime_due(inode).await {
-                let op = WriteOp::Setattr { inode, change: SetAttr::default() };
-                let change = Qualified { op, qualifier: Some(Qualifier::Access) };
-                if let Err(failure) = fs.meta.write_qualified(None, change).await {
-                    tracing::debug!(%inode, %failure, "an access time was not updated");
-                }
-            }
+            fs.engine.namespace.update_atime(inode, |attr| fs.is_atime_frozen(attr)).await;
         });
         let _ = timeout(UPDATE_TIMEOUT, updating).await;
     }
@@ -58,16 +48,10 @@ impl ZabFs {
 
     /// Whether the next read of this descriptor has to reach the mount, and cannot come from the page cache.
     pub(super) async fn must_see_read(&self, file: &FileHandle) -> bool {
-        self.behavior.get().relatime
+        self.state.behavior.get().relatime
             && !self.config.read_only
             && file.flags & libc::O_NOATIME == 0
-            && self.is_atime_due(file.inode()).await
-    }
-
-    async fn is_atime_due(&self, inode: InodeId) -> bool {
-        let Ok(attr) = self.meta.attr(inode).await else { return false };
-        let now = self.meta.session().map(|session| session.cluster_time).unwrap_or_default();
-        attr_rules::is_atime_due(&attr, now) && !self.is_atime_frozen(&attr)
+            && self.engine.namespace.is_atime_due(file.inode(), |attr| self.is_atime_frozen(attr)).await
     }
 
     /// The kernel keeps these options, and a remount changes them without a word.

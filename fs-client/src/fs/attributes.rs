@@ -1,14 +1,12 @@
 //! Attributes of inodes and of the whole file system.
 
-use super::flags::after_exits;
-use super::mappings::WHOLE_FILE;
-use super::{Answer, ROOT_NODE, UNCACHED, ZabFs, expect_attr};
-use crate::core::write_lease::Need;
+use super::kernel::pages::WHOLE_FILE;
+use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
-use protocol::meta::{self, MetaReply, ReadOp, SetTime, Space, WriteOp};
+use protocol::meta::{self, SetTime, Space};
 use protocol::name::NAME_MAX;
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::quota::Capacity;
@@ -17,10 +15,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Places whose space is remembered for when no server answers.
-const SPACES_MAX: usize = 1024;
-/// STATFS is answered from memory if no server answers in this time.
-const STATFS_PATIENCE: Duration = Duration::from_secs(1);
 /// Without a metadata server, the root's attributes are answered from memory after this time: a little more than
 /// it takes to find out, or a quarter of it once that is known.
 const ROOT_PATIENCE: Duration = Duration::from_millis(420);
@@ -28,18 +22,18 @@ const ROOT_PATIENCE: Duration = Duration::from_millis(420);
 const BLOCK_SIZE: u32 = 4096;
 
 impl ZabFs {
-    /// Attributes at a moment when the kernel [believes the size](super::truncations).
+    /// Attributes at a moment when the kernel believes the size.
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
-        self.lending.note_acl_copy(request.node, false);
+        self.names.lending.note_acl_copy(request.node, false);
         let mut attr = self.attr(request.node).await?;
-        self.lending.note_size(request.node, attr.size);
+        self.names.lending.note_size(request.node, attr.size);
         self.count_mapped_blocks(&mut attr);
         if self.is_correcting_size(request) {
             return Ok(attr);
         }
-        self.truncations.wait(request.node, request.pid).await;
-        if let Some(node) = self.nodes.find(attr.inode) {
+        self.pages.truncations.wait(request.node, request.pid).await;
+        if let Some(node) = self.pages.find(attr.inode) {
             node.cached_pages.wait_fresh().await;
         }
         Ok(attr)
@@ -49,22 +43,22 @@ impl ZabFs {
         if node == ROOT_NODE {
             return self.root_attr().await;
         }
-        self.settle_inode(self.inode(node)).await;
-        match self.meta.attr(self.inode(node)).await {
-            Err(MetaFailure::Errno(Errno::ENOENT)) => {
-                self.vanished.attr(self.inode(node)).ok_or(Errno::ENOENT)
-            }
-            attr => Ok(attr?),
+        match self.engine.namespace.attr(self.inode(node)).await {
+            Err(Errno::ENOENT) => self.names.vanished.attr(self.inode(node)).ok_or(Errno::ENOENT),
+            attr => attr,
         }
     }
 
     async fn root_attr(&self) -> Result<Attr, Errno> {
-        self.or_last_seen(&self.root_seen, self.meta.attr(self.config.root)).await
+        self.or_last_seen(&self.state.root_seen, self.meta.attr(self.config.root)).await
     }
 
     pub(super) async fn root_acl(&self) -> Result<Option<Vec<u8>>, Errno> {
-        self.or_last_seen(&self.root_acl_seen, self.meta.protecting_xattr(self.config.root, ACCESS_XATTR))
-            .await
+        self.or_last_seen(
+            &self.state.root_acl_seen,
+            self.meta.protecting_xattr(self.config.root, ACCESS_XATTR),
+        )
+        .await
     }
 
     /// The kernel asks for the root's attributes and ACL before anything below `.zabfs`, which must be readable when
@@ -95,41 +89,20 @@ impl ZabFs {
         change: SetAttr,
         caller: &Interrupt,
     ) -> Answer {
-        self.check_writable()?;
-        let node = request.node;
-        let (generation, binding) = (self.meta.generation(), self.binding());
-        let handle = change.handle.and_then(|number| self.handles.file(number).ok());
-        if let Some(handle) = &handle {
-            handle.check_change()?;
-        }
+        let (node, begun) = (request.node, self.engine.begin(caller)?);
+        let file = change.handle.and_then(|number| self.handles.file(number).ok());
+        let open = file.as_ref().map(|file| &*file.open);
+        open.map_or(Ok(()), |open| open.check_change())?;
         let size = change.size;
-        let _truncating = size.map(|_| self.truncations.begin(node, request.pid));
+        let _truncating = size.map(|_| self.pages.truncations.begin(node, request.pid));
         if size.is_none() && change.mtime.is_some() {
             self.fetch_mapped_pages(node, caller).await?;
         }
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;
         }
-        let change = wanted(change);
-        // What was overwritten before must not get a later time than what is set now.
-        self.settle_inode(self.inode(node)).await;
-        let gives_mode = change.mode.is_some();
-        let attr = match size {
-            Some(_) => {
-                after_exits(async || self.resize(request.unique, node, change.clone(), generation).await)
-                    .await?
-            }
-            None => {
-                let op = WriteOp::Setattr { inode: self.inode(node), change };
-                // What is asked of an open file ends with the session that it was asked in.
-                let generation = handle.is_some().then_some(generation).or(binding);
-                expect_attr(self.meta.write_in(generation, op).await?, "a setattr")?
-            }
-        };
-        if gives_mode {
-            self.nodes.get(self.inode(node)).privileges.given();
-        }
-        self.lending.note_size(node, attr.size);
+        let attr = self.engine.namespace.set_attr(begun, (self.inode(node), open), wanted(change)).await?;
+        self.names.lending.note_size(node, attr.size);
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
     }
@@ -141,7 +114,7 @@ impl ZabFs {
         node: u64,
         caller: &Interrupt,
     ) -> Result<(), Errno> {
-        let Some(node) = self.nodes.find(self.inode(node)).filter(|node| node.cached_pages.are_there())
+        let Some(node) = self.pages.find(self.inode(node)).filter(|node| node.cached_pages.are_there())
         else {
             return Ok(());
         };
@@ -153,67 +126,9 @@ impl ZabFs {
         if caller.is_abandoned() { Err(Errno::EINTR) } else { Ok(()) }
     }
 
-    /// Changes the size, and whatever else, when no write of this mount is on its way. `generation`: when it was asked for.
-    /// Not once the caller of the request `unique` is gone: it would cut what others have written since.
-    pub(super) async fn resize(
-        self: &Rc<Self>,
-        unique: u64,
-        node: u64,
-        change: meta::SetAttr,
-        generation: u64,
-    ) -> Result<Attr, Errno> {
-        if change.size.is_some_and(|size| size > i64::MAX as u64) {
-            return Err(Errno::EFBIG);
-        }
-        let node = self.nodes.get(self.inode(node));
-        let _resizing = node.buffer.begin_resize();
-        self.drain(&node).await;
-        let _gate = node.gate.write().await;
-        drop(self.use_lease(&node, Need::Truncate, generation).await?);
-        let is_abandoned = || self.waiting.goes_on(&[unique]);
-        if is_abandoned() {
-            return Err(Errno::EINTR);
-        }
-        let op = WriteOp::Setattr { inode: node.inode, change };
-        let answer = self.meta.write_unless(Some(generation), op.into(), is_abandoned).await;
-        node.forget_view();
-        expect_attr(answer?.ok_or(Errno::EINTR)?, "a setattr")
-    }
-
-    /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:
-    /// then too. Only a mount that never knew waits.
     pub(crate) async fn statfs(&self, at: InodeId) -> Answer {
-        let known = self.space.borrow().get(&at).copied();
-        let asking = self.meta.capacity(at);
-        let asked = match known {
-            Some(_) => tokio::time::timeout(STATFS_PATIENCE, asking).await.ok(),
-            None => Some(asking.await),
-        };
-        let space = match (asked, known) {
-            (Some(Ok(mut new)), Some(known)) if new.space.total == 0 => {
-                new.space = known.space;
-                new
-            }
-            (Some(Ok(new)), _) => new,
-            (_, Some(known)) => known,
-            (Some(Err(failure)), None) => return Err(failure.into()),
-            (None, None) => return Err(MetaFailure::Unexpected("a statfs").into()),
-        };
-        let mut spaces = self.space.borrow_mut();
-        if spaces.len() >= SPACES_MAX {
-            spaces.clear();
-        }
-        spaces.insert(at, space);
-        Ok(Reply::Statfs(limited(figures(space.space), space)))
-    }
-
-    /// Whether `bytes` more would surely not fit.
-    pub(super) async fn check_space(&self, inode: InodeId, bytes: u64) -> Result<(), Errno> {
-        let asked = tokio::time::timeout(STATFS_PATIENCE, self.meta.read(ReadOp::StatfsAt(inode))).await;
-        match asked {
-            Ok(Ok(MetaReply::Statfs(space))) if space.total > 0 && bytes > space.free => Err(Errno::ENOSPC),
-            _ => Ok(()),
-        }
+        let capacity = self.engine.namespace.capacity(at).await?;
+        Ok(Reply::Statfs(limited(figures(capacity.space), capacity)))
     }
 }
 

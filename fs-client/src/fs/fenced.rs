@@ -5,9 +5,9 @@
 //! passed, and releases the claim; only then, or when its session is fenced, is the lock granted again. Like an unlock,
 //! the release first commits what `cache=full` has deferred.
 
-use super::fence::Effect;
+use super::kernel::fence::Effect;
+use super::kernel::names::Named;
 use super::open::FILE_FLAGS;
-use super::vanished::Named;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::{Entry, Filesystem, Interrupt, Opened, Operation, Reply, RequestHeader};
 use crate::meta::coordination::Claim;
@@ -76,10 +76,11 @@ impl ZabFs {
             return Ok(view);
         }
         let claim = Claim::make(&self.meta, Target::Token(lock.clone(), token), false).await?;
-        let (fs, number, view) = (self.clone(), self.handles.number(), Rc::new(View { lock, token, claim }));
+        let (fs, number, view) =
+            (self.clone(), self.engine.files.next_number(), Rc::new(View { lock, token, claim }));
         self.views.open.borrow_mut().insert(number, view.clone());
         // From here on, changes are bound to the session that has the claim.
-        self.fence.note_locked(number);
+        self.engine.locks.note_locked(number);
         tokio::task::spawn_local(async move {
             view.claim.ended().await;
             fs.views.open.borrow_mut().remove(&number);
@@ -129,7 +130,7 @@ impl ZabFs {
             // The kernel has another inode for the ordinary path, and does not know that this one has changed.
             self.kernel.invalidate_attributes(request.node);
         }
-        let reply = self.vanished.judge(request.pid, named, answer)?;
+        let reply = self.names.vanished.judge(request.pid, named, answer)?;
         // The kernel does not know that its names outside the view are the same ones.
         for (parent, name) in removed {
             let _ = self.kernel.invalidate_entry(parent, &name).await;

@@ -1,118 +1,67 @@
-//! The file system: what each operation of the kernel means. Tested without a mount.
+//! The mount's adapter: it turns each FUSE request into calls of the file engine, and their results into a reply.
 //!
 //! | module | operations |
 //! |---|---|
-//! | [`names`] | LOOKUP, MKNOD, MKDIR, SYMLINK, LINK, UNLINK, RMDIR, RENAME, READLINK |
-//! | [`attributes`] | GETATTR, STATX, SETATTR, STATFS |
-//! | [`xattrs`] | SETXATTR, GETXATTR, LISTXATTR, REMOVEXATTR |
-//! | [`open`] | OPEN, CREATE, TMPFILE, RELEASE, FLUSH, OPENDIR, RELEASEDIR |
-//! | [`read`], [`write`], [`write_back`], [`allocate`], [`sync`] | READ, WRITE, FALLOCATE, FSYNC |
-//! | `holes`, `copy` | LSEEK, COPY_FILE_RANGE |
-//! | `flags`, `atime` | IOCTL for chattr(1), and ETXTBSY; `relatime` |
-//! | `references`, `moves`, `census` | `O_PATH` and bind mounts; directories that other mounts move; finding their users |
-//! | `buffering`, `loss` | `cache=full`: writes that return before they are sent; stopping when they are dropped |
-//! | `syncfs` | SYNCFS, DESTROY |
-//! | `twins`, `removers` | renames that race with another mount's; who removes a name, for the trash |
-//! | `memory` | `-o memory` |
+//! | [`names`] | LOOKUP, MKNOD, MKDIR, SYMLINK, LINK, UNLINK, RMDIR, RENAME |
+//! | [`attributes`], [`xattrs`] | GETATTR, STATX, SETATTR, STATFS; extended attributes |
+//! | [`open`], `handles` | OPEN, CREATE, TMPFILE, RELEASE, FLUSH, OPENDIR |
+//! | `contents`, `syncfs` | READ, WRITE, FALLOCATE, LSEEK, COPY_FILE_RANGE, FSYNC; SYNCFS, DESTROY |
 //! | [`directory`] | READDIR, READDIRPLUS |
-//! | [`locking`], [`kept_locks`] | GETLK, SETLK, SETLKW |
-//! | `mappings`, `sharing` | the page cache behind mappings; files that are shared memory |
-//! | `fence`, `fenced` | processes that lost a lock; the tree seen through a lock |
-//! | `leasing`, `lending`, `yielding` | write leases; the kernel's caches; deadlocks between those |
-//! | [`session`] | lost sessions |
-//! | [`vanished`] | what the kernel names and is gone |
+//! | [`locking`] | GETLK, SETLK, SETLKW |
+//! | `flags`, `atime` | IOCTL for chattr(1); `relatime` |
+//! | `fenced` | the tree seen through a lock |
+//! | `kernel` | keeping the kernel's caches and the machine's processes in line with the engine |
 //! | [`special`](crate::special) | everything below `.zabfs` |
 //!
-//! Coherence (`docs/CACHING.md`). Names and attributes are cached under read leases, chunks are written under write
-//! leases, and files are FOPEN_DIRECT_IO, except read-only ones with `cache=full`. A [`node::Node`] keeps a file's *view* (size, layout, truncations, inline
-//! bytes). Without a lease, a READ has the metadata leader confirm it while the data is on its way.
+//! Coherence (`docs/CACHING.md`). Names and attributes are cached under read leases, and files are FOPEN_DIRECT_IO, except
+//! read-only ones with `cache=full`.
 //!
 //! While no metadata server answers, the attributes of the mount's root (alone) are those seen last.
 //!
 //! Bounds: the dispatcher's on requests, [`meta`](crate::meta)'s and [`data`](crate::data)'s on what is in flight.
 
-mod allocate;
 mod atime;
 mod attributes;
-mod buffering;
-mod census;
-mod commits;
-mod copy;
+mod contents;
 mod directory;
-mod fence;
 mod fenced;
 mod flags;
 mod handles;
-mod holes;
-mod kept_locks;
 mod kernel;
-mod leasing;
-mod lending;
 mod locking;
-mod loss;
-mod mappings;
-mod memory;
-mod moves;
 mod names;
-mod node;
 mod open;
-mod posix_owners;
-mod privileges;
-mod ranges;
-mod read;
-mod references;
-mod removers;
-mod session;
-mod sharing;
-mod sync;
 mod syncfs;
-#[cfg(test)]
-pub(crate) mod testing;
-mod truncations;
-mod twins;
-mod vanished;
-mod write;
-mod write_back;
-mod write_plan;
 mod xattrs;
-mod yielding;
 
-pub(crate) use fence::Loss;
 pub(crate) use handles::{FileHandle, Handle};
-pub(crate) use kept_locks::RELEASE_TIMEOUT;
+pub(crate) use kernel::fence::Loss;
+pub(crate) use kernel::pages::PAGES_PATIENCE;
+pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
 use crate::data::DataClient;
+use crate::engine::{Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
-use crate::meta::{MetaClient, MetaFailure};
-use crate::mount_options::{CacheMode, CacheOptions};
+use crate::meta::MetaClient;
+use crate::mount_options::CacheOptions;
 use crate::processes::HANDLE_IOCTL;
 use crate::special::Special;
-use buffering::Buffers;
 use bytes::Bytes;
-use copy::Cursor;
-use fence::{Effect, Fence};
+use contents::Cursor;
 use handles::Handles;
 use kernel::Kernel;
-use lending::Lending;
-use mappings::Mappings;
-use names::NewMode;
-use node::Nodes;
-use protocol::meta::MetaReply;
-use protocol::quota::Capacity;
+use kernel::fence::{Effect, Fence};
+use kernel::names::{Named, Names};
+use kernel::pages::PageCache;
+use kernel::removers;
+use open::Opening;
 use protocol::{Attr, Errno, InodeId};
-use sharing::Usages;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
-pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 use tokio::sync::Notify;
-use truncations::Truncations;
-use vanished::{Named, Vanished};
-pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
-use write_back::PageRoom;
-use yielding::Yielded;
 
 /// Node id of the root of a mount.
 pub(crate) const ROOT_NODE: u64 = crate::fuse::abi::ROOT_NODE;
@@ -153,125 +102,70 @@ pub(crate) struct Behavior {
     pub(crate) timeout: Option<Duration>,
 }
 
+/// State of the mount as a whole.
+#[derive(Default)]
+struct MountState {
+    behavior: Cell<Behavior>,
+    /// The root's attributes and access ACL as they were seen last.
+    root_seen: RefCell<Option<Attr>>,
+    root_acl_seen: RefCell<Option<Option<Vec<u8>>>>,
+    reported: syncfs::Reported,
+    destroyed: Notify,
+    /// This process is taking the mount away, and syncs afterwards.
+    is_leaving: Cell<bool>,
+}
+
 /// One mount's file system.
 pub struct ZabFs {
+    pub(crate) engine: Rc<Engine>,
     pub(crate) meta: Rc<MetaClient>,
-    pub(crate) data: Rc<DataClient>,
     pub(crate) config: FsConfig,
     pub(crate) handles: Handles,
     pub(crate) waiting: Waiting,
     pub(crate) special: Special,
-    vanished: Vanished,
-    behavior: Cell<Behavior>,
-    references: references::References,
-    moves: moves::Moves,
-    census: census::Census,
-    page_room: PageRoom,
-    buffers: Buffers,
     pub(crate) kernel: Kernel,
     pub(crate) fence: Fence,
+    names: Names,
+    pages: PageCache,
     views: fenced::Views,
-    losses: loss::Losses,
-    removers: RefCell<removers::Removers>,
-    twins: twins::Twins,
-    lending: Lending,
-    yielded: Yielded,
-    mappings: Mappings,
-    usages: Usages,
-    truncations: Truncations,
-    /// Files that lost bytes, of which no fsync has told; at most [`sync::UNSYNCED_MAX`].
-    untold_losses: RefCell<BTreeSet<InodeId>>,
-    /// Any file did, since everything was synced last.
-    untold: syncfs::Untold,
-    /// Files with bytes on data servers that this mount wrote and nobody synced, at most [`sync::UNSYNCED_MAX`].
-    unsynced: RefCell<BTreeSet<InodeId>>,
-    /// [`DataClient::losses`] when open files were last told.
-    told_losses: Cell<u64>,
-    nodes: Nodes,
-    space: RefCell<BTreeMap<InodeId, Capacity>>,
-    /// The root's attributes and access ACL as they were seen last.
-    root_seen: RefCell<Option<Attr>>,
-    root_acl_seen: RefCell<Option<Option<Vec<u8>>>>,
-    /// Closings of handles that the metadata cluster has not acknowledged.
-    closings: Cell<usize>,
-    closed: Notify,
-    destroyed: Notify,
-    /// This process is taking the mount away, and syncs afterwards.
-    pub(crate) is_leaving: Cell<bool>,
+    state: MountState,
 }
 
 impl ZabFs {
     /// A file system over these clients. `waiting` is the dispatcher's table of unanswered requests.
     pub fn new(meta: Rc<MetaClient>, data: Rc<DataClient>, config: FsConfig, waiting: Waiting) -> Rc<Self> {
-        let fs = Rc::new(Self {
+        let engine_config = EngineConfig { read_only: config.read_only, name: config.mountpoint.clone() };
+        Rc::new_cyclic(|observer: &Weak<Self>| Self {
+            engine: Engine::start(meta.clone(), data, engine_config, Some(observer.clone())),
             meta,
-            data,
             config,
             handles: Handles::default(),
             waiting,
             special: Special::default(),
-            vanished: Vanished::default(),
-            behavior: Cell::default(),
-            references: references::References::default(),
-            moves: moves::Moves::default(),
-            census: census::Census::default(),
-            page_room: PageRoom::default(),
-            buffers: Buffers::default(),
             kernel: Kernel::default(),
             fence: Fence::default(),
+            names: Names::default(),
+            pages: PageCache::default(),
             views: fenced::Views::default(),
-            losses: loss::Losses::default(),
-            removers: RefCell::default(),
-            twins: twins::Twins::default(),
-            lending: Lending::default(),
-            yielded: Yielded::default(),
-            mappings: Mappings::default(),
-            usages: Usages::default(),
-            truncations: Truncations::default(),
-            untold_losses: RefCell::default(),
-            untold: syncfs::Untold::default(),
-            unsynced: RefCell::default(),
-            told_losses: Cell::default(),
-            nodes: Nodes::default(),
-            space: RefCell::default(),
-            root_seen: RefCell::default(),
-            root_acl_seen: RefCell::default(),
-            closings: Cell::new(0),
-            closed: Notify::new(),
-            destroyed: Notify::new(),
-            is_leaving: Cell::new(false),
-        });
-        let listener = Rc::downgrade(&fs);
-        fs.meta.set_upstream(listener.clone());
-        fs.meta.set_presence(None);
-        fs.meta.on_event(move |event| {
-            if let Some(fs) = listener.upgrade() {
-                fs.handle_event(event);
-            }
-        });
-        fs
+            state: MountState::default(),
+        })
     }
 
     /// Applies a mount's cache options; to be called before it serves.
     pub fn set_cache_options(&self, options: &CacheOptions) {
-        // The other half is for buffers, connections and the allocator.
-        self.meta.set_cache_bytes(usize::try_from(options.memory_bytes / 2).unwrap_or(usize::MAX));
-        self.losses.mode.set(options.errors);
+        self.engine.set_cache_options(options);
         if !options.kernel {
-            self.lending.switch_off();
-        }
-        if options.mode == Some(CacheMode::Full) {
-            self.meta.enable_write_behind();
+            self.names.lending.switch_off();
         }
     }
 
     pub(crate) fn set_behavior(&self, behavior: Behavior) {
-        self.behavior.set(behavior);
+        self.state.behavior.set(behavior);
     }
 
-    /// Bytes of writes that have returned and are only in this process.
-    pub(crate) fn buffered_bytes(&self) -> usize {
-        self.buffers.bytes()
+    /// This process takes the mount away, and syncs afterwards.
+    pub(crate) fn leave(&self) {
+        self.state.is_leaving.set(true);
     }
 
     /// It is mounted, and the kernel can be told something.
@@ -292,7 +186,7 @@ impl ZabFs {
     pub async fn keep_last_known(self: Rc<Self>) {
         loop {
             // Only once: asking would take the root from a silent mount, which nobody here needs. The kernel's requests refresh it.
-            if self.root_seen.borrow().is_none() || self.root_acl_seen.borrow().is_none() {
+            if self.state.root_seen.borrow().is_none() || self.state.root_acl_seen.borrow().is_none() {
                 let _ = tokio::time::timeout(REFRESH_PATIENCE, self.attr(ROOT_NODE)).await;
                 let _ = tokio::time::timeout(REFRESH_PATIENCE, self.root_acl()).await;
             }
@@ -304,14 +198,12 @@ impl ZabFs {
 
     /// Resolves when the kernel is done with the mount.
     pub async fn destroyed(&self) {
-        self.destroyed.notified().await;
+        self.state.destroyed.notified().await;
     }
 
     /// Waits until every closed handle is closed in the metadata cluster too.
     pub async fn settle(&self) {
-        while self.closings.get() > 0 {
-            self.closed.notified().await;
-        }
+        self.engine.wait_for_closings().await;
     }
 
     /// Waits until these operations have ended, whose callers were killed or sent away meanwhile: what they write must
@@ -334,7 +226,7 @@ impl ZabFs {
     /// Waits for whatever may still change the bytes of `node` although it was answered.
     pub(super) async fn outlast_changes(&self, node: u64) {
         let abandoned = self.waiting.changes_to(node);
-        let pages = self.nodes.find(self.inode(node)).map(|node| (node.write_backs.begun(), node));
+        let pages = self.pages.find(self.inode(node)).map(|node| (node.write_backs.begun(), node));
         self.outlast(abandoned).await;
         if let Some((begun, node)) = pages {
             node.write_backs.settle_first(begun).await;
@@ -349,10 +241,6 @@ impl ZabFs {
     /// The node id under which the kernel knows an inode.
     pub(crate) fn node_id(&self, inode: InodeId) -> u64 {
         if inode == self.config.root { ROOT_NODE } else { inode.0 }
-    }
-
-    fn check_writable(&self) -> Result<(), Errno> {
-        if self.config.read_only { Err(Errno::EROFS) } else { Ok(()) }
     }
 
     async fn answer(
@@ -388,7 +276,7 @@ impl ZabFs {
             }
             self.taint(opened.handle, lost);
         }
-        self.vanished.judge(request.pid, named, answer)
+        self.names.vanished.judge(request.pid, named, answer)
     }
 
     fn note_act(&self, request: RequestHeader, operation: &Operation) {
@@ -401,7 +289,12 @@ impl ZabFs {
             _ if Effect::of(operation) == Effect::Changes => removers::Act::Writes,
             _ => removers::Act::Other,
         };
-        self.removers.borrow_mut().begin(crate::os::boottime(), request.pid, act, crate::os::process_of);
+        self.names.removers.borrow_mut().begin(
+            crate::os::boottime(),
+            request.pid,
+            act,
+            crate::os::process_of,
+        );
     }
 
     async fn answer_here(
@@ -414,7 +307,7 @@ impl ZabFs {
         let node = request.node;
         let growth = self.note_growth(request, &operation);
         self.note_act(request, &operation);
-        if self.behavior.get().relatime {
+        if self.state.behavior.get().relatime {
             Box::pin(self.note_access(node, &operation)).await;
         }
         if let Operation::CopyFileRange { target_node, .. } = operation {
@@ -433,26 +326,40 @@ impl ZabFs {
                 self.stat(request).await.map(|attr| Reply::Statx(attr, self.attr_timeout(&attr)))
             }
             Operation::SetAttr(change) => self.setattr(request, change, &interrupt).await,
-            Operation::ReadLink => self.readlink(node).await,
-            Operation::Symlink { name, target } => self.symlink(request, name, target).await,
+            Operation::ReadLink => {
+                Ok(Reply::Data(self.engine.namespace.read_link(self.inode(node)).await?.into()))
+            }
+            Operation::Symlink { name, target } => self.symlink(request, name, target, &interrupt).await,
             Operation::MkNod { name, mode, rdev, umask } => {
-                self.mknod(request, name, NewMode { mode, umask }, rdev).await
+                self.mknod(request, name, (mode, umask), rdev, &interrupt).await
             }
             Operation::MkDir { name, mode, umask } => {
-                self.mkdir(request, name, NewMode { mode, umask }).await
+                self.mkdir(request, name, (mode, umask), &interrupt).await
             }
-            Operation::Unlink { name } => self.unlink(request, name, &interrupt).await,
-            Operation::RmDir { name } => self.rmdir(request, name, &interrupt).await,
+            Operation::Unlink { name } => self.remove(request, name, false, &interrupt).await,
+            Operation::RmDir { name } => self.remove(request, name, true, &interrupt).await,
             Operation::Rename { name, new_parent, new_name, flags } => {
                 self.rename(request, name, (new_parent, new_name), flags, &interrupt).await
             }
-            Operation::Link { source, name } => self.link(source, node, name).await,
-            Operation::Open { flags, kill_suid_gid } => self.open(request, flags, kill_suid_gid).await,
+            Operation::Link { source, name } => self.link(source, node, name, &interrupt).await,
+            Operation::Open { flags, kill_suid_gid } => self
+                .open(node, Opening { request, flags, kill_suid_gid, caller: &interrupt })
+                .await
+                .map(Reply::Opened),
             Operation::Create { name, flags, mode, umask, kill_suid_gid } => {
-                self.create(request, name, flags, NewMode { mode, umask }, kill_suid_gid).await
+                self.create(
+                    name,
+                    (mode, umask),
+                    Opening { request, flags, kill_suid_gid, caller: &interrupt },
+                )
+                .await
             }
             Operation::TmpFile { flags, mode, umask } => {
-                self.tmpfile(request, flags, NewMode { mode, umask }).await
+                self.tmpfile(
+                    (mode, umask),
+                    Opening { request, flags, kill_suid_gid: false, caller: &interrupt },
+                )
+                .await
             }
             Operation::Read { handle, offset, size, lock_owner, .. } => {
                 match lock_owner {
@@ -486,20 +393,29 @@ impl ZabFs {
             }
             Operation::StatFs => self.statfs(self.inode(node)).await,
             Operation::Release { handle, lock_owner, flock_unlock, .. } => {
-                self.release(handle, flock_unlock.then_some(lock_owner))
+                self.release(handle, flock_unlock.then_some(lock_owner));
+                Ok(Reply::Done)
             }
             Operation::Flush { handle, lock_owner } => {
-                self.lending.amend(node, |given| given.size_min = given.size_min.max(given.written_end));
+                self.names
+                    .lending
+                    .amend(node, |given| given.size_min = given.size_min.max(given.written_end));
                 self.flush(node, handle, lock_owner).await
             }
-            Operation::Fsync { handle, .. } => self.fsync(node, handle).await,
+            Operation::Fsync { handle, .. } => self.fsync(handle).await,
             Operation::SetXattr { name, value, flags, kill_sgid } => {
                 self.setxattr(node, name, &value, (flags, kill_sgid), &interrupt).await
             }
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(request, size).await,
-            Operation::RemoveXattr { name } => self.removexattr(node, name).await,
-            Operation::OpenDir { flags } => self.opendir(node, flags),
+            Operation::RemoveXattr { name } => {
+                self.engine
+                    .namespace
+                    .remove_xattr(self.engine.begin(&interrupt)?, self.inode(node), name)
+                    .await?;
+                Ok(Reply::Done)
+            }
+            Operation::OpenDir { flags } => Ok(self.opendir(node, flags)),
             Operation::ReadDir { handle, offset, size, plus } => {
                 self.readdir(node, handle, offset, size, plus).await
             }
@@ -507,7 +423,7 @@ impl ZabFs {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
-            Operation::FsyncDir { handle, .. } => self.fsyncdir(node, handle).await,
+            Operation::FsyncDir { handle, .. } => self.fsyncdir(handle).await,
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
             Operation::Fallocate { handle, offset, length, mode } => {
@@ -557,16 +473,16 @@ impl Filesystem for ZabFs {
         interrupt: Interrupt,
     ) -> Reply {
         let answer = self.clone().answer(request, operation, interrupt).await;
-        self.removers.borrow_mut().end(crate::os::boottime(), request.pid);
+        self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);
         answer.unwrap_or_else(Reply::Error)
     }
 
     fn forget(&self, node: u64, lookups: u64) {
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
-        } else if self.lending.forget(node, lookups) {
-            self.vanished.forget(InodeId(node));
-            self.moves.forget(InodeId(node));
+        } else if self.names.lending.forget(node, lookups) {
+            self.names.vanished.forget(InodeId(node));
+            self.names.moves.forget(InodeId(node));
             if self.stop_referring(InodeId(node)) {
                 self.meta.forget_nameless(InodeId(node));
             }
@@ -578,21 +494,13 @@ impl Filesystem for ZabFs {
     }
 
     async fn unmounting(self: Rc<Self>) {
-        if !self.is_leaving.get() {
+        if !self.state.is_leaving.get() {
             // The kernel takes no error. It is in the log, and the exit status has it.
             let _ = self.sync_in_time().await;
         }
     }
 
     fn destroy(&self) {
-        self.destroyed.notify_one();
-    }
-}
-
-/// An answer that must be attributes.
-pub(crate) fn expect_attr(reply: MetaReply, of: &'static str) -> Result<Attr, Errno> {
-    match reply {
-        MetaReply::Attr(attr) | MetaReply::Entry(attr) => Ok(attr),
-        _ => Err(MetaFailure::Unexpected(of).into()),
+        self.state.destroyed.notify_one();
     }
 }

@@ -13,33 +13,22 @@ use tokio::time::timeout;
 /// How long the kernel's requests wait for servers. Every `sync` of the machine shares that wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Who has yet to hear that some file lost bytes.
+/// How many of the engine's losses each audience has heard of.
 #[derive(Default)]
-pub(super) struct Untold {
+pub(super) struct Reported {
     /// Readers of `.zabfs/sync`, and the exit status of the mount process.
-    reader: Cell<bool>,
+    reader: Cell<u64>,
     /// Callers of syncfs(2).
-    kernel: Cell<bool>,
-}
-
-impl Untold {
-    pub(super) fn note(&self) {
-        self.reader.set(true);
-        self.kernel.set(true);
-    }
-
-    pub(super) fn clear(&self) {
-        self.reader.set(false);
-        self.kernel.set(false);
-    }
+    kernel: Cell<u64>,
 }
 
 impl ZabFs {
     /// Waits for as long as it takes.
     pub(crate) async fn syncfs(self: &Rc<Self>) -> Answer {
         let synced = self.sync_everything().await;
-        let has_lost_some = self.untold.reader.take();
-        self.allow_removals();
+        let losses = self.engine.files.losses();
+        let has_lost_some = self.state.reported.reader.replace(losses) != losses;
+        self.fence.removals.allow();
         synced?;
         if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
     }
@@ -47,12 +36,29 @@ impl ZabFs {
     /// SYNCFS of a thread.
     pub(super) async fn sync_for_kernel(self: &Rc<Self>, thread: u32) -> Answer {
         self.sync_in_time().await?;
-        // sync(2) returns no error, so it must not use one up.
-        let has_lost_some = self.untold.kernel.get();
-        if has_lost_some && self.settled_intent(thread).await != Intent::SyncAll {
-            self.untold.kernel.set(false);
+        let losses = self.engine.files.losses();
+        if self.state.reported.kernel.get() == losses {
+            return Ok(Reply::Done);
         }
-        if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
+        // sync(2) returns no error, so it must not use one up.
+        if self.settled_intent(thread).await != Intent::SyncAll {
+            self.state.reported.kernel.set(losses);
+        }
+        Err(Errno::EIO)
+    }
+
+    /// Somebody knows of the loss, and wants changes to go on.
+    pub(crate) fn resume(&self) {
+        if self.engine.files.resume() {
+            tracing::warn!("the mount is resumed, and takes changes again");
+            self.state.reported.reader.set(self.engine.files.losses());
+            self.state.reported.kernel.set(self.engine.files.losses());
+        }
+    }
+
+    /// The mount has ended. As [`Engine::shut_down`](crate::engine::Engine::shut_down).
+    pub(crate) async fn shut_down(&self) -> Result<bool, String> {
+        self.engine.shut_down(self.state.reported.reader.get()).await
     }
 
     /// For callers that cannot be killed, or may not see the error. So it is bounded, and logged.
@@ -72,18 +78,7 @@ impl ZabFs {
     /// It reports no earlier losses of single files.
     pub(crate) async fn sync_everything(self: &Rc<Self>) -> Result<(), Errno> {
         self.settle_pages().await;
-        self.drain_all().await;
-        let committed = self.meta.commit_deferred().await;
-        self.tell_losses();
-        let unsynced = self.unsynced.take();
-        let (synced, ()) = tokio::join!(self.data.sync_all(self.meta.generation()), self.settle_all());
-        if synced.is_err() {
-            unsynced.into_iter().for_each(|inode| self.note_unsynced(inode));
-        }
-        self.tell_losses();
-        synced?;
-        committed?;
-        self.check_unbroken()
+        self.engine.files.sync_all().await
     }
 
     /// What a thread that waits for this mount is doing, once it has gone to sleep.

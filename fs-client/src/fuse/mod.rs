@@ -36,7 +36,10 @@ pub mod encode;
 pub mod fatal;
 mod fusermount;
 pub mod init;
-pub mod interrupt;
+pub mod interrupt {
+    //! How an operation learns that its caller wants to stop waiting.
+    pub use crate::interrupt::Interrupt;
+}
 pub mod mount;
 pub mod mountinfo;
 pub mod notify;

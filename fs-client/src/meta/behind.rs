@@ -130,8 +130,8 @@ impl MetaClient {
             Order::Locks | Order::Everything => Some(self.behind.lock_turn.lock().await),
             _ => None,
         };
-        if let (Order::Everything, Some(upstream)) = (targets.order(), self.upstream()) {
-            upstream.drain_writes().await;
+        if let (Order::Everything, Some(buffers)) = (targets.order(), self.buffer_owner()) {
+            buffers.drain_writes().await;
         }
         let batch = self.behind.change(|core| {
             core.begin_change(targets);
@@ -304,8 +304,8 @@ impl MetaClient {
 
     pub(super) fn return_write_behind(&self, inode: Option<InodeId>) {
         let buffered = self.behind.change(|core| core.recall(os::boottime(), inode));
-        if let Some(upstream) = self.upstream() {
-            buffered.into_iter().for_each(|inode| upstream.clone().start_drain(inode));
+        if let Some(buffers) = self.buffer_owner() {
+            buffered.into_iter().for_each(|inode| buffers.clone().start_drain(inode));
         }
     }
 
@@ -390,8 +390,8 @@ impl MetaClient {
     pub(super) fn lose_deferred(&self) {
         let dropped = self.behind.change(Behind::lose);
         self.behind.progress.notify_waiters();
-        if let Some(upstream) = self.upstream().filter(|_| !dropped.inodes.is_empty()) {
-            upstream.lose_changes(dropped);
+        if let Some(buffers) = self.buffer_owner().filter(|_| !dropped.inodes.is_empty()) {
+            buffers.lose_changes(dropped);
         }
     }
 

@@ -24,8 +24,8 @@ const PAGES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Entries that one round of maintenance makes room for.
 const EVICTIONS_PER_ROUND: usize = 1024;
 
-/// What keeps copies of cached answers, and buffered writes: the kernel and the file system.
-pub(crate) trait Upstream {
+/// Keeps copies of cached answers, as a mount's kernel does, and has to drop them when a lease ends.
+pub(crate) trait CacheObserver {
     /// Drops an inode's attributes without blocking. `false` if a reply with them may not be consumed yet.
     fn drop_attributes(&self, inode: InodeId) -> bool;
 
@@ -45,7 +45,10 @@ pub(crate) trait Upstream {
 
     /// Whether a mapping may have stored into the pages, so that dropping them writes them back.
     fn may_have_dirty_pages(&self, inode: InodeId) -> bool;
+}
 
+/// Holds writes that have returned under a write-behind lease.
+pub(crate) trait BufferOwner {
     /// Drains a file's buffered writes, in the background.
     fn start_drain(self: Rc<Self>, inode: InodeId);
 
@@ -57,9 +60,14 @@ pub(crate) trait Upstream {
 }
 
 impl MetaClient {
-    pub(crate) fn set_upstream(&self, upstream: Weak<dyn Upstream>) {
-        // There is one mount per session.
-        let _ = self.upstream.set(upstream);
+    /// Connects the session's one engine.
+    pub(crate) fn set_engine(
+        &self,
+        buffers: Weak<dyn BufferOwner>,
+        observer: Option<Weak<dyn CacheObserver>>,
+    ) {
+        let _ = self.buffer_owner.set(buffers);
+        observer.into_iter().for_each(|observer| _ = self.observer.set(observer));
     }
 
     /// Limits what cached entries take.
@@ -98,8 +106,12 @@ impl MetaClient {
         self.dropping.borrow().contains(&directory)
     }
 
-    pub(super) fn upstream(&self) -> Option<Rc<dyn Upstream>> {
-        self.upstream.get()?.upgrade()
+    fn observer(&self) -> Option<Rc<dyn CacheObserver>> {
+        self.observer.get()?.upgrade()
+    }
+
+    pub(super) fn buffer_owner(&self) -> Option<Rc<dyn BufferOwner>> {
+        self.buffer_owner.get()?.upgrade()
     }
 
     /// Expires the kernel's caches if the machine was suspended since the last call.
@@ -109,17 +121,17 @@ impl MetaClient {
     }
 
     pub(super) fn drop_stale(&self, stale: Stale) {
-        let Some(upstream) = self.upstream() else { return };
+        let Some(observer) = self.observer() else { return };
         self.drop_attributes(stale.attributes);
-        stale.pages.into_iter().for_each(|inode| upstream.clone().drop_pages(inode));
+        stale.pages.into_iter().for_each(|inode| observer.clone().drop_pages(inode));
         if !stale.names.is_empty() {
-            upstream.expire_names(stale.names);
+            observer.expire_names(stale.names);
         }
     }
 
     pub(super) fn drop_attributes(&self, inodes: Vec<InodeId>) {
-        if let Some(upstream) = self.upstream() {
-            inodes.into_iter().for_each(|inode| _ = upstream.drop_attributes(inode));
+        if let Some(observer) = self.observer() {
+            inodes.into_iter().for_each(|inode| _ = observer.drop_attributes(inode));
         }
     }
 
@@ -192,10 +204,10 @@ impl MetaClient {
         let recalled = self.cache.borrow_mut().begin_recall(os::boottime(), recall);
         let (client, attachment) = (self.clone(), self.attachments());
         start_in_order(async move {
-            if let Some(upstream) = client.upstream() {
-                client.clear_upstream(upstream.clone(), recall.inode, recalled).await;
+            if let Some(observer) = client.observer() {
+                client.clear_observer(observer.clone(), recall.inode, recalled).await;
                 if recall.parts.has(Parts::NAME) {
-                    upstream.name_recalled(recall.inode);
+                    observer.name_recalled(recall.inode);
                 }
             }
             let is_current = client.attachments() == attachment;
@@ -205,18 +217,18 @@ impl MetaClient {
     }
 
     /// Returns when the kernel has dropped what was recalled, or its timeouts have passed.
-    async fn clear_upstream(&self, upstream: Rc<dyn Upstream>, inode: InodeId, recalled: Recalled) {
+    async fn clear_observer(&self, observer: Rc<dyn CacheObserver>, inode: InodeId, recalled: Recalled) {
         if recalled.pages {
-            upstream.clone().drop_pages(inode);
+            observer.clone().drop_pages(inode);
             if self.writes_behind() {
                 // The kernel discards the reply to a GETATTR that an invalidation overtakes, and a cached read would go on
                 // with the old size. One that lasts longer has begun, which is all that counts.
-                let _ = timeout(PAGES_TIMEOUT, upstream.clone().pages_dropped(inode)).await;
+                let _ = timeout(PAGES_TIMEOUT, observer.clone().pages_dropped(inode)).await;
             }
         }
         if let Some(until) = recalled.attributes {
             let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(16));
-            while !upstream.drop_attributes(inode) && os::boottime() < until {
+            while !observer.drop_attributes(inode) && os::boottime() < until {
                 backoff.wait().await;
             }
         }
@@ -224,7 +236,7 @@ impl MetaClient {
         while let Some(name) = { self.cache.borrow().name_in_kernel(inode) } {
             self.dropping.borrow_mut().push(name.0);
             // It goes on after the timeout, for a caller that was stopped before it took its reply.
-            let dropping = spawn_local(upstream.clone().drop_name(name.clone()));
+            let dropping = spawn_local(observer.clone().drop_name(name.clone()));
             let _ = timeout(until.saturating_sub(os::boottime()), dropping).await;
             let mut directories = self.dropping.borrow_mut();
             if let Some(index) = directories.iter().position(|directory| *directory == name.0) {
@@ -288,8 +300,8 @@ pub(super) async fn maintain(client: Rc<MetaClient>) {
     while !client.closing.get() {
         client.notice_suspension();
         let now = os::boottime();
-        let upstream = client.upstream();
-        let may_be_dirty = |inode| upstream.as_ref().is_some_and(|kernel| kernel.may_have_dirty_pages(inode));
+        let observer = client.observer();
+        let may_be_dirty = |inode| observer.as_ref().is_some_and(|kernel| kernel.may_have_dirty_pages(inode));
         let lapsed = client.cache.borrow_mut().lapse_pages(now, may_be_dirty);
         client.drop_stale(lapsed);
         client.cache.borrow_mut().evict(now, EVICTIONS_PER_ROUND);

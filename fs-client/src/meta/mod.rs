@@ -50,7 +50,7 @@ pub mod status;
 mod waits;
 pub mod znodes;
 
-pub(crate) use caching::Upstream;
+pub(crate) use caching::{BufferOwner, CacheObserver};
 pub(crate) use counts::CacheKind;
 pub use error::MetaFailure;
 pub use locks::{LockAsk, LockWait};
@@ -147,7 +147,8 @@ pub struct MetaClient {
     cache: RefCell<Cache>,
     behind: Deferring,
     prefetch: RefCell<Prefetch>,
-    upstream: OnceCell<Weak<dyn Upstream>>,
+    observer: OnceCell<Weak<dyn CacheObserver>>,
+    buffer_owner: OnceCell<Weak<dyn BufferOwner>>,
     /// A directory for each recall that waits for the kernel to drop a name.
     dropping: RefCell<Vec<InodeId>>,
     queue: Rc<Queue>,
@@ -250,7 +251,8 @@ impl MetaClient {
             cache: RefCell::default(),
             behind: Deferring::default(),
             prefetch: RefCell::default(),
-            upstream: OnceCell::new(),
+            observer: OnceCell::new(),
+            buffer_owner: OnceCell::new(),
             dropping: RefCell::default(),
             queue: Rc::default(),
             new_leader: Notify::new(),
@@ -280,6 +282,11 @@ impl MetaClient {
     /// The session, if one is open (attached or not).
     pub fn session(&self) -> Option<Session> {
         self.state.borrow().session
+    }
+
+    /// Whether the session has surely not expired.
+    pub(crate) fn is_session_valid(&self) -> bool {
+        self.session().is_some_and(|session| os::boottime() < session.valid_until)
     }
 
     /// Number of sessions lost so far.

@@ -25,7 +25,7 @@ impl ZabFs {
             (parent, b".") => parent,
             (Node::Root, b"..") => {
                 let root = self.meta.read(ReadOp::Getattr(self.config.root)).await?;
-                return Ok(Reply::Entry(self.entry(crate::fs::expect_attr(root, "a lookup")?, None)));
+                return Ok(Reply::Entry(self.entry(crate::engine::expect_attr(root, "a lookup")?, None)));
             }
             (Node::Named(family, _), b"..") => Node::Family(family),
             (_, b"..") if id < super::nodes::FIRST => Node::Root,

@@ -35,7 +35,7 @@ impl ZabFs {
             return Ok(Reply::Done);
         }
         self.check_breaker(request.uid, &name)?;
-        self.change(WriteOp::BreakLock { name: name.clone() }).await?;
+        self.meta.write_in(self.engine.locks.binding(), WriteOp::BreakLock { name: name.clone() }).await?;
         // The leader answers this when the holder has confirmed, and reminds the holder until then.
         let test = ReadOp::TestLock { resource: LockResource::Named(name), request: whole(0, 0) };
         let meta = self.meta.clone();

@@ -50,7 +50,7 @@ impl ZabFs {
             _ if node.is_directory() => {}
             _ => return Err(Errno::ENOTDIR),
         }
-        let number = self.handles.number();
+        let number = self.engine.files.next_number();
         self.special_opened(number, id, What::Directory(items));
         Ok(Reply::Opened(Opened { handle: number, flags: 0 }))
     }

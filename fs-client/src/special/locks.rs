@@ -12,13 +12,14 @@ use super::queues::QueueHandle;
 use super::services::Registration;
 use super::watches::WatchHandle;
 use super::{now, text};
-use crate::fs::{Handle, Loss, RELEASE_TIMEOUT, ZabFs};
+use crate::engine::RELEASE_TIMEOUT;
+use crate::fs::{Handle, Loss, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use crate::meta::{LockAsk, LockWait};
 use crate::os;
 use crate::watch;
 use bytes::Bytes;
-use protocol::meta::{LockHolderInfo, LockRequest, LockResource};
+use protocol::meta::{LockRequest, LockResource};
 use protocol::{EntryName, Errno, InodeId};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -120,7 +121,7 @@ impl ZabFs {
         flags: u32,
         interrupt: Interrupt,
     ) -> Result<Opened, Errno> {
-        let number = self.handles.number();
+        let number = self.engine.files.next_number();
         let (process, generation) = (os::process_of(request.pid), self.meta.generation());
         let exclusive = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
         let ask = || self.lock_ask(&name, LockRequest { exclusive, ..whole(number, process) });
@@ -141,7 +142,7 @@ impl ZabFs {
             }
         };
         let opened = self.special_opened(number, request.node, What::Lock { name, owner, token, process });
-        self.fence.note_locked(number);
+        self.engine.locks.note_locked(number);
         // The grant may be of the session before.
         if self.meta.generation() != generation
             && self.confirm_held(&self.special_handle(number)?).await.is_err()
@@ -181,7 +182,7 @@ impl ZabFs {
         LockAsk {
             resource: LockResource::Named(name.clone()),
             request,
-            holder: LockHolderInfo { host: self.config.host.clone(), command: os::command_of(request.pid) },
+            holder: self.lock_holder(request.pid),
             generation: None,
         }
     }
@@ -191,7 +192,7 @@ impl ZabFs {
         if self.special.parked.borrow().len() >= PARKED_MAX {
             return;
         }
-        let id = self.handles.number();
+        let id = self.engine.files.next_number();
         self.special.parked.borrow_mut().push(Parked { id, name, wish, owner, wait });
         let fs = self.clone();
         tokio::task::spawn_local(async move {

@@ -275,7 +275,7 @@ impl ZabFs {
             Node::Report(report) => What::Report(report),
             _ => return Err(Errno::EISDIR),
         };
-        Ok(self.special_opened(self.handles.number(), request.node, what))
+        Ok(self.special_opened(self.engine.files.next_number(), request.node, what))
     }
 
     async fn special_write(
@@ -400,9 +400,9 @@ impl ZabFs {
         let cluster =
             text::status(reached, status.or_else(|| self.meta.last_status().map(into_stale)).as_ref());
         cluster
-            + &text::reads(self.data.read_counts())
+            + &text::reads(self.engine.files.read_counts())
             + &text::cache(self.meta.cache_usage())
-            + &text::mode(self.meta.behind_usage(), self.buffered_bytes())
+            + &text::mode(self.meta.behind_usage(), self.engine.files.buffered_bytes())
             + &self.stop_text()
             + self.kernel.limitations().describe_sync()
             + &self.kernel.limitations().describe()
@@ -416,7 +416,7 @@ impl ZabFs {
             .into_iter()
             .map(|wait| (self.node_id(wait.subject), wait.queued))
             .collect();
-        text::waiting(&requests, &leases, self.meta.unanswered_writes(), self.data.unsynced_groups())
+        text::waiting(&requests, &leases, self.meta.unanswered_writes(), self.engine.files.unsynced_groups())
     }
 }
 

@@ -76,7 +76,8 @@ impl ZabFs {
         if may_read {
             queue.note_reader(request.pid);
         }
-        let opened = self.special_opened(self.handles.number(), request.node, What::Queue(Rc::new(queue)));
+        let opened =
+            self.special_opened(self.engine.files.next_number(), request.node, What::Queue(Rc::new(queue)));
         Opened { flags: FEED_FLAGS | if may_read { 0 } else { fopen::NOFLUSH }, ..opened }
     }
 
@@ -103,7 +104,7 @@ impl ZabFs {
             return Err(Errno::EMSGSIZE);
         }
         let op = Op::Enqueue(queue.name.clone(), Bytes::copy_from_slice(record));
-        Ok(self.meta.coordinate(self.binding(), op).await.map(drop)?)
+        Ok(self.meta.coordinate(self.engine.locks.binding(), op).await.map(drop)?)
     }
 
     /// Joins the queue's consumers, unless the descriptor has.

@@ -79,7 +79,7 @@ impl ZabFs {
             return self.register_instance(request, service, id, 0o644).await;
         }
         let (instance, _) = self.instance(&service, &id).await?.ok_or(Errno::ENOENT)?;
-        Ok(self.special_opened(self.handles.number(), request.node, What::Value(instance.value)))
+        Ok(self.special_opened(self.engine.files.next_number(), request.node, What::Value(instance.value)))
     }
 
     async fn register_instance(
@@ -95,7 +95,11 @@ impl ZabFs {
         let claim = RefCell::new(Rc::new(Claim::make(&self.meta, target, false).await?));
         let registration =
             Registration { service, id, instance: instance.into(), claim, is_closed: false.into() };
-        Ok(self.special_opened(self.handles.number(), request.node, What::Instance(Rc::new(registration))))
+        Ok(self.special_opened(
+            self.engine.files.next_number(),
+            request.node,
+            What::Instance(Rc::new(registration)),
+        ))
     }
 
     /// The session is lost: instances whose files are still open are registered in the next one.

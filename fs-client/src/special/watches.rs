@@ -132,7 +132,8 @@ impl ZabFs {
             root,
             is_replayed,
         };
-        let opened = self.special_opened(self.handles.number(), request.node, What::Watch(Rc::new(handle)));
+        let opened =
+            self.special_opened(self.engine.files.next_number(), request.node, What::Watch(Rc::new(handle)));
         if is_replayed {
             self.special.replays.begin(opened.handle, request.pid);
         }

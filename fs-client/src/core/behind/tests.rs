@@ -1,7 +1,7 @@
 //! The rules of write-behind, one per test.
 
 use super::*;
-use crate::fs::testing::attr;
+use crate::engine::testing::attr;
 use protocol::batch::{self, Batch, Batched, Grant};
 use protocol::lease::{Item, Update};
 use protocol::meta::{NewNode, RenameMode, WriteOp};

@@ -1,7 +1,7 @@
 //! The cache's rules, one per test.
 
 use super::*;
-use crate::fs::testing::{attr, inline_view};
+use crate::engine::testing::{attr, inline_view};
 use protocol::lease::{Fetch, Fetched, Item, Parts, Update};
 use protocol::meta::{RenameMode, WriteOp};
 use protocol::{Attr, FileKind};

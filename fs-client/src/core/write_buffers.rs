@@ -1,0 +1,286 @@
+//! Writes that have returned and are not sent (`cache=full`).
+//!
+//! A file's buffer is drained in *rounds*, one at a time. A round takes everything that is buffered. Writes are numbered, so a
+//! flush waits for the writes before it and for no later one.
+//!
+//! Invariants: a file has an entry only while it has buffered writes or a round; `bytes` is the cost of all of them; the
+//! writes of a round are older than those in the buffer.
+
+use super::behind::Extents;
+use bytes::Bytes;
+use protocol::{InodeId, Timestamp};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Most bytes that are buffered or in rounds, over all files.
+const BYTES_MAX: usize = 32 << 20;
+/// A round begins from this many bytes on, and this long after the first write.
+const ROUND_BYTES: usize = 1 << 20;
+const LINGER: Duration = Duration::from_millis(150);
+/// After a round has failed, writes are synchronous for this long, so that they meet the error themselves.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Offsets and bytes.
+pub(crate) type Runs = Vec<(u64, Bytes)>;
+
+/// Writes that wait for a round.
+#[derive(Debug)]
+struct Pending {
+    extents: Extents,
+    /// The number and the time of the oldest write.
+    first: u64,
+    since: Duration,
+    /// The cluster's time at the newest write.
+    written_at: Option<Timestamp>,
+    is_wanted: bool,
+}
+
+#[derive(Debug)]
+struct Round {
+    first: u64,
+    cost: usize,
+    end: u64,
+    written_at: Option<Timestamp>,
+    runs: Runs,
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    pending: Option<Pending>,
+    round: Option<Round>,
+}
+
+/// The buffers of one session.
+#[derive(Debug, Default)]
+pub(crate) struct WriteBuffers {
+    files: BTreeMap<InodeId, Buffer>,
+    bytes: usize,
+    writes: u64,
+    paused_until: Duration,
+}
+
+impl WriteBuffers {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// The files with buffered writes or a round.
+    pub(crate) fn files(&self) -> Vec<InodeId> {
+        self.files.keys().copied().collect()
+    }
+
+    pub(crate) fn is_paused(&self, now: Duration) -> bool {
+        now < self.paused_until
+    }
+
+    pub(crate) fn has_room(&self, length: usize) -> bool {
+        self.bytes + length <= BYTES_MAX
+    }
+
+    fn pending(&self, inode: InodeId) -> Option<&Pending> {
+        self.files.get(&inode)?.pending.as_ref()
+    }
+
+    fn round(&self, inode: InodeId) -> Option<&Round> {
+        self.files.get(&inode)?.round.as_ref()
+    }
+
+    pub(crate) fn is_in_round(&self, inode: InodeId) -> bool {
+        self.round(inode).is_some()
+    }
+
+    /// The size of a file that has `drained` bytes outside its buffer.
+    pub(crate) fn size(&self, inode: InodeId, drained: u64) -> u64 {
+        let pending = self.pending(inode).map_or(0, |pending| pending.extents.end());
+        drained.max(pending).max(self.round(inode).map_or(0, |round| round.end))
+    }
+
+    /// Whether a write would begin a second run in the file's buffer.
+    pub(crate) fn is_apart(&self, inode: InodeId, offset: u64, length: u64) -> bool {
+        self.pending(inode).is_some_and(|pending| pending.extents.is_apart(offset, length))
+    }
+
+    /// When the oldest write that is in no round was made.
+    pub(crate) fn since(&self, inode: InodeId) -> Option<Duration> {
+        self.pending(inode).map(|pending| pending.since)
+    }
+
+    /// The modification time that a commit of the running round has to set.
+    pub(crate) fn time_of_round(&self, inode: InodeId) -> Option<Timestamp> {
+        self.round(inode)?.written_at
+    }
+
+    /// The file's bytes that no server is known to have, oldest first.
+    pub(crate) fn unsent(&self, inode: InodeId) -> Runs {
+        let sent = self.round(inode).into_iter().flat_map(|round| round.runs.iter().cloned());
+        sent.chain(self.pending(inode).into_iter().flat_map(|pending| pending.extents.runs())).collect()
+    }
+
+    /// Buffers a write. Returns whether it is now the file's oldest one that no server has.
+    pub(crate) fn push(
+        &mut self,
+        now: Duration,
+        inode: InodeId,
+        (offset, data): (u64, &[u8]),
+        written_at: Option<Timestamp>,
+    ) -> bool {
+        assert!(!data.is_empty() && self.has_room(data.len()), "a write is admitted before it is buffered");
+        self.writes += 1;
+        let buffer = self.files.entry(inode).or_default();
+        let is_oldest = buffer.pending.is_none() && buffer.round.as_ref().is_none_or(|round| round.end == 0);
+        let (extents, first) = (Extents::default(), self.writes);
+        let pending = buffer.pending.get_or_insert(Pending {
+            extents,
+            first,
+            since: now,
+            written_at,
+            is_wanted: false,
+        });
+        let before = pending.extents.cost();
+        pending.extents.write(offset, data);
+        pending.written_at = written_at;
+        self.bytes = self.bytes + pending.extents.cost() - before;
+        is_oldest
+    }
+
+    /// Makes the file's writes so far due. Returns the mark for [`is_drained`](Self::is_drained), if it has any.
+    pub(crate) fn flush(&mut self, inode: InodeId) -> Option<u64> {
+        self.files.get_mut(&inode)?.pending.iter_mut().for_each(|pending| pending.is_wanted = true);
+        Some(self.writes)
+    }
+
+    /// Whether the file's writes up to `mark` have been sent, or have failed.
+    pub(crate) fn is_drained(&self, inode: InodeId, mark: u64) -> bool {
+        assert!(mark <= self.writes, "a mark comes from a flush");
+        let pending = self.pending(inode).map(|pending| pending.first);
+        self.round(inode).map(|round| round.first).or(pending).is_none_or(|oldest| oldest > mark)
+    }
+
+    /// The files whose oldest buffered write has waited long enough.
+    pub(crate) fn overdue(&self, now: Duration) -> Vec<InodeId> {
+        let is_overdue = |inode: &InodeId| self.since(*inode).is_some_and(|since| now >= since + LINGER);
+        self.files.keys().copied().filter(is_overdue).collect()
+    }
+
+    /// Begins a round if one is due and none is running. Returns its bytes, and their modification time.
+    pub(crate) fn begin_round(&mut self, inode: InodeId) -> Option<(Extents, Option<Timestamp>)> {
+        let buffer = self.files.get_mut(&inode).filter(|buffer| buffer.round.is_none())?;
+        let Pending { extents, first, written_at, .. } =
+            buffer.pending.take_if(|pending| pending.is_wanted || pending.extents.cost() >= ROUND_BYTES)?;
+        assert!(extents.end() > 0, "a round has bytes");
+        buffer.round =
+            Some(Round { first, cost: extents.cost(), end: extents.end(), written_at, runs: Runs::new() });
+        Some((extents, written_at))
+    }
+
+    /// The round goes to the servers run by run. Its bytes are kept until it ends, for a rescue.
+    pub(crate) fn send_round(&mut self, inode: InodeId, extents: Extents) -> Runs {
+        let round = self.files.get_mut(&inode).and_then(|buffer| buffer.round.as_mut());
+        let round = round.expect("a round is sent after it has begun");
+        assert!(round.runs.is_empty() && round.cost == extents.cost(), "a round is sent once, and whole");
+        round.runs = extents.into_runs().map(|(offset, run)| (offset, Bytes::from(run))).collect();
+        round.runs.clone()
+    }
+
+    pub(crate) fn end_round(&mut self, inode: InodeId) {
+        let buffer = self.files.get_mut(&inode).expect("a file with a round has an entry");
+        let round = buffer.round.take().expect("a round ends once");
+        let is_older = buffer.pending.as_ref().is_none_or(|pending| round.first < pending.first);
+        assert!(is_older, "rounds take writes in their order");
+        self.free(inode, round.cost);
+    }
+
+    /// The running round has failed. Later writes are dropped: they would leave a hole where its bytes are missing.
+    pub(crate) fn fail_round(&mut self, now: Duration, inode: InodeId) {
+        assert!(self.is_in_round(inode), "a round fails before it ends");
+        self.paused_until = now + PAUSE;
+        self.discard(inode);
+    }
+
+    /// The session is lost, and the file's bytes with it. A running round still has to end.
+    pub(crate) fn lose(&mut self, inode: InodeId) {
+        if let Some(round) = self.files.get_mut(&inode).and_then(|buffer| buffer.round.as_mut()) {
+            (round.end, round.runs) = (0, Runs::new());
+        }
+        self.discard(inode);
+    }
+
+    fn discard(&mut self, inode: InodeId) {
+        let pending = self.files.get_mut(&inode).and_then(|buffer| buffer.pending.take());
+        self.free(inode, pending.map_or(0, |pending| pending.extents.cost()));
+    }
+
+    fn free(&mut self, inode: InodeId, cost: usize) {
+        assert!(cost <= self.bytes, "no more is freed than was buffered");
+        self.bytes -= cost;
+        if self.pending(inode).is_none() && self.round(inode).is_none() {
+            self.files.remove(&inode);
+        }
+        assert_eq!(self.files.is_empty(), self.bytes == 0, "every byte belongs to a file");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: InodeId = InodeId(9);
+    const NOW: Duration = Duration::from_secs(100);
+
+    /// A round of "ab" at offset 0 that is on its way, and "cd" behind it in the buffer.
+    fn in_round() -> (WriteBuffers, u64) {
+        let mut buffers = WriteBuffers::default();
+        assert!(buffers.push(NOW, FILE, (0, b"ab"), None));
+        assert!(buffers.begin_round(FILE).is_none(), "a small write lingers");
+        let mark = buffers.flush(FILE).expect("buffered");
+        let (extents, _) = buffers.begin_round(FILE).expect("due");
+        buffers.send_round(FILE, extents);
+        assert!(!buffers.push(NOW, FILE, (2, b"cd"), None));
+        (buffers, mark)
+    }
+
+    #[test]
+    fn a_flush_waits_for_earlier_writes_only() {
+        let (mut buffers, mark) = in_round();
+        let later = buffers.flush(FILE).expect("buffered");
+        assert!(buffers.begin_round(FILE).is_none(), "one round at a time");
+        assert_eq!((buffers.is_drained(FILE, mark), buffers.size(FILE, 0)), (false, 4));
+        assert_eq!(buffers.unsent(FILE), [(0, Bytes::from("ab")), (2, Bytes::from("cd"))]);
+        buffers.end_round(FILE);
+        assert!(buffers.is_drained(FILE, mark) && !buffers.is_drained(FILE, later));
+        buffers.begin_round(FILE).expect("it was flushed");
+        buffers.end_round(FILE);
+        assert!(buffers.is_drained(FILE, later) && buffers.is_empty());
+    }
+
+    #[test]
+    fn size_and_age_make_a_round_due() {
+        let mut buffers = WriteBuffers::default();
+        buffers.push(NOW, FILE, (0, b"x"), None);
+        assert_eq!((buffers.overdue(NOW), buffers.overdue(NOW + LINGER)), (vec![], vec![FILE]));
+        buffers.push(NOW, FILE, (1, &vec![0; ROUND_BYTES]), None);
+        assert!(buffers.begin_round(FILE).is_some() && !buffers.has_room(BYTES_MAX - ROUND_BYTES));
+    }
+
+    #[test]
+    fn a_failed_round_drops_later_writes_and_pauses_buffering() {
+        let (mut buffers, _) = in_round();
+        buffers.fail_round(NOW, FILE);
+        buffers.end_round(FILE);
+        assert!(buffers.is_empty() && buffers.is_paused(NOW) && !buffers.is_paused(NOW + PAUSE));
+    }
+
+    #[test]
+    fn the_next_session_sees_nothing_of_a_lost_round() {
+        let (mut buffers, _) = in_round();
+        buffers.lose(FILE);
+        assert_eq!((buffers.size(FILE, 1), buffers.unsent(FILE)), (1, vec![]));
+        assert!(buffers.push(NOW, FILE, (0, b"x"), None), "the lease has to be kept for it");
+        buffers.end_round(FILE);
+        assert_eq!(buffers.size(FILE, 0), 1);
+    }
+}

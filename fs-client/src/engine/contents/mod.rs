@@ -1,0 +1,167 @@
+//! The bytes of files.
+//!
+//! | module | job |
+//! |---|---|
+//! | `read` | reads that show one moment |
+//! | `write`, `write_plan` | writes into the znode or to chunks |
+//! | `commit`, `commits` | telling the leader of written chunks; overwrites that share one commit |
+//! | `allocate` | truncating, extending and punching |
+//! | `holes`, `copy` | where a file has data; copies by the data servers |
+
+mod allocate;
+mod commit;
+mod commits;
+mod copy;
+mod holes;
+mod read;
+mod write;
+mod write_plan;
+
+pub(crate) use allocate::Allocation;
+pub(crate) use copy::CopyRange;
+
+use super::Change;
+use super::files::{Files, Node, OpenFile, RoundWriter};
+use crate::core::write_buffers::Runs;
+use crate::data::{DataClient, WriteData};
+use crate::inode_table::InodeTable;
+use crate::meta::MetaClient;
+use crate::simulation::LocalFuture;
+use bytes::Bytes;
+use commits::Commits;
+use protocol::{Errno, InodeId, Layout};
+use std::rc::Rc;
+use tokio::task::JoinSet;
+use write::Job;
+
+/// An operation that met this many truncations in a row fails with EIO.
+const ROUNDS_MAX: u32 = 1000;
+/// Buffered overwrites of one file that are in flight at once.
+const PARALLEL_MAX: usize = 32;
+
+/// Where a write goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Position {
+    At(u64),
+    /// The end of the file when the write takes effect.
+    End,
+}
+
+impl Position {
+    /// The offset in a file of this size.
+    pub(crate) fn offset(self, size: u64) -> u64 {
+        match self {
+            Self::At(offset) => offset,
+            Self::End => size,
+        }
+    }
+}
+
+/// One atomic write.
+pub(crate) struct Write {
+    pub(crate) position: Position,
+    pub(crate) data: Bytes,
+    /// It clears setuid and setgid.
+    pub(crate) kill_privileges: bool,
+    /// With `cache=full` it may return before the servers have it.
+    pub(crate) may_buffer: bool,
+}
+
+/// Reads and changes the bytes of files.
+pub(crate) struct Contents {
+    meta: Rc<MetaClient>,
+    data: Rc<DataClient>,
+    files: Rc<Files>,
+    commits: InodeTable<Commits>,
+}
+
+impl Contents {
+    pub(super) fn new(meta: Rc<MetaClient>, data: Rc<DataClient>, files: Rc<Files>) -> Self {
+        Self { meta, data, files, commits: InodeTable::default() }
+    }
+
+    pub(super) fn files(&self) -> &Rc<Files> {
+        &self.files
+    }
+
+    /// Whether the bytes may be changed through this handle.
+    pub(crate) async fn check_change(&self, file: &OpenFile, appends: bool) -> Result<(), Errno> {
+        file.check_change()?;
+        self.files.check_flags(file.inode(), appends).await
+    }
+
+    pub(crate) async fn write(
+        self: &Rc<Self>,
+        change: Change<'_>,
+        file: &OpenFile,
+        write: Write,
+    ) -> Result<(), Errno> {
+        let Write { position, data, kill_privileges, may_buffer } = write;
+        self.check_change(file, position == Position::End).await?;
+        if may_buffer && self.files.buffer(&file.node, (position, &data), change.generation).await? {
+            file.dirty.set(true);
+            return Ok(());
+        }
+        self.write_through(file, Job { kill_privileges, ..Job::new(position, data, change.generation) }).await
+    }
+
+    /// Writes behind whatever the file has buffered.
+    async fn write_through(self: &Rc<Self>, file: &OpenFile, mut job: Job) -> Result<(), Errno> {
+        self.files.drain(file.inode()).await;
+        let written = self.write_node(&file.node, &mut job).await;
+        file.dirty.update(|dirty| dirty || job.reached_chunks);
+        written
+    }
+
+    /// Writes what a front end has cached, as part of the session `generation`. Bytes behind the file's end are left out.
+    pub(crate) async fn write_back(
+        self: &Rc<Self>,
+        inode: InodeId,
+        writes: Vec<(u64, WriteData)>,
+        generation: u64,
+        kill_privileges: bool,
+    ) -> Result<(), Errno> {
+        let (node, mut written) = (self.files.node(inode), Ok(()));
+        self.files.drain(inode).await;
+        for (offset, data) in writes {
+            let mut job = Job {
+                kill_privileges,
+                never_extends: true,
+                ..Job::new(Position::At(offset), data, generation)
+            };
+            written = written.and(self.write_node(&node, &mut job).await);
+        }
+        written
+    }
+}
+
+impl RoundWriter for Contents {
+    /// Overwrites go in parallel. Extensions go in order, so that the file never has a hole that its writer did not make.
+    fn write_round(
+        self: Rc<Self>,
+        node: Rc<Node>,
+        runs: Runs,
+        generation: u64,
+    ) -> LocalFuture<Result<(), Errno>> {
+        Box::pin(async move {
+            let size =
+                node.view().filter(|view| view.layout == Layout::Chunks).map_or(0, |view| view.attr.size);
+            let (mut running, mut written) = (JoinSet::new(), Ok(()));
+            let mut runs = runs.into_iter().peekable();
+            while (runs.peek().is_some() && written.is_ok()) || !running.is_empty() {
+                let may_begin = |(offset, run): &(u64, Bytes)| {
+                    let is_overwrite = offset + run.len() as u64 <= size;
+                    written.is_ok() && running.len() < if is_overwrite { PARALLEL_MAX } else { 1 }
+                };
+                if let Some((offset, run)) = runs.next_if(may_begin) {
+                    let mut job = Job::new(Position::At(offset), run, generation);
+                    let (contents, node) = (self.clone(), node.clone());
+                    running.spawn_local(async move { contents.write_node(&node, &mut job).await });
+                } else if let Some(ended) = running.join_next().await {
+                    written = written.and(ended.unwrap_or(Err(Errno::EIO)));
+                }
+            }
+            written
+        })
+    }
+}

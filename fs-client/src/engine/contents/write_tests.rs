@@ -1,0 +1,127 @@
+//! Bytes on their way to the data servers, with small ones that wait and fail.
+
+use super::*;
+use crate::data::Source;
+use crate::data::tests::{run, setup};
+use crate::engine::locks::whole_file;
+use crate::engine::testing::{chunk_view, engine, inline_view, open_held};
+use crate::engine::{LockClass, OpenFile};
+use crate::interrupt::Interrupt;
+use protocol::InodeId;
+use protocol::data::DataError;
+use protocol::ticket::Ticket;
+use tokio::task::spawn_local;
+
+const INODE: u64 = 9;
+
+#[test]
+fn a_write_waits_for_every_chunk() {
+    run(async {
+        let setup = setup().await;
+        let engine = engine(&setup);
+        setup.world.borrow_mut().held_writes = Some(1);
+        let writing = spawn_local(async move {
+            let data = Bytes::from(vec![7; 12_288]);
+            engine.contents.write_chunks(&chunk_view(INODE, 0, 1), 0, data, 0).await
+        });
+        while setup.world.borrow().writes() < 2 {
+            tokio::task::yield_now().await;
+        }
+        // Its answer comes after those to the writes.
+        let object = protocol::ObjectId { pool: protocol::PoolId(1), inode: InodeId(INODE), chunk: 0 };
+        let basis = Basis { generation: 0, truncations: vec![], chunk_size: 4096, ticket: Ticket::default() };
+        setup
+            .client
+            .read(&basis, Piece { object, offset: 0, length: 8, at: 0 }, Source::Primary)
+            .await
+            .expect("read");
+        tokio::task::yield_now().await;
+        assert!(!writing.is_finished(), "one chunk is not written");
+        setup.world.borrow_mut().held_writes = None;
+        setup.world.borrow().released.notify_waiters();
+        assert_eq!(writing.await.expect("no panic"), (3 * 4096, Ok(())));
+    });
+}
+
+#[test]
+fn what_leaves_the_znode_is_synced_before_it_is_deleted_there() {
+    run(async {
+        let setup = setup().await;
+        let engine = engine(&setup);
+        let node = engine.files.node(InodeId(INODE));
+        node.note_view(inline_view(INODE, b"durable", 1));
+        node.lease.assume(node.inode, protocol::lease::WriteMode::Extending);
+        let mut job = Job::new(Position::At(20_000), Bytes::from_static(b"x"), 0);
+        let _gate = node.gate.write().await;
+        assert_eq!(engine.contents.write_owning_size(&node, &mut job).await, Ok(Round::Done));
+        assert_eq!(setup.world.borrow().syncs.len(), 1);
+    });
+}
+
+#[test]
+fn a_truncation_whose_caller_is_gone_is_not_sent() {
+    run(async {
+        let engine = engine(&setup().await);
+        let caller = Interrupt::new();
+        caller.abandon();
+        let wanted = protocol::meta::SetAttr { size: Some(0), ..Default::default() };
+        let change = engine.begin(&caller).expect("writable");
+        assert_eq!(engine.contents.truncate(change, InodeId(INODE), wanted).await, Err(Errno::EINTR));
+    });
+}
+
+#[test]
+fn a_file_whose_lock_went_with_the_session_is_not_changed() {
+    run(async {
+        let engine = engine(&setup().await);
+        let file = open_held(&engine, chunk_view(INODE, 4096, 1));
+        engine.locks.note_held(&file, LockClass::Flock, whole_file(1));
+        assert_eq!(engine.locks.lose_session(), [file.number()]);
+        assert_eq!((file.check_change(), file.check_read()), (Err(Errno::ESTALE), Ok(())));
+    });
+}
+
+#[test]
+fn a_failed_fsync_leaves_the_file_dirty() {
+    run(async {
+        let setup = setup().await;
+        let engine = engine(&setup);
+        let file = open_held(&engine, chunk_view(INODE, 4096, 1));
+        file.dirty.set(true);
+        setup.world.borrow_mut().errors.push_back(DataError::Refused("x".to_owned()));
+        assert!(engine.files.sync(&file).await.is_err());
+        assert!(file.dirty.get(), "what is not durable can still be lost");
+        assert!(engine.files.sync(&file).await.is_ok());
+        assert!(!file.dirty.get());
+        file.dirty.set(true);
+        engine.locks.lose_session();
+        assert_eq!(file.check_change(), Ok(()), "the data servers have what it wrote");
+        file.lose_writes();
+        assert_eq!(file.check_change(), Err(Errno::EIO));
+    });
+}
+
+#[test]
+fn lost_writes_are_told_to_every_file_that_has_some() {
+    run(async {
+        let setup = setup().await;
+        let engine = engine(&setup);
+        let open = |inode| open_held(&engine, chunk_view(inode, 4096, 1));
+        let (synced, other, clean) = (open(INODE), open(INODE + 1), open(INODE + 2));
+        let (locked, closed) = (open(INODE + 3), INODE + 4..INODE + 2000);
+        engine.locks.note_held(&locked, LockClass::Flock, whole_file(1));
+        engine.locks.lose_session();
+        [&synced, &other, &locked].iter().for_each(|file| file.dirty.set(true));
+        closed.clone().for_each(|inode| engine.files.note_unsynced(InodeId(inode)));
+        setup.world.borrow_mut().errors.push_back(DataError::LostWrites);
+        let sync = async |file: &OpenFile| engine.files.sync(file).await;
+        assert_eq!(sync(&synced).await, Err(Errno::EIO));
+        assert_eq!(sync(&other).await, Err(Errno::EIO), "its group was not asked again, perhaps");
+        assert_eq!(other.check_change(), Err(Errno::EIO));
+        assert_eq!(sync(&clean).await, Ok(()));
+        assert_eq!(sync(&open(INODE)).await, Ok(()), "opened anew");
+        assert_eq!(sync(&locked).await, Err(Errno::EIO), "it had lost its lock before");
+        let (_reader, writer) = (open(closed.end - 1), open(closed.end - 1));
+        assert_eq!([sync(&writer).await, sync(&writer).await], [Err(Errno::EIO), Ok(())], "said once");
+    });
+}

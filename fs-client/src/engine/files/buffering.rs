@@ -1,0 +1,209 @@
+//! Buffered writes (`cache=full`): a write returns when the engine has the bytes, under a write-behind lease.
+//!
+//! A round goes into the stream of deferred changes if the file stays inline, and otherwise through the ordinary write path.
+//! Whatever reads the file, changes it in another way or gives it a name drains it first.
+
+use super::{Files, Node, OpenFile};
+use crate::core::write_buffers::Runs;
+use crate::engine::Position;
+use crate::os;
+use crate::simulation::LocalFuture;
+use protocol::{Errno, InodeId, Timestamp};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// Every pool allows files of this size. Writes beyond it are synchronous, for the sake of EFBIG.
+const END_MAX: u64 = 1 << 44;
+
+/// The write path, as the buffers see it.
+pub(in crate::engine) trait RoundWriter {
+    /// Writes the runs of one round as part of the session `generation`.
+    fn write_round(
+        self: Rc<Self>,
+        node: Rc<Node>,
+        runs: Runs,
+        generation: u64,
+    ) -> LocalFuture<Result<(), Errno>>;
+}
+
+impl Files {
+    /// Bytes of writes that have returned and are only in this process.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buffers.borrow().bytes()
+    }
+
+    /// The modification time that a commit of the file's bytes has to set, if they were buffered.
+    pub(in crate::engine) fn time_of_round(&self, inode: InodeId) -> Option<Timestamp> {
+        self.buffers.borrow().time_of_round(inode)
+    }
+
+    /// Buffers a write, if a lease and the free space allow that.
+    pub(in crate::engine) async fn buffer(
+        self: &Rc<Self>,
+        node: &Node,
+        (position, data): (Position, &[u8]),
+        generation: u64,
+    ) -> Result<bool, Errno> {
+        let (inode, length, buffers) = (node.inode, data.len() as u64, || self.buffers.borrow());
+        if !self.meta.writes_behind() || data.is_empty() || buffers().is_paused(os::boottime()) {
+            return Ok(false);
+        }
+        let has_room = || buffers().has_room(data.len());
+        let is_in_round = || buffers().is_in_round(inode);
+        while !has_room() && is_in_round() {
+            node.round_ended.notified().await;
+        }
+        while has_room()
+            && let Some(size) = self.meta.may_buffer(generation, inode).await?
+            && node.resizes.get() == 0
+            && has_room()
+        {
+            let offset = position.offset(self.size(inode, size));
+            if offset.saturating_add(length) > END_MAX {
+                break;
+            }
+            // A round that cannot enter the stream is sent run by run, and a crash could keep the later write alone.
+            let is_apart = buffers().is_apart(inode, offset, length);
+            let end = buffers().size(inode, offset + length);
+            if !is_apart || !self.meta.stays_inline(inode, end) {
+                self.push(inode, offset, data);
+                return Ok(true);
+            }
+            self.drain(inode).await;
+        }
+        Ok(false)
+    }
+
+    fn push(self: &Rc<Self>, inode: InodeId, offset: u64, data: &[u8]) {
+        let (now, written_at) = (os::boottime(), self.meta.write_time());
+        if self.buffers.borrow_mut().push(now, inode, (offset, data), written_at) {
+            self.meta.set_buffered(inode, Some(now));
+        }
+        self.begin_round(inode);
+        if !self.is_timed.replace(true) {
+            spawn_local(self.clone().drain_old_buffers());
+        }
+    }
+
+    async fn drain_old_buffers(self: Rc<Self>) {
+        while !self.buffers.borrow().is_empty() {
+            sleep(CHECK_EVERY).await;
+            let overdue = self.buffers.borrow().overdue(os::boottime());
+            overdue.into_iter().for_each(|inode| _ = self.request_drain(inode));
+        }
+        self.is_timed.set(false);
+    }
+
+    /// Drains the file's buffer in the background. Returns the mark of its writes so far, if it has any.
+    pub(in crate::engine) fn request_drain(self: &Rc<Self>, inode: InodeId) -> Option<u64> {
+        let mark = self.buffers.borrow_mut().flush(inode)?;
+        self.begin_round(inode);
+        Some(mark)
+    }
+
+    async fn drained(&self, inode: InodeId, mark: u64) {
+        let node = self.nodes.get(inode);
+        while !self.buffers.borrow().is_drained(inode, mark) {
+            node.round_ended.notified().await;
+        }
+    }
+
+    /// Returns when the file's writes so far have left the buffer, or failed. `false` if they had already.
+    pub(in crate::engine) async fn drain(self: &Rc<Self>, inode: InodeId) -> bool {
+        let Some(mark) = self.request_drain(inode) else { return false };
+        self.drained(inode, mark).await;
+        true
+    }
+
+    /// As [`drain`](Self::drain), and first waits for the writes that the front end has acknowledged by itself.
+    pub(in crate::engine) async fn settle_returned(self: &Rc<Self>, inode: InodeId) {
+        self.observer.wait_for_writes(inode).await;
+        self.drain(inode).await;
+    }
+
+    pub(in crate::engine) async fn drain_all(self: &Rc<Self>) {
+        let files = self.buffers.borrow().files();
+        let marks: Vec<_> =
+            files.into_iter().filter_map(|inode| Some((inode, self.request_drain(inode)?))).collect();
+        for (inode, mark) in marks {
+            self.drained(inode, mark).await;
+        }
+    }
+
+    /// Sends the writes that have returned, as close(2) does. Fails if some are lost, until a sync has said so.
+    pub(crate) async fn flush(self: &Rc<Self>, file: &OpenFile) -> Result<(), Errno> {
+        if file.may_write() {
+            self.drain(file.inode()).await;
+        }
+        file.late_error.get().or(file.lost_bytes.get().then_some(Errno::EIO)).map_or(Ok(()), Err)
+    }
+
+    /// Whether [`drain_before_naming`](Self::drain_before_naming) can have anything to do.
+    pub(in crate::engine) fn may_lack_bytes(&self) -> bool {
+        self.meta.writes_behind()
+            && (!self.buffers.borrow().is_empty() || self.ledger.borrow().has_unreported())
+    }
+
+    /// A file must have its bytes before it gets another name. Fails if some were lost and no call has said so.
+    pub(in crate::engine) async fn drain_before_naming(self: &Rc<Self>, inode: InodeId) -> Result<(), Errno> {
+        self.drain(inode).await;
+        let has_lost = self.meta.writes_behind() && self.ledger.borrow_mut().take_loss(inode);
+        if has_lost { Err(Errno::EIO) } else { Ok(()) }
+    }
+
+    fn begin_round(self: &Rc<Self>, inode: InodeId) {
+        let Some((mut extents, written_at)) = self.buffers.borrow_mut().begin_round(inode) else { return };
+        let node = self.nodes.get(inode);
+        if self.meta.defer_inline(inode, &mut extents, written_at) {
+            node.forget_view();
+            return self.end_round(&node);
+        }
+        let runs = self.buffers.borrow_mut().send_round(inode, extents);
+        let (files, generation) = (self.clone(), self.meta.generation());
+        spawn_local(async move {
+            let Some(writer) = files.writer.upgrade() else { return };
+            // A lost session has been reported.
+            if let Err(errno) = writer.write_round(node.clone(), runs, generation).await
+                && files.meta.generation() == generation
+            {
+                files.fail_round(inode, errno);
+            }
+            files.end_round(&node);
+        });
+    }
+
+    fn end_round(self: &Rc<Self>, node: &Node) {
+        self.buffers.borrow_mut().end_round(node.inode);
+        let since = self.buffers.borrow().since(node.inode);
+        self.meta.set_buffered(node.inode, since);
+        self.begin_round(node.inode);
+        node.round_ended.notify_waiters();
+    }
+
+    /// Tells the handles that may write, or else the file's next sync.
+    fn fail_round(&self, inode: InodeId, errno: Errno) {
+        self.buffers.borrow_mut().fail_round(os::boottime(), inode);
+        self.note_losses([inode]);
+        for file in self.open_files(|file| file.inode() == inode && file.may_write()) {
+            file.late_error.set(Some(errno));
+        }
+        let meta = self.meta.clone();
+        spawn_local(async move {
+            let path = meta.describe(inode).await;
+            tracing::error!("buffered writes to {path} failed: {errno}; close and fsync say so");
+        });
+    }
+
+    /// The session is lost.
+    pub(super) fn discard_buffers(&self) {
+        let files = self.buffers.borrow().files();
+        for inode in files {
+            self.buffers.borrow_mut().lose(inode);
+            self.meta.set_buffered(inode, None);
+            self.nodes.get(inode).round_ended.notify_waiters();
+        }
+    }
+}

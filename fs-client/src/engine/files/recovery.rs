@@ -1,0 +1,124 @@
+//! What becomes of open files and deferred work when the session is lost.
+//!
+//! Deferred work is never sent again, which would defeat fencing. Programs go on believing in it, and their later changes may
+//! build on it, as `rm -r a` does on `cp -r a b`. So the engine *stops*: it refuses changes and syncs until it is resumed.
+
+use super::{Files, Lost, OpenFile};
+use crate::core::behind::Dropped;
+use crate::meta::MetaFailure;
+use crate::mount_options::ErrorMode;
+use crate::rescue::Remnant;
+use protocol::presence::Stop;
+use protocol::{Errno, mutant};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+use tokio::task::JoinSet;
+
+/// Files opened anew at once after a session was lost.
+const REOPENING_MAX: usize = 64;
+
+impl Files {
+    pub(in crate::engine) fn set_error_mode(&self, mode: ErrorMode) {
+        self.error_mode.set(mode);
+    }
+
+    /// From now on dropped work is saved on the local disk, in `chosen` or a default place.
+    pub(crate) fn enable_rescues(&self, chosen: Option<PathBuf>) {
+        self.rescues.enable(chosen);
+    }
+
+    pub(in crate::engine) fn lose_session(&self) {
+        for node in self.nodes.all() {
+            node.lease.lose();
+            node.privileges.given();
+            node.forget_view();
+        }
+    }
+
+    /// Opens the files in the new session, so that they outlive their last name again.
+    pub(in crate::engine) async fn reopen(self: Rc<Self>, generation: u64) {
+        let mut reopening = JoinSet::new();
+        for file in self.open_files(|_| true) {
+            while reopening.len() >= REOPENING_MAX {
+                reopening.join_next().await;
+            }
+            if self.meta.generation() != generation {
+                return;
+            }
+            reopening.spawn_local(self.clone().reopen_file(file));
+        }
+        while reopening.join_next().await.is_some() {}
+    }
+
+    async fn reopen_file(self: Rc<Self>, file: Rc<OpenFile>) {
+        match self.meta.open_file(file.inode(), file.number()).await {
+            Ok(_) if file.is_open() => {}
+            // Closed meanwhile: that closing went to the lost session.
+            Ok(_) => self.meta.close_file(file.inode(), file.number(), false).await,
+            Err(MetaFailure::Errno(Errno::ENOENT | Errno::ESTALE)) => file.lost.set(Lost::File),
+            Err(failure) => {
+                tracing::warn!(inode = %file.inode(), %failure, "an open file could not be opened in the new session");
+            }
+        }
+    }
+
+    /// The session is lost, and with it these changes and everything that is buffered.
+    pub(in crate::engine) fn lose_work(&self, dropped: Dropped) {
+        let inodes: BTreeSet<_> = dropped.inodes.iter().map(|unsent| unsent.inode).collect();
+        let written: BTreeSet<_> =
+            dropped.inodes.iter().filter(|unsent| unsent.lacks_bytes).map(|unsent| unsent.inode).collect();
+        for file in self.open_files(|file| file.may_write() && written.contains(&file.inode())) {
+            file.late_error.set(Some(Errno::EIO));
+            if file.dirty.get() && !mutant!("lost-writes-are-not-reported") {
+                file.lose_writes();
+            }
+        }
+        inodes.iter().for_each(|inode| self.ledger.borrow().fail_directory(*inode));
+        let count = inodes.len();
+        if !mutant!("lost-changes-are-not-reported") {
+            self.note_losses(inodes);
+        }
+        let consequence = match self.error_mode.get() {
+            ErrorMode::RemountRo if !mutant!("changes-go-on-after-a-loss") => {
+                self.meta.set_presence(Some(Stop::new(None)));
+                format!("changes and fsync fail until {}", Stop::remedy(self.rescues.name()))
+            }
+            _ => {
+                self.observer.get().inspect(|observer| observer.changes_lost());
+                "fsync and .zabfs/sync say EIO".to_owned()
+            }
+        };
+        tracing::error!(
+            "deferred changes of {count} files and directories may be lost with the session; {consequence}"
+        );
+        self.start_rescue(dropped);
+        self.discard_buffers();
+    }
+
+    /// To be called while the buffers are still there.
+    fn start_rescue(&self, dropped: Dropped) {
+        self.rescues.start(dropped, |inode, place, (size, inline)| {
+            let size = self.nodes.get(inode).lease.get().size(size);
+            Remnant::new((inode, place), (size, inline), self.buffers.borrow().unsent(inode))
+        });
+    }
+
+    /// The engine ends. Saves the work that no server has taken, and waits for that.
+    pub(in crate::engine) async fn finish_rescues(&self) {
+        let dropped = self.meta.uncommitted();
+        if !dropped.inodes.is_empty() {
+            self.start_rescue(dropped);
+        }
+        self.rescues.finish().await;
+    }
+
+    /// Ends a stop. `false` if there was none.
+    pub(crate) fn resume(&self) -> bool {
+        let was_stopped = self.meta.is_stopped();
+        if was_stopped {
+            self.meta.set_presence(None);
+        }
+        was_stopped
+    }
+}

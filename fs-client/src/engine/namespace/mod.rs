@@ -1,0 +1,68 @@
+//! Names and attributes.
+//!
+//! | module | job |
+//! |---|---|
+//! | `names` | creating, linking, removing and renaming |
+//! | `listing` | listings that can be resumed, and that end |
+//! | `attributes` | changing attributes; access times; free space |
+//! | `xattrs` | extended attributes, and the flags of chattr(1) |
+
+mod attributes;
+mod listing;
+mod names;
+mod xattrs;
+
+pub(crate) use listing::Listing;
+pub(crate) use names::{NewInode, Rename};
+
+use super::{Contents, Files};
+use crate::meta::{MetaClient, MetaFailure};
+use protocol::meta::{MetaReply, ReadOp};
+use protocol::quota::Capacity;
+use protocol::{Attr, EntryName, Errno, InodeId};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// Reads and changes the tree. Attributes include every write of this session that has returned.
+pub(crate) struct Namespace {
+    meta: Rc<MetaClient>,
+    files: Rc<Files>,
+    contents: Rc<Contents>,
+    /// The last answers about free space, for times without servers.
+    capacities: RefCell<BTreeMap<InodeId, Capacity>>,
+}
+
+impl Namespace {
+    pub(super) fn new(meta: Rc<MetaClient>, contents: Rc<Contents>) -> Self {
+        Self { meta, files: contents.files().clone(), contents, capacities: RefCell::default() }
+    }
+
+    pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {
+        let attr = self.meta.lookup(parent, name).await?;
+        if !self.files.settle_inode(attr.inode).await {
+            return Ok(attr);
+        }
+        match self.meta.attr(attr.inode).await {
+            // Replaced meanwhile, which the caller finds out with its next call.
+            Err(MetaFailure::Errno(Errno::ENOENT)) => Ok(attr),
+            settled => Ok(settled?),
+        }
+    }
+
+    pub(crate) async fn attr(&self, inode: InodeId) -> Result<Attr, Errno> {
+        self.files.settle_inode(inode).await;
+        Ok(self.meta.attr(inode).await?)
+    }
+
+    pub(crate) async fn parent(&self, directory: InodeId) -> Result<InodeId, Errno> {
+        Ok(self.meta.attr_and_parent(directory).await?.1)
+    }
+
+    pub(crate) async fn read_link(&self, inode: InodeId) -> Result<Vec<u8>, Errno> {
+        match self.meta.read(ReadOp::Readlink(inode)).await? {
+            MetaReply::Bytes(target) => Ok(target),
+            _ => Err(MetaFailure::Unexpected("a readlink").into()),
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! What the kernel caches under this mount's read leases: its inodes, and the timeouts in replies.
+
+use super::pages::Untaken;
+use crate::fs::{UNCACHED, ZabFs};
+use crate::fuse::Entry;
+use crate::os;
+use protocol::{Attr, EntryName, FileKind, InodeId};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// What the kernel has been told of one node.
+#[derive(Clone, Copy, Default)]
+pub(in crate::fs) struct Given {
+    lookups: u64,
+    /// A digest of the name that it was given under last; 0 if it had none.
+    pub(in crate::fs) place: u64,
+    /// The kernel has no larger size for it, and no larger one is on its way there.
+    pub(in crate::fs) size_max: u64,
+    /// Likewise no smaller one.
+    pub(in crate::fs) size_min: u64,
+    /// The kernel raises the size to this when the writers have taken their replies.
+    pub(in crate::fs) written_end: u64,
+    pub(in crate::fs) untaken: Untaken,
+    /// It has had a size that no write through this kernel gave it.
+    pub(in crate::fs) was_resized: bool,
+}
+
+impl Given {
+    fn note_size(&mut self, size: u64) {
+        self.was_resized |= self.lookups > 0 && !(self.size_min..=self.size_max).contains(&size);
+        self.size_max = self.size_max.max(size);
+        self.size_min = if self.lookups == 0 { size } else { self.size_min.min(size) };
+        self.written_end = self.written_end.min(size);
+    }
+}
+
+pub(in crate::fs) fn place_digest(parent: InodeId, name: &EntryName) -> u64 {
+    (parent.0 << 32) ^ u64::from(protocol::crc32c::crc32c(name.as_bytes())) | 1 << 63
+}
+
+/// What the kernel has been given.
+#[derive(Default)]
+pub(in crate::fs) struct Lending {
+    /// The kernel gets no timeouts.
+    is_off: Cell<bool>,
+    /// Lookups by node that the kernel has not forgotten: as many as it has inodes.
+    lookups: RefCell<BTreeMap<u64, Given>>,
+    /// Nodes whose ACL the kernel has read since their last GETATTR. It drops its copy before a GETATTR, but not before
+    /// every LOOKUP, so a LOOKUP must not extend the time in which it uses that copy.
+    acl_copies: RefCell<BTreeSet<u64>>,
+    /// Inodes with timeouts in the reply that is being made, and when the first was computed.
+    unwritten: RefCell<Vec<InodeId>>,
+    since: Cell<Duration>,
+}
+
+impl Lending {
+    pub(in crate::fs) fn switch_off(&self) {
+        self.is_off.set(true);
+    }
+
+    pub(in crate::fs) fn is_off(&self) -> bool {
+        self.is_off.get()
+    }
+
+    pub(in crate::fs) fn is_known(&self, node: u64) -> bool {
+        self.lookups.borrow().contains_key(&node)
+    }
+
+    pub(in crate::fs) fn given(&self, node: u64) -> Option<Given> {
+        self.lookups.borrow().get(&node).copied()
+    }
+
+    /// Changes what is known of a node that the kernel has.
+    pub(in crate::fs) fn amend(&self, node: u64, change: impl FnOnce(&mut Given)) {
+        self.lookups.borrow_mut().get_mut(&node).map(change);
+    }
+
+    /// The kernel may take this for the node's size.
+    pub(in crate::fs) fn note_size(&self, node: u64, size: u64) {
+        self.amend(node, |given| given.note_size(size));
+    }
+
+    /// How many nodes the kernel has.
+    pub(in crate::fs) fn count(&self) -> usize {
+        self.lookups.borrow().len()
+    }
+
+    /// At most `count` of them, from `first` on.
+    pub(in crate::fs) fn nodes_from(&self, first: u64, count: usize) -> Vec<u64> {
+        self.lookups.borrow().range(first..).take(count).map(|(node, _)| *node).collect()
+    }
+
+    pub(in crate::fs) fn note_acl_copy(&self, node: u64, has_copy: bool) {
+        if has_copy {
+            self.acl_copies.borrow_mut().insert(node);
+        } else {
+            self.acl_copies.borrow_mut().remove(&node);
+        }
+    }
+
+    /// The time from which a timeout for `inode` in the next reply counts.
+    fn begin(&self, inode: InodeId) -> Duration {
+        let (now, mut unwritten) = (os::boottime(), self.unwritten.borrow_mut());
+        if unwritten.is_empty() {
+            self.since.set(now);
+        }
+        if unwritten.last() != Some(&inode) {
+            unwritten.push(inode);
+        }
+        now
+    }
+
+    /// Whether the kernel has forgotten the node altogether.
+    pub(in crate::fs) fn forget(&self, node: u64, lookups: u64) -> bool {
+        let mut all = self.lookups.borrow_mut();
+        match all.get_mut(&node) {
+            Some(given) if given.lookups > lookups => {
+                given.lookups -= lookups;
+                false
+            }
+            _ => {
+                all.remove(&node);
+                self.note_acl_copy(node, false);
+                true
+            }
+        }
+    }
+}
+
+impl ZabFs {
+    /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
+    pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+        let entry = self.made(attr, name);
+        let needs_getattr = attr.kind == FileKind::Directory && self.names.moves.has_suspects();
+        if needs_getattr || self.names.lending.acl_copies.borrow().contains(&entry.node) {
+            return entry;
+        }
+        Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
+    }
+
+    /// As [`entry`](Self::entry) for a new name. Its attributes get no timeout: the kernel would take them even if they
+    /// are invalidated before it consumes the reply.
+    pub(in crate::fs) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+        attr.size = self.engine.files.size(attr.inode, attr.size);
+        self.names.vanished.note_attr(&attr);
+        let node = self.node_id(attr.inode);
+        self.count_mapped_blocks(&mut attr);
+        let mut all = self.names.lending.lookups.borrow_mut();
+        let given = all.entry(node).or_default();
+        given.note_size(attr.size);
+        given.lookups += 1;
+        given.place = name.map_or(given.place, |(parent, name)| place_digest(parent, name));
+        drop(all);
+        if let Some((parent, name)) = name {
+            self.pages.usages.note_name(attr.inode, name.as_bytes());
+            if attr.kind == FileKind::Directory && self.kernel.device().is_some() {
+                self.names.moves.place(attr.inode, parent, name);
+            }
+        }
+        let entry_valid = match name.filter(|_| !self.names.lending.is_off.get()) {
+            Some((parent, name)) => {
+                self.meta.lend_name(self.names.lending.begin(attr.inode), parent, name, attr.inode)
+            }
+            None => UNCACHED,
+        };
+        Entry { node, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
+    }
+
+    /// For how long the kernel may use these attributes, in a reply that follows without a wait.
+    pub(in crate::fs) fn attr_timeout(&self, attr: &Attr) -> Duration {
+        if self.names.lending.is_off.get() {
+            return UNCACHED;
+        }
+        let now = self.names.lending.begin(attr.inode);
+        // `fstat` has to come here and wait until they are dropped.
+        let has_stale_pages = self.pages.find(attr.inode).is_some_and(|node| node.cached_pages.are_stale());
+        if has_stale_pages { UNCACHED } else { self.meta.lend_attr(now, attr) }
+    }
+
+    /// A timeout starts when the kernel gets the reply, and this process may have been stopped before it wrote that.
+    pub(in crate::fs) fn check_timeouts(&self) {
+        let mut unwritten = self.names.lending.unwritten.take();
+        if !unwritten.is_empty() {
+            self.meta.lent_late(self.names.lending.since.get(), &unwritten);
+            unwritten.clear();
+        }
+        self.names.lending.unwritten.replace(unwritten);
+    }
+}

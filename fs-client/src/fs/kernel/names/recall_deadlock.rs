@@ -1,0 +1,76 @@
+//! Breaking the deadlock of two mounts that remove or move each other's cached names.
+//!
+//! The kernel holds a directory's lock while its request waits for the other mount's recall, and that recall waits for
+//! the lock in the other kernel. Without help both wait until the names' timeouts end. A request that is queued has not
+//! been executed, so it is answered ESTALE: the kernel drops the lock and repeats the call, once.
+
+use crate::core::cache::Name;
+use crate::fs::{Answer, ZabFs};
+use crate::fuse::{Interrupt, Reply};
+use protocol::Errno;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A thread that was told ESTALE is taken to be repeating its call for this long, unless it is seen to finish.
+const REPEATS_WITHIN: Duration = Duration::from_secs(10);
+/// Most such threads; beyond, requests wait for the timeouts.
+const THREADS_MAX: usize = 1024;
+
+/// Threads that have used up their call's one repetition, and when.
+#[derive(Default)]
+pub(in crate::fs) struct Yielded(RefCell<BTreeMap<u32, Instant>>);
+
+impl Yielded {
+    /// Whether the thread may be told ESTALE, as it will be then.
+    fn begin(&self, thread: u32) -> bool {
+        let mut threads = self.0.borrow_mut();
+        threads.retain(|_, at| at.elapsed() < REPEATS_WITHIN);
+        // All threads of other pid namespaces have the number 0.
+        let may = thread != 0 && threads.len() < THREADS_MAX && !threads.contains_key(&thread);
+        if may {
+            threads.insert(thread, Instant::now());
+        }
+        may
+    }
+}
+
+impl ZabFs {
+    /// Whether a queued change of these names has to give way to a recall.
+    pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> bool {
+        names.iter().any(|(parent, _)| self.meta.is_dropping_name_in(*parent))
+            && !self.names.vanished.is_retrying(thread)
+            && self.names.yielded.begin(thread)
+    }
+
+    /// The answer to a removal or rename of these names. `changed` is `Ok(false)` if it has yielded.
+    pub(in crate::fs) fn end_name_change(
+        self: &Rc<Self>,
+        (thread, caller): (u32, &Interrupt),
+        names: &[Name],
+        changed: Result<bool, Errno>,
+    ) -> Answer {
+        if changed == Ok(false) {
+            return Err(Errno::ESTALE);
+        }
+        self.names.yielded.0.borrow_mut().remove(&thread);
+        changed?;
+        if caller.is_abandoned() {
+            self.drop_names(names.to_vec());
+        }
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_yields_once() {
+        let yielded = Yielded::default();
+        assert_eq!([7, 7, 8, 0].map(|thread| yielded.begin(thread)), [true, false, true, false]);
+    }
+}

@@ -1,0 +1,114 @@
+//! Keeping the kernel from calling a rename done that another mount has made.
+//!
+//! The kernel looks up the source of a rename, and then its target. If another mount makes the same rename in between, both are
+//! the same inode, and the call succeeds without a request, as POSIX wants for two links of one file. Two workers would have
+//! claimed one job. So a thread that renames, and finds an inode which has just moved, gets a *twin*: a node of its own with the
+//! same attributes. The kernel then sends the RENAME, which names no inode but the directories, and the leader decides.
+//!
+//! A twin is never cached. If it is used for anything else it answers ESTALE, and the kernel walks the path again.
+
+use crate::core::cache::Name;
+use crate::fs::kernel::cache::place_digest;
+use crate::fs::{UNCACHED, ZabFs};
+use crate::fuse::{Entry, RequestHeader};
+use crate::os;
+use crate::processes::Intent;
+use crate::special::Node;
+use protocol::{Attr, FileKind, InodeId, mutant};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Most threads whose last lookup is remembered. Beyond it, the oldest half is forgotten.
+const THREADS_MAX: usize = 1024;
+/// Of a thread whose call cannot be seen, two lookups within this time count as those of one rename.
+const ONE_CALL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(in crate::fs) struct Twins {
+    /// What each thread has found last, and when.
+    found: RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>,
+    /// The threads for which that was a first twin. If the kernel was only checking an old name, it asks again at once.
+    repeating: RefCell<BTreeSet<u32>>,
+}
+
+impl Twins {
+    /// The thread's lookups so far belong to a rename that has reached the mount.
+    pub(in crate::fs) fn end_call(&self, thread: u32) {
+        self.found.borrow_mut().remove(&thread);
+        self.repeating.borrow_mut().remove(&thread);
+    }
+
+    /// Whether the thread repeats the lookup that got a first twin.
+    fn is_repeated(&self, thread: u32, inode: InodeId, name: &Name, arrived: Duration) -> bool {
+        let is_same = |(before, place, at): &(InodeId, Name, Duration)| {
+            (*before, place) == (inode, name) && arrived < *at + ONE_CALL
+        };
+        self.repeating.borrow_mut().remove(&thread) && self.found.borrow().get(&thread).is_some_and(is_same)
+    }
+
+    /// Returns where and when the thread's lookup before this one found the same inode.
+    fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
+        let mut found = self.found.borrow_mut();
+        if found.len() >= THREADS_MAX {
+            let mut times: Vec<_> = found.values().map(|(.., at)| *at).collect();
+            let (_, middle, _) = times.select_nth_unstable(THREADS_MAX / 2);
+            found.retain(|_, (.., at)| *at > *middle);
+            self.repeating.borrow_mut().retain(|thread| found.contains_key(thread));
+        }
+        let (before, place, at) = found.insert(thread, (inode, name.clone(), os::boottime()))?;
+        (before == inode && place != *name).then_some((place, at))
+    }
+}
+
+impl ZabFs {
+    /// The answer to a LOOKUP that has found `attr` under `name`, if that has to be a twin. The time that the
+    /// lookup has taken since it `arrived` is not the caller's.
+    pub(in crate::fs) async fn twin(
+        &self,
+        request: RequestHeader,
+        name: &Name,
+        attr: Attr,
+        arrived: Duration,
+    ) -> Option<Entry> {
+        let (node, place) = (self.node_id(attr.inode), place_digest(name.0, &name.1));
+        let new_twin = || {
+            self.names.vanished.note_twin(request.pid);
+            let node = self.special.lookup(Node::Twin(request.unique));
+            Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
+        };
+        if self.names.twins.is_repeated(request.pid, attr.inode, name, arrived)
+            && matches!(self.settled_intent(request.pid).await, Intent::Rename | Intent::Unknown)
+        {
+            return Some(new_twin());
+        }
+        let before = self.names.twins.note(request.pid, attr.inode, name);
+        // Another thread may have found it under this name already.
+        let was_elsewhere = attr.kind != FileKind::Directory
+            && before.as_ref().is_some_and(|(_, at)| arrived < *at + ONE_CALL);
+        self.names.lending.given(node).filter(|given| was_elsewhere || ![0, place].contains(&given.place))?;
+        let has_moved = match &before {
+            // The kernel itself refuses to move a directory to another parent during a rename.
+            _ if attr.kind == FileKind::Directory => {
+                before.is_some() || self.names.moves.parent(attr.inode) == Some(name.0)
+            }
+            _ if attr.nlink <= 1 => true,
+            Some(((parent, name), _)) => {
+                !self.meta.lookup(*parent, name.clone()).await.is_ok_and(|found| found.inode == attr.inode)
+            }
+            None => false,
+        };
+        let is_renaming = has_moved
+            && match self.settled_intent(request.pid).await {
+                Intent::Unknown => before.is_some_and(|(_, at)| arrived < at + ONE_CALL),
+                intent => intent == Intent::Rename,
+            };
+        if !is_renaming || mutant!("a-rename-succeeds-twice") {
+            return None;
+        }
+        // Later lookups get the inode itself.
+        self.names.lending.amend(node, |given| given.place = place);
+        self.names.twins.repeating.borrow_mut().insert(request.pid);
+        Some(new_twin())
+    }
+}

@@ -1,0 +1,315 @@
+//! Copies of the pages that the kernel was given, against which written-back pages are compared. Pure.
+//!
+//! The kernel writes a dirty page back whole. Bytes that the mapping did not touch are as old as the READ that filled the page,
+//! and writing them would undo every write since. So a page's *baseline* is kept, and only the difference is written.
+//!
+//! Invariant: a page that a program can dirty has a baseline, equal to the page as it was last clean. The kernel does not tell
+//! when it drops a page, so a baseline is forgotten only after the mount has evicted its page, or when no descriptor is left
+//! that could map the file for writing.
+
+use crate::data::WriteData;
+use bytes::Bytes;
+use protocol::InodeId;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+const PAGE: usize = 4096;
+/// What a page costs beside its bytes.
+const ENTRY_BYTES: usize = 64;
+static ZEROS: [u8; PAGE] = [0; PAGE];
+
+/// The baselines of one mount.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct Baselines {
+    /// By file and offset.
+    pages: BTreeMap<(InodeId, u64), Baseline>,
+    bytes: usize,
+    /// Counts the pages that were filled.
+    clock: u64,
+    /// Where the last eviction ended.
+    hand: (InodeId, u64),
+}
+
+#[derive(Debug)]
+struct Baseline {
+    /// `None`: all zeros.
+    bytes: Option<Box<[u8]>>,
+    filled_at: u64,
+}
+
+/// What a mapping changed in written-back pages.
+pub(crate) struct Changes {
+    /// One write, with its offset, for each run of changed pages.
+    pub(crate) writes: Vec<(u64, WriteData)>,
+    pub(crate) rollback: Rollback,
+}
+
+/// How to take [`Changes`] out of the baselines again if they cannot be written.
+pub(crate) struct Rollback {
+    inode: InodeId,
+    offset: u64,
+    before: Bytes,
+    after: Bytes,
+    clock: u64,
+}
+
+impl Baseline {
+    fn new(bytes: &[u8], filled_at: u64) -> Self {
+        Self { bytes: (bytes != ZEROS).then(|| bytes.into()), filled_at }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        self.bytes.as_deref().unwrap_or(&ZEROS)
+    }
+
+    fn cost(&self) -> usize {
+        ENTRY_BYTES + self.bytes.as_ref().map_or(0, |bytes| bytes.len())
+    }
+}
+
+impl Baselines {
+    /// Memory in use.
+    pub(in crate::fs) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// A mark for [`forget`](Self::forget), to be taken before an invalidation begins.
+    pub(in crate::fs) fn clock(&self) -> u64 {
+        self.clock
+    }
+
+    /// The kernel fills `length` bytes of its pages at `offset` with `parts`, and with zeros behind them.
+    pub(in crate::fs) fn fill(&mut self, inode: InodeId, offset: u64, length: usize, parts: &[Bytes]) {
+        let mut data = parts.concat();
+        data.resize(length.next_multiple_of(PAGE), 0);
+        for (at, page) in (offset..).step_by(PAGE).zip(data.chunks(PAGE)) {
+            self.clock += 1;
+            self.put((inode, at), Baseline::new(page, self.clock));
+        }
+    }
+
+    /// The kernel copied a `write` into its pages, which stay clean.
+    pub(in crate::fs) fn write_through(&mut self, inode: InodeId, offset: u64, data: &[u8]) {
+        let (mut at, mut rest) = (offset, data);
+        while !rest.is_empty() {
+            let within = at as usize % PAGE;
+            let (part, later) = rest.split_at(rest.len().min(PAGE - within));
+            if part.len() == PAGE {
+                self.clock += 1;
+                self.put((inode, at), Baseline::new(part, self.clock));
+            } else {
+                self.patch((inode, at - within as u64), within, part);
+            }
+            (at, rest) = (at + part.len() as u64, later);
+        }
+    }
+
+    /// Takes written-back pages as the new baselines, and returns what the mapping changed in them.
+    pub(in crate::fs) fn take_changes(&mut self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
+        let mut before = Vec::with_capacity(data.len());
+        let mut spans: Vec<Range<usize>> = Vec::new();
+        for (start, page) in (0..).step_by(PAGE).zip(data.chunks(PAGE)) {
+            let key = (inode, offset + start as u64);
+            match self.pages.get(&key) {
+                Some(baseline) => before.extend_from_slice(&baseline.bytes()[..page.len()]),
+                // The kernel never read it, so all of it is new.
+                None => before.extend(page.iter().map(|byte| !byte)),
+            }
+            let Some(changed) = changed_range(&before[start..], page) else { continue };
+            self.patch(key, 0, page);
+            match spans.last_mut() {
+                Some(span) if span.end.next_multiple_of(PAGE) == start => span.end = start + changed.end,
+                _ => spans.push(start + changed.start..start + changed.end),
+            }
+        }
+        let before = Bytes::from(before);
+        let write = |span: Range<usize>| {
+            (offset + span.start as u64, WriteData::difference(data.slice(span.clone()), before.slice(span)))
+        };
+        let writes = spans.into_iter().map(write).collect();
+        Changes {
+            writes,
+            rollback: Rollback { inode, offset, before, after: data.clone(), clock: self.clock },
+        }
+    }
+
+    /// The changes were not written, so the next write-back of their pages must contain them again. Pages that were filled since,
+    /// and bytes that were changed again, keep their baselines.
+    pub(in crate::fs) fn roll_back(&mut self, Rollback { inode, offset, before, after, clock }: Rollback) {
+        for (at, (before, after)) in (offset..).step_by(PAGE).zip(before.chunks(PAGE).zip(after.chunks(PAGE)))
+        {
+            let Some(baseline) = self.pages.get(&(inode, at)).filter(|page| page.filled_at <= clock) else {
+                continue;
+            };
+            let bytes = baseline.bytes().iter().zip(before.iter().zip(after));
+            let page: Vec<u8> = bytes.map(|(now, (old, new))| if now == new { *old } else { *now }).collect();
+            self.patch((inode, at), 0, &page);
+        }
+    }
+
+    /// The [`clock`](Self::clock) just after the youngest page in `range` was filled.
+    pub(in crate::fs) fn last_fill(&self, inode: InodeId, range: Range<u64>) -> u64 {
+        let pages = self.pages.range((inode, range.start)..(inode, range.end));
+        pages.map(|(_, baseline)| baseline.filled_at).max().unwrap_or(u64::MAX)
+    }
+
+    /// The kernel has dropped the pages that touch `range`, except those that were filled after `clock`.
+    pub(in crate::fs) fn forget(&mut self, inode: InodeId, range: &Range<u64>, clock: u64) {
+        let keys = (inode, range.start / PAGE as u64 * PAGE as u64)..(inode, range.end);
+        let dropped = self.pages.extract_if(keys, |_, baseline| baseline.filled_at <= clock);
+        self.bytes -= dropped.map(|(_, baseline)| baseline.cost()).sum::<usize>();
+    }
+
+    /// A range of one file whose invalidation frees up to about `bytes`. Successive calls go round all pages.
+    pub(in crate::fs) fn next_victims(&mut self, bytes: usize) -> Option<(InodeId, Range<u64>)> {
+        let (&(inode, start), _) = self.pages.range(self.hand..).next().or(self.pages.first_key_value())?;
+        let (mut freed, mut end) = (0, start);
+        for ((_, at), baseline) in self.pages.range((inode, start)..(inode, u64::MAX)) {
+            (freed, end) = (freed + baseline.cost(), at + PAGE as u64);
+            if freed >= bytes {
+                break;
+            }
+        }
+        self.hand = (inode, end);
+        Some((inode, start..end))
+    }
+
+    fn patch(&mut self, key: (InodeId, u64), within: usize, part: &[u8]) {
+        let Some(old) = self.pages.get(&key) else { return };
+        let mut page = old.bytes().to_vec();
+        page[within..within + part.len()].copy_from_slice(part);
+        self.put(key, Baseline::new(&page, old.filled_at));
+    }
+
+    fn put(&mut self, key: (InodeId, u64), baseline: Baseline) {
+        self.bytes += baseline.cost();
+        self.bytes -= self.pages.insert(key, baseline).map_or(0, |old| old.cost());
+    }
+}
+
+/// From the first byte that differs to the last.
+fn changed_range(before: &[u8], after: &[u8]) -> Option<Range<usize>> {
+    if before == after {
+        return None;
+    }
+    let differences = || before.iter().zip(after).map(|(old, new)| old != new);
+    Some(differences().position(|differs| differs)?..differences().rposition(|differs| differs)? + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const FILE: InodeId = InodeId(9);
+
+    fn apply(file: &mut [u8], changes: Vec<(u64, WriteData)>) {
+        for (offset, data) in changes {
+            let range = &mut file[offset as usize..][..data.len()];
+            let merged = data.mask().map_or(data.bytes.clone(), |mask| mask.merge(range, &data.bytes));
+            range.copy_from_slice(&merged);
+        }
+    }
+
+    fn spans(changes: &[(u64, WriteData)]) -> Vec<(u64, usize)> {
+        changes.iter().map(|(offset, data)| (*offset, data.len())).collect()
+    }
+
+    #[test]
+    fn zeros_behind_the_end_of_the_file_are_not_written() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 100])]);
+        let mut pages = vec![0; 2 * PAGE];
+        pages[..100].fill(7);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.clone().into()).writes, []);
+        pages[50] = 0;
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.clone().into()).writes), [(50, 1)]);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, [], "a change is written once");
+    }
+
+    #[test]
+    fn a_change_that_was_not_written_is_a_change_again() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 2 * PAGE, &[]);
+        let mut pages = vec![0; 2 * PAGE];
+        (pages[5], pages[9], pages[PAGE]) = (1, 1, 1);
+        let failed = baselines.take_changes(FILE, 0, &pages.clone().into());
+        // Meanwhile one byte is changed again and written, and the second page is read anew.
+        pages[9] = 2;
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.clone().into()).writes), [(9, 1)]);
+        baselines.fill(FILE, PAGE as u64, PAGE, &[Bytes::from(vec![1])]);
+        baselines.roll_back(failed.rollback);
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &pages.into()).writes), [(5, 1)]);
+    }
+
+    #[test]
+    fn scattered_stores_make_one_write_and_unchanged_pages_none() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 4 * PAGE, &[]);
+        let mut pages = vec![0; 4 * PAGE];
+        pages[8..2 * PAGE].iter_mut().step_by(8).for_each(|byte| *byte = 1);
+        pages[3 * PAGE + 5] = 1;
+        let changes = baselines.take_changes(FILE, 0, &pages.into()).writes;
+        assert_eq!(spans(&changes), [(8, 2 * PAGE - 15), (3 * PAGE as u64 + 5, 1)]);
+    }
+
+    #[test]
+    fn a_page_that_is_filled_during_an_invalidation_keeps_its_baseline() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 2 * PAGE])]);
+        let clock = baselines.clock();
+        baselines.fill(FILE, 0, PAGE, &[Bytes::from(vec![8; PAGE])]);
+        baselines.forget(FILE, &(0..u64::MAX), clock);
+        assert_eq!(baselines.bytes(), PAGE + ENTRY_BYTES);
+        assert_eq!(baselines.take_changes(FILE, 0, &vec![8; PAGE].into()).writes, []);
+    }
+
+    #[test]
+    fn writes_through_the_page_cache_are_no_changes_of_the_mapping() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, PAGE, &[]);
+        baselines.write_through(FILE, 10, &[1; 2 * PAGE]);
+        let mut pages = vec![1; 2 * PAGE];
+        pages[..10].fill(0);
+        assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, []);
+    }
+
+    #[test]
+    fn eviction_reaches_every_page() {
+        let mut baselines = Baselines::default();
+        for inode in [FILE, InodeId(10)] {
+            baselines.fill(inode, 0, 3 * PAGE, &[Bytes::from(vec![7; 3 * PAGE])]);
+        }
+        let mut evicted = Vec::new();
+        while let Some((inode, range)) = baselines.next_victims(2 * PAGE) {
+            baselines.forget(inode, &range, baselines.clock());
+            evicted.push((inode.0, range));
+        }
+        assert_eq!(evicted, [(9, 0..8192), (9, 8192..12_288), (10, 0..8192), (10, 8192..12_288)]);
+        assert_eq!(baselines.bytes(), 0);
+    }
+
+    proptest! {
+        /// A mapping owns the even bytes and another writer the odd ones; neither may undo the other.
+        #[test]
+        fn a_mapping_and_a_writer_keep_their_own_bytes(
+            steps in prop::collection::vec((0..4_u8, 0..3 * PAGE / 2, 0..3_u8), 1..60),
+        ) {
+            let (mut file, mut expected) = (vec![1; 3 * PAGE], vec![1; 3 * PAGE]);
+            let (mut baselines, mut pages) = (Baselines::default(), file.clone());
+            baselines.fill(FILE, 0, pages.len(), &[pages.clone().into()]);
+            for (kind, pair, value) in steps.into_iter().chain([(2, 0, 0)]) {
+                match kind {
+                    0 => (pages[2 * pair], expected[2 * pair]) = (value, value),
+                    1 => (file[2 * pair + 1], expected[2 * pair + 1]) = (value, value),
+                    _ => apply(&mut file, baselines.take_changes(FILE, 0, &pages.clone().into()).writes),
+                }
+                if kind == 3 {
+                    pages.clone_from(&file);
+                    baselines.fill(FILE, 0, pages.len(), &[pages.clone().into()]);
+                }
+            }
+            prop_assert!(file == expected);
+        }
+    }
+}

@@ -1,0 +1,470 @@
+//! The kernel's page cache, which only mappings and `sendfile` use: what is in it, and when it is flushed and dropped.
+//!
+//! | event | pages that are written back and dropped |
+//! |---|---|
+//! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared |
+//! | the file's read lease is recalled, or lost | all of the file's |
+//! | this mount writes or zeroes a range | that range: a fault may have read the old bytes meanwhile |
+//! | [`baselines`] exceed [`BASELINE_BYTES_MAX`] | the next ones in turn |
+//!
+//! FUSE has one tool for both: an invalidation first writes dirty pages back. It blocks on READs and WRITEs that this thread
+//! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
+
+mod baselines;
+mod ends;
+mod gather;
+mod growth;
+mod sharing;
+mod truncations;
+mod write_back;
+
+pub(in crate::fs) use growth::Untaken;
+pub(in crate::fs) use sharing::{CLAIM, Claimant};
+pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
+
+use crate::fs::ZabFs;
+use crate::fuse::Interrupt;
+use crate::inode_table::InodeTable;
+use crate::processes;
+use baselines::{Baselines, Changes, Rollback};
+use bytes::Bytes;
+use protocol::InodeId;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::time::timeout;
+
+/// Memory for the baselines of one mount. Eviction begins an eighth below.
+const BASELINE_BYTES_MAX: usize = 256 << 20;
+/// What one invalidation evicts.
+const EVICTION_BYTES: usize = 8 << 20;
+/// At the limit, a READ waits this long for eviction. No longer: the eviction may be waiting for this READ's page.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Threads that invalidate at once; more invalidations wait.
+const THREADS_MAX: usize = 32;
+/// How long the release of a lock without a caller waits for the next page to be written: others wait for the lock.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// `/proc` does not show a process during its `exec`, which may be waiting for this very unlock.
+const PROC_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A `stat` waits this long for stale pages to be dropped, which may be waiting for data servers.
+const STALE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(in crate::fs) const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+
+/// What the mount knows about the kernel's page cache.
+#[derive(Default)]
+pub(in crate::fs) struct PageCache {
+    files: InodeTable<FilePages>,
+    mappings: Mappings,
+    page_room: write_back::PageRoom,
+    pub(in crate::fs) usages: sharing::Usages,
+    pub(in crate::fs) truncations: truncations::Truncations,
+}
+
+impl PageCache {
+    pub(in crate::fs) fn get(&self, inode: InodeId) -> Rc<FilePages> {
+        self.files.get_or(inode, || Rc::new(FilePages { inode, ..FilePages::default() }))
+    }
+
+    pub(in crate::fs) fn find(&self, inode: InodeId) -> Option<Rc<FilePages>> {
+        self.files.find(inode)
+    }
+
+    pub(in crate::fs) fn all(&self) -> Vec<Rc<FilePages>> {
+        self.files.all()
+    }
+}
+
+/// The pages of one file, for as long as it is open or some are on their way.
+#[derive(Default)]
+pub(crate) struct FilePages {
+    pub(in crate::fs) inode: InodeId,
+    /// The kernel's descriptors: all, those that may write, and those through which the file can be mapped for writing.
+    pub(in crate::fs) opened: Cell<u32>,
+    pub(in crate::fs) writers: Cell<u32>,
+    pub(in crate::fs) mappers: Cell<u32>,
+    pub(in crate::fs) cached_pages: CachedPages,
+    pub(in crate::fs) write_backs: write_back::WriteBacks,
+    pub(in crate::fs) sharing: sharing::Sharing,
+}
+
+/// The mapped pages of one mount.
+struct Mappings {
+    baselines: RefCell<Baselines>,
+    /// Open files that were read into the page cache.
+    files: RefCell<BTreeSet<InodeId>>,
+    threads: Semaphore,
+    is_evicting: Cell<bool>,
+    evicted: Notify,
+}
+
+impl Default for Mappings {
+    fn default() -> Self {
+        Self {
+            baselines: RefCell::default(),
+            files: RefCell::default(),
+            threads: Semaphore::new(THREADS_MAX),
+            is_evicting: Cell::new(false),
+            evicted: Notify::new(),
+        }
+    }
+}
+
+/// The release of a lock, as far as it concerns pages.
+pub(crate) struct Unlocking {
+    /// Processes that relied on the lock.
+    users: Vec<u32>,
+    /// The session generation in which the release began.
+    generation: u64,
+    /// The request that waits for the release. There is none if a descriptor was closed.
+    caller: Option<Interrupt>,
+}
+
+/// Whether the kernel may have pages of one file.
+#[derive(Default)]
+pub(crate) struct CachedPages {
+    /// Requests that filled pages, and how many of them had begun before the last invalidation of the whole file.
+    fills: Cell<u64>,
+    dropped: Cell<u64>,
+    /// The session generation in which each running invalidation began.
+    invalidations: RefCell<Vec<u64>>,
+    /// Invalidations after a recall: those that have not ended, and all.
+    stale: Cell<u32>,
+    recalls: Cell<u64>,
+    fresh: Notify,
+    /// Held by the fill that corrects the size which the kernel has.
+    correction: tokio::sync::Mutex<()>,
+    /// Held by the `read` that raises it.
+    raising: tokio::sync::Mutex<()>,
+    padding: growth::Padding,
+}
+
+impl CachedPages {
+    pub(in crate::fs) fn are_there(&self) -> bool {
+        self.fills.get() > self.dropped.get()
+    }
+
+    pub(in crate::fs) fn fills(&self) -> u64 {
+        self.fills.get()
+    }
+
+    pub(in crate::fs) fn are_being_invalidated(&self) -> bool {
+        !self.invalidations.borrow().is_empty()
+    }
+
+    /// Whether another mount may have changed pages that the kernel still has.
+    pub(in crate::fs) fn are_stale(&self) -> bool {
+        self.stale.get() > 0
+    }
+
+    pub(in crate::fs) fn begin_stale(&self) {
+        self.stale.set(self.stale.get() + 1);
+        self.recalls.set(self.recalls.get() + 1);
+    }
+
+    /// If this changes during a READ, an invalidation waits for its pages.
+    pub(in crate::fs) fn recalls(&self) -> u64 {
+        self.recalls.get()
+    }
+
+    /// The pages are dropped. The next size would show their padding to a reader that still has one.
+    pub(in crate::fs) async fn end_stale(&self) {
+        self.padding.outwait_readers().await;
+        self.stale.set(self.stale.get() - 1);
+        if !self.are_stale() {
+            self.fresh.notify_waiters();
+        }
+    }
+
+    /// Size and mtime do not tell the kernel that pages are stale: a program may have restored both.
+    pub(in crate::fs) async fn wait_fresh(&self) {
+        if self.are_stale() {
+            let _ = timeout(STALE_TIMEOUT, self.fresh.notified()).await;
+        }
+    }
+
+    /// The generation that a write-back belongs to. Pages that an unlock flushes must not outlive the lock's session.
+    pub(in crate::fs) fn generation(&self, current: u64) -> u64 {
+        self.invalidations.borrow().iter().copied().fold(current, u64::min)
+    }
+}
+
+impl ZabFs {
+    /// The kernel is about to fill pages of the file.
+    pub(in crate::fs) async fn begin_fill(&self, node: &FilePages) {
+        if node.mappers.get() > 0 && !node.cached_pages.are_there() {
+            // The file counts as having blocks from now on.
+            self.kernel.invalidate_attributes(self.node_id(node.inode));
+        }
+        self.note_fill(node);
+        if node.mappers.get() > 0 && self.pages.mappings.baselines.borrow().bytes() >= BASELINE_BYTES_MAX {
+            let _ = timeout(EVICTION_TIMEOUT, self.pages.mappings.evicted.notified()).await;
+        }
+    }
+
+    /// A file whose pages may be dirty has a block at least: `tar --sparse` takes one without any for a single hole.
+    pub(in crate::fs) fn count_mapped_blocks(&self, attr: &mut protocol::Attr) {
+        let may_be_dirty = |node: Rc<FilePages>| {
+            (node.mappers.get() > 0 && node.cached_pages.are_there())
+                || node.write_backs.finished() < node.write_backs.begun()
+        };
+        if attr.blocks == 0 && attr.size > 0 && self.pages.find(attr.inode).is_some_and(may_be_dirty) {
+            attr.blocks = 1;
+        }
+    }
+
+    pub(in crate::fs) fn note_fill(&self, node: &FilePages) {
+        node.cached_pages.fills.set(node.cached_pages.fills.get() + 1);
+        if node.opened.get() > 0 {
+            self.pages.mappings.files.borrow_mut().insert(node.inode);
+        }
+    }
+
+    /// The kernel gets `parts` for `length` bytes of its pages. Pages that were filled before the file was opened for reading
+    /// and writing need no baseline: every open drops them.
+    pub(in crate::fs) fn finish_fill(
+        self: &Rc<Self>,
+        node: &FilePages,
+        offset: u64,
+        length: u32,
+        parts: &[Bytes],
+    ) {
+        if node.mappers.get() > 0 {
+            self.pages.mappings.baselines.borrow_mut().fill(node.inode, offset, length as usize, parts);
+            self.start_eviction();
+        }
+    }
+
+    /// A `write` on a descriptor that uses the page cache.
+    pub(in crate::fs) fn note_write_through(self: &Rc<Self>, node: &FilePages, offset: u64, data: &[u8]) {
+        self.send_gathered(node);
+        self.note_fill(node);
+        if node.mappers.get() > 0 {
+            self.pages.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
+            self.start_eviction();
+        }
+    }
+
+    /// What a mapping changed in pages that the kernel writes back.
+    fn take_changes(&self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
+        self.pages.mappings.baselines.borrow_mut().take_changes(inode, offset, data)
+    }
+
+    /// Changes could not be written. The program may store the same bytes again.
+    fn roll_back_changes(&self, rollback: Rollback) {
+        self.pages.mappings.baselines.borrow_mut().roll_back(rollback);
+    }
+
+    /// Makes mappings show the file again after their changes were dropped.
+    pub(in crate::fs) async fn revert_pages(self: &Rc<Self>, node: &Rc<FilePages>) {
+        let _ = timeout(UNLOCK_TIMEOUT, self.invalidate(node.clone(), WHOLE_FILE)).await;
+    }
+
+    /// Moves with every page that is filled.
+    pub(in crate::fs) fn fill_clock(&self) -> u64 {
+        self.pages.mappings.baselines.borrow().clock()
+    }
+
+    /// The descriptors through which these pages can have been dirtied are those that were opened before this moment of the
+    /// [`fill_clock`](Self::fill_clock): every open drops the file's pages.
+    pub(in crate::fs) fn last_fill(&self, inode: InodeId, range: Range<u64>) -> u64 {
+        self.pages.mappings.baselines.borrow().last_fill(inode, range)
+    }
+
+    /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
+    pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
+        if node.mappers.get() == 0 {
+            self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
+        }
+        if node.opened.get() == 0 {
+            self.pages.mappings.files.borrow_mut().remove(&node.inode);
+            self.meta.forget_pages(node.inode);
+        }
+    }
+
+    /// Returns when the kernel has written back and dropped its pages in `range`, or the caller is gone.
+    pub(in crate::fs) async fn refresh_pages(
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
+        range: Range<u64>,
+        caller: &Interrupt,
+    ) {
+        if node.cached_pages.are_there() {
+            tokio::select! {
+                biased;
+                _ = self.invalidate(node.clone(), range) => {}
+                () = caller.abandoned() => {}
+            }
+        }
+    }
+
+    /// After a grant: mappings show what earlier holders wrote. `locked` is `None` for a named lock.
+    pub(crate) async fn refresh_after_locking(
+        self: &Rc<Self>,
+        locked: Option<&Rc<FilePages>>,
+        users: &[u32],
+        caller: &Interrupt,
+    ) {
+        let refreshing = async {
+            let generation = self.meta.generation();
+            self.invalidate_all(generation, &self.covered_by_lock(locked, users).await).await;
+        };
+        tokio::select! {
+            biased;
+            () = refreshing => {}
+            () = caller.abandoned() => {}
+        }
+    }
+
+    /// Begins the release of a lock that the processes `users` relied on.
+    pub(crate) fn unlocking(&self, users: &[u32], caller: Option<&Interrupt>) -> Unlocking {
+        Unlocking { users: users.to_vec(), generation: self.meta.generation(), caller: caller.cloned() }
+    }
+
+    /// Before a release: what was stored under the lock is in the files, and so are all pages that are on their way.
+    ///
+    /// The wait for the covered files has no limit while the caller lives or pages get written.
+    pub(crate) async fn flush_before_unlocking(
+        self: &Rc<Self>,
+        locked: Option<&Rc<FilePages>>,
+        unlocking: &Unlocking,
+    ) {
+        let covered = self.covered_by_lock(locked, &unlocking.users).await;
+        let is_flushed = Cell::new(false);
+        let mut flushing = pin!(async {
+            self.invalidate_all(unlocking.generation, &covered).await;
+            for node in &covered {
+                self.settle_invalidated(node).await;
+            }
+            is_flushed.set(true);
+            self.settle_pages().await;
+        });
+        let finished = || covered.iter().map(|node| node.write_backs.finished()).sum::<u64>();
+        loop {
+            let before = finished();
+            if timeout(UNLOCK_TIMEOUT, &mut flushing).await.is_ok() || is_flushed.get() {
+                return;
+            }
+            if finished() == before && unlocking.caller.as_ref().is_none_or(Interrupt::is_abandoned) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the write-backs of pages that were just invalidated. Kernels that write back from a copy of the page may still
+    /// have some queued then, and queue more as those are answered.
+    pub(in crate::fs) async fn settle_invalidated(&self, node: &FilePages) {
+        for _ in 0..2 {
+            self.kernel.drain_requests().await;
+            node.write_backs.settle(WHOLE_FILE).await;
+        }
+    }
+
+    async fn invalidate_all(self: &Rc<Self>, generation: u64, nodes: &[Rc<FilePages>]) {
+        let running: Vec<_> =
+            nodes.iter().map(|node| self.invalidate_in(generation, node.clone(), WHOLE_FILE)).collect();
+        for invalidation in running {
+            let _ = invalidation.await;
+        }
+    }
+
+    /// The cached files that a lock may protect: `locked` and those that the processes `users` map shared.
+    async fn covered_by_lock(&self, locked: Option<&Rc<FilePages>>, users: &[u32]) -> Vec<Rc<FilePages>> {
+        if locked.is_some_and(|node| node.sharing.is_claimed()) {
+            return Vec::new();
+        }
+        let nodes: Vec<_> =
+            self.pages.mappings.files.borrow().iter().filter_map(|inode| self.pages.find(*inode)).collect();
+        let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
+            .into_iter()
+            .filter(|node| node.cached_pages.are_there() && !node.sharing.is_claimed())
+            .partition(|node| locked.is_some_and(|locked| Rc::ptr_eq(locked, node)));
+        if !others.is_empty() {
+            if let Some(mapped) = self.mapped_by(users).await {
+                others.retain(|node| mapped.contains(&node.inode));
+            }
+            covered.extend(others);
+        }
+        covered
+    }
+
+    /// Files of this mount that these processes map shared; `None` if one of them cannot be seen.
+    async fn mapped_by(&self, users: &[u32]) -> Option<BTreeSet<InodeId>> {
+        let (device, users) = (self.kernel.device()?, BTreeSet::from_iter(users.iter().copied()));
+        let read = move || {
+            let each = users.into_iter().map(|pid| processes::shared_mappings(pid, device));
+            each.collect::<Option<Vec<_>>>().map(|sets| sets.into_iter().flatten().collect())
+        };
+        timeout(PROC_TIMEOUT, spawn_blocking(read)).await.ok()?.ok()?
+    }
+
+    /// Has the kernel write back and drop the pages that touch `range`. It goes on if the handle is dropped. False if
+    /// the kernel refused.
+    pub(in crate::fs) fn invalidate(
+        self: &Rc<Self>,
+        node: Rc<FilePages>,
+        range: Range<u64>,
+    ) -> JoinHandle<bool> {
+        self.invalidate_in(self.meta.generation(), node, range)
+    }
+
+    fn invalidate_in(
+        self: &Rc<Self>,
+        generation: u64,
+        node: Rc<FilePages>,
+        range: Range<u64>,
+    ) -> JoinHandle<bool> {
+        let fs = self.clone();
+        node.cached_pages.invalidations.borrow_mut().push(generation);
+        spawn_local(async move {
+            let (pages, _thread) = (&node.cached_pages, fs.pages.mappings.threads.acquire().await);
+            let fills = pages.fills.get();
+            let result = fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await;
+            if result.is_ok() && range.end == u64::MAX {
+                pages.padding.dropped(range.start, fills);
+            }
+            match &result {
+                Ok(()) if range == WHOLE_FILE => pages.dropped.set(pages.dropped.get().max(fills)),
+                Ok(()) => {}
+                Err(error) => tracing::debug!(inode = %node.inode, %error, "pages were not invalidated"),
+            }
+            let mut running = pages.invalidations.borrow_mut();
+            if let Some(index) = running.iter().position(|other| *other == generation) {
+                running.swap_remove(index);
+            }
+            result.is_ok()
+        })
+    }
+
+    fn start_eviction(self: &Rc<Self>) {
+        let is_over = |fs: &Self| fs.pages.mappings.baselines.borrow().bytes() > BASELINE_BYTES_MAX / 8 * 7;
+        if !is_over(self) || self.pages.mappings.is_evicting.replace(true) {
+            return;
+        }
+        let fs = self.clone();
+        spawn_local(async move {
+            // One round at most, in case the kernel refuses; the next fill starts another.
+            for _ in 0..BASELINE_BYTES_MAX / 4096 {
+                let victims = fs.pages.mappings.baselines.borrow_mut().next_victims(EVICTION_BYTES);
+                let Some((inode, range)) = victims else { break };
+                let (node, clock) = (fs.pages.get(inode), fs.fill_clock());
+                if fs.invalidate(node.clone(), range.clone()).await.unwrap_or(false) {
+                    fs.settle_invalidated(&node).await;
+                    fs.pages.mappings.baselines.borrow_mut().forget(inode, &range, clock);
+                }
+                fs.pages.mappings.evicted.notify_waiters();
+                if !is_over(&fs) {
+                    break;
+                }
+            }
+            fs.pages.mappings.is_evicting.set(false);
+        });
+    }
+}

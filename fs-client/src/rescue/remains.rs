@@ -1,0 +1,142 @@
+//! What is left of dropped work: files to save, and a list of the changes. Pure.
+
+use crate::core::behind::{DroppedChange, Place};
+use bytes::Bytes;
+use protocol::InodeId;
+use protocol::text::escape_word;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+
+const PREFACE: &str = "\
+# A zabfs mount had acknowledged this work, and lost its session before the cluster confirmed it.
+# A first part of the changes may have arrived all the same. Paths are from the root of the cluster.
+# whole/ has complete files. parts/ has only the listed bytes of files whose other bytes are in the cluster.
+";
+
+/// What the mount has of one file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Remnant {
+    pub(super) inode: InodeId,
+    pub(super) place: Place,
+    pub(super) size: u64,
+    /// Offsets and bytes. Later ones overwrite earlier ones.
+    pub(super) runs: Vec<(u64, Bytes)>,
+    /// Whatever is not in the runs is zero.
+    is_whole: bool,
+}
+
+impl Remnant {
+    /// Of a file that had `size` and perhaps `inline` bytes, and then the `buffered` writes.
+    pub(crate) fn new(
+        (inode, place): (InodeId, Place),
+        (size, inline): (u64, Option<Vec<u8>>),
+        buffered: Vec<(u64, Bytes)>,
+    ) -> Self {
+        let is_inline = inline.is_some();
+        let runs: Vec<_> = inline.map(|bytes| (0, bytes.into())).into_iter().chain(buffered).collect();
+        let mut remnant = Self { inode, place, size, runs, is_whole: is_inline };
+        let ranges = remnant.ranges();
+        remnant.is_whole |=
+            size == 0 || ranges.first().is_some_and(|(start, end)| *start == 0 && *end >= size);
+        remnant.size = ranges.last().map_or(size, |(_, end)| size.max(*end));
+        remnant
+    }
+
+    /// The starts and ends of what the runs cover.
+    fn ranges(&self) -> Vec<(u64, u64)> {
+        let sorted: BTreeSet<_> =
+            self.runs.iter().map(|(offset, run)| (*offset, offset + run.len() as u64)).collect();
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        for (start, end) in sorted {
+            match ranges.last_mut() {
+                Some((_, last)) if start <= *last => *last = end.max(*last),
+                _ => ranges.push((start, end)),
+            }
+        }
+        ranges
+    }
+
+    /// Copying a part over the real file would destroy that, so parts are kept apart.
+    pub(super) fn folder(&self) -> &'static str {
+        if self.is_whole { "whole" } else { "parts" }
+    }
+}
+
+/// Everything that is left of one loss.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Remains {
+    pub(super) files: Vec<Remnant>,
+    pub(super) changes: Vec<DroppedChange>,
+    /// The paths that the leader has named.
+    pub(super) anchors: BTreeMap<InodeId, Vec<u8>>,
+}
+
+impl Remains {
+    /// From the root of the cluster, or from a directory whose path is not known.
+    pub(super) fn path(&self, place: &Place) -> Vec<u8> {
+        let unknown = || format!("/inode-{}", place.anchor).into_bytes();
+        let mut path = self.anchors.get(&place.anchor).cloned().unwrap_or_else(unknown);
+        for name in &place.names {
+            path.pop_if(|last| *last == b'/');
+            path.push(b'/');
+            path.extend(name.as_bytes());
+        }
+        path
+    }
+
+    /// The list. `saved` has the name under which each file is saved.
+    pub(super) fn list(&self, saved: &[Vec<u8>]) -> String {
+        let mut text = format!("{PREFACE}\n# Dropped changes, oldest first\n");
+        for DroppedChange { verb, places, detail } in &self.changes {
+            let words = places
+                .iter()
+                .map(|place| self.path(place))
+                .chain((!detail.is_empty()).then(|| detail.clone()));
+            let words: Vec<String> = words.map(|word| escape_word(&word).to_string()).collect();
+            _ = writeln!(text, "{verb} {}", words.join(" "));
+        }
+        text += "\n# Files with dropped writes: path, where it is saved, bytes\n";
+        for (file, saved) in self.files.iter().zip(saved) {
+            let ranges = if file.is_whole { vec![(0, file.size)] } else { file.ranges() };
+            let ranges: Vec<String> = ranges.iter().map(|(start, end)| format!("{start}..{end}")).collect();
+            _ = writeln!(
+                text,
+                "file {} {} {}",
+                escape_word(&self.path(&file.place)),
+                escape_word(saved),
+                ranges.join(",")
+            );
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use protocol::EntryName;
+
+    fn remnant(size: u64, inline: Option<&[u8]>, buffered: &[(u64, &'static [u8])]) -> Remnant {
+        let place = Place { anchor: InodeId(1), names: vec![EntryName::new("a\nb").expect("a name")] };
+        let buffered = buffered.iter().map(|(offset, run)| (*offset, Bytes::from_static(run))).collect();
+        Remnant::new((InodeId(2), place), (size, inline.map(<[u8]>::to_vec)), buffered)
+    }
+
+    #[test]
+    fn a_file_is_whole_only_if_the_cluster_has_none_of_its_bytes() {
+        let judged = |remnant: Remnant| (remnant.folder(), remnant.size);
+        assert_eq!(judged(remnant(9, Some(b"ab"), &[(10, b"c")])), ("whole", 11));
+        assert_eq!(judged(remnant(3, None, &[(2, b"cd"), (0, b"ab")])), ("whole", 4));
+        assert_eq!(judged(remnant(3, None, &[(0, b"ab")])), ("parts", 3));
+        assert_eq!(judged(remnant(3, None, &[(3, b"d")])), ("parts", 4));
+    }
+
+    #[test]
+    fn the_list_has_one_line_for_each_file_whatever_its_name() {
+        let files = vec![remnant(9, None, &[(1, b"x"), (5, b"yz")])];
+        let remains = Remains { files, changes: Vec::new(), anchors: [(InodeId(1), b"/".to_vec())].into() };
+        let list = remains.list(&[b"parts/inode-2".to_vec()]);
+        let last = list.lines().last().expect("a line");
+        assert!(last.starts_with("file /a") && last.ends_with("b parts/inode-2 1..2,5..7"), "{last}");
+    }
+}
