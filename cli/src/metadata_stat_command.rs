@@ -4,6 +4,7 @@ use crate::address;
 use crate::client_arguments::ClientArguments;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
+use fs_client::client::path::descend;
 use fs_client::meta::reader::Reader;
 use fs_client::mount;
 use protocol::identity::Identity;
@@ -41,11 +42,13 @@ impl StatCommand {
         if self.sync {
             reader.sync().await.map_err(|why| anyhow!(why))?;
         }
-        let mut attr = look(&mut reader, ReadOp::Getattr(InodeId::ROOT), "/").await?;
-        for name in self.path.split('/').filter(|name| !name.is_empty()) {
-            let entry = EntryName::new(name.as_bytes()).map_err(|errno| anyhow!("'{name}': {errno}"))?;
-            attr = look(&mut reader, ReadOp::Lookup { parent: attr.inode, name: entry }, name).await?;
-        }
+        let root = look(&mut reader, ReadOp::Getattr(InodeId::ROOT), "/").await?;
+        let lookup = async |parent: &Attr, name: &EntryName| {
+            look(&mut reader, ReadOp::Lookup { parent: parent.inode, name: name.clone() }, &name.to_string())
+                .await
+        };
+        let illegal = |name: &[u8], error| anyhow!("'{}': {error}", String::from_utf8_lossy(name));
+        let attr = descend(root, self.path.as_bytes(), lookup, illegal).await?;
         println!(
             "inode {} kind {:?} mode {:04o} uid {} gid {} links {} size {} revision {} answered by {}",
             attr.inode,

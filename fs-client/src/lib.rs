@@ -18,6 +18,7 @@
 
 mod backoff;
 mod buffer;
+pub mod client;
 mod core;
 pub mod data;
 mod engine;

@@ -4,6 +4,7 @@
 //! sees the mount. End: the kernel says that nobody uses it any more (umount), or the caller wants it gone; then what
 //! is still on its way is committed and the session closed.
 
+use crate::client::path::descend;
 use crate::data::DataClient;
 use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, ZabFs};
 use crate::fuse::mount::unmount;
@@ -238,18 +239,16 @@ async fn usable_root(meta: &MetaClient, path: &str, is_limited: bool) -> Result<
 
 /// The inode of the directory that is to be the root.
 async fn resolve(meta: &MetaClient, path: &str) -> Result<InodeId, RunError> {
-    let wrong = |why: String| RunError::Subtree { path: path.to_owned(), why };
-    let mut inode = InodeId::ROOT;
-    for part in path.split('/').filter(|part| !part.is_empty()) {
-        let name = EntryName::new(part).map_err(|error| wrong(error.to_string()))?;
-        match meta.read(ReadOp::Lookup { parent: inode, name }).await {
-            Ok(MetaReply::Entry(attr)) if attr.kind == FileKind::Directory => inode = attr.inode,
-            Ok(MetaReply::Entry(_)) => return Err(wrong(format!("'{part}' is not a directory"))),
-            Ok(_) => return Err(wrong("the metadata server's answer makes no sense".to_owned())),
-            Err(failure) => return Err(wrong(format!("'{part}': {failure}"))),
+    let lookup = async |parent: &InodeId, name: &EntryName| -> Result<_, Box<dyn std::error::Error>> {
+        match meta.read(ReadOp::Lookup { parent: *parent, name: name.clone() }).await {
+            Ok(MetaReply::Entry(attr)) if attr.kind == FileKind::Directory => Ok(attr.inode),
+            Ok(MetaReply::Entry(_)) => Err(format!("'{name}' is not a directory").into()),
+            Ok(_) => Err("the metadata server's answer makes no sense".into()),
+            Err(failure) => Err(format!("'{name}': {failure}").into()),
         }
-    }
-    Ok(inode)
+    };
+    let root = descend(InodeId::ROOT, path.as_bytes(), lookup, |_, error| error.into()).await;
+    root.map_err(|why| RunError::Subtree { path: path.to_owned(), why: why.to_string() })
 }
 
 async fn serve(

@@ -5,10 +5,12 @@ use super::{TreePath, in_session, path_parser};
 use crate::client_arguments::ClientArguments;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use fs_client::client::path::descend;
 use fs_client::meta::{MetaClient, MetaFailure};
 use protocol::coordination::Permissions;
 use protocol::coordination::transaction::Step;
 use protocol::meta::{MetaReply, ReadOp};
+use protocol::name::NameError;
 use protocol::text::{self, escape, escape_path};
 use protocol::{EntryName, Errno, InodeId, Timestamp};
 use rustix::fs::Mode;
@@ -104,14 +106,19 @@ impl TxnCommand {
 
 /// `None` if the path does not exist.
 async fn version(meta: &MetaClient, path: &[u8]) -> anyhow::Result<Option<Timestamp>> {
-    let (mut parent, mut version) = (InodeId::ROOT, None);
-    for name in path[1..].split(|byte| *byte == b'/') {
-        match meta.read(ReadOp::Lookup { parent, name: EntryName::new(name)? }).await {
-            Ok(MetaReply::Entry(attr)) => (parent, version) = (attr.inode, Some(attr.ctime)),
-            Err(MetaFailure::Errno(Errno::ENOENT)) => return Ok(None),
+    ensure!(path != b"/", NameError::Illegal);
+    let lookup = async |(parent, _): &(InodeId, _), name: &EntryName| {
+        let op = ReadOp::Lookup { parent: *parent, name: name.clone() };
+        match meta.read(op).await {
+            Ok(MetaReply::Entry(attr)) => Ok((attr.inode, Some(attr.ctime))),
+            Err(MetaFailure::Errno(Errno::ENOENT)) => bail!(Errno::ENOENT),
             Ok(_) => bail!(MetaFailure::Unexpected("a lookup")),
             Err(failure) => bail!("{}: {failure}", escape(path)),
         }
+    };
+    match descend((InodeId::ROOT, None), path, lookup, |_, error| error.into()).await {
+        Ok((_, version)) => Ok(version),
+        Err(error) if error.downcast_ref() == Some(&Errno::ENOENT) => Ok(None),
+        Err(error) => Err(error),
     }
-    Ok(version)
 }

@@ -1,12 +1,13 @@
 //! Paths as users give them: on a mount of this machine, or from the root of the file system.
 
 use anyhow::{Context as _, bail};
+use fs_client::client::path::descend;
 use fs_client::fuse::mountinfo;
 use fs_client::meta::{MetaClient, MetaFailure};
 use protocol::coordination::watch::{PATH_BYTES_MAX, join, normalize};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::text::{escape, escape_path};
-use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
+use protocol::{EntryName, Errno, FileKind, InodeId};
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -74,22 +75,17 @@ pub(super) fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&path[..slash.max(1)], &path[slash + 1..]))
 }
 
-async fn lookup(meta: &MetaClient, parent: InodeId, name: &[u8]) -> Result<Attr, MetaFailure> {
-    let name = EntryName::new(name).map_err(Errno::from)?;
-    match meta.read(ReadOp::Lookup { parent, name }).await? {
-        MetaReply::Entry(attr) => Ok(attr),
-        _ => Err(MetaFailure::Unexpected("a lookup")),
-    }
-}
-
 /// The directory at a normalized path. Symbolic links are not followed.
 pub(super) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> {
-    let mut directory = InodeId::ROOT;
-    for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-        let attr = lookup(meta, directory, name).await?;
-        directory = Some(attr.inode).filter(|_| attr.kind == FileKind::Directory).ok_or(Errno::ENOTDIR)?;
-    }
-    Ok(directory)
+    let lookup = async |parent: &InodeId, name: &EntryName| {
+        let op = ReadOp::Lookup { parent: *parent, name: name.clone() };
+        match meta.read(op).await? {
+            MetaReply::Entry(attr) if attr.kind == FileKind::Directory => Ok(attr.inode),
+            MetaReply::Entry(_) => Err(Errno::ENOTDIR.into()),
+            _ => Err(MetaFailure::Unexpected("a lookup")),
+        }
+    };
+    descend(InodeId::ROOT, path, lookup, |_, error| Errno::from(error).into()).await
 }
 
 /// The directory that a user names, with its path from the root of the file system.

@@ -6,6 +6,7 @@ use super::report::Report;
 use crate::client_arguments::ClientArguments;
 use crate::znode_session::{INTERRUPTED, until_signal, with_session};
 use anyhow::{Context as _, anyhow, bail, ensure};
+use fs_client::client::path::descend;
 use fs_client::meta::MetaFailure;
 use fs_client::meta::znodes::Znodes;
 use protocol::meta::{DirEntry, MetaReply, NewNode, ReadOp, WriteOp};
@@ -15,7 +16,7 @@ use protocol::znode::export::Step;
 use protocol::znode::path::{DATA_NAME, PATH_BYTES_MAX, SYSTEM_NAME, is_legal_name};
 use protocol::{EntryName, Errno, FileKind, InodeId};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 pub(super) const DIRECTORY_DEFAULT: &str = "/zk";
 /// Entries that one request lists.
@@ -73,17 +74,17 @@ pub(super) async fn path_of(znodes: &Znodes, inode: InodeId) -> Result<Vec<u8>, 
 
 /// The inode of `directory`. With `may_create`, its last name is created if it is missing.
 async fn resolve(znodes: &Znodes, directory: &Path, may_create: bool) -> anyhow::Result<InodeId> {
-    let mut parent = InodeId::ROOT;
     let is_name = |part: &Component| !matches!(part, Component::RootDir | Component::CurDir);
-    let mut parts = directory.components().filter(is_name).peekable();
-    while let Some(part) = parts.next() {
-        let shown = escape(part.as_os_str().as_bytes());
-        let name = EntryName::new(part.as_os_str().as_bytes()).with_context(|| format!("'{shown}'"))?;
+    let names: PathBuf = directory.components().filter(is_name).collect();
+    let mut names_left = names.iter().count();
+    let enter = async |&parent: &InodeId, name: &EntryName| {
+        names_left -= 1;
+        let shown = escape(name.as_bytes());
         let lookup = || znodes.session().read(ReadOp::Lookup { parent, name: name.clone() });
         let mut found = lookup().await;
         if may_create && found == Err(Errno::ENOENT.into()) {
             anyhow::ensure!(
-                parts.peek().is_none(),
+                names_left == 0,
                 "'{shown}' does not exist; give the path from the root of the file system, without the mount point"
             );
             let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
@@ -98,11 +99,12 @@ async fn resolve(znodes: &Znodes, directory: &Path, may_create: bool) -> anyhow:
             found = lookup().await;
         }
         match found.with_context(|| format!("'{shown}'"))? {
-            MetaReply::Entry(attr) if attr.kind == FileKind::Directory => parent = attr.inode,
+            MetaReply::Entry(attr) if attr.kind == FileKind::Directory => Ok(attr.inode),
             _ => bail!("'{shown}' is not a directory"),
         }
-    }
-    Ok(parent)
+    };
+    let illegal = |name: &[u8], error| anyhow::Error::new(error).context(format!("'{}'", escape(name)));
+    descend(InodeId::ROOT, names.as_os_str().as_bytes(), enter, illegal).await
 }
 
 /// Checks the whole subtree before it changes any of it.

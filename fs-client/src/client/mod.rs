@@ -1,0 +1,4 @@
+//! Access to files without a mount.
+
+#[doc(hidden)]
+pub mod path;
