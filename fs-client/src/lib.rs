@@ -16,7 +16,6 @@
 //!
 //! Everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
 
-mod backoff;
 mod buffer;
 pub mod client;
 mod core;
@@ -45,3 +44,5 @@ pub mod status_text;
 #[cfg(test)]
 mod testing;
 mod watch;
+
+use protocol::backoff;

@@ -33,6 +33,8 @@
 pub mod access;
 pub mod attr;
 pub mod attr_rules;
+#[doc(hidden)]
+pub mod backoff;
 pub mod batch;
 pub mod call;
 pub mod coordination;

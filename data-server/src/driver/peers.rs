@@ -6,6 +6,7 @@
 
 use super::Driver;
 use bytes::Bytes;
+use protocol::backoff::Backoff;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
 use protocol::map::{ClusterMap, PgConfig};
@@ -27,9 +28,8 @@ const QUEUE_MAX: usize = 8192;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Frames sent with one flush at most.
 const BATCH_MAX: usize = 64;
-/// Between two attempts to connect, at least and at most.
-const RETRY_MIN: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(3);
+/// The pauses between attempts to connect.
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3)).slowed_by(4);
 /// A link that lasts this long ends an outage.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// An attempt is given up after this: QUIC's own repetitions back off, and would be late when the server is back.
@@ -236,7 +236,7 @@ async fn keep(
             Err(why) => tracing::debug!("no link to data server {server} at {address}: {why}"),
         }
         // Handshakes of all servers with each other would prolong the overload that ended their links.
-        tokio::time::sleep((outage_began.elapsed() / 4).clamp(RETRY_MIN, RETRY_MAX)).await;
+        tokio::time::sleep(RECONNECT.after(outage_began.elapsed())).await;
     }
 }
 

@@ -7,6 +7,7 @@
 //! Bounds, so that load is not amplified where everything is slow: one hedge per read, at most one in twenty reads and
 //! ten a second beside that; a hedge that was of no use counts five times.
 
+use crate::backoff::Backoff;
 use protocol::DataServerId;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -60,7 +61,8 @@ struct Standing {
     at: Duration,
     overtaken: u32,
     slow_until: Duration,
-    slow_for: Duration,
+    /// How often it was found slow since its last answer.
+    times_slow: u32,
 }
 
 /// Reads of a class of late.
@@ -168,7 +170,7 @@ impl ReadPolicy {
             standing.latency = Default::default();
         }
         (standing.at, standing.overtaken, standing.slow_until) = (now, 0, Duration::ZERO);
-        standing.slow_for = Duration::ZERO;
+        standing.times_slow = 0;
         let latency = &mut standing.latency[class_of(bytes)];
         // One late answer is no reason to turn to another server, which has none of the file in its cache.
         *latency = Some(latency.map_or(took, |before| (before * 7 + took.min(before * 3)) / 8));
@@ -179,8 +181,8 @@ impl ReadPolicy {
         let standing = self.servers.entry(server).or_default();
         standing.overtaken += 1;
         if standing.overtaken >= OVERTAKEN_MAX {
-            standing.slow_for = (standing.slow_for * 2).clamp(SLOW_FIRST, SLOW_MAX);
-            standing.slow_until = now + standing.slow_for;
+            standing.slow_until = now + Backoff::new(SLOW_FIRST, SLOW_MAX).nth(standing.times_slow);
+            standing.times_slow = standing.times_slow.saturating_add(1);
             // Asked again after that, it has one chance.
             standing.overtaken = OVERTAKEN_MAX - 1;
         }

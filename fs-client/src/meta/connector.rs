@@ -6,6 +6,7 @@
 
 use super::link::SessionLink;
 use super::{Attachment, MetaClient, MetaEvent, SUSPECT_AFTER, Session};
+use crate::backoff::Backoff;
 use crate::os;
 use protocol::InodeId;
 use protocol::access::is_revoked_message;
@@ -278,7 +279,7 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
 
 /// The pause grows with the search. Otherwise the questions of many mounts keep overloaded servers from electing a leader.
 fn probe_pause(searched: Duration, session_timeout: Duration) -> Duration {
-    (searched / 8).min(session_timeout / 10).min(PROBE_PAUSE_MAX)
+    Backoff::new(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX.min(session_timeout / 10)).slowed_by(8).after(searched)
 }
 
 /// What attaches a link: to the session at hand, or to a new one.

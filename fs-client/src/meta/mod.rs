@@ -789,7 +789,7 @@ impl MetaClient {
     fn transmit_later(self: &Rc<Self>, position: u64) {
         let client = self.clone();
         let times = self.state.borrow().ordered.times_sent(position);
-        let pause = Duration::from_millis(5 << times.min(5));
+        let pause = Backoff::new(Duration::from_millis(5), Duration::from_millis(160)).nth(times);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(pause).await;
             client.transmit(position);

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use protocol::backoff::Backoff;
 use protocol::channel_kind;
 use protocol::identity::Role;
 use protocol::transport::{
@@ -32,7 +33,7 @@ use protocol::transport::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use zab::{Body, DataUuid, Membership, Message, PeerId, Zxid};
 
 /// Bytes that wait to be sent to one peer. Zab has at most half of it on the way to one follower.
@@ -472,7 +473,7 @@ struct Dialer {
 
 impl Dialer {
     async fn run(self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let parse = |text: &String| {
             let parsed = text.parse();
             parsed.inspect_err(|error| tracing::warn!("Metadata server {}: {error}.", self.peer)).ok()
@@ -505,7 +506,9 @@ impl Dialer {
                         if self.events.send(NetworkEvent::Disconnected { peer: self.peer }).await.is_err() {
                             return;
                         }
-                        backoff = if since.elapsed() > BACKOFF_MAX { BACKOFF_MIN } else { backoff };
+                        if since.elapsed() > BACKOFF_MAX {
+                            backoff.reset();
+                        }
                     }
                     Err(error) => errors.push(error.to_string()),
                 }
@@ -519,8 +522,8 @@ impl Dialer {
                 }
             }
             tokio::select! {
-                () = sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
-                () = self.queue.nudge.notified() => backoff = BACKOFF_MIN,
+                () = backoff.wait() => {}
+                () = self.queue.nudge.notified() => backoff.reset(),
             }
         }
     }

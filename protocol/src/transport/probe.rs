@@ -8,6 +8,7 @@
 //! ICMP is not authenticated, but the kernel only reports one that quotes the probe's own address and random port,
 //! and whoever sees those can also drop the packets of the connection.
 
+use crate::backoff::Backoff;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -47,19 +48,17 @@ pub(super) async fn port_closed(
     let Ok(socket) = super::link::connected(remote) else {
         return std::future::pending().await;
     };
-    let (mut refusals, mut wait, mut seen) = (0, interval, Carried::default());
+    let mut backoff = Backoff::new(interval, IDLE_INTERVAL_MAX);
+    let (mut refusals, mut wait, mut seen) = (0, backoff.step(), Carried::default());
     loop {
         tokio::time::sleep(if refusals == 0 { wait } else { RECHECK }).await;
         let before = std::mem::replace(&mut seen, carried());
         let is_silent = seen.sent > before.sent && seen.received == before.received;
         let is_due = pace != Pace::WhenSilent || is_silent;
-        wait = match pace {
-            Pace::WhileBusy if seen.stream_frames == before.stream_frames => {
-                (wait * 2).min(IDLE_INTERVAL_MAX).max(interval)
-            }
-            Pace::WhenSilent if is_silent => RECHECK,
-            _ => interval,
-        };
+        if pace != Pace::WhileBusy || seen.stream_frames != before.stream_frames {
+            backoff.reset();
+        }
+        wait = if pace == Pace::WhenSilent && is_silent { RECHECK } else { backoff.step() };
         // A pending refusal is reported in place of the next operation's own result.
         if was_refused(socket.take_error()) || (is_due && refused(&socket)) {
             refusals += 1;
