@@ -18,12 +18,12 @@
 
 mod buffer;
 pub mod client;
+mod connection;
 mod core;
 pub mod data;
 mod engine;
 pub mod fs;
 pub mod fuse;
-mod inode_table;
 mod interrupt;
 pub mod map_holder;
 pub mod meta;
@@ -44,5 +44,6 @@ pub mod status_text;
 #[cfg(test)]
 mod testing;
 mod watch;
+mod weak_table;
 
 use protocol::backoff;

@@ -4,34 +4,25 @@
 //! sees the mount. End: the kernel says that nobody uses it any more (umount), or the caller wants it gone; then what
 //! is still on its way is committed and the session closed.
 
-use crate::client::path::descend;
-use crate::data::DataClient;
+use crate::connection::{self, Connection};
 use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
-use crate::map_holder::MapHolder;
-use crate::meta::{MetaClient, MetaConfig, MetaFailure};
+use crate::meta::MetaConfig;
 use crate::mount_flags::FlagChanges;
-use crate::mount_options::{CacheMode, CacheOptions, MountConfig, START_PATIENCE};
+use crate::mount_options::{CacheMode, CacheOptions, MountConfig};
 use crate::os;
-use protocol::identity::{Identity, Role};
-use protocol::meta::{ClientInfo, MetaReply, ReadOp};
+use protocol::identity::Identity;
 use protocol::settings::{CACHE, FUSEBLK, Setting};
 use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
-use protocol::{EntryName, FileKind, InodeId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long closing the session may take.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 /// How long users of a mount that is taken away have until their calls fail.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the farewell to servers may take.
-const FAREWELL_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Why a mount ended or did not start.
 #[derive(Debug, thiserror::Error)]
@@ -119,27 +110,13 @@ pub async fn run_with_options(
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    let unusable = |why: String| RunError::Identity { dir: config.identity.clone(), why };
-    let identity = Identity::load(&config.identity).map_err(|error| unusable(error.to_string()))?;
-    let me = identity.me().clone();
-    if !matches!(me.role, Role::Client | Role::Admin) {
-        return Err(unusable(format!(
-            "it is of role {}, and mounts need one of role client or admin",
-            me.role
-        )));
-    }
-    let endpoint = bind(&config.metadata, identity)?.with_resolver(resolver);
-    let map = Rc::new(MapHolder::default());
-    let meta = MetaClient::start(endpoint.clone(), meta_config(&config), map.clone());
-    meta.ready(START_PATIENCE).await.map_err(RunError::Cluster)?;
-    let root = match usable_root(&meta, &config.subtree, endpoint.identity().scope().subtree.is_some()).await
-    {
-        Ok(root) => root,
-        Err(error) => {
-            meta.close(CLOSE_PATIENCE).await;
-            return Err(error);
-        }
+    let name = config.mountpoint.display().to_string();
+    let session = MetaConfig {
+        session_timeout: config.session_timeout,
+        ..connection::config(config.metadata.clone(), &name)
     };
+    let connection = Connection::open(&config.identity, resolver, session, &config.subtree).await?;
+    let meta = connection.data.meta().clone();
     let settings = meta.settings().await;
     let settings =
         settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
@@ -151,18 +128,17 @@ pub async fn run_with_options(
     };
     tracing::info!(chosen_by, "cache={mode}");
     cache.mode = Some(mode);
-    let data = DataClient::new(endpoint.clone(), meta.clone(), map);
     let waiting = Waiting::default();
     let mut options = config.options.clone();
-    options.read_only |= me.limits.read_only;
+    options.read_only |= connection.read_only;
     let fs_config = FsConfig {
-        root,
+        root: connection.root,
         // The kernel enforces `ro`, so that a remount can lift it.
-        read_only: me.limits.read_only,
+        read_only: connection.read_only,
         host: os::host_name(),
-        mountpoint: config.mountpoint.display().to_string(),
+        mountpoint: name,
     };
-    let fs = ZabFs::new(meta.clone(), data, fs_config, waiting.clone());
+    let fs = ZabFs::new(meta.clone(), connection.data.clone(), fs_config, waiting.clone());
     fs.set_cache_options(&cache);
     fs.engine.files.enable_rescues(rescue_dir);
     let timeout = options.request_timeout;
@@ -193,8 +169,7 @@ pub async fn run_with_options(
     monitoring.iter().for_each(tokio::task::JoinHandle::abort);
     let settled = settle(&fs).await;
     drop(mount);
-    endpoint.close("the mount ends");
-    let _ = tokio::time::timeout(FAREWELL_PATIENCE, endpoint.wait_idle()).await;
+    connection.close("the mount ends").await;
     ended.and_then(|ended| Ok(settled.map(|()| ended)?))
 }
 
@@ -212,43 +187,9 @@ pub fn bind(servers: &[SocketAddr], identity: Identity) -> Result<Endpoint, Tran
     bind(([0_u8; 4], 0).into())
 }
 
-fn meta_config(config: &MountConfig) -> MetaConfig {
-    let info = ClientInfo {
-        host: os::host_name(),
-        pid: std::process::id(),
-        mountpoint: config.mountpoint.display().to_string(),
-    };
-    MetaConfig { addresses: config.metadata.clone(), session_timeout: config.session_timeout, info }
-}
-
 /// The mode that the cluster's setting gives to mounts that do not choose one.
 fn default_cache_mode(setting: &str) -> Result<CacheMode, String> {
     setting.parse().map_err(|error| format!("its setting '{CACHE}' is not usable: {error}"))
-}
-
-/// As [`resolve`]. A certificate with a subtree can look up the directories above it, but not use them.
-async fn usable_root(meta: &MetaClient, path: &str, is_limited: bool) -> Result<InodeId, RunError> {
-    let root = resolve(meta, path).await?;
-    if is_limited {
-        let outside =
-            |failure: MetaFailure| RunError::Subtree { path: path.to_owned(), why: failure.to_string() };
-        meta.read(ReadOp::Getattr(root)).await.map_err(outside)?;
-    }
-    Ok(root)
-}
-
-/// The inode of the directory that is to be the root.
-async fn resolve(meta: &MetaClient, path: &str) -> Result<InodeId, RunError> {
-    let lookup = async |parent: &InodeId, name: &EntryName| -> Result<_, Box<dyn std::error::Error>> {
-        match meta.read(ReadOp::Lookup { parent: *parent, name: name.clone() }).await {
-            Ok(MetaReply::Entry(attr)) if attr.kind == FileKind::Directory => Ok(attr.inode),
-            Ok(MetaReply::Entry(_)) => Err(format!("'{name}' is not a directory").into()),
-            Ok(_) => Err("the metadata server's answer makes no sense".into()),
-            Err(failure) => Err(format!("'{name}': {failure}").into()),
-        }
-    };
-    let root = descend(InodeId::ROOT, path.as_bytes(), lookup, |_, error| error.into()).await;
-    root.map_err(|why| RunError::Subtree { path: path.to_owned(), why: why.to_string() })
 }
 
 async fn serve(

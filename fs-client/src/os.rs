@@ -97,6 +97,11 @@ pub(crate) fn status_field(thread: u32, field: &str) -> Option<String> {
     Some(line[field.len()..].trim().to_owned())
 }
 
+/// The value of the sysctl `fs.protected_<what>`.
+pub(crate) fn protection_level(what: &str) -> Option<u32> {
+    std::fs::read_to_string(format!("/proc/sys/fs/protected_{what}")).ok()?.trim().parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,12 +3,13 @@
 //! Only for this project's tests; not part of the stable interface. Timers are tokio's, so the simulator runs each mount
 //! on a paused `current_thread` runtime of its own, inside [`run_on`].
 
-use crate::data::DataClient;
+use crate::client::Client;
+use crate::connection;
 use crate::fs::{FsConfig, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Filesystem, Operation, Reply, RequestHeader, Waiting};
-use crate::map_holder::MapHolder;
 use crate::meta::{MetaClient, MetaConfig};
+use crate::mount_options::CacheMode;
 use crate::net;
 use bytes::Bytes;
 use protocol::transport::{Lost, TransportError};
@@ -114,17 +115,30 @@ pub fn start(
     meta: MetaConfig,
     config: FsConfig,
 ) -> Rc<ZabFs> {
-    let (network, map) = (net::Network::Simulated(network), Rc::new(MapHolder::default()));
-    let meta = MetaClient::start_on(network.clone(), meta, map.clone());
-    let data = DataClient::new_on(network, meta.clone(), map);
-    let fs = ZabFs::new(meta, data, config, Waiting::default());
+    let data = connection::start(net::Network::Simulated(network), meta);
+    let fs = ZabFs::new(data.meta().clone(), data, config, Waiting::default());
     fs.kernel.set_model(kernel);
     fs
 }
 
+/// Starts a library client whose engine runs on this thread. Must be called within a `LocalSet`.
+pub fn start_library(
+    network: Rc<dyn Network>,
+    meta: MetaConfig,
+    cache: CacheMode,
+) -> (Client, Rc<MetaClient>) {
+    let data = connection::start(net::Network::Simulated(network), meta);
+    (Client::start_here(data.clone(), cache), data.meta().clone())
+}
+
 /// Whether the mount has dropped work, and refuses changes.
 pub fn is_stopped(fs: &ZabFs) -> bool {
-    fs.meta.is_stopped()
+    is_session_stopped(&fs.meta)
+}
+
+/// Whether the session's mount or library client has dropped work, and refuses changes.
+pub fn is_session_stopped(meta: &MetaClient) -> bool {
+    meta.is_stopped()
 }
 
 /// `zabfs resume`

@@ -130,6 +130,21 @@ impl Acl {
         self.group_class().fold(self.mode() & 0o7, |common, (_, granted)| common & granted)
     }
 
+    /// Whether it grants `wanted` to a user other than the owner, by the algorithm of acl(5). `gid` is the inode's group.
+    pub fn grants(&self, user: u32, is_member: impl Fn(u32) -> bool, gid: u32, wanted: u32) -> bool {
+        let allows = |granted: u32| granted & wanted == wanted;
+        if let Some((_, granted)) =
+            self.group_class().find(|(entry, _)| (entry.tag, entry.id) == (USER, user))
+        {
+            return allows(granted);
+        }
+        let applies = |entry: &Entry| {
+            entry.tag != USER && is_member(if entry.tag == OWNING_GROUP { gid } else { entry.id })
+        };
+        let groups = self.group_class().filter(|(entry, _)| applies(entry));
+        groups.map(|(_, granted)| allows(granted)).max().unwrap_or(allows(self.mode()))
+    }
+
     /// Whether it grants `wanted` to others, or to a user or group other than 0. `gid` is the inode's group.
     pub fn grants_without_root(&self, gid: u32, wanted: u32) -> bool {
         let id = |entry: &Entry| if entry.tag == OWNING_GROUP { gid } else { entry.id };

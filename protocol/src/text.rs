@@ -121,6 +121,22 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     Ok(normalize(&text).into_owned())
 }
 
+/// The [decoded](decode) text of a file that a person may have saved.
+///
+/// # Errors
+/// It cannot be read, is not text, or is longer than 1 MiB.
+pub fn read(path: &Path) -> io::Result<String> {
+    const BYTES_MAX: u64 = 1 << 20;
+    let mut bytes = Vec::new();
+    if io::Read::read_to_end(&mut io::Read::take(std::fs::File::open(path)?, BYTES_MAX + 1), &mut bytes)?
+        as u64
+        > BYTES_MAX
+    {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "it is longer than 1 MiB"));
+    }
+    decode(&bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,111 @@
-//! Access to files without a mount.
+//! Files without a mount: an interface like that of tokio's file functions, which needs neither FUSE nor root.
+//!
+//! ```no_run
+//! use fs_client::client::{Client, OpenOptions};
+//!
+//! # async fn example() -> Result<(), fs_client::client::Error> {
+//! let client = Client::builder("/etc/zabfs").connect().await?;
+//! let file = client.open("/a/part", OpenOptions::new().write(true).create(true)).await?;
+//! file.write_at(0, "hello").await?;
+//! file.sync().await?;
+//! client.rename("/a/part", "/a/object").await?;
+//! client.close().await
+//! # }
+//! ```
+//!
+//! Every handle is `Send + Sync`, and works on any runtime. A call waits while the cluster is unavailable. A change that has
+//! begun finishes even if its future is dropped, and later calls that conflict with it wait for it. `docs/LIBRARY.md` has the
+//! guarantees and the limits.
 
+mod builder;
+mod dir;
+mod error;
+mod file;
+mod lock;
+mod metadata;
 #[doc(hidden)]
 pub mod path;
+mod permissions;
+mod read_dir;
+mod thread;
+mod vfs;
+
+pub use crate::mount_options::CacheMode;
+pub use builder::Builder;
+pub use dir::{Dir, Rename};
+pub use error::{Error, Result};
+pub use file::{File, OpenOptions};
+pub use lock::{Lock, LockOptions};
+pub use metadata::{FileType, Metadata, SetAttributes, SetXattr, Space};
+pub use permissions::Credentials;
+pub use read_dir::{DirEntry, ReadDir};
+
+use crate::data::DataClient;
+use error::Context;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::rc::Rc;
+use thread::Link;
+use vfs::{Order, Vfs};
+
+/// A session with a cluster. It dereferences to its root [`Dir`], which has the calls on paths.
+///
+/// Clones share the session. End it with [`close`](Self::close): dropping the last handle does that in the background, where
+/// the end of the process cuts it short.
+#[derive(Clone, Debug)]
+pub struct Client {
+    root: Dir,
+}
+
+impl Client {
+    /// Prepares a client of the cluster in `directory`, which `zabfs join`, `zabfs init` or `zabfs dev` has made.
+    pub fn builder(directory: impl Into<PathBuf>) -> Builder {
+        Builder::new(directory.into())
+    }
+
+    /// A client for root whose engine runs in this thread's `LocalSet`, for the simulation.
+    pub(crate) fn start_here(data: Rc<DataClient>, cache: CacheMode) -> Self {
+        let (link, queue) = Link::new();
+        let settings =
+            vfs::Settings { root: protocol::InodeId::ROOT, read_only: false, name: String::new(), cache };
+        tokio::task::spawn_local(queue.serve(Vfs::new(data, settings, permissions::Policy::default())));
+        Self { root: Dir::new(link, protocol::InodeId::ROOT, Credentials::new(0, 0).umask(0)) }
+    }
+
+    /// The same session, with calls made as another user. The servers trust these ids, as they trust those of a mount.
+    #[must_use]
+    pub fn with_credentials(&self, credentials: Credentials) -> Self {
+        Self { root: self.root.with_credentials(credentials) }
+    }
+
+    /// Returns when every change of the session is on stable storage. Fails once if some were lost since the last call.
+    pub async fn sync_all(&self) -> Result<()> {
+        self.root.caller().call(Order::Barrier, 0, async |call| call.sync_all().await).await.context("sync")
+    }
+
+    /// Accepts changes again after deferred work was lost with a session ([`CacheMode::Full`] only).
+    pub async fn resume(&self) -> Result<()> {
+        let resume = async |call: vfs::Call<'_>| {
+            call.resume();
+            Ok(())
+        };
+        self.root.caller().call(Order::Tree { changes: false }, 0, resume).await.context("resume")
+    }
+
+    /// Makes every change durable and ends the session, for all clones and handles. It gives up after about a minute and a
+    /// half without servers.
+    ///
+    /// # Errors
+    /// Some change was lost and no [`sync_all`](Self::sync_all) has said so, or the servers have not confirmed the last ones.
+    pub async fn close(self) -> Result<()> {
+        self.root.caller().link.close().await
+    }
+}
+
+impl Deref for Client {
+    type Target = Dir;
+
+    fn deref(&self) -> &Dir {
+        &self.root
+    }
+}

@@ -43,11 +43,12 @@ pub trait Tree {
         name: &EntryName,
     ) -> impl Future<Output = Result<Option<Self::Node>, Self::Error>>;
 
-    /// The target of `link`, an entry of `directory` that the walk is about to follow.
+    /// The target of `link`, an entry of `directory` that the walk is about to follow. `is_last`: it ends the path.
     fn read_link(
         &mut self,
         directory: &Self::Node,
         link: &Self::Node,
+        is_last: bool,
     ) -> impl Future<Output = Result<Vec<u8>, Self::Error>>;
 }
 
@@ -317,7 +318,7 @@ impl<'a, T: Tree> Walk<'a, T> {
             return Err(Errno::ELOOP.into());
         }
         self.links_followed += 1;
-        let target = self.tree.read_link(self.at.node(), link).await?;
+        let target = self.tree.read_link(self.at.node(), link, self.pending.is_empty()).await?;
         check_path(&target)?;
         self.prepend(&target);
         Ok(())
@@ -356,7 +357,7 @@ where
         (self.lookup)(directory, name).await.map(Some)
     }
 
-    async fn read_link(&mut self, _: &N, _: &N) -> Result<Vec<u8>, E> {
+    async fn read_link(&mut self, _: &N, _: &N, _: bool) -> Result<Vec<u8>, E> {
         Err(Errno::EINVAL.into())
     }
 }

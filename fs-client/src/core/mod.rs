@@ -6,11 +6,13 @@
 //! | [`cache`] | read leases, and what is cached under them here and in the kernel | `meta::caching` |
 //! | [`behind`] | write-behind leases, and the changes that are deferred under them | `meta::behind` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
+//! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
 pub(crate) mod behind;
 pub(crate) mod cache;
 pub(crate) mod prefetch;
+pub(crate) mod removers;
 pub(crate) mod write_buffers;
 pub(crate) mod write_lease;

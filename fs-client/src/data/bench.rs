@@ -5,14 +5,13 @@
 //! and is removed with it.
 
 use super::{Basis, ChunkedFile, DataClient, DataFailure, Piece, Source};
-use crate::map_holder::MapHolder;
-use crate::meta::{MetaClient, MetaConfig, MetaFailure};
+use crate::connection;
+use crate::meta::{MetaClient, MetaFailure};
 use crate::mount::bind;
-use crate::mount_options::{SESSION_TIMEOUT_DEFAULT, START_PATIENCE};
 use crate::os;
 use bytes::Bytes;
 use protocol::identity::Identity;
-use protocol::meta::{ClientInfo, MetaReply, NewNode, ReadOp, WriteOp};
+use protocol::meta::{MetaReply, NewNode, ReadOp, WriteOp};
 use protocol::transport::TransportError;
 use protocol::{FileKind, FileView, InodeId, Layout};
 use serde::Serialize;
@@ -100,13 +99,10 @@ pub enum BenchError {
 /// The cluster cannot be reached, or an operation failed for good.
 pub async fn run(metadata: Vec<SocketAddr>, identity: Identity, plan: Plan) -> Result<Vec<Row>, BenchError> {
     let endpoint = bind(&metadata, identity)?;
-    let map = Rc::new(MapHolder::default());
-    let info =
-        ClientInfo { host: os::host_name(), pid: std::process::id(), mountpoint: "(bench)".to_owned() };
-    let config = MetaConfig { addresses: metadata, session_timeout: SESSION_TIMEOUT_DEFAULT, info };
-    let meta = MetaClient::start(endpoint.clone(), config, map.clone());
-    meta.ready(START_PATIENCE).await.map_err(BenchError::Cluster)?;
-    let data = DataClient::new(endpoint.clone(), meta.clone(), map);
+    let data = connection::open(&endpoint, connection::config(metadata, "(bench)"))
+        .await
+        .map_err(BenchError::Cluster)?;
+    let meta = data.meta().clone();
     let rows = match prepare(&meta, plan).await {
         Ok(view) => {
             let rows = measure(&meta, &data, &view, plan).await;

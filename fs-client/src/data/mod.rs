@@ -174,7 +174,6 @@ impl DataClient {
         })
     }
 
-    #[cfg(test)]
     pub(crate) fn meta(&self) -> &Rc<MetaClient> {
         &self.meta
     }

@@ -46,7 +46,7 @@ use tokio::time::{Instant, timeout};
 const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// At shutdown, how long closing files and syncing may take each, and how long closing the session may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How an engine differs from others.
 pub(crate) struct EngineConfig {

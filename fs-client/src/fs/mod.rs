@@ -40,6 +40,7 @@ pub(crate) use kernel::pages::PAGES_PATIENCE;
 pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
+use crate::core::removers;
 use crate::data::DataClient;
 use crate::engine::{Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
@@ -54,7 +55,6 @@ use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
 use kernel::pages::PageCache;
-use kernel::removers;
 use open::Opening;
 use protocol::{Attr, Errno, InodeId};
 use std::cell::{Cell, RefCell};

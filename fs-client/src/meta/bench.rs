@@ -5,13 +5,10 @@
 
 mod work;
 
-use super::{MetaClient, MetaConfig, MetaFailure};
-use crate::map_holder::MapHolder;
+use super::{MetaClient, MetaFailure};
+use crate::connection;
 use crate::mount::bind;
-use crate::mount_options::{SESSION_TIMEOUT_DEFAULT, START_PATIENCE};
-use crate::os;
 use protocol::identity::Identity;
-use protocol::meta::ClientInfo;
 use protocol::transport::TransportError;
 use serde::Serialize;
 use std::future::Future;
@@ -124,13 +121,8 @@ pub async fn run(
     let mut sessions: Vec<Rc<MetaClient>> = Vec::new();
     let count = if plan.overload > 0 { OVERLOAD_SESSIONS } else { SESSIONS };
     for _ in 0..count {
-        let info =
-            ClientInfo { host: os::host_name(), pid: std::process::id(), mountpoint: "(bench)".to_owned() };
-        let config =
-            MetaConfig { addresses: metadata.clone(), session_timeout: SESSION_TIMEOUT_DEFAULT, info };
-        let meta = MetaClient::start(endpoint.clone(), config, Rc::new(MapHolder::default()));
-        meta.ready(START_PATIENCE).await.map_err(BenchError::Cluster)?;
-        sessions.push(meta);
+        let data = connection::open(&endpoint, connection::config(metadata.clone(), "(bench)")).await;
+        sessions.push(data.map_err(BenchError::Cluster)?.meta().clone());
     }
     let result = match Bench::begin(sessions.clone(), plan.znodes).await {
         Ok(bench) => {

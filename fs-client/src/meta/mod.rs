@@ -289,6 +289,11 @@ impl MetaClient {
         self.session().is_some_and(|session| os::boottime() < session.valid_until)
     }
 
+    /// Ends the attempts to open a session.
+    pub(crate) fn stop_connecting(&self) {
+        self.closing.set(true);
+    }
+
     /// Number of sessions lost so far.
     pub fn generation(&self) -> u64 {
         *self.generation.borrow()

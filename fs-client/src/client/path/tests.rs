@@ -35,7 +35,7 @@ impl Tree for Local {
             .filter(|path| path.symlink_metadata().is_ok()))
     }
 
-    async fn read_link(&mut self, _: &PathBuf, link: &PathBuf) -> Result<Vec<u8>, Errno> {
+    async fn read_link(&mut self, _: &PathBuf, link: &PathBuf, _: bool) -> Result<Vec<u8>, Errno> {
         if self.refused.as_ref() == Some(link) {
             return Err(Errno::EPERM);
         }

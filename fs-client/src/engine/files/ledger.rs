@@ -1,6 +1,6 @@
 //! Which files have writes that are not durable, and which have lost some without a sync having said so. Pure.
 
-use crate::inode_table::InodeTable;
+use crate::weak_table::InodeTable;
 use protocol::InodeId;
 use std::cell::Cell;
 use std::collections::BTreeSet;

@@ -178,6 +178,11 @@ impl Files {
         self.nodes.find(inode).is_some_and(|node| node.opened.get() > 0)
     }
 
+    /// Whether the file is open, or still has writes or a lease from when it was.
+    pub(crate) fn is_in_use(&self, inode: InodeId) -> bool {
+        self.nodes.find(inode).is_some()
+    }
+
     fn open_files(&self, is_wanted: impl Fn(&OpenFile) -> bool) -> Vec<Rc<OpenFile>> {
         self.open.borrow().values().filter(|file| is_wanted(file)).cloned().collect()
     }

@@ -3,7 +3,7 @@
 use super::leasing::Lease;
 use super::privileges::Privileges;
 use super::sync::SyncHabit;
-use crate::inode_table::InodeTable;
+use crate::weak_table::InodeTable;
 use protocol::inode_flags::Flags;
 use protocol::{Attr, FileView, InodeId, Layout, PoolId};
 use std::cell::{Cell, RefCell};

@@ -12,9 +12,9 @@ pub(crate) use delegation::RELEASE_TIMEOUT;
 
 use super::OpenFile;
 use super::observer::Observed;
-use crate::inode_table::InodeTable;
 use crate::interrupt::Interrupt;
 use crate::meta::MetaClient;
+use crate::weak_table::InodeTable;
 use delegation::{Delegation, UnderWay, signal};
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource};
 use protocol::{Errno, InodeId};
@@ -38,7 +38,8 @@ pub(super) fn whole_file(owner: u64) -> LockRequest {
 /// What was locked through one handle.
 struct Holder {
     file: Rc<OpenFile>,
-    has_flock: bool,
+    /// Owners of flocks. A kernel has one for each handle.
+    flocks: BTreeSet<u64>,
     /// Owners of range locks that have not closed a descriptor of the file since.
     owners: BTreeSet<u64>,
 }
@@ -106,7 +107,7 @@ impl Locks {
                 .borrow_mut()
                 .entry((file.inode(), class))
                 .or_insert_with(|| self.on(file.inode(), class));
-            let new = || Holder { file: file.clone(), has_flock: false, owners: BTreeSet::new() };
+            let new = || Holder { file: file.clone(), flocks: BTreeSet::new(), owners: BTreeSet::new() };
             change(self.holders.borrow_mut().entry(file.number()).or_insert_with(new));
         }
     }
@@ -159,7 +160,7 @@ impl Locks {
         let (locks, generation) = (self.on(file.inode(), class), self.meta.generation());
         let mut had_some = locks.owners.contains(owner);
         match class {
-            LockClass::Flock => self.amend(file, class, |holder| had_some = holder.has_flock),
+            LockClass::Flock => self.amend(file, class, |holder| had_some = holder.flocks.contains(&owner)),
             // Before it is held: a process that dies meanwhile must find it when it closes the file.
             LockClass::Range => self.note_owner(file, &locks, owner),
         }
@@ -239,7 +240,7 @@ impl Locks {
 
     pub(super) fn note_held(&self, file: &Rc<OpenFile>, class: LockClass, request: LockRequest) {
         if class == LockClass::Flock {
-            self.amend(file, class, |holder| holder.has_flock = true);
+            self.amend(file, class, |holder| _ = holder.flocks.insert(request.owner));
         } else {
             let locks = self.on(file.inode(), LockClass::Range);
             // Again: another thread may have closed a descriptor of the file while this one waited.
@@ -264,7 +265,7 @@ impl Locks {
     /// Begins an unlock through a handle.
     pub(crate) fn unlock(&self, file: &Rc<OpenFile>, class: LockClass, request: LockRequest) -> Release {
         match class {
-            LockClass::Flock => self.amend(file, class, |holder| holder.has_flock = false),
+            LockClass::Flock => self.amend(file, class, |holder| _ = holder.flocks.remove(&request.owner)),
             LockClass::Range => self.on(file.inode(), LockClass::Range).owners.note_unlocked(
                 request.owner,
                 request.start,
@@ -288,7 +289,8 @@ impl Locks {
     pub(crate) fn release_all(&self, file: &OpenFile, flock_owner: Option<u64>) -> Vec<Release> {
         let Some(holder) = self.holders.borrow_mut().remove(&file.number()) else { return Vec::new() };
         let release = |class, owner| self.release(file.inode(), class, whole_file(owner));
-        let flock = flock_owner.filter(|_| holder.has_flock).map(|owner| release(LockClass::Flock, owner));
+        let flock =
+            flock_owner.filter(|_| !holder.flocks.is_empty()).map(|owner| release(LockClass::Flock, owner));
         let ranges = holder.owners.into_iter().map(|owner| {
             self.on(file.inode(), LockClass::Range).owners.remove(owner);
             release(LockClass::Range, owner)
@@ -313,9 +315,9 @@ impl Locks {
     pub(super) fn lose_session(&self) -> Vec<u64> {
         self.lockers.take();
         let mut unlocked = Vec::new();
-        for (number, Holder { file, has_flock, owners }) in self.holders.take() {
+        for (number, Holder { file, flocks, owners }) in self.holders.take() {
             let locks = self.on(file.inode(), LockClass::Range);
-            if has_flock || owners.iter().any(|owner| locks.owners.holds(*owner)) {
+            if !flocks.is_empty() || owners.iter().any(|owner| locks.owners.holds(*owner)) {
                 file.lose_locks();
                 unlocked.push(number);
             }

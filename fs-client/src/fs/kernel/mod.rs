@@ -7,7 +7,7 @@
 //! | `names` | names that other mounts remove or move while the kernel uses them |
 //! | `pages` | the page cache: mappings, write-back, sizes |
 //! | `fence`, `stop`, `removals` | refusing changes after the loss of a lock, or of deferred work |
-//! | `removers`, `memory` | who removes a name, for the trash; `-o memory` |
+//! | `memory` | `-o memory` |
 
 pub(super) mod cache;
 pub(super) mod fence;
@@ -16,7 +16,6 @@ pub(super) mod names;
 mod observer;
 pub(super) mod pages;
 mod removals;
-pub(super) mod removers;
 mod stop;
 
 use crate::backoff::Backoff;

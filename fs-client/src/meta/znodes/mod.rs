@@ -35,15 +35,13 @@ mod watch;
 
 pub use watch::{Watch, Watched};
 
-use super::{Attempt, MetaClient, MetaConfig, MetaFailure};
+use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
+use crate::connection;
 use crate::core::cache::Targets;
 use crate::map_holder::MapHolder;
-use crate::mount_options::{SESSION_TIMEOUT_DEFAULT, START_PATIENCE};
-use crate::os;
 use bytes::Bytes;
 use protocol::call::{Call, Reply, Request};
-use protocol::meta::ClientInfo;
 use protocol::transport::Endpoint;
 use protocol::znode::export::{Export, Step};
 use protocol::znode::{self, Acl, Lifetime, Op, Outcome, Read, Reading, Stat};
@@ -144,17 +142,8 @@ impl Znodes {
 
     /// Opens a session with the default timeout. Must be called within a `LocalSet`.
     pub async fn connect(endpoint: Endpoint, servers: Vec<SocketAddr>) -> Result<Self, ZnodeFailure> {
-        let info =
-            ClientInfo { host: os::host_name(), pid: std::process::id(), mountpoint: "(znodes)".into() };
-        let config = MetaConfig { addresses: servers, session_timeout: SESSION_TIMEOUT_DEFAULT, info };
-        let meta = MetaClient::start(endpoint, config, Rc::default());
-        match meta.ready(START_PATIENCE).await {
-            Ok(_) => Ok(Self { meta }),
-            Err(why) => {
-                meta.closing.set(true);
-                Err(ZnodeFailure::Unreachable(why))
-            }
-        }
+        let data = connection::open(&endpoint, connection::config(servers, "(znodes)")).await;
+        Ok(Self { meta: data.map_err(ZnodeFailure::Unreachable)?.meta().clone() })
     }
 
     /// The session.

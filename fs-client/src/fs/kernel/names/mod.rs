@@ -16,7 +16,7 @@ mod vanished;
 pub(in crate::fs) use vanished::Named;
 
 use super::cache::Lending;
-use super::removers::Removers;
+use crate::core::removers::Removers;
 use std::cell::RefCell;
 
 /// What the mount knows about the kernel's names and inodes.

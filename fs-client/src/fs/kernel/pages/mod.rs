@@ -24,8 +24,8 @@ pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
-use crate::inode_table::InodeTable;
 use crate::processes;
+use crate::weak_table::InodeTable;
 use baselines::{Baselines, Changes, Rollback};
 use bytes::Bytes;
 use protocol::InodeId;

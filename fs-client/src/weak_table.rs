@@ -1,26 +1,28 @@
-//! State per inode that lives for as long as something uses it.
+//! State per key that lives for as long as something uses it.
 
 use protocol::InodeId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+pub(crate) type InodeTable<T> = WeakTable<InodeId, T>;
+
 /// Holds its entries weakly. Insertions sweep out the dead ones.
-pub(crate) struct InodeTable<T> {
-    entries: RefCell<BTreeMap<InodeId, Weak<T>>>,
+pub(crate) struct WeakTable<K, T> {
+    entries: RefCell<BTreeMap<K, Weak<T>>>,
     swept_at: Cell<usize>,
 }
 
-impl<T> Default for InodeTable<T> {
+impl<K, T> Default for WeakTable<K, T> {
     fn default() -> Self {
         Self { entries: RefCell::default(), swept_at: Cell::new(0) }
     }
 }
 
-impl<T> InodeTable<T> {
-    /// The entry of `inode`, which `make` creates if none is in use.
-    pub(crate) fn get_or(&self, inode: InodeId, make: impl FnOnce() -> Rc<T>) -> Rc<T> {
-        if let Some(entry) = self.find(inode) {
+impl<K: Ord, T> WeakTable<K, T> {
+    /// The entry of `key`, which `make` creates if none is in use.
+    pub(crate) fn get_or(&self, key: K, make: impl FnOnce() -> Rc<T>) -> Rc<T> {
+        if let Some(entry) = self.entries.borrow().get(&key).and_then(Weak::upgrade) {
             return entry;
         }
         let (entry, mut entries) = (make(), self.entries.borrow_mut());
@@ -29,13 +31,13 @@ impl<T> InodeTable<T> {
             entries.retain(|_, entry| entry.strong_count() > 0);
             self.swept_at.set(entries.len());
         }
-        entries.insert(inode, Rc::downgrade(&entry));
+        entries.insert(key, Rc::downgrade(&entry));
         entry
     }
 
-    /// The entry of `inode`, if it is in use.
-    pub(crate) fn find(&self, inode: InodeId) -> Option<Rc<T>> {
-        self.entries.borrow().get(&inode).and_then(Weak::upgrade)
+    /// The entry of `key`, if it is in use.
+    pub(crate) fn find(&self, key: K) -> Option<Rc<T>> {
+        self.entries.borrow().get(&key).and_then(Weak::upgrade)
     }
 
     /// Every entry in use.

@@ -32,7 +32,7 @@ impl Process {
 
 /// What a thread does.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::fs) enum Act {
+pub(crate) enum Act {
     Lists(InodeId),
     /// Any change but a removal.
     Writes,
@@ -40,7 +40,7 @@ pub(in crate::fs) enum Act {
 }
 
 #[derive(Default)]
-pub(in crate::fs) struct Removers {
+pub(crate) struct Removers {
     /// The process of each thread, and when it was last seen.
     threads: BTreeMap<u32, (u32, Duration)>,
     processes: BTreeMap<u32, Process>,
@@ -68,7 +68,7 @@ impl Removers {
     }
 
     /// A request of the thread has arrived.
-    pub(in crate::fs) fn begin(&mut self, now: Duration, thread: u32, act: Act, process_of: fn(u32) -> u32) {
+    pub(crate) fn begin(&mut self, now: Duration, thread: u32, act: Act, process_of: fn(u32) -> u32) {
         if matches!(act, Act::Other) && !self.threads.contains_key(&thread) {
             return;
         }
@@ -92,7 +92,7 @@ impl Removers {
     }
 
     /// A request of the thread is answered.
-    pub(in crate::fs) fn end(&mut self, now: Duration, thread: u32) {
+    pub(crate) fn end(&mut self, now: Duration, thread: u32) {
         if let Some((id, at)) = self.threads.get_mut(&thread) {
             *at = now;
             self.processes.entry(*id).and_modify(|process| process.active_at = now);
@@ -100,7 +100,7 @@ impl Removers {
     }
 
     /// The thread removes a name from a directory.
-    pub(in crate::fs) fn remove(
+    pub(crate) fn remove(
         &mut self,
         now: Duration,
         (thread, directory): (u32, InodeId),
@@ -118,7 +118,7 @@ impl Removers {
     }
 
     /// A rename may replace a name. That is no part of any other removal.
-    pub(in crate::fs) fn replace(&mut self) -> Removal {
+    pub(crate) fn replace(&mut self) -> Removal {
         self.runs += 1;
         Removal::new(self.runs, Motive::Incidental)
     }

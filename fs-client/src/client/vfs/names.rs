@@ -1,0 +1,291 @@
+//! Creating, linking, removing and renaming, with Linux's checks in Linux's order.
+
+use super::walk::{Node, replaced, retrying};
+use super::{Call, Subject};
+use crate::client::path::{Last, LastLink, Parent};
+use crate::client::permissions::{READ, SEARCH, WRITE};
+use crate::core::cache::Name;
+use crate::core::removers::Act;
+use crate::engine::{NewInode, Rename};
+use crate::os;
+use protocol::meta::{RenameMode, SYMLINK_MAX};
+use protocol::trash::{Motive, Removal};
+use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
+
+/// A mount of the same directory would hide an entry of this name.
+const RESERVED: &[u8] = b".zabfs";
+
+fn is_directory(attr: &Attr) -> bool {
+    attr.kind == FileKind::Directory
+}
+
+impl Call<'_> {
+    /// Runs `work` while this client makes no other change of these names.
+    pub(super) async fn holding<T>(self, names: &[&Name], work: impl Future<Output = T>) -> T {
+        let mut names = names.to_vec();
+        names.sort();
+        names.dedup();
+        let locks: Vec<_> = names
+            .into_iter()
+            .map(|name| self.vfs.name_locks.get_or(name.clone(), Default::default))
+            .collect();
+        let mut guards = Vec::new();
+        for lock in &locks {
+            guards.push(lock.lock().await);
+        }
+        work.await
+    }
+
+    pub(super) fn new_inode(self, kind: FileKind, mode: u32) -> NewInode {
+        let who = &self.from.who;
+        self.note(Act::Writes);
+        NewInode::new(kind, (mode, who.umask), (who.uid, who.gid))
+    }
+
+    /// Checks a new entry of a directory.
+    pub(super) async fn may_create(self, directory: &Node, name: &EntryName) -> Result<(), Errno> {
+        if directory.inode == self.vfs.root && name.as_bytes() == RESERVED {
+            return Err(Errno::EPERM);
+        }
+        self.check_node(directory, WRITE | SEARCH).await
+    }
+
+    /// Checks the removal of an entry by a call that expects a directory, or expects none.
+    async fn may_delete(self, directory: &Node, entry: &Attr, expects_directory: bool) -> Result<(), Errno> {
+        if !self.from.who.is_root() {
+            let directory = self.attr_of(directory).await?;
+            self.check(&directory, WRITE | SEARCH).await?;
+            self.from.who.check_sticky(&directory, entry)?;
+        }
+        match (expects_directory, is_directory(entry)) {
+            (true, false) => Err(Errno::ENOTDIR),
+            (false, true) => Err(Errno::EISDIR),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs `create` on the free name at `path`, after `check` and the permissions of its directory.
+    async fn on_free_name(
+        self,
+        (place, is_directory): ((InodeId, &[u8]), bool),
+        check: impl AsyncFnOnce() -> Result<(), Errno>,
+        create: impl AsyncFnOnce(Name) -> Result<Attr, Errno>,
+    ) -> Result<(), Errno> {
+        let Parent { directory, last, has_trailing_slash } = self.resolve_parent(place).await?;
+        let (directory, Last::Name(name)) = (directory.into_node(), last) else { return Err(Errno::EEXIST) };
+        let place = (directory.inode, name);
+        let allowed = async {
+            if has_trailing_slash && !is_directory {
+                return Err(Errno::ENOENT);
+            }
+            self.change()?;
+            check().await?;
+            self.may_create(&directory, &place.1).await
+        };
+        match allowed.await {
+            // The creation itself finds a name that is taken.
+            Ok(()) => self.holding(&[&place], create(place.clone())).await.map(drop),
+            Err(errno) => Err(self.lookup(place.0, &place.1).await?.map_or(errno, |_| Errno::EEXIST)),
+        }
+    }
+
+    async fn make(self, path: &[u8], new: NewInode) -> Result<(), Errno> {
+        let place = ((self.from.directory, path), new.kind == FileKind::Directory);
+        let make = async |name| self.vfs.engine.namespace.make(self.change()?, name, new.clone()).await;
+        retrying(async || self.on_free_name(place, async || Ok(()), &make).await).await
+    }
+
+    pub(in crate::client) async fn create_directory(self, path: &[u8], mode: u32) -> Result<(), Errno> {
+        self.make(path, self.new_inode(FileKind::Directory, mode & 0o1777)).await
+    }
+
+    pub(in crate::client) async fn create_symlink(self, path: &[u8], target: Vec<u8>) -> Result<(), Errno> {
+        match target.len() {
+            0 => Err(Errno::ENOENT),
+            _ if target.contains(&0) => Err(Errno::EINVAL),
+            length if length > SYMLINK_MAX => Err(Errno::ENAMETOOLONG),
+            _ => {
+                self.make(path, NewInode { target, umask: 0, ..self.new_inode(FileKind::Symlink, 0o777) })
+                    .await
+            }
+        }
+    }
+
+    pub(in crate::client) async fn read_link(self, path: &[u8]) -> Result<Vec<u8>, Errno> {
+        self.with(Subject::Path(path, LastLink::Keep), async |link| match link.kind {
+            FileKind::Symlink => self.vfs.engine.namespace.read_link(link.inode).await,
+            _ => Err(Errno::EINVAL),
+        })
+        .await
+    }
+
+    pub(in crate::client) async fn link(
+        self,
+        source: Subject<'_>,
+        to: (InodeId, &[u8]),
+    ) -> Result<(), Errno> {
+        self.note(Act::Writes);
+        let link = async |source: Attr, gone: fn(Errno) -> Errno| {
+            let check = async || match self.vfs.policy.check_link(&self.from.who, &source)? {
+                true => self
+                    .check(&source, READ | WRITE)
+                    .await
+                    .map_err(|errno| if errno == Errno::EACCES { Errno::EPERM } else { errno }),
+                false => Ok(()),
+            };
+            let link = async |name| {
+                self.vfs.engine.namespace.link(self.change()?, source.inode, name).await.map_err(gone)
+            };
+            self.on_free_name((to, false), check, link).await
+        };
+        match source {
+            Subject::Path(path, last) => {
+                retrying(async || link(self.resolve(path, last).await?, replaced).await).await
+            }
+            Subject::File(file) => {
+                file.check_change()?;
+                self.ticket.outlast(file.inode()).await;
+                link(self.stat(source).await?, |errno| errno).await
+            }
+        }
+    }
+
+    /// `tree` numbers the removal of a whole tree that this is a part of.
+    pub(in crate::client) async fn remove(
+        self,
+        path: &[u8],
+        wants_directory: bool,
+        tree: Option<u64>,
+    ) -> Result<(), Errno> {
+        retrying(async || {
+            let Parent { directory, last, has_trailing_slash } =
+                self.resolve_parent((self.from.directory, path)).await?;
+            let (directory, name) = match last {
+                Last::Name(name) => (directory.into_node(), name),
+                _ if !wants_directory => return Err(Errno::EISDIR),
+                Last::Dot => return Err(Errno::EINVAL),
+                Last::DotDot => return Err(Errno::ENOTEMPTY),
+                Last::Root => return Err(Errno::EBUSY),
+            };
+            let (change, place) = (self.change()?, (directory.inode, name));
+            let remove = async {
+                let entry = self.lookup(place.0, &place.1).await?.ok_or(Errno::ENOENT)?;
+                if has_trailing_slash && !wants_directory {
+                    return Err(if is_directory(&entry) { Errno::EISDIR } else { Errno::ENOTDIR });
+                }
+                self.may_delete(&directory, &entry, wants_directory).await?;
+                let single =
+                    || self.vfs.removers.borrow_mut().remove(os::boottime(), (0, place.0), |process| process);
+                let removal = tree.map_or_else(single, |run| Removal::new(run, Motive::Listed));
+                let removed = self
+                    .vfs
+                    .engine
+                    .namespace
+                    .remove(change, place.clone(), (wants_directory, removal), || false)
+                    .await;
+                self.vfs.removers.borrow_mut().end(os::boottime(), 0);
+                removed.map(drop)
+            };
+            self.holding(&[&place], remove).await
+        })
+        .await
+    }
+
+    pub(in crate::client) async fn rename(
+        self,
+        from: &[u8],
+        to: (InodeId, &[u8]),
+        mode: RenameMode,
+    ) -> Result<(), Errno> {
+        self.note(Act::Writes);
+        retrying(async || {
+            let (old, new) =
+                (self.resolve_parent((self.from.directory, from)).await?, self.resolve_parent(to).await?);
+            let (from, to) = match (&old.last, &new.last) {
+                (Last::Name(from), Last::Name(to)) => {
+                    ((old.directory.node().inode, from.clone()), (new.directory.node().inode, to.clone()))
+                }
+                (Last::Name(_), _) if mode == RenameMode::NoReplace => return Err(Errno::EEXIST),
+                _ => return Err(Errno::EBUSY),
+            };
+            let change = self.change()?;
+            let rename = async {
+                let source = self.lookup(from.0, &from.1).await?.ok_or(Errno::ENOENT)?;
+                let target = self.lookup(to.0, &to.1).await?;
+                check_rename((&old, &source), (&new, target.as_ref()), mode)?;
+                match self
+                    .may_rename(
+                        (old.directory.node(), &source),
+                        (new.directory.node(), &to.1, target.as_ref()),
+                        mode,
+                    )
+                    .await
+                {
+                    // Renaming a file to itself needs no permission. With permission the leader decides, because another client
+                    // may have made this very rename between the two lookups.
+                    Err(_) if target.is_some_and(|target| target.inode == source.inode) => return Ok(()),
+                    allowed => allowed?,
+                }
+                let (expects_target, removal) = (target.is_some(), self.vfs.removers.borrow_mut().replace());
+                let rename = Rename {
+                    from: from.clone(),
+                    to: to.clone(),
+                    mode,
+                    expects_target,
+                    whiteout: None,
+                    removal,
+                };
+                self.vfs.engine.namespace.rename(change, &rename, || false).await.map(drop)
+            };
+            self.holding(&[&from, &to], rename).await
+        })
+        .await
+    }
+
+    async fn may_rename(
+        self,
+        (old, source): (&Node, &Attr),
+        (new, name, target): (&Node, &EntryName, Option<&Attr>),
+        mode: RenameMode,
+    ) -> Result<(), Errno> {
+        let exchanged = target.filter(|_| mode == RenameMode::Exchange);
+        self.may_delete(old, source, is_directory(source)).await?;
+        match target {
+            Some(target) => self.may_delete(new, target, is_directory(exchanged.unwrap_or(source))).await?,
+            None => self.may_create(new, name).await?,
+        }
+        // A directory that gets another parent has its `..` changed.
+        for moved in [Some(source), exchanged]
+            .into_iter()
+            .flatten()
+            .filter(|moved| is_directory(moved) && old.inode != new.inode)
+        {
+            self.check(moved, WRITE).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The checks of a rename that precede its permissions.
+fn check_rename(
+    (old, source): (&Parent<Node>, &Attr),
+    (new, target): (&Parent<Node>, Option<&Attr>),
+    mode: RenameMode,
+) -> Result<(), Errno> {
+    let is_exchange = mode == RenameMode::Exchange;
+    let is_above = |attr: &Attr, Parent { directory, .. }: &Parent<Node>| {
+        directory.ancestors().iter().chain([directory.node()]).any(|node| node.inode == attr.inode)
+    };
+    let ends_as_directory = old.has_trailing_slash || (new.has_trailing_slash && !is_exchange);
+    match target {
+        Some(_) if mode == RenameMode::NoReplace => Err(Errno::EEXIST),
+        None if is_exchange => Err(Errno::ENOENT),
+        Some(target) if is_exchange && new.has_trailing_slash && !is_directory(target) => Err(Errno::ENOTDIR),
+        _ if ends_as_directory && !is_directory(source) => Err(Errno::ENOTDIR),
+        _ if is_above(source, new) => Err(Errno::EINVAL),
+        Some(target) if is_above(target, old) => {
+            Err(if is_exchange { Errno::EINVAL } else { Errno::ENOTEMPTY })
+        }
+        _ => Ok(()),
+    }
+}
