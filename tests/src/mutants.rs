@@ -366,6 +366,12 @@ const MUTANTS: &[Mutant] = &[
         &[Sim],
         "a read goes on although the kernel discarded the size",
     ),
+    mutant(
+        "dropped-changes-are-overtaken",
+        "library: cancellation",
+        &[Sim],
+        "a call does not wait for a change whose future was dropped",
+    ),
     mutant("lost-changes-are-not-reported", "caching: deferral", &[Sim], "lost changes give no EIO later"),
     mutant(
         "preparations-are-not-sliced",

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use cluster_tests::sim::{self, Caching, Counts, Decided, Failure, Report, TraceMode};
+use cluster_tests::sim::{self, Counts, Decided, Failure, Report, TraceMode, Variant};
 
 /// Simulated time of a world.
 const WORLD_MS: u64 = 60_000;
@@ -24,7 +24,7 @@ const NEED_LOSSES: [&str; 6] = [
     "LossesAreReported",
 ];
 
-type Run = fn(u64, u64, Option<Caching>, TraceMode) -> Result<Report, Box<Failure>>;
+type Run = fn(u64, u64, Variant, TraceMode) -> Result<Report, Box<Failure>>;
 
 /// A kind of simulation run.
 struct Kind {
@@ -32,19 +32,30 @@ struct Kind {
     /// Its flag of `sim`.
     flag: &'static str,
     simulated_ms: u64,
+    has_library: bool,
 }
 
-const PLAIN: Kind = Kind { run: sim::run, flag: "", simulated_ms: WORLD_MS };
-const LOSSES: Kind = Kind { run: sim::run_with_losses, flag: " --losses", simulated_ms: WORLD_MS };
-const ZOOKEEPER: Kind = Kind { run: sim::run_with_zookeeper, flag: " --zookeeper", simulated_ms: WORLD_MS };
+const PLAIN: Kind = Kind { run: sim::run, flag: "", simulated_ms: WORLD_MS, has_library: false };
+const LOSSES: Kind =
+    Kind { run: sim::run_with_losses, flag: " --losses", simulated_ms: WORLD_MS, has_library: false };
+const ZOOKEEPER: Kind =
+    Kind { run: sim::run_with_zookeeper, flag: " --zookeeper", simulated_ms: WORLD_MS, has_library: false };
 /// As long as `sim`'s default.
-const CONTENTS: Kind = Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000 };
+const CONTENTS: Kind =
+    Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000, has_library: false };
 
 impl Kind {
     fn live(&self, seed: u64) -> Report {
-        (self.run)(seed, self.simulated_ms, None, TraceMode::Off).unwrap_or_else(|failure| {
+        (self.run)(
+            seed,
+            self.simulated_ms,
+            Variant { caching: None, has_library: self.has_library },
+            TraceMode::Off,
+        )
+        .unwrap_or_else(|failure| {
             let hours = self.simulated_ms as f64 / 3_600_000.0;
-            panic!("{failure}\nagain: sim{} --seed {seed} --hours {hours}", self.flag)
+            let library = if self.has_library { " --library" } else { "" };
+            panic!("{failure}\nagain: sim{}{library} --seed {seed} --hours {hours}", self.flag)
         })
     }
 
@@ -127,6 +138,17 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
     assert!(total.member_reads > 0, "only primaries answered reads");
     assert!(total.power_losses > 0 && total.lost_disks > 0 && total.trims > 0, "{total:?}");
     assert_exercised(&total, |name| NEED_CONTENTS.contains(&name));
+}
+
+#[test]
+fn a_library_client_keeps_the_promises_of_a_mount_although_it_drops_futures() {
+    let mut total = Counts::default();
+    for (kind, worlds) in [(PLAIN, size(5, 20)), (LOSSES, size(3, 20)), (CONTENTS, size(1, 6))] {
+        total.add(&Kind { has_library: true, ..kind }.total(0..worlds).0);
+    }
+    assert!(total.mounts.library_calls > 3_000 && total.mounts.dropped_futures > 50, "{:?}", total.mounts);
+    let kind = Kind { has_library: true, ..PLAIN };
+    assert_eq!(kind.live(3), kind.live(3));
 }
 
 #[test]

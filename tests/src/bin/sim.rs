@@ -46,6 +46,9 @@ struct Cli {
     /// The cache modes of the mounts [default: chosen by the seed]
     #[arg(long)]
     cache: Option<Caching>,
+    /// With a client of the library, which drops some of its futures, beside two mounts
+    #[arg(long)]
+    library: bool,
     /// Go on with the next world after a failure
     #[arg(long)]
     keep_going: bool,
@@ -90,11 +93,17 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     };
     let cache = cli.cache.and_then(|cache| cache.to_possible_value());
     let flag = cache.map_or(flag.to_owned(), |cache| format!("{flag} --cache {}", cache.get_name()));
+    let flag = if cli.library { format!("{flag} --library") } else { flag };
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
         }
-        match live(seed, (cli.hours * 3_600_000.0) as u64, cli.cache, mode) {
+        match live(
+            seed,
+            (cli.hours * 3_600_000.0) as u64,
+            sim::Variant { caching: cli.cache, has_library: cli.library },
+            mode,
+        ) {
             Ok(report) => {
                 if is_one {
                     println!("seed {seed}: digest {:016x}", report.digest);

@@ -44,6 +44,7 @@ pub use self::zookeeper::ZooKeeperCounts;
 pub use coverage::Coverage;
 pub use mounts::{Caching, Exercised, MountCounts};
 pub use oracle::Decided;
+pub use shape::Variant;
 pub use trace::TraceMode;
 
 use trace::Trace;
@@ -190,17 +191,12 @@ impl std::fmt::Display for Failure {
 }
 
 /// Lives through the world of `seed` until `simulated_ms` have passed, at least one round of faults and healing. Without
-/// `caching`, the seed chooses the cache modes of the mounts.
+/// a choice in `variant`, the seed chooses the cache modes of the mounts.
 ///
 /// # Errors
 /// Something that must not be, with the end of its trace.
-pub fn run(
-    seed: u64,
-    simulated_ms: u64,
-    caching: Option<Caching>,
-    mode: TraceMode,
-) -> Result<Report, Box<Failure>> {
-    live(seed, &shape::shape(seed).with_caching(caching), simulated_ms, mode)
+pub fn run(seed: u64, simulated_ms: u64, variant: Variant, mode: TraceMode) -> Result<Report, Box<Failure>> {
+    live(seed, &shape::shape(seed).with(variant), simulated_ms, mode)
 }
 
 /// As [`run`], with data servers that hold contents, and clients that read, write and sync them.
@@ -210,10 +206,10 @@ pub fn run(
 pub fn run_with_contents(
     seed: u64,
     simulated_ms: u64,
-    caching: Option<Caching>,
+    variant: Variant,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &shape::shape_with_contents(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_contents(seed).with(variant), simulated_ms, mode)
 }
 
 /// As [`run`], with an exported directory and ZooKeeper clients.
@@ -223,10 +219,10 @@ pub fn run_with_contents(
 pub fn run_with_zookeeper(
     seed: u64,
     simulated_ms: u64,
-    caching: Option<Caching>,
+    variant: Variant,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &shape::shape_with_zookeeper(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_zookeeper(seed).with(variant), simulated_ms, mode)
 }
 
 /// As [`run`], with full mounts that are often killed or cut off while they have deferred changes.
@@ -236,10 +232,10 @@ pub fn run_with_zookeeper(
 pub fn run_with_losses(
     seed: u64,
     simulated_ms: u64,
-    caching: Option<Caching>,
+    variant: Variant,
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
-    live(seed, &shape::shape_with_losses(seed).with_caching(caching), simulated_ms, mode)
+    live(seed, &shape::shape_with_losses(seed).with(variant), simulated_ms, mode)
 }
 
 fn live(seed: u64, shape: &shape::Shape, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {

@@ -7,6 +7,15 @@ use super::mounts::Caching;
 use super::network::Weather;
 use crate::simulation::rng::Rng;
 
+/// Choices that go with every kind of world.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Variant {
+    /// The cache modes of the mounts. Without it the seed chooses.
+    pub caching: Option<Caching>,
+    /// A client of the library works beside two mounts.
+    pub has_library: bool,
+}
+
 /// What kind of world a seed stands for.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
@@ -18,6 +27,8 @@ pub(crate) struct Shape {
     pub(crate) clients: u32,
     pub(crate) mounts: usize,
     pub(crate) caching: Caching,
+    /// One of the mounts is a client of the library instead.
+    pub(crate) has_library: bool,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -47,8 +58,9 @@ impl Shape {
         10_000_000 / self.turn_rows.max(1_000)
     }
 
-    pub(crate) fn with_caching(self, caching: Option<Caching>) -> Self {
-        Self { caching: caching.unwrap_or(self.caching), ..self }
+    pub(crate) fn with(self, Variant { caching, has_library }: Variant) -> Self {
+        let mounts = if has_library { 3 } else { self.mounts };
+        Self { caching: caching.unwrap_or(self.caching), has_library, mounts, ..self }
     }
 }
 
@@ -110,6 +122,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         losses: None,
         zookeeper_clients: 0,
         strikes_per_mille: 40,
+        has_library: false,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
         turn_rows: rng.pick(&[150, 1_000, metadata_server::core::TURN_ROWS_DEFAULT]),
     }

@@ -9,10 +9,11 @@ use std::sync::{Arc, Once};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use fs_client::client::Client;
 use fs_client::fs::{FsConfig, ZabFs};
 use fs_client::fuse::Filesystem;
-use fs_client::meta::{MetaConfig, Session};
-use fs_client::mount_options::CacheOptions;
+use fs_client::meta::{MetaClient, MetaConfig, Session};
+use fs_client::mount_options::{CacheMode, CacheOptions};
 use fs_client::simulation::{self, Machine};
 use protocol::InodeId;
 use tokio::runtime::{Builder, Runtime};
@@ -92,21 +93,30 @@ fn notice_panics() {
     });
 }
 
+/// What the engine serves.
+#[derive(Clone)]
+enum FrontEnd {
+    Mount(Rc<ZabFs>),
+    Library(Client),
+}
+
 pub(super) struct Daemon {
     clock: Rc<Clock>,
     /// What the runtime's clock stands at.
     monotonic: Duration,
     woken: Arc<Woken>,
-    fs: Rc<ZabFs>,
+    front_end: FrontEnd,
+    meta: Rc<MetaClient>,
     tasks: LocalSet,
     runtime: Runtime,
 }
 
 impl Daemon {
+    /// Without a `kernel` it is a client of the library.
     pub(super) fn start(
         clock: Rc<Clock>,
         network: Rc<dyn simulation::Network>,
-        kernel: Rc<dyn simulation::Kernel>,
+        kernel: Option<Rc<dyn simulation::Kernel>>,
         meta: MetaConfig,
         cache: &CacheOptions,
     ) -> Self {
@@ -115,30 +125,53 @@ impl Daemon {
         let (runtime, tasks) = (runtime.expect("a runtime without I/O needs no resources"), LocalSet::new());
         let (host, mountpoint) = (meta.info.host.clone(), meta.info.mountpoint.clone());
         let config = FsConfig { root: InodeId::ROOT, read_only: false, host, mountpoint };
-        let fs = simulation::run_on(clock.clone(), || {
+        let (front_end, meta) = simulation::run_on(clock.clone(), || {
             let _contexts = (runtime.enter(), tasks.enter());
+            let Some(kernel) = kernel else {
+                let (client, meta) =
+                    simulation::start_library(network, meta, cache.mode.unwrap_or(CacheMode::Strict));
+                return (FrontEnd::Library(client), meta);
+            };
             let fs = simulation::start(network, kernel, meta, config);
             fs.set_cache_options(cache);
-            fs
+            let meta = simulation::meta(&fs).clone();
+            (FrontEnd::Mount(fs), meta)
         });
-        Self { monotonic: clock.monotonic(), clock, woken: Arc::new(Woken(true.into())), fs, tasks, runtime }
+        Self {
+            monotonic: clock.monotonic(),
+            clock,
+            woken: Arc::new(Woken(true.into())),
+            front_end,
+            meta,
+            tasks,
+            runtime,
+        }
+    }
+
+    pub(super) fn client(&self) -> Option<Client> {
+        if let FrontEnd::Library(client) = &self.front_end { Some(client.clone()) } else { None }
     }
 
     pub(super) fn session(&self) -> Option<Session> {
-        simulation::meta(&self.fs).session()
+        self.meta.session()
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        simulation::is_stopped(&self.fs)
+        simulation::is_session_stopped(&self.meta)
     }
 
     pub(super) fn resume(&self) {
-        let fs = self.fs.clone();
-        self.tasks.spawn_local(async move { simulation::resume(&fs) });
+        let front_end = self.front_end.clone();
+        self.tasks.spawn_local(async move {
+            match front_end {
+                FrontEnd::Mount(fs) => simulation::resume(&fs),
+                FrontEnd::Library(client) => client.resume().await.expect("the client is open"),
+            }
+        });
     }
 
     pub(super) fn is_attached(&self) -> bool {
-        simulation::meta(&self.fs).leader_address().is_some()
+        self.meta.leader_address().is_some()
     }
 
     /// Whether a task is ready to run.
@@ -148,7 +181,7 @@ impl Daemon {
 
     /// Reads a message of the kernel.
     pub(super) fn receive(&self, message: Message) {
-        let fs = self.fs.clone();
+        let FrontEnd::Mount(fs) = self.front_end.clone() else { return };
         self.tasks.spawn_local(async move {
             match message {
                 Message::Forget { node, lookups } => fs.forget(node, lookups),

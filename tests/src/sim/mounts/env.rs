@@ -42,6 +42,10 @@ pub struct MountCounts {
     pub raised: u64,
     /// Sessions of running mounts that were evicted.
     pub evictions: u64,
+    /// Calls of the client library.
+    pub library_calls: u64,
+    /// Calls of the client library whose futures were dropped.
+    pub dropped_futures: u64,
 }
 
 impl MountCounts {
@@ -60,6 +64,8 @@ impl MountCounts {
         self.lowered += other.lowered;
         self.raised += other.raised;
         self.evictions += other.evictions;
+        self.library_calls += other.library_calls;
+        self.dropped_futures += other.dropped_futures;
     }
 }
 

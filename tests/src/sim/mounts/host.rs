@@ -12,6 +12,7 @@ use protocol::meta::ClientInfo;
 use super::daemon::{Clock, Daemon};
 use super::env::Env;
 use super::kernel::{Caller, Kernel, Notifier};
+use super::library::Library;
 use super::link::Endpoint;
 use super::losses::Cause;
 use super::process::{Process, Status};
@@ -37,6 +38,8 @@ impl Drop for Mounted {
 
 pub(super) struct Host {
     id: u32,
+    /// It has no mount, and its processes use the client library.
+    is_library: bool,
     env: Rc<Env>,
     servers: Rc<RefCell<Vec<SocketAddr>>>,
     pub(super) clock: Rc<Clock>,
@@ -55,14 +58,20 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(id: u32, is_full: bool, env: &Rc<Env>, servers: &Rc<RefCell<Vec<SocketAddr>>>) -> Self {
+    pub(super) fn new(
+        id: u32,
+        (is_full, is_library): (bool, bool),
+        env: &Rc<Env>,
+        servers: &Rc<RefCell<Vec<SocketAddr>>>,
+    ) -> Self {
         Self {
             id,
+            is_library,
             env: env.clone(),
             servers: servers.clone(),
             clock: Rc::new(Clock::new(env.clone(), 990 + env.below(21))),
             session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
-            status: Rc::new(Status::new(is_full, env.chance(300))),
+            status: Rc::new(Status::new(is_full, env.chance(300) && !is_library)),
             owned: Rc::default(),
             mounted: None,
             frozen_until: 0,
@@ -85,23 +94,32 @@ impl Host {
         let config = MetaConfig {
             addresses: self.servers.borrow().clone(),
             session_timeout: Duration::from_millis(self.session_timeout_ms),
-            info: ClientInfo { host: format!("client{mount}"), pid: 1, mountpoint: "/mnt".to_owned() },
+            info: ClientInfo {
+                host: format!("client{mount}"),
+                pid: 1,
+                mountpoint: if self.is_library { "(library)" } else { "/mnt" }.to_owned(),
+            },
         };
         let mut cache = CacheOptions::default();
         cache.mode = Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict });
         cache.errors = if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo };
-        let daemon =
-            Daemon::start(clock, endpoint.clone(), Rc::new(Notifier(kernel.clone())), config, &cache);
+        let notifier = (!self.is_library).then(|| Rc::new(Notifier(kernel.clone())) as _);
+        let daemon = Daemon::start(clock, endpoint.clone(), notifier, config, &cache);
+        daemon.client().into_iter().for_each(|client| _ = kernel.library.set(Library::new(client)));
         self.mounted = Some(Mounted { kernel, daemon, endpoint });
         for _ in 0..2 {
-            self.spawn(names::run);
-            self.spawn(files::run);
+            self.spawn(|process| names::run(process.impatient()));
+            self.spawn(|process| files::run(process.impatient()));
         }
         self.spawn(names::keep_open);
-        self.spawn(files::map);
-        self.spawn(locks::run);
+        if !self.is_library {
+            self.spawn(files::map);
+        }
+        self.spawn(|process| locks::run(process.impatient()));
         self.spawn(quota::run);
-        self.spawn(fenced::run);
+        if !self.is_library {
+            self.spawn(fenced::run);
+        }
         if self.status.is_full {
             self.spawn(files::read);
         }

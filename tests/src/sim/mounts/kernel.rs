@@ -3,7 +3,7 @@
 //! Where kernels differ, it is the one that caches more: replies to SETATTR, LINK and CREATE set attributes whatever
 //! was invalidated meanwhile.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::rc::{Rc, Weak};
@@ -20,6 +20,7 @@ use super::daemon::Clock;
 use super::env::Env;
 use super::executor::Executor;
 use super::invariant::Invariant;
+use super::library::Library;
 
 pub(super) const PAGE: u64 = 4096;
 /// Timeouts are rounded up to timer ticks.
@@ -155,6 +156,8 @@ pub(super) struct Kernel {
     pub(super) in_flight: Cell<u32>,
     /// On CLOCK_MONOTONIC, as the messages on the network show it.
     pub(super) horizon: Cell<Duration>,
+    /// On a machine without a mount, this takes every system call.
+    pub(super) library: OnceCell<Library>,
 }
 
 impl Kernel {
@@ -174,6 +177,7 @@ impl Kernel {
             last_unique: Cell::new(0),
             in_flight: Cell::new(0),
             horizon: Cell::default(),
+            library: OnceCell::new(),
         })
     }
 

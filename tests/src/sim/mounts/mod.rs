@@ -5,6 +5,7 @@
 //! | `host`, `daemon`, `executor` | a machine; the client on its paused runtime; what runs the kernel and the processes |
 //! | `link`, `routing` | the client's connections, and how their messages reach the servers |
 //! | `kernel`, `syscalls`, `listing` | the kernel's caches and notifications; system calls; decoding of listings |
+//! | `library` | the same calls on a machine that has the client library in place of a mount |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
 //! | `invariant` | what must hold |
@@ -21,6 +22,7 @@ mod host;
 mod invariant;
 mod journal;
 mod kernel;
+mod library;
 mod link;
 mod listing;
 mod losses;
@@ -114,8 +116,11 @@ impl Mounts {
             Caching::Mixed => u64::from(id) % 2 == seed % 2,
             caching => caching == Caching::Full,
         };
-        let hosts: BTreeMap<u32, Host> =
-            MOUNTS.take(shape.mounts).map(|id| (id, Host::new(id, is_full(id), &env, &servers))).collect();
+        let is_library = |id: u32| shape.has_library && u64::from(id) % 3 == seed / 2 % 3;
+        let hosts: BTreeMap<u32, Host> = MOUNTS
+            .take(shape.mounts)
+            .map(|id| (id, Host::new(id, (is_full(id), is_library(id)), &env, &servers)))
+            .collect();
         if shape.caching != Caching::Strict {
             env.journals.borrow_mut().extend(hosts.keys().map(|id| (*id, Rc::default())));
         }

@@ -12,6 +12,7 @@ use super::env::{Env, STAMPS};
 use super::history::{Object, Record};
 use super::invariant::Invariant;
 use super::kernel::{Caller, Kernel};
+use super::library::DROPPED;
 use super::losses::{Cause, Exposure};
 use super::models::Op;
 use super::workloads::{Phase, Tree};
@@ -205,6 +206,15 @@ impl Drop for Active {
 }
 
 impl Process {
+    /// With the library, the process drops some of the futures of its changes and of its waits for locks.
+    pub(super) fn impatient(self) -> Self {
+        self.kernel
+            .library
+            .get()
+            .inspect(|library| _ = library.impatient.borrow_mut().insert(self.caller.pid));
+        self
+    }
+
     pub(super) async fn sleep(&self, ms: u64) {
         self.kernel.executor.sleep(ms).await;
     }
@@ -262,6 +272,7 @@ impl Process {
             Errno::EIO | Errno::ESTALE => self.status.losses() > losses,
             // The creation of a directory was lost.
             Errno::ENOENT => self.status.is_full && self.status.losses() > losses,
+            DROPPED => self.kernel.library.get().is_some(),
             Errno::ENOSPC => self.env.has_contents,
             _ => false,
         };

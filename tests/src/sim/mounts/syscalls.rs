@@ -1,4 +1,5 @@
 //! System calls on the [kernel model](super::kernel), with the locks and requests of Linux's VFS and `fs/fuse`.
+//! On a machine without a mount each goes to the [library](super::library) instead.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -39,7 +40,7 @@ pub(super) struct Cached {
 /// An open file.
 pub(super) struct File {
     dentry: Rc<Dentry>,
-    handle: u64,
+    pub(super) handle: u64,
     flags: i32,
     /// FOPEN_DIRECT_IO: `read` bypasses the page cache.
     pub(super) is_direct: bool,
@@ -47,6 +48,13 @@ pub(super) struct File {
 }
 
 impl File {
+    /// A file of the library, with its attributes at the time it was opened.
+    pub(super) fn without_dentry(handle: u64, stat: Stat) -> Self {
+        let dentry = Rc::new(Dentry { inode: Rc::default(), expires: Cell::default() });
+        dentry.inode.stat.set(stat);
+        Self { dentry, handle, flags: 0, is_direct: true, has_flock: Cell::new(false) }
+    }
+
     /// The attributes that the kernel saw last.
     pub(super) fn last_stat(&self) -> Stat {
         self.dentry.inode.stat.get()
@@ -221,6 +229,9 @@ impl Kernel {
     }
 
     pub(super) async fn stat(&self, caller: Caller, path: &Path) -> Result<Stat, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.stat(path).await;
+        }
         retrying(async |distrust| {
             let dentry = self.resolve(caller, path, distrust).await?;
             self.attributes(caller, &dentry.inode, None).await
@@ -229,11 +240,17 @@ impl Kernel {
     }
 
     pub(super) async fn stat_directory(&self, caller: Caller, name: &str) -> Result<Stat, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.stat(&Path::new(name)).await;
+        }
         let directory = self.lookup(caller, &self.root, name, false).await?;
         self.attributes(caller, &directory.inode, None).await
     }
 
     pub(super) async fn fstat(&self, caller: Caller, file: &File) -> Result<Stat, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.fstat(file).await;
+        }
         self.attributes(caller, &file.dentry.inode, None).await
     }
 
@@ -249,6 +266,9 @@ impl Kernel {
     }
 
     pub(super) async fn chmod(&self, caller: Caller, path: &Path, mode: u32) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.chmod(path, mode).await;
+        }
         retrying(async |distrust| {
             let dentry = self.resolve(caller, path, distrust).await?;
             self.setattr(caller, &dentry.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
@@ -257,6 +277,9 @@ impl Kernel {
     }
 
     pub(super) async fn ftruncate(&self, caller: Caller, file: &File, size: u64) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.ftruncate(file, size).await;
+        }
         let change = SetAttr { handle: Some(file.handle), size: Some(size), ..SetAttr::default() };
         self.setattr(caller, &file.dentry.inode, change).await
     }
@@ -268,6 +291,9 @@ impl Kernel {
         name: &str,
         value: Bytes,
     ) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.fsetxattr(file, name, value).await;
+        }
         let inode = &file.dentry.inode;
         let _lock = inode.lock.write().await;
         let operation = Operation::SetXattr { name: name.into(), value, flags: 0, kill_sgid: false };
@@ -275,6 +301,9 @@ impl Kernel {
     }
 
     pub(super) async fn fgetxattr(&self, caller: Caller, file: &File, name: &str) -> Result<Vec<u8>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.fgetxattr(file, name).await;
+        }
         let operation = Operation::GetXattr { name: name.into(), size: 256 };
         bytes_of(self.request(caller, file.dentry.inode.node, operation).await?)
     }
@@ -282,6 +311,9 @@ impl Kernel {
     // ---- names ----------------------------------------------------------------------------------------------------
 
     pub(super) async fn mkdir(&self, caller: Caller, path: &str) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.mkdir(path).await;
+        }
         let Path { directory, name } = Path::new(path);
         let parent = &self.directory(caller, &directory, false).await?.inode;
         let _lock = parent.lock.write().await;
@@ -308,6 +340,9 @@ impl Kernel {
 
     /// `open` with `O_CREAT | O_EXCL | O_RDWR`.
     pub(super) async fn create(&self, caller: Caller, path: &Path, mode: u32) -> Result<File, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.create(path, mode).await;
+        }
         let parent = &self.directory(caller, &path.directory, false).await?.inode;
         let _lock = parent.lock.write().await;
         if self.lookup_target(caller, parent, &path.name).await?.is_some() {
@@ -331,6 +366,9 @@ impl Kernel {
         to: &Path,
         resolved: impl Fn(Option<Stat>),
     ) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.link(from, to, resolved).await;
+        }
         retrying(async |distrust| {
             resolved(None);
             let source = self.resolve(caller, from, distrust).await?;
@@ -344,11 +382,17 @@ impl Kernel {
     }
 
     pub(super) async fn unlink(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.unlink(path).await;
+        }
         let operation = Operation::Unlink { name: path.name.clone().into() };
         retrying(async |distrust| self.try_remove(caller, path, &operation, distrust).await).await
     }
 
     pub(super) async fn rmdir(&self, caller: Caller, path: &Path) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.rmdir(path).await;
+        }
         let operation = Operation::RmDir { name: path.name.clone().into() };
         retrying(async |distrust| self.try_remove(caller, path, &operation, distrust).await).await
     }
@@ -380,6 +424,9 @@ impl Kernel {
 
     /// If the kernel finds one file under both names, it does nothing and returns that.
     pub(super) async fn rename(&self, caller: Caller, from: &Path, to: &Path) -> Result<Option<Stat>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.rename(from, to).await.map(|()| None);
+        }
         retrying(async |distrust| self.try_rename(caller, from, to, distrust).await).await
     }
 
@@ -418,6 +465,9 @@ impl Kernel {
         name: &str,
         plus: bool,
     ) -> Result<Vec<(String, u64)>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.list(name).await;
+        }
         let directory = &self.directory(caller, name, false).await?.inode;
         let Reply::Opened(Opened { handle, .. }) =
             self.request(caller, directory.node, Operation::OpenDir { flags: 0 }).await?
@@ -447,6 +497,9 @@ impl Kernel {
 
     /// Opens a directory, calls `fsync` on it and closes it.
     pub(super) async fn fsync_directory(&self, caller: Caller, path: &str) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.fsync_directory(path).await;
+        }
         let directory = &self.directory(caller, path, false).await?.inode;
         let Reply::Opened(Opened { handle, .. }) =
             self.request(caller, directory.node, Operation::OpenDir { flags: 0 }).await?
@@ -462,6 +515,9 @@ impl Kernel {
 
     /// Reads `.zabfs/sync`.
     pub(super) async fn sync(&self, caller: Caller) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.sync().await;
+        }
         let file = self.open(caller, &Path::new(".zabfs/sync"), libc::O_RDONLY).await?;
         let read = self.pread(caller, &file, 0, PAGE).await;
         self.close(caller, file).await;
@@ -486,6 +542,9 @@ impl Kernel {
     // ---- open files -----------------------------------------------------------------------------------------------
 
     pub(super) async fn open(&self, caller: Caller, path: &Path, flags: i32) -> Result<File, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.open(path, flags).await;
+        }
         retrying(async |distrust| {
             let dentry = self.resolve(caller, path, distrust).await?;
             self.attributes(caller, &dentry.inode, None).await?;
@@ -518,6 +577,9 @@ impl Kernel {
 
     /// Returns the result of the FLUSH. Nobody waits for the RELEASE, but the inode stays until it is answered.
     pub(super) async fn checked_close(&self, caller: Caller, file: File) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.close(&file).await;
+        }
         let (node, handle) = (file.dentry.inode.node, file.handle);
         let flushed =
             self.request(caller, node, Operation::Flush { handle, lock_owner: caller.pid.into() }).await;
@@ -555,6 +617,9 @@ impl Kernel {
         offset: u64,
         size: u64,
     ) -> Result<Vec<u8>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.pread(file, offset, size).await;
+        }
         if file.is_direct {
             return self.request_bytes(caller, file, offset, size, true).await;
         }
@@ -575,6 +640,12 @@ impl Kernel {
 
     /// A page through the page cache, as a mapping or `sendfile` reads it.
     pub(super) async fn page(&self, caller: Caller, file: &File, page: u64) -> Result<Vec<u8>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library
+                .pread(file, page * PAGE, PAGE)
+                .await
+                .map(|bytes| [bytes, vec![0; PAGE as usize]].concat()[..PAGE as usize].to_vec());
+        }
         let inode = &file.dentry.inode;
         let _lock = inode.page_lock.lock().await;
         if let Some(bytes) = inode.pages.borrow().get(&page) {
@@ -607,6 +678,9 @@ impl Kernel {
         offset: Option<u64>,
         data: Bytes,
     ) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.write(file, offset, data).await;
+        }
         let (inode, length) = (&file.dentry.inode, data.len() as u64);
         let _lock = match offset {
             Some(offset) if offset + length <= inode.stat.get().size => (Some(inode.lock.read().await), None),
@@ -630,6 +704,9 @@ impl Kernel {
     }
 
     pub(super) async fn fsync(&self, caller: Caller, file: &File) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.fsync(file).await;
+        }
         let inode = &file.dentry.inode;
         let _lock = inode.lock.write().await;
         self.request(caller, inode.node, Operation::Fsync { handle: file.handle, data_only: false })
@@ -644,6 +721,9 @@ impl Kernel {
         kind: LockKind,
         wait: bool,
     ) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.flock(file, kind, wait).await;
+        }
         file.has_flock.set(true);
         let lock = FileLock { start: 0, end: i64::MAX as u64, kind, pid: caller.pid };
         let lock = LockRequest { handle: file.handle, owner: file.handle, lock, flock: true };
