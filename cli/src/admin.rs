@@ -50,7 +50,7 @@ impl Admin {
 
     /// The leader's answer.
     pub(crate) async fn ask(&self, request: &MetaRequest) -> anyhow::Result<MetaReply> {
-        ask_leader(&self.endpoint, &self.candidates(), request, PATIENCE).await.map_err(|why| anyhow!(why))
+        ask_leader(&self.endpoint, &self.metadata, request, PATIENCE).await.map_err(|why| anyhow!(why))
     }
 
     /// The leader's answer to a request of access control.
@@ -92,7 +92,7 @@ impl Admin {
 
     /// Begins a backup.
     pub(crate) async fn backup(&self) -> anyhow::Result<BackupRows> {
-        BackupRows::begin(&self.endpoint, &self.candidates(), PATIENCE).await.map_err(|why| anyhow!(why))
+        BackupRows::begin(&self.endpoint, &self.metadata, PATIENCE).await.map_err(|why| anyhow!(why))
     }
 
     /// The state as the leader sees it.

@@ -7,20 +7,20 @@ use crate::access_command::parse_token_role;
 use crate::{metadata_command, runtime};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
+use fs_client::meta::search::Search;
 use protocol::MetadataServerId;
 use protocol::access::{JoinRequest, Joined, Token};
 use protocol::identity::{Identity, PeerIdentity, Role};
 use protocol::meta::MetaError;
-use protocol::transport::{HostPort, JoinError, join};
+use protocol::transport::{JoinError, join};
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a leader is looked for.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Most bytes of a token on standard input.
 const TOKEN_BYTES_MAX: u64 = 16 << 10;
 
@@ -139,42 +139,39 @@ impl JoinCommand {
 
 /// Asks the token's servers, and the leader that they name, until one decides.
 async fn admission(token: &Token, request: &JoinRequest) -> anyhow::Result<Admission> {
-    let (deadline, mut servers) = (Instant::now() + TIMEOUT, token.servers.clone());
+    let mut search = Search::new(TIMEOUT);
     loop {
-        let (mut problems, mut mismatches, mut asked) = (BTreeMap::new(), 0, Vec::new());
-        for named in servers.clone() {
-            let found = named
-                .resolve()
-                .await
-                .inspect_err(|error| drop(problems.insert(named.to_string(), error.to_string())));
-            for server in found.unwrap_or_default() {
-                if asked.contains(&server) {
-                    continue;
+        let (mut problems, mut mismatches, mut asked) = (BTreeMap::new(), 0, 0);
+        // A name is resolved only when its turn comes, so a slow lookup delays no server before it.
+        let mut names = token.servers.iter();
+        search.begin_round([]);
+        loop {
+            let Some(server) = search.next_server() else {
+                let Some(named) = names.next() else { break };
+                match named.resolve().await {
+                    Ok(found) => search.extend_round(found),
+                    Err(error) => drop(problems.insert(named.to_string(), error.to_string())),
                 }
-                asked.push(server);
-                let problem = match join(server, token.authority, request).await {
-                    Ok((ca, Ok(joined))) => return Ok(Admission { server, ca, joined }),
-                    Ok((_, Err(MetaError::Refused(why)))) => bail!("{why}"),
-                    Ok((_, Err(error))) => {
-                        if let MetaError::NotLeader { leader: Some((_, leader)) } = error {
-                            let leader =
-                                Some(HostPort::from(leader)).filter(|leader| !servers.contains(leader));
-                            servers.extend(leader);
-                        }
-                        error.to_string()
-                    }
-                    Err(error) => {
-                        mismatches += usize::from(matches!(error, JoinError::Mismatch(_)));
-                        error.to_string()
-                    }
-                };
-                problems.insert(server.to_string(), problem);
-            }
+                continue;
+            };
+            let problem = match join(server, token.authority, request).await {
+                Ok((ca, Ok(joined))) => return Ok(Admission { server, ca, joined }),
+                Ok((_, Err(MetaError::Refused(why)))) => bail!("{why}"),
+                Ok((_, Err(error))) => {
+                    search.follow(&error);
+                    error.to_string()
+                }
+                Err(error) => {
+                    mismatches += usize::from(matches!(error, JoinError::Mismatch(_)));
+                    error.to_string()
+                }
+            };
+            asked += 1;
+            problems.insert(server.to_string(), problem);
         }
-        if (mismatches > 0 && mismatches == asked.len()) || Instant::now() >= deadline {
+        if (mismatches > 0 && mismatches == asked) || !search.pause().await {
             let problems: Vec<_> = problems.iter().map(|(server, why)| format!("{server}: {why}")).collect();
             bail!("{}", problems.join("; "));
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

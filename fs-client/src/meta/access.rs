@@ -1,5 +1,6 @@
 //! Requests of [access control](protocol::access), which need no session, and the limits of this client's certificate.
 
+use super::search::{self, Miss};
 use super::{MetaClient, MetaFailure};
 use bytes::Bytes;
 use protocol::access::{Reply, Request, is_revoked_message};
@@ -12,12 +13,10 @@ use protocol::{Errno, InodeId, channel_kind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 /// For one request to one server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two rounds through all servers.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends a request to one server.
 ///
@@ -50,27 +49,16 @@ pub async fn ask(
     request: &Request,
     limit: Duration,
 ) -> Result<Reply, String> {
-    let (deadline, mut addresses) = (Instant::now() + limit, addresses.to_vec());
-    let mut problem = "no address of a metadata server is known".to_owned();
-    while Instant::now() < deadline {
-        for address in endpoint.candidates(&addresses) {
-            problem = match ask_server(endpoint, address, request).await {
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(MetaError::NotLeader { leader })) => {
-                    let leader =
-                        leader.map(|(_, leader)| leader).filter(|leader| !addresses.contains(leader));
-                    addresses.extend(leader);
-                    format!("{address} does not lead")
-                }
-                Ok(Err(error @ MetaError::Overloaded)) => error.to_string(),
-                Ok(Err(error)) => return Err(error.to_string()),
-                Err(why) if is_revoked_message(&why) => return Err(why),
-                Err(why) => why,
-            };
+    let ask = |server| async move {
+        match ask_server(endpoint, server, request).await {
+            Ok(answer) => answer.map_err(Miss::Answered),
+            Err(why) if is_revoked_message(&why) => Err(Miss::Fatal(why)),
+            Err(why) => Err(Miss::Unreachable(why)),
         }
-        sleep(RETRY_INTERVAL).await;
-    }
-    Err(format!("no metadata leader answered within {} s ({problem})", limit.as_secs()))
+    };
+    search::find(|| endpoint.candidates(addresses), limit, ask)
+        .await
+        .map_err(|failure| failure.message(limit))
 }
 
 impl MetaClient {

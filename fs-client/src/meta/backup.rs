@@ -1,6 +1,7 @@
 //! Fetching a backup of the metadata.
 
 use super::link::MetaLink;
+use super::search::{self, Failure, Miss};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::meta::{BackupHead, MetaError, MetaReply, MetaRequest};
@@ -8,14 +9,12 @@ use protocol::transport::Endpoint;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 /// The leader answers once a checkpoint contains what was there when it was asked.
 const BEGIN_PATIENCE: Duration = Duration::from_secs(60);
 /// The next rows come within this time.
 const NEXT_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two rounds through all servers.
-const ROUND: Duration = Duration::from_millis(200);
 
 /// A backup under way. Lives within a `LocalSet`.
 pub struct BackupRows {
@@ -34,37 +33,30 @@ impl BackupRows {
         addresses: &[SocketAddr],
         patience: Duration,
     ) -> Result<Self, String> {
-        let deadline = Instant::now() + patience;
-        let mut problem = "no address of a metadata server is known".to_owned();
-        while Instant::now() < deadline {
-            for address in addresses {
-                let link = match MetaLink::open(endpoint, *address, drop).await {
-                    Ok(link) => link,
-                    Err(error) => {
-                        problem = format!("{address}: {error}");
-                        continue;
-                    }
-                };
-                match timeout(BEGIN_PATIENCE, link.call(&MetaRequest::Backup)).await {
-                    Ok(Ok(Ok(MetaReply::Backup(head)))) => return Ok(Self { link, head }),
-                    Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {
-                        problem = format!("{address} does not lead");
-                    }
-                    Ok(Ok(Err(MetaError::Busy))) => {
-                        problem = "a mount has not committed its deferred changes".to_owned();
-                        break;
-                    }
-                    Ok(Ok(Err(error))) => return Err(error.to_string()),
-                    Ok(Ok(Ok(_))) => {
-                        return Err("the leader gave an answer of the wrong kind; compare versions".into());
-                    }
-                    Ok(Err(error)) => problem = format!("{address}: {error}"),
-                    Err(_) => problem = format!("{address} does not answer"),
+        let ask = |server| async move {
+            let link = search::open(endpoint, server).await?;
+            match search::call(&link, &MetaRequest::Backup, BEGIN_PATIENCE)
+                .await
+                .map_err(Miss::Unreachable)?
+            {
+                Ok(MetaReply::Backup(head)) => Ok(Self { link, head }),
+                Ok(_) => {
+                    Err(Miss::Fatal("the leader gave an answer of the wrong kind; compare versions".into()))
                 }
+                Err(MetaError::Busy) => {
+                    Err(Miss::Postponed("a mount has not committed its deferred changes".into()))
+                }
+                Err(error) => Err(Miss::Answered(error)),
             }
-            sleep(ROUND).await;
-        }
-        Err(format!("no metadata leader began a backup within {} s ({problem})", patience.as_secs()))
+        };
+        search::find(|| endpoint.candidates(addresses), patience, ask).await.map_err(
+            |failure| match failure {
+                Failure::Refused(why) => why,
+                Failure::TimedOut(problem) => {
+                    format!("no metadata leader began a backup within {} s ({problem})", patience.as_secs())
+                }
+            },
+        )
     }
 
     /// The next rows; `None` at the end.

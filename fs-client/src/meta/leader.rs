@@ -1,17 +1,15 @@
 //! A lasting connection to whoever leads, for commands that ask much.
 
 use super::link::MetaLink;
+use super::search::{self, Miss};
 use protocol::meta::{MetaError, MetaRequest, MetaResponse};
 use protocol::transport::Endpoint;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
 
 /// One question to one server.
 const CALL_PATIENCE: Duration = Duration::from_secs(10);
-/// Between two rounds through all servers.
-const ROUND: Duration = Duration::from_millis(100);
 
 /// See the module. Lives within a `LocalSet`.
 pub struct Leader {
@@ -31,44 +29,30 @@ impl Leader {
     /// # Errors
     /// Nobody who leads answered within `patience`.
     pub async fn call(&mut self, request: &MetaRequest, patience: Duration) -> Result<MetaResponse, String> {
-        let deadline = Instant::now() + patience;
-        let mut problem = "no address of a metadata server is known".to_owned();
-        loop {
-            if let Some(link) = self.link.clone() {
-                match timeout(CALL_PATIENCE, link.call(request)).await {
-                    Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {
-                        problem = "it does not lead any more".into();
+        let (endpoint, mut kept) = (&self.endpoint, self.link.take().filter(|link| link.is_open()));
+        let last = kept.as_ref().map(|link| link.address);
+        let servers = || last.into_iter().chain(endpoint.candidates(&self.addresses)).collect();
+        let ask = |server| {
+            let kept = kept.take_if(|link| link.address == server);
+            async move {
+                let link = match kept {
+                    Some(link) => link,
+                    None => search::open(endpoint, server).await?,
+                };
+                match search::call(&link, request, CALL_PATIENCE).await.map_err(Miss::Unreachable)? {
+                    Err(error @ (MetaError::NotLeader { .. } | MetaError::Overloaded)) => {
+                        Err(Miss::Answered(error))
                     }
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(error)) => problem = error.to_string(),
-                    Err(_) => problem = "it does not answer".into(),
-                }
-                self.link = None;
-            }
-            for address in self.endpoint.candidates(&self.addresses) {
-                match timeout(CALL_PATIENCE, MetaLink::open(&self.endpoint, address, drop)).await {
-                    Ok(Ok(link)) => match timeout(CALL_PATIENCE, link.call(request)).await {
-                        Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {
-                            problem = format!("{address} does not lead");
-                        }
-                        Ok(Ok(response)) => {
-                            self.link = Some(link);
-                            return Ok(response);
-                        }
-                        Ok(Err(error)) => problem = format!("{address}: {error}"),
-                        Err(_) => problem = format!("{address} does not answer"),
-                    },
-                    Ok(Err(error)) => problem = format!("{address}: {error}"),
-                    Err(_) => problem = format!("{address} does not answer"),
+                    response => Ok((link, response)),
                 }
             }
-            if Instant::now() >= deadline {
-                return Err(format!(
-                    "no metadata leader answered within {} s ({problem})",
-                    patience.as_secs()
-                ));
-            }
-            sleep(ROUND).await;
+        };
+        let (link, response) =
+            search::find(servers, patience, ask).await.map_err(|failure| failure.message(patience))?;
+        if !self.addresses.contains(&link.address) {
+            self.addresses.push(link.address);
         }
+        self.link = Some(link);
+        Ok(response)
     }
 }

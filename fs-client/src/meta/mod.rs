@@ -45,6 +45,8 @@ mod queued;
 mod quota;
 pub mod reader;
 mod references;
+#[doc(hidden)]
+pub mod search;
 mod settings;
 pub mod status;
 mod waits;

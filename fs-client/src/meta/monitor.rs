@@ -2,23 +2,21 @@
 
 use super::MetaClient;
 use super::link::SessionLink;
+use super::search::{self, Miss};
 use super::status::ask_cluster;
 use protocol::Timestamp;
 use protocol::call::{self, Call, Response};
-use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
+use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::monitor::{Activity, Overview, Query, Reply, Request};
 use protocol::transport::Endpoint;
 use protocol::version::{self, Versions};
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 /// For one request to one server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two rounds through all servers.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const WRONG_KIND: &str = "the server's answer is of the wrong kind; compare the versions of both sides";
 
 /// Finds the leader, and keeps the connection to it. Must be used within a `LocalSet`. Errors are messages for people.
@@ -26,7 +24,7 @@ pub struct Monitor {
     endpoint: Endpoint,
     /// Those that it was given.
     seeds: Vec<SocketAddr>,
-    /// Those of the last status.
+    /// Those of the last status, and leaders found since.
     members: Vec<SocketAddr>,
     leader: Option<Rc<SessionLink>>,
 }
@@ -156,59 +154,48 @@ impl Monitor {
         request: Request,
         limit: Duration,
     ) -> Result<Reply, String> {
-        let (call, started) = (Call::from(call::Request::Monitor(request)), Instant::now());
-        let (mut untried, mut problem) = (VecDeque::from(self.addresses()), "no address is known".to_owned());
-        while started.elapsed() < limit {
-            let link = match self.leader.take() {
-                Some(link) => Ok(link),
-                None if let Some(address) = untried.pop_front() => self.open(address).await,
-                None => {
-                    sleep(RETRY_INTERVAL).await;
-                    untried = self.addresses().into();
-                    continue;
-                }
-            };
-            let answer = match link {
-                Ok(link) if link.version() < since => match ask(&link, &MetaRequest::Sync.into()).await {
-                    Ok(Ok(_)) => {
-                        return Err(format!(
-                            "the connection to the metadata leader has protocol version {}, and this needs {since}: \
-                             upgrade the metadata servers first",
-                            link.version()
-                        ));
-                    }
-                    answer => answer.map(|response| (link, response)),
-                },
-                Ok(link) => ask(&link, &call).await.map(|response| (link, response)),
-                Err(why) => Err(why),
-            };
-            match answer {
-                Ok((link, Ok(call::Reply::Monitor(reply)))) => {
-                    self.leader = Some(link);
-                    return Ok(reply);
-                }
-                Ok((_, Ok(_))) => return Err(WRONG_KIND.to_owned()),
-                Ok((link, Err(MetaError::NotLeader { leader }))) => {
-                    problem = format!("{} does not lead", link.address);
-                    let hint =
-                        leader.map(|(_, address)| address).filter(|hint| !self.addresses().contains(hint));
-                    self.members.extend(hint);
-                    untried.extend(hint);
-                }
-                Ok((_, Err(error @ MetaError::Overloaded))) => problem = error.to_string(),
-                Ok((_, Err(error))) => return Err(error.to_string()),
-                Err(why) => problem = why,
+        let (call, mut kept) = (&Call::from(call::Request::Monitor(request)), self.leader.take());
+        kept.take_if(|link| !link.is_open());
+        let (last, this) = (kept.as_ref().map(|link| link.address), &*self);
+        let servers = || last.into_iter().chain(this.addresses()).collect();
+        let ask = |server| {
+            let kept = kept.take_if(|link| link.address == server);
+            async move {
+                let link = match kept {
+                    Some(link) => link,
+                    None => this.open(server).await.map_err(Miss::Unreachable)?,
+                };
+                Ok((ask_since(&link, since, call).await?, link))
             }
+        };
+        let (reply, link) =
+            search::find(servers, limit, ask).await.map_err(|failure| failure.message(limit))?;
+        if !self.addresses().contains(&link.address) {
+            self.members.push(link.address);
         }
-        Err(format!("no metadata leader answered within {} s ({problem})", limit.as_secs()))
+        self.leader = Some(link);
+        Ok(reply)
+    }
+}
+
+/// Sends `call` if the connection has the protocol version `since`. An older server is only asked whether it leads.
+async fn ask_since(link: &SessionLink, since: u16, call: &Call) -> Result<Reply, Miss> {
+    if link.version() < since {
+        ask(link, &MetaRequest::Sync.into()).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)?;
+        return Err(Miss::Fatal(format!(
+            "the connection to the metadata leader has protocol version {}, and this needs {since}: upgrade the \
+             metadata servers first",
+            link.version()
+        )));
+    }
+    match ask(link, call).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)? {
+        call::Reply::Monitor(reply) => Ok(reply),
+        _ => Err(Miss::Fatal(WRONG_KIND.to_owned())),
     }
 }
 
 async fn ask(link: &SessionLink, call: &Call) -> Result<Response, String> {
-    match timeout(CALL_TIMEOUT, link.call(call)).await {
-        Ok(answer) => answer.map_err(|error| format!("{}: {error}", link.address)),
-        Err(_) => Err(format!("{} does not answer", link.address)),
-    }
+    search::call(link, call, CALL_TIMEOUT).await
 }
 
 impl MetaClient {

@@ -1,7 +1,8 @@
 //! Asking metadata servers without a session: for `zabfs status` and what administrators order.
 
 use super::link::MetaLink;
-use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
+use super::search::{self, Failure, Miss, TIMEOUT_MAX};
+use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::transport::Endpoint;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,10 +16,6 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// One question to one server, when the leader is looked for.
 const CALL_PATIENCE: Duration = Duration::from_secs(3);
-/// Longer timeouts would overflow the clock.
-const PATIENCE_MAX: Duration = Duration::from_secs(365 * 86_400);
-/// Between two rounds through all servers.
-const ROUND: Duration = Duration::from_millis(200);
 
 /// The state of the cluster: the leader's answer if it comes in time, else that of any server, with the states of placement
 /// groups replaced by `unknown`. The members that an answer lists are asked too, so one address is enough. Must be called
@@ -44,7 +41,7 @@ pub async fn ask_cluster(
     for address in addresses {
         begin(&mut asking, *address);
     }
-    let mut deadline = Instant::now() + patience.min(PATIENCE_MAX);
+    let mut deadline = Instant::now() + patience.min(TIMEOUT_MAX);
     let mut best: Option<ClusterStatus> = None;
     let mut problems = Vec::new();
     while let Ok(Some(ended)) = timeout_at(deadline, asking.join_next()).await {
@@ -97,30 +94,18 @@ pub async fn ask_leader(
     request: &MetaRequest,
     patience: Duration,
 ) -> Result<MetaReply, String> {
-    let deadline = Instant::now() + patience;
-    let mut problem = "no address of a metadata server is known".to_owned();
-    while Instant::now() < deadline {
-        for address in addresses {
-            let asking = async {
-                let link = MetaLink::open(endpoint, *address, drop).await.map_err(|e| e.to_string())?;
-                link.call(request).await.map_err(|e| e.to_string())
-            };
-            match timeout_at(deadline.min(Instant::now() + CALL_PATIENCE), asking).await {
-                Ok(Ok(Ok(reply))) => return Ok(reply),
-                Ok(Ok(Err(MetaError::NotLeader { .. } | MetaError::Overloaded))) => {
-                    problem = format!("{address} does not lead");
-                }
-                Ok(Ok(Err(error))) => return Err(error.to_string()),
-                Ok(Err(why)) => problem = format!("{address}: {why}"),
-                Err(_) => problem = format!("{address} does not answer"),
-            }
+    let deadline = Instant::now() + patience.min(TIMEOUT_MAX);
+    let ask = |server| async move {
+        let link = search::open(endpoint, server).await?;
+        let limit = CALL_PATIENCE.min(deadline.saturating_duration_since(Instant::now()));
+        search::call(&link, request, limit).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)
+    };
+    search::find(|| endpoint.candidates(addresses), patience, ask).await.map_err(|failure| match failure {
+        Failure::Refused(why) => why,
+        Failure::TimedOut(_) => {
+            format!("{}; 'zabfs status' says which servers are missing", failure.message(patience))
         }
-        tokio::time::sleep(ROUND).await;
-    }
-    Err(format!(
-        "no metadata leader answered within {} s ({problem}); 'zabfs status' says which servers are missing",
-        patience.as_secs()
-    ))
+    })
 }
 
 async fn ask(endpoint: &Endpoint, address: SocketAddr) -> Result<ClusterStatus, String> {

@@ -14,12 +14,14 @@ use cluster_tests::workload::bytes;
 use crate::Row;
 use crate::bit_rot::{FILE_BYTES, FILES, flip_bytes_of};
 use crate::load::Load;
+use crate::recovery::follower;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("maintenance::a_drained_data_server_is_empty_and_is_removed", (240, 400), drain_and_remove),
     ("maintenance::a_rolling_restart_fails_no_call", (400, 600), rolling_restart),
     ("maintenance::a_deep_scrub_repairs_rot_that_nobody_read", (200, 300), scrub_rot),
+    ("maintenance::commands_find_the_leader_through_a_follower", (120, 200), through_a_follower),
 ];
 
 const HEAL_LIMIT: Duration = Duration::from_secs(120);
@@ -113,6 +115,26 @@ fn scrub_rot(scene: &Scene) -> anyhow::Result<()> {
         ensure!(found == bytes(number, FILE_BYTES), "file {number}");
     }
     ensure!(found()? == before, "readers still found corrupt blocks");
+    Ok(())
+}
+
+/// The commands cover every kind of request that is sent without a session.
+fn through_a_follower(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster()?;
+    let backup = scene.dir().join("backup").display().to_string();
+    let commands: [&[&str]; 6] = [
+        &["scrub", "start"],
+        &["metadata", "stat", "/", "--sync"],
+        &["metadata", "backup", &backup],
+        &["fsck"],
+        &["token", "list"],
+        &["upgrade", "status"],
+    ];
+    for command in commands {
+        let address = cluster.address(follower(&cluster)?)?.to_string();
+        let output = zabfs(&cluster, &[command, &["--metadata", &address]].concat(), HEAL_LIMIT)?;
+        output.success().with_context(|| format!("{command:?} with the address of a follower"))?;
+    }
     Ok(())
 }
 

@@ -319,7 +319,7 @@ fn salvaged(scene: &Scene) -> anyhow::Result<()> {
 }
 
 /// Any metadata server that does not lead.
-fn follower(cluster: &Cluster) -> anyhow::Result<Server> {
+pub(crate) fn follower(cluster: &Cluster) -> anyhow::Result<Server> {
     let leader = cluster.leader(Duration::from_secs(10))?;
     (1..=3).map(Server::metadata).find(|server| *server != leader).context("three servers, one leads")
 }
