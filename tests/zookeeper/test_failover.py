@@ -42,6 +42,17 @@ def report_progress(counts, workers):
         time.sleep(0.02)
 
 
+def run_workers(pool, work, counts):
+    """Runs `work(index)` for each of `counts` until the caller stops them or one fails, and raises that failure."""
+    workers = [pool.submit(work, index) for index in range(len(counts))]
+    try:
+        report_progress(counts, workers)
+    finally:
+        STOP.touch()
+    for worker in workers:
+        worker.result(TIMEOUT)
+
+
 def test_no_update_session_or_event_is_lost():
     with contextlib.ExitStack() as stack:
         hosts = os.environ["ZK_HOSTS"]
@@ -72,13 +83,7 @@ def test_no_update_session_or_event_is_lost():
         next_line = stack.enter_context(background("znode", "watch", "/counter", "--from", str(start)))
         pool = ThreadPoolExecutor(len(steps) + 1)
         watched = pool.submit(lambda: list(itertools.takewhile(lambda line: "changed" in line, iter(next_line, ""))))
-        workers = [pool.submit(repeat, index) for index in range(len(steps))]
-        try:
-            report_progress(counts, workers)
-        finally:
-            STOP.touch()
-        for worker in workers:
-            worker.result(TIMEOUT)
+        run_workers(pool, repeat, counts)
 
         assert KazooState.SUSPENDED in states and KazooState.LOST not in states
         for client in clients:

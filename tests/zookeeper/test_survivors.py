@@ -10,8 +10,8 @@ from pathlib import Path
 
 from kazoo.client import KazooState
 from kazoo.exceptions import BadVersionError, ConnectionLoss
-from support import TIMEOUT, session
-from test_failover import STOP, report_progress
+from support import session
+from test_failover import STOP, run_workers
 
 KILLED = Path(os.environ["TEST_DIR"]) / "killed"
 
@@ -38,14 +38,7 @@ def test_only_the_clients_of_a_killed_server_lose_their_connection():
                 except BadVersionError:
                     pass
 
-        pool = ThreadPoolExecutor(len(clients))
-        workers = [pool.submit(increment, index) for index in range(len(clients))]
-        try:
-            report_progress(counts, workers)
-        finally:
-            STOP.touch()
-        for worker in workers:
-            worker.result(TIMEOUT)
+        run_workers(ThreadPoolExecutor(len(clients)), increment, counts)
 
         assert cuts == [int(index) for index in KILLED.read_text().split()]
         clients[0].retry(clients[0].sync, "/")

@@ -75,7 +75,8 @@ impl Forwarder {
         self.epoch.is_some()
     }
 
-    /// Forgets all requests: they may or may not take effect.
+    /// Starts over on a new link to the leader of `epoch`, or without a link. Drops the queued and outstanding requests and
+    /// the barrier. Connections keep their requests without a receipt, and the server has those sent again or closes them.
     pub(crate) fn reset(&mut self, epoch: Option<u64>, now: u64) {
         (self.epoch, self.barrier, self.outstanding_bytes) = (epoch, None, 0);
         self.unsent.clear();
