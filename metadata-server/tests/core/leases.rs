@@ -93,7 +93,7 @@ impl Rig {
     }
 
     /// A file of 100,000 bytes in chunks, without a lease.
-    fn chunked_file(&mut self, owner: Owner) -> InodeId {
+    pub(super) fn chunked_file(&mut self, owner: Owner) -> InodeId {
         let inode = self.file(owner, "big");
         let truncate_seq =
             granted(self.lease(owner, inode, WriteMode::Extending)).view.expect("a file").truncate_seq();

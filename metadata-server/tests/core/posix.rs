@@ -136,6 +136,25 @@ fn flags_refuse_changes_until_they_are_cleared() {
 }
 
 #[test]
+fn an_immutable_file_refuses_a_commit_without_a_write_lease() {
+    let mut rig = Rig::new();
+    let a = rig.mount(1);
+    let inode = rig.chunked_file(a);
+    let Ok(MetaReply::View(view)) =
+        rig.answer(a.connection, MetaRequest::Read(ReadOp::View { inode, known: 0 }))
+    else {
+        panic!("the file has no view")
+    };
+    let truncate_seq = view.truncate_seq();
+    let commit = WriteOp::CommitWrite { inode, truncate_seq, end: 1, allocated: 4096, kill_privileges: true };
+    rig.write(a, 0, commit.clone()).expect("an ordinary file takes the commit");
+    rig.write(a, 0, set(inode, FLAGS_XATTR, Flags::IMMUTABLE.encode())).expect("flags");
+    let before = attr(rig.answer(a.connection, lookup("big")));
+    assert_eq!(rig.write(a, 0, commit), Err(Errno::EPERM.into()));
+    assert_eq!(attr(rig.answer(a.connection, lookup("big"))), before);
+}
+
+#[test]
 fn a_flag_waits_for_write_leases() {
     let mut rig = Rig::new();
     let (a, b) = (rig.mount(1), rig.mount(2));

@@ -2,11 +2,12 @@
 //!
 //! The kernel enforces none of this for FUSE. Deferred changes are not checked: their mount had a lease that excluded it.
 
-use super::lease::writers;
+use super::lease::{write_mode, writers};
 use super::{Prep, Result};
 use crate::state::key;
 use crate::state::protection::flags;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
+use protocol::lease::WriteMode;
 use protocol::meta::{MetaError, MetaReply, Push, WriteOp};
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
 
@@ -33,9 +34,12 @@ impl Prep<'_> {
         Ok(MetaReply::Done)
     }
 
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(super) fn check_protection(&self, session: SessionId, op: &WriteOp) -> Result<()> {
+        if self.is_deferred {
+            return Ok(());
+        }
         match op {
-            _ if self.is_deferred => Ok(()),
             WriteOp::Create { parent, name, .. } => self.check_addition(*parent, name),
             WriteOp::Tmpfile { parent, .. } => self.check_flags(*parent, true),
             WriteOp::Link { inode, parent, name } => {
@@ -64,7 +68,30 @@ impl Prep<'_> {
             WriteOp::Hold(inode) | WriteOp::Seal(inode) | WriteOp::Defer(inode) => {
                 self.check_write(session, *inode, true)
             }
-            _ => Ok(()),
+            WriteOp::CommitWrite { inode, .. } | WriteOp::CommitAppends { inode, .. } => {
+                self.check_commit(session, *inode)
+            }
+            // These end a write lease, which was checked when it was granted.
+            WriteOp::ReleaseHold { .. } | WriteOp::Settle { .. } => Ok(()),
+            // Flags do not restrict locks.
+            WriteOp::Lock { .. }
+            | WriteOp::Unlock { .. }
+            | WriteOp::CancelWait { .. }
+            | WriteOp::StopWaiting { .. }
+            | WriteOp::BreakLock { .. }
+            | WriteOp::KeepLocks(_)
+            | WriteOp::ReturnLocks { .. } => Ok(()),
+        }
+    }
+
+    /// A commit changes times and allocated space, and may clear setuid bits. The holder of a write lease may always commit,
+    /// because its writes may have been acknowledged.
+    fn check_commit(&self, session: SessionId, id: InodeId) -> Result<()> {
+        match flags(&self.draft, id)?.check(true) {
+            Err(errno) if write_mode(&self.draft, &self.inode(id)?, session)? == WriteMode::None => {
+                Err(errno.into())
+            }
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
