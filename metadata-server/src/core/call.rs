@@ -3,7 +3,6 @@
 use super::change::Change;
 use super::flow::{Flow, Next, Step};
 use super::lease::{Effects, Fetching};
-use super::scope::Basis;
 use super::{ClientId, Turn};
 use crate::state::guard::{READ, is_allowed};
 use crate::state::key;
@@ -40,6 +39,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Meta(request) if !matches!(request, MetaRequest::Write { .. }) => {
                 return self.begin(client, request);
             }
+            request => request,
+        };
+        self.authorize_call(client, &request)?;
+        let request = match request {
             Request::Monitor(protocol::monitor::Request::Clock) => return self.tell_time(),
             Request::RenewPrimaryLease => return self.begin_primary_lease(client),
             Request::Report(report) => return self.take_report(client, report),
@@ -49,16 +52,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             request => request,
         };
-        if let Request::Meta(write) = &request {
-            self.authorize(client, write)?;
-        }
         if !self.core.is_leader() {
             return Err(self.not_leader());
-        }
-        // Only clients have sessions that may lease.
-        self.authorize(client, &MetaRequest::Attach { session: SessionId(0), nonce: 0, open: Vec::new() })?;
-        if matches!(request, Request::ReadZnode(_) | Request::ZnodeEvents(_) | Request::Export(_)) {
-            self.guard(client, Basis::Committed, |guard| guard.superuser())?;
         }
         match request {
             Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {

@@ -1,7 +1,7 @@
 //! Changes of files and locks, exactly once, and the handles that keep unlinked files.
 
 use super::call::Changed;
-use super::coordination::{is_for_readers, needs_space};
+use super::coordination::needs_space;
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
 use super::lease::{Effects, Subjects};
@@ -147,17 +147,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
         change: Change<'_>,
     ) -> Result<Allowed, MetaError> {
         let write = self.core.clients.get(&client).is_some_and(|client| !client.peer.limits.read_only);
-        if !write && matches!(change, Change::Znodes(..) | Change::Batch(..)) {
-            return Err(Errno::EROFS.into());
-        }
-        match (change, change.op()) {
-            _ if write => {}
-            (Change::Coordination(op, _), _) if !is_for_readers(op) => return Err(Errno::EROFS.into()),
+        if !write && matches!(change.op(), Some(WriteOp::KeepLocks(_))) {
             // Its mount would grant exclusive locks.
-            (_, Some(WriteOp::KeepLocks(_))) => return Err(MetaError::Busy),
-            _ => {}
+            return Err(MetaError::Busy);
         }
-        let (is_read_only, write) = (!write, self.guard_change(client, change)? && write);
+        let write = self.guard_change(client, change)? && write;
         self.check_change(session, change.subjects())?;
         if let Some(WriteOp::Lock { resource, request, wait, .. }) = change.op() {
             self.clear_stale_locks(resource, request, (true, *wait))?;
@@ -169,9 +163,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let Change::Lease(change, ticket, _) = change else {
             return Ok(Allowed { upgrade: false, write, reserve: false });
         };
-        if is_read_only && !matches!(change.mode, WriteMode::None | WriteMode::Extending) {
-            return Err(Errno::EROFS.into());
-        }
         let state = self.core.machine.proposed();
         let held = load::<Inode>(&state, &key::inode(change.inode))
             .and_then(|inode| inode.map(|inode| write_mode(&state, &inode, session)).transpose());

@@ -13,19 +13,9 @@ use crate::state::record::Dentry;
 use protocol::call::{Notice, Reply};
 use protocol::coordination::transaction::{STEPS_MAX, Step};
 use protocol::coordination::watch::{Cursor, normalize};
-use protocol::coordination::{Op, Read, Reading, Target, Topic};
+use protocol::coordination::{Op, Read, Reading, Topic};
 use protocol::meta::MetaError;
 use protocol::{EntryName, InodeId, SessionId};
-
-/// Whether a read-only certificate may do this.
-pub(super) fn is_for_readers(op: &Op) -> bool {
-    match op {
-        Op::Lock { request, .. } => !request.exclusive,
-        Op::Claim { target, .. } => matches!(target, Target::Barrier(_)),
-        Op::Watch(_) | Op::Release { .. } => true,
-        _ => false,
-    }
-}
 
 /// Whether it is refused while the leader's disk is nearly full.
 pub(super) fn needs_space(op: &Op) -> bool {

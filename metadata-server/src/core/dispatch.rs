@@ -1,4 +1,4 @@
-//! Who may ask what, and the first step of every request.
+//! The first step of every request.
 
 use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
@@ -8,9 +8,9 @@ use super::{ClientId, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
 use crate::state::read::{ReadError, read};
-use protocol::identity::Role;
+use protocol::access::rights::Rights;
 use protocol::map::PgChange;
-use protocol::meta::{LockResource, MetaError, MetaReply, MetaRequest, Push, ReadOp, Space, WriteOp};
+use protocol::meta::{MetaError, MetaReply, MetaRequest, Push, ReadOp, Space};
 use protocol::{DataServerId, Errno, MapEpoch, SessionId};
 use zab::mutant;
 
@@ -19,29 +19,10 @@ const INFO_BYTES_MAX: usize = 4096;
 /// Device ids index a table of weights, so they are small.
 const DATA_SERVER_ID_MAX: u32 = 100_000;
 
-/// What a read-only certificate must not do. Shared locks are allowed, and the hold: they protect reading too.
-fn modifies_files(op: &WriteOp) -> bool {
-    if let WriteOp::Lock { resource, request, .. } = op {
-        // A mount claims a shared-memory file with a byte that no program can name, also for readers.
-        let is_claim = matches!(resource, LockResource::Posix(_)) && request.start == u64::MAX;
-        return (request.exclusive && !is_claim) || matches!(resource, LockResource::Named(_));
-    }
-    !matches!(
-        op,
-        WriteOp::Unlock { .. }
-            | WriteOp::CancelWait { .. }
-            | WriteOp::StopWaiting { .. }
-            | WriteOp::KeepLocks(_)
-            | WriteOp::ReturnLocks { .. }
-            | WriteOp::Hold(_)
-            | WriteOp::ReleaseHold { .. }
-    )
-}
-
 impl<D: Disk, T> Turn<'_, D, T> {
     /// A request that has just arrived.
     pub(super) fn begin(&mut self, client: ClientId, request: MetaRequest) -> Flow {
-        self.authorize(client, &request)?;
+        self.authorize(client, Rights::of_request(&request))?;
         if let MetaRequest::Status = request {
             let mut status = self.status();
             if !self.is_in_scope(client, |guard| guard.global())? {
@@ -55,7 +36,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Ok(Next::Reply(MetaReply::MetadataServers(self.metadata_members())));
         }
         if let MetaRequest::ReadAt { at_least, op } = request {
-            self.guard(client, Basis::Committed, |guard| guard.superuser())?;
             return self.read_at(at_least, op);
         }
         if let MetaRequest::BackupNext = request {
@@ -193,69 +173,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
             | MetaRequest::BackupNext => {
                 unreachable!("answered when it arrived")
             }
-        }
-    }
-
-    /// What a certificate's role and limits allow.
-    pub(super) fn authorize(&self, client: ClientId, request: &MetaRequest) -> Result<(), MetaError> {
-        let Some(asking) = self.core.clients.get(&client) else { return Err(MetaError::NotAttached) };
-        let peer = &asking.peer;
-        let refuse = |what: &str| {
-            // Whoever asks again and again fills no log.
-            let refused = asking.refused.get() + 1;
-            asking.refused.set(refused);
-            self.core.refused.set(self.core.refused.get() + 1);
-            if refused == 1 {
-                tracing::warn!("refused {peer} at {}: {what}; what follows is counted", asking.address);
-            }
-            Err(MetaError::Refused(format!("{what}; the certificate has the role {}", peer.role)))
-        };
-        match request {
-            MetaRequest::RegisterDataServer(_)
-            | MetaRequest::DataHeartbeat(_)
-            | MetaRequest::LeaveDataServer { .. }
-            | MetaRequest::ProposePg { .. }
-                if peer.role != Role::Data =>
-            {
-                refuse("only data servers register, leave, and change placement groups")
-            }
-            MetaRequest::SetFullRatios(_) if peer.role != Role::Admin => {
-                refuse("only administrators say when data servers are full")
-            }
-            MetaRequest::SetIn { .. }
-            | MetaRequest::RemoveDataServer { .. }
-            | MetaRequest::DeclareLost { .. }
-            | MetaRequest::Salvage { .. }
-                if peer.role != Role::Admin =>
-            {
-                refuse("only administrators take servers in and out and give them up")
-            }
-            MetaRequest::SetClass { .. } | MetaRequest::ChangePool { .. } if peer.role != Role::Admin => {
-                refuse("only administrators change pools and device classes")
-            }
-            MetaRequest::ChangeMetadataServers(_) if peer.role != Role::Admin => {
-                refuse("only administrators change who the metadata servers are")
-            }
-            MetaRequest::Balance { .. } | MetaRequest::GetCrush | MetaRequest::SetCrush { .. }
-                if peer.role != Role::Admin =>
-            {
-                refuse("only administrators move placement groups")
-            }
-            MetaRequest::Fsck(_) if peer.role != Role::Admin => {
-                refuse("only administrators check the filesystem")
-            }
-            MetaRequest::Backup | MetaRequest::BackupNext if peer.role != Role::Admin => {
-                refuse("only administrators make backups")
-            }
-            MetaRequest::OpenSession { .. } | MetaRequest::Attach { .. } | MetaRequest::Write { .. }
-                if !matches!(peer.role, Role::Client | Role::Admin) =>
-            {
-                refuse("only clients open sessions and change files")
-            }
-            MetaRequest::Write { op, .. } if peer.limits.read_only && modifies_files(op) => {
-                Err(Errno::EROFS.into())
-            }
-            _ => Ok(()),
         }
     }
 

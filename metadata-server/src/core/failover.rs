@@ -7,7 +7,6 @@ use super::{ClientId, Core, Turn};
 use crate::state::layers::Disk;
 use protocol::call::Reply;
 use protocol::failover::{PrimaryLease, UNRESPONSIVE_MS};
-use protocol::identity::Role;
 use protocol::meta::MetaError;
 use protocol::{DataServerId, PgId, SessionId, version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,11 +97,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn begin_primary_lease(&mut self, client: ClientId) -> Flow {
-        if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Data) {
-            return Err(MetaError::Refused(
-                "only data servers have primary leases on placement groups".into(),
-            ));
-        }
         if !self.core.is_leader() {
             return Err(self.not_leader());
         }

@@ -23,7 +23,7 @@
 //! | `flow` | how a request goes on: what it waits for, what comes then |
 //! | `dispatch`, `call` | who may ask what; the first step of every request |
 //! | `session`, `change`, `data_server`, `status` | the other steps |
-//! | `access`, `scope`, `growth` | joins and revocation; the limits of clients; more voters and replicas as machines join |
+//! | `access`, `rights`, `scope`, `growth` | joins and revocation; the roles and limits of clients; more voters and replicas as machines join |
 //! | `proposal` | transactions made and proposed |
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `membership` | who the metadata servers are, and changes of that |
@@ -78,6 +78,7 @@ mod proposal;
 mod purge;
 mod quota;
 mod read_at;
+mod rights;
 mod role;
 mod room;
 mod scarcity;

@@ -1,7 +1,6 @@
 //! The leader keeps the mounts' activity reports, and answers monitoring and maintenance requests.
 
 use super::flow::{Flow, Next, Step};
-use super::scope::Basis;
 use super::{ClientId, Core, Turn};
 use crate::state::coordination;
 use crate::state::layers::{Disk, View};
@@ -70,7 +69,7 @@ fn answer(reply: Reply) -> Flow {
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
-    /// `client` is a client or an administrator, and this server leads.
+    /// `client` has the rights for `request`, and this server leads.
     pub(super) fn monitor(&mut self, client: ClientId, request: Request) -> Flow {
         let is_admin = self.core.clients.get(&client).is_some_and(|client| client.peer.role == Role::Admin);
         match request {
@@ -81,29 +80,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Report(_) => Err(MetaError::Refused("the activity report exceeds its limits".into())),
             Request::Overview(mut query) => {
-                self.guard(client, Basis::Committed, |guard| guard.global())?;
                 query.files &= is_admin;
                 let overview = self.overview(query).map_err(|error| self.refuse_read(error))?;
                 answer(Reply::Overview(Box::new(overview)))
             }
-            Request::Maintain { host, on } if is_admin => {
+            Request::Maintain { host, on } => {
                 let done = |()| Step::Answer(call::Reply::Monitor(Reply::Done));
                 self.change(|prep| prep.maintain(&host, on), done)
             }
-            Request::Maintain { .. } => {
-                Err(MetaError::Refused("only administrators start and end maintenance".into()))
-            }
-            Request::StaleSessions => {
-                self.guard(client, Basis::Committed, |guard| guard.global())?;
-                answer(Reply::StaleSessions(self.stale_sessions()?))
-            }
-            Request::ZooKeeper => {
-                self.guard(client, Basis::Committed, |guard| guard.global())?;
-                answer(Reply::ZooKeeper(self.zookeeper_overview()?))
-            }
+            Request::StaleSessions => answer(Reply::StaleSessions(self.stale_sessions()?)),
+            Request::ZooKeeper => answer(Reply::ZooKeeper(self.zookeeper_overview()?)),
             Request::Versions => self.show_versions(client),
-            Request::FinishUpgrade if is_admin => self.settle(Step::FinishUpgrade),
-            Request::FinishUpgrade => Err(MetaError::Refused("only administrators finish an upgrade".into())),
+            Request::FinishUpgrade => self.settle(Step::FinishUpgrade),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }

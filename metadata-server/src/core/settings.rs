@@ -5,7 +5,6 @@ use super::{ClientId, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::settings::values;
 use protocol::call::Reply;
-use protocol::identity::Role;
 use protocol::meta::{MetaError, MetaReply};
 
 /// Longest name or value, in bytes. Refusals quote them.
@@ -25,9 +24,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     pub(super) fn configure(&mut self, client: ClientId, name: &str, value: Option<&str>) -> Flow {
         self.session(client)?;
-        if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
-            return Err(MetaError::Refused("only administrators change settings".into()));
-        }
         if name.len().max(value.map_or(0, str::len)) > TEXT_BYTES_MAX {
             let limit = format!("the name and value of a setting have at most {TEXT_BYTES_MAX} bytes each");
             return Err(MetaError::Refused(limit));

@@ -34,14 +34,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
         }
         let user = Viewer::new(user, scope.as_deref());
-        let is_read_only = self.core.clients.get(&client).is_none_or(|client| client.peer.limits.read_only);
         let (zxid, result) = match action {
             Action::List { ref path, after } | Action::Survey { ref path, after } => {
                 let (path, is_survey) =
                     (normalize(path).ok_or(Errno::EINVAL)?, matches!(action, Action::Survey { .. }));
                 return self.confirm_read(client, Step::ListTrash { user, path, after, is_survey });
             }
-            _ if is_read_only => return Err(Errno::EROFS.into()),
             Action::Restore { id, inode, parent, name } => {
                 self.guard(client, Basis::Proposed, |guard| guard.restore(id, parent))?;
                 let growth_max = self.core.room.growth_max();

@@ -4,6 +4,8 @@
 //! with [`Reply::Access`](crate::call::Reply::Access). A machine without a certificate sends one [`JoinRequest`] through
 //! [`transport::join`](crate::transport::join).
 
+#[doc(hidden)]
+pub mod rights;
 mod scope;
 mod token;
 

@@ -94,9 +94,12 @@ impl Scope {
     ///
     /// # Errors
     /// EPERM for a change that only root may make.
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub fn check_privilege(&self, op: &WriteOp) -> Result<(), Errno> {
+        if !self.root_squash {
+            return Ok(());
+        }
         let needs_root = match op {
-            _ if !self.root_squash => false,
             WriteOp::Create { node, .. } | WriteOp::Tmpfile { node, .. } => {
                 // Character device 0:0 is a whiteout, which any user may make.
                 let is_device = node.kind == FileKind::BlockDevice
@@ -108,7 +111,24 @@ impl Scope {
                 name.starts_with(b"trusted.") || name.starts_with(b"security.") || name == FLAGS_XATTR
             }
             WriteOp::BreakLock { .. } => true,
-            _ => false,
+            WriteOp::Link { .. }
+            | WriteOp::Unlink { .. }
+            | WriteOp::Rmdir { .. }
+            | WriteOp::Rename { .. }
+            | WriteOp::WriteInline { .. }
+            | WriteOp::CommitWrite { .. }
+            | WriteOp::CommitAppends { .. }
+            | WriteOp::Hold(_)
+            | WriteOp::ReleaseHold { .. }
+            | WriteOp::Defer(_)
+            | WriteOp::Settle { .. }
+            | WriteOp::Seal(_)
+            | WriteOp::Lock { .. }
+            | WriteOp::Unlock { .. }
+            | WriteOp::CancelWait { .. }
+            | WriteOp::StopWaiting { .. }
+            | WriteOp::KeepLocks(_)
+            | WriteOp::ReturnLocks { .. } => false,
         };
         if needs_root { Err(Errno::EPERM) } else { Ok(()) }
     }

@@ -9,7 +9,6 @@ mod disks;
 mod recalls;
 
 use protocol::health::Report;
-use protocol::identity::Role;
 use protocol::meta::{MetaError, MetaReply};
 
 use super::flow::{Flow, Next};
@@ -29,16 +28,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Err(self.not_leader());
         }
         let (session, now) = (self.session(client)?, self.now.ms);
-        let is_data = self.core.clients.get(&client).is_some_and(|client| client.peer.role == Role::Data);
         match report {
-            Report::SlowSyncs(ms) if is_data => {
+            Report::SlowSyncs(ms) => {
                 let server = self.data_server(client);
                 self.core.leader.disks.note(now, server, ms);
             }
-            Report::Writing(silent_ms) if !is_data => {
-                self.core.leader.recalls.note_writing(now, session, silent_ms)
-            }
-            _ => return Err(MetaError::Refused("this report is not for this certificate's role".into())),
+            Report::Writing(silent_ms) => self.core.leader.recalls.note_writing(now, session, silent_ms),
+            _ => return Err(MetaError::Refused("this server does not know the request".into())),
         }
         Ok(Next::Reply(MetaReply::Done))
     }

@@ -5,7 +5,6 @@ use crate::core::{Action, ClientId, Turn};
 use crate::state::layers::Disk;
 use crate::state::znode::event_page;
 use protocol::call::{Notice, QueueTicket, Reply};
-use protocol::identity::Role;
 use protocol::meta::MetaError;
 use protocol::monitor;
 use protocol::znode::{DATA_BYTES_MAX, Error, Id, Read, Reading, export};
@@ -63,9 +62,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let session = self.session(client)?;
         if *step == export::Step::Show {
             return self.confirm_read(client, Step::ShowExport);
-        }
-        if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
-            return Err(MetaError::Refused("only administrators export a directory".into()));
         }
         // Changes that a mount has acknowledged below the directory might break the export's rules.
         if matches!(step, export::Step::Begin(_)) && !self.end_write_behind()? {

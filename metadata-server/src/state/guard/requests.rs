@@ -1,4 +1,6 @@
 //! What each request needs of a [`Guard`]. Requests that only give up what the session holds need nothing.
+//!
+//! A match on a `#[non_exhaustive]` enum needs a wildcard, which must deny.
 
 use super::{Denial, Guard, READ, SEARCH, SETGID, STICKY, Verdict, WRITE, descend, is_allowed};
 use crate::state::coordination::rows;
@@ -71,6 +73,7 @@ impl Guard<'_> {
         }
     }
 
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn read(&self, op: &ReadOp) -> Verdict {
         match op {
             ReadOp::Lookup { parent, name } | ReadOp::SeeEntry { parent, name } => self.lookup(*parent, name),
@@ -109,6 +112,7 @@ impl Guard<'_> {
         }
     }
 
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn change(&self, op: &WriteOp) -> Verdict {
         self.scope.check_privilege(op).map_err(Denial::Squashed)?;
         match op {
@@ -249,7 +253,8 @@ impl Guard<'_> {
             Op::Claim { target: Target::Record(name), .. } => self.named(Kind::Queue, name, READ),
             Op::Claim { target: Target::Barrier(name), .. } => self.named(Kind::Barrier, name, READ),
             Op::Claim { target: Target::Instance(name, ..), .. } => self.named(Kind::Service, name, WRITE),
-            _ => self.global(),
+            Op::Publish(..) | Op::Update(..) | Op::Claim { target: Target::Token(..), .. } => self.global(),
+            _ => Err(Denial::Outside),
         }
     }
 
@@ -258,7 +263,13 @@ impl Guard<'_> {
             Read::Claim(_) => Ok(()),
             Read::Lock(resource) => self.resource(resource),
             Read::Changes(cursor) => self.watch(&cursor.path),
-            _ => self.global(),
+            Read::Locks(_)
+            | Read::Names(_)
+            | Read::Instances(_)
+            | Read::Instance(..)
+            | Read::Backlog(_)
+            | Read::Permissions => self.global(),
+            _ => Err(Denial::Outside),
         }
     }
 
@@ -289,7 +300,8 @@ impl Guard<'_> {
             Step::Version(path, _) => below(path, true),
             Step::Write(path, ..) | Step::Remove(path) => below(path, false),
             Step::Rename(from, to) => below(from, false).and_then(|()| below(to, false)),
-            _ => self.global(),
+            Step::Token(..) => self.global(),
+            _ => Err(Denial::Outside),
         }
     }
 }
