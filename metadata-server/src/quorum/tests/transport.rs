@@ -46,7 +46,7 @@ fn accept_all(endpoint: Endpoint, network: Network) {
 async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let reached = async {
         while !condition() {
-            sleep(Duration::from_millis(2)).await;
+            tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
     timeout(DEADLINE, reached).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
