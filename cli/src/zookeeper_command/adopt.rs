@@ -3,21 +3,19 @@
 use super::export::path_of;
 use crate::znode_session::BATCH_MAX;
 use anyhow::{Context as _, bail};
-use bytes::Bytes;
-use fs_client::data::{Basis, DataClient, DataFailure, Source};
+use fs_client::client::adoption::Reader;
+use fs_client::data::DataClient;
 use fs_client::meta::MetaFailure;
 use fs_client::meta::znodes::Znodes;
 use futures_util::future::try_join_all;
-use protocol::data::IO_MAX;
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::text::escape;
 use protocol::transport::Endpoint;
 use protocol::znode::DATA_BYTES_MAX;
 use protocol::znode::export::{Adoption, Step};
-use protocol::{Attr, Errno, FileKind, FileView, Layout};
-use std::rc::Rc;
+use protocol::{Attr, Errno, FileKind, Layout};
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
 /// Most files whose contents are in memory at once.
 const READS_MAX: usize = 16;
@@ -25,19 +23,17 @@ const READS_MAX: usize = 16;
 const ATTEMPTS_MAX: u32 = 100;
 /// How long the data servers may take for one file.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// A mount under a shared write lease commits a write's times shortly before its bytes reach the data servers.
-const WRITES_LAND_WITHIN: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 struct Inspected {
     attr: Attr,
-    /// Of a file that is to become inline: its layout, and from when its contents match `attr`.
-    chunks: Option<(FileView, Instant)>,
+    /// It is in chunks, and is to become inline.
+    moves: bool,
 }
 
 pub(super) struct Adopter<'a> {
     znodes: &'a Znodes,
-    data: Rc<DataClient>,
+    reader: Reader,
     batch: Vec<Attr>,
     moved: u64,
 }
@@ -45,7 +41,7 @@ pub(super) struct Adopter<'a> {
 impl<'a> Adopter<'a> {
     pub(super) fn new(znodes: &'a Znodes, endpoint: &Endpoint) -> Self {
         let data = DataClient::new(endpoint.clone(), znodes.session().clone(), znodes.map().clone());
-        Self { znodes, data, batch: Vec::new(), moved: 0 }
+        Self { znodes, reader: Reader::new(data), batch: Vec::new(), moved: 0 }
     }
 
     /// Adopts an entry other than a directory, now or later.
@@ -62,8 +58,7 @@ impl<'a> Adopter<'a> {
     async fn flush(&mut self) -> anyhow::Result<()> {
         let batch = std::mem::take(&mut self.batch);
         let files = try_join_all(batch.into_iter().map(|attr| self.inspect(attr))).await?;
-        let (mut single, mut plain): (Vec<_>, Vec<_>) =
-            files.into_iter().partition(|file| file.chunks.is_some());
+        let (mut single, mut plain): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| file.moves);
         let adoptions = plain.iter().map(|file| Adoption { attr: file.attr, contents: None });
         match self.znodes.export(Step::Adopt(adoptions.collect())).await {
             Ok(_) => {}
@@ -93,25 +88,19 @@ impl<'a> Adopter<'a> {
     /// Adopts one file, and inspects it again whenever it has changed. Returns whether it became inline.
     async fn adopt(&self, mut file: Inspected) -> anyhow::Result<bool> {
         for _ in 0..ATTEMPTS_MAX {
-            let contents = match &file.chunks {
-                Some((view, readable_at)) => {
-                    sleep_until(*readable_at).await;
-                    timeout(READ_TIMEOUT, self.read(view))
-                        .await
-                        .context("the data servers do not answer")?
-                        .map(Some)
-                }
-                None => Ok(None),
-            };
-            if contents != Err(DataFailure::Stale) {
-                match self
-                    .znodes
-                    .export(Step::Adopt(vec![Adoption { attr: file.attr, contents: contents? }]))
+            let read = match file.moves {
+                true => timeout(READ_TIMEOUT, self.reader.read(file.attr.inode))
                     .await
-                {
-                    Err(MetaFailure::Errno(Errno::EAGAIN)) => {}
-                    adopted => return Ok(unless_gone(adopted)?.is_some() && file.chunks.is_some()),
-                }
+                    .context("the data servers do not answer")?,
+                false => Ok((file.attr, None)),
+            };
+            let Some((attr, contents)) = unless_gone(read.map_err(MetaFailure::from))? else {
+                return Ok(false);
+            };
+            let is_moved = contents.is_some();
+            match self.znodes.export(Step::Adopt(vec![Adoption { attr, contents }])).await {
+                Err(MetaFailure::Errno(Errno::EAGAIN)) => {}
+                adopted => return Ok(unless_gone(adopted)?.is_some() && is_moved),
             }
             let getattr = self.znodes.session().read(ReadOp::Getattr(file.attr.inode)).await;
             let Some(MetaReply::Attr(attr)) = unless_gone(getattr)? else { return Ok(false) };
@@ -121,42 +110,17 @@ impl<'a> Adopter<'a> {
     }
 
     async fn inspect(&self, attr: Attr) -> Result<Inspected, MetaFailure> {
-        Ok(match unless_gone(self.small_chunked(&attr).await)?.flatten() {
-            Some(view) => {
-                Inspected { attr: view.attr, chunks: Some((view, Instant::now() + WRITES_LAND_WITHIN)) }
-            }
-            None => Inspected { attr, chunks: None },
-        })
-    }
-
-    /// The layout of a file that is in chunks and small enough to be inline.
-    async fn small_chunked(&self, attr: &Attr) -> Result<Option<FileView>, MetaFailure> {
-        let is_small = |attr: &Attr| attr.kind == FileKind::File && attr.size <= DATA_BYTES_MAX as u64;
-        if !is_small(attr) {
-            return Ok(None);
+        if attr.kind != FileKind::File || attr.size > DATA_BYTES_MAX as u64 {
+            return Ok(Inspected { attr, moves: false });
         }
-        match self.znodes.session().read(ReadOp::Confirm { inode: attr.inode, known: 0 }).await? {
-            MetaReply::Confirmed { view, map_epoch, .. } => {
-                self.data.note_epoch(map_epoch);
-                Ok(view.filter(|view| view.layout == Layout::Chunks && is_small(&view.attr)))
-            }
-            _ => Err(MetaFailure::Unexpected("a layout")),
-        }
-    }
-
-    async fn read(&self, view: &FileView) -> Result<Bytes, DataFailure> {
-        let pieces = self.data.chunked(view).await.pieces(0, view.attr.size, IO_MAX);
-        let pieces = pieces.map_err(|error| DataFailure::Rejected(error.to_string()))?;
-        let basis = Basis::new(self.znodes.session().generation(), view);
-        let mut contents = Vec::new();
-        for (piece, read) in
-            pieces.iter().zip(self.data.read_together(&basis, &pieces, Source::Primary).await?)
+        match unless_gone(self.znodes.session().read(ReadOp::Confirm { inode: attr.inode, known: 0 }).await)?
         {
-            contents.extend_from_slice(&read.bytes);
-            // A hole at the end of an object is not sent.
-            contents.resize(piece.at as usize + piece.length as usize, 0);
+            Some(MetaReply::Confirmed { view, .. }) => {
+                Ok(Inspected { attr, moves: view.is_some_and(|view| view.layout == Layout::Chunks) })
+            }
+            Some(_) => Err(MetaFailure::Unexpected("a layout")),
+            None => Ok(Inspected { attr, moves: false }),
         }
-        Ok(contents.into())
     }
 }
 

@@ -17,6 +17,8 @@
 //! begun finishes even if its future is dropped, and later calls that conflict with it wait for it. `docs/LIBRARY.md` has the
 //! guarantees and the limits.
 
+#[doc(hidden)]
+pub mod adoption;
 mod builder;
 mod dir;
 mod error;

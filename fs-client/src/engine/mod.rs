@@ -53,6 +53,8 @@ pub(crate) struct EngineConfig {
     pub(crate) read_only: bool,
     /// The mountpoint, or another name for logs.
     pub(crate) name: String,
+    /// The session stays, when it is silent past its timeout, until it is in another's way.
+    pub(crate) outlasts_silence: bool,
 }
 
 /// Permission to change something, which fixes the session that the change belongs to.
@@ -103,7 +105,9 @@ impl Engine {
         });
         let listener = Rc::downgrade(&engine);
         engine.meta.set_engine(listener.clone(), observer.map(|observer| observer as Weak<_>));
-        engine.meta.set_presence(None);
+        if config.outlasts_silence {
+            engine.meta.set_presence(None);
+        }
         engine.meta.on_event(move |event| {
             listener.upgrade().into_iter().for_each(|engine| engine.handle_event(&event))
         });

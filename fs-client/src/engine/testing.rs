@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 /// An engine on small servers.
 pub(crate) fn engine(setup: &Setup) -> Rc<Engine> {
-    let config = EngineConfig { read_only: false, name: "test".to_owned() };
+    let config = EngineConfig { read_only: false, name: "test".to_owned(), outlasts_silence: true };
     Engine::start(setup.client.meta().clone(), setup.client.clone(), config, None)
 }
 

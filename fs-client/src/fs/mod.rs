@@ -134,7 +134,11 @@ pub struct ZabFs {
 impl ZabFs {
     /// A file system over these clients. `waiting` is the dispatcher's table of unanswered requests.
     pub fn new(meta: Rc<MetaClient>, data: Rc<DataClient>, config: FsConfig, waiting: Waiting) -> Rc<Self> {
-        let engine_config = EngineConfig { read_only: config.read_only, name: config.mountpoint.clone() };
+        let engine_config = EngineConfig {
+            read_only: config.read_only,
+            name: config.mountpoint.clone(),
+            outlasts_silence: true,
+        };
         Rc::new_cyclic(|observer: &Weak<Self>| Self {
             engine: Engine::start(meta.clone(), data, engine_config, Some(observer.clone())),
             meta,

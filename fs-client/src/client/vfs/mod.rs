@@ -78,7 +78,8 @@ impl Vfs {
         policy: Policy,
     ) -> Rc<Self> {
         let meta = data.meta().clone();
-        let engine = Engine::start(meta.clone(), data, EngineConfig { read_only, name }, None);
+        let engine =
+            Engine::start(meta.clone(), data, EngineConfig { read_only, name, outlasts_silence: true }, None);
         engine.set_cache_options(&CacheOptions { mode: Some(cache), ..CacheOptions::default() });
         Rc::new(Self {
             engine,
@@ -124,7 +125,7 @@ pub(super) struct Call<'a> {
     pub(super) from: &'a Caller,
     ticket: &'a Ticket,
     interrupt: &'a Interrupt,
-    /// Taken at the start, so that a change under a lock never goes on in the next session.
+    /// Taken when the call begins, so that no wait carries a change under a lock into the next session.
     permit: Result<Change<'a>, Errno>,
 }
 

@@ -21,7 +21,7 @@ use crate::data::{Basis, CopySource, DataFailure, Piece, ReadBytes, Source};
 use crate::engine::files::{Confirmed, Node, OpenFile};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
-use protocol::{Errno, FileView, InodeId, Layout, MapEpoch, mutant};
+use protocol::{Attr, Errno, FileView, InodeId, Layout, MapEpoch, mutant};
 use std::rc::Rc;
 
 /// A read that met this many changes in a row has everybody wait who would make the next.
@@ -67,6 +67,30 @@ impl Contents {
         size: u32,
     ) -> Result<Vec<Bytes>, Errno> {
         self.read_node(&self.files.node(inode), offset, size).await
+    }
+
+    /// A file's attributes and the bytes that belong to them; no bytes unless it is in chunks and has at most `size_max`.
+    ///
+    /// Another client's overwrite commits its times while its bytes are on their way, so this takes the exclusive lease.
+    pub(crate) async fn read_settled(
+        self: &Rc<Self>,
+        inode: InodeId,
+        size_max: u32,
+    ) -> Result<(Attr, Option<Bytes>), Errno> {
+        let node = self.files.node(inode);
+        let _gate = node.gate.write().await;
+        let using = match self.files.use_lease(&node, Need::Whole, self.meta.generation()).await {
+            // An immutable file has no writers.
+            Err(Errno::EPERM) => None,
+            using => Some(using?),
+        };
+        let view = self.files.fetch_view(&node, 0).await?;
+        let is_wanted = view.layout == Layout::Chunks && view.attr.size <= size_max.into();
+        let fetched =
+            if is_wanted { Some(self.fetch(&view, 0, size_max, Source::Primary).await?) } else { None };
+        drop(using);
+        node.lease.left().await;
+        Ok((view.attr, fetched.map(|fetched| fetched.parts.concat().into())))
     }
 
     async fn read_node(self: &Rc<Self>, node: &Node, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
