@@ -2,19 +2,21 @@
 //!
 //! | module | what |
 //! |---|---|
+//! | [`client`] | files without a mount, from any thread: start here |
+//! | `engine` | what each operation on a file means, for the library and the mount |
 //! | [`meta`] | the session with the metadata cluster: leader, exactly-once changes, locks |
 //! | [`meta::znodes`] | znodes: create, get, set, delete, multi and watch |
 //! | [`meta::coordination`] | named locks, watches of the tree, and transactions over files |
-//! | `core` | read and write leases as pure state machines |
+//! | `core` | leases and write buffers as pure state machines |
 //! | [`data`] | reads and writes of chunks, routed by the cluster map |
-//! | [`fs`] | what each operation of the kernel means |
+//! | [`fs`] | the mount's adapter between FUSE and the engine |
 //! | [`special`] | the directory `.zabfs` |
 //! | [`fuse`] | the kernel's edge: mount, requests, replies |
 //! | [`mount`], [`mount_options`] | one mount from start to end; how it is asked for |
 //! | [`mount_flags`], [`remount`] | the options that the kernel implements; changing them on a live mount |
 //! | [`status_text`] | the state of the cluster as text |
 //!
-//! Everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
+//! Apart from [`client`], everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
 
 mod buffer;
 pub mod client;

@@ -329,14 +329,15 @@ impl File {
         .await
     }
 
-    /// Gives the file the name `path`, relative to `directory`, once it has its bytes. `EEXIST` if the name is taken.
+    /// Gives the file the name `path`, relative to `directory` and as its user, once it has its bytes. `EEXIST` if the name is taken.
     pub async fn link(&self, directory: &Dir, path: impl AsRef<Path>) -> Result<()> {
         let (handle, new, start) =
             (self.handle.clone(), bytes_of(path.as_ref()), directory.inode_for(&self.handle.caller));
         let link = async move |call: Call<'_>| {
-            call.link(Subject::File(&*call.file(handle.number)?), (start?, &new)).await
+            let start = start?;
+            call.link(Subject::File(&*call.file(handle.number)?), (start, &new)).await
         };
-        self.handle.caller.call(Order::Tree { changes: true }, 0, link).await.between(
+        directory.caller().call(Order::Tree { changes: true }, 0, link).await.between(
             "link",
             &self.handle.path,
             path.as_ref(),

@@ -113,6 +113,8 @@ pub enum LastLink {
 pub enum Last {
     /// An entry, which need not exist.
     Name(EntryName),
+    /// No entry can have this name. A system call gives the error when it comes to look the name up.
+    Illegal(Errno),
     /// `.`
     Dot,
     /// `..`
@@ -122,12 +124,21 @@ pub enum Last {
 }
 
 impl Last {
-    fn parse(component: &[u8]) -> Result<Self, Errno> {
-        Ok(match component {
+    /// The name, or the error of looking it up. `None` for `.`, `..` and the root.
+    pub fn name(&self) -> Option<Result<EntryName, Errno>> {
+        match self {
+            Self::Name(name) => Some(Ok(name.clone())),
+            Self::Illegal(errno) => Some(Err(*errno)),
+            Self::Dot | Self::DotDot | Self::Root => None,
+        }
+    }
+
+    fn parse(component: &[u8]) -> Self {
+        match component {
             b"." => Self::Dot,
             b".." => Self::DotDot,
-            name => Self::Name(EntryName::new(name)?),
-        })
+            name => EntryName::new(name).map_or_else(|error| Self::Illegal(error.into()), Self::Name),
+        }
     }
 }
 
@@ -199,7 +210,7 @@ pub async fn resolve_parent<T: Tree>(
 ) -> Result<Parent<T::Node>, T::Error> {
     check_path(path)?;
     let mut walk = Walk::new(tree, start, path);
-    let last = walk.advance_to_last().await?.map_or(Ok(Last::Root), |component| Last::parse(&component))?;
+    let last = walk.advance_to_last().await?.map_or(Last::Root, |component| Last::parse(&component));
     Ok(Parent { directory: walk.at, last, has_trailing_slash: walk.has_trailing_slash })
 }
 
@@ -298,7 +309,8 @@ impl<'a, T: Tree> Walk<'a, T> {
             FileKind::Directory,
             "components are resolved in directories"
         );
-        match Last::parse(component)? {
+        match Last::parse(component) {
+            Last::Illegal(errno) => return Err(errno.into()),
             Last::Dot | Last::Root => {}
             Last::DotDot => self.at.pop(),
             Last::Name(name) => match self.tree.lookup(self.at.node(), &name).await? {

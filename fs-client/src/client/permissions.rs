@@ -179,9 +179,13 @@ impl Policy {
         if self.symlinks && is_planted(who, directory, link, 0o002) { Err(Errno::EACCES) } else { Ok(()) }
     }
 
-    /// Checks `O_CREAT` on a regular file that exists.
+    /// Checks `O_CREAT` on a name that exists.
     pub(super) fn check_create(self, who: &Credentials, directory: &Attr, file: &Attr) -> Result<(), Errno> {
-        let writers = [0, 0o002, 0o022][self.regular.min(2) as usize];
+        let writers = match file.kind {
+            FileKind::File => [0, 0o002, 0o022][self.regular.min(2) as usize],
+            FileKind::Directory => 0,
+            _ => 0o002,
+        };
         if is_planted(who, directory, file, writers) { Err(Errno::EACCES) } else { Ok(()) }
     }
 }

@@ -222,7 +222,7 @@ fn the_parent_is_resolved_without_its_last_component() {
     }
     assert_eq!(tree.parent("file/new"), Err(Errno::ENOTDIR));
     assert_eq!(tree.parent("new/new"), Err(Errno::ENOENT));
-    assert_eq!(tree.parent(&"x".repeat(256)), Err(Errno::ENAMETOOLONG));
+    assert_eq!(tree.parent(&"x".repeat(256)).map(|found| found.last), Ok(Last::Illegal(Errno::ENAMETOOLONG)));
 }
 
 #[test]

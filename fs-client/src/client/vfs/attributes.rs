@@ -5,7 +5,7 @@ use crate::client::permissions::{READ, WRITE, XattrRule};
 use crate::core::removers::Act;
 use crate::engine::OpenFile;
 use protocol::meta::{SetAttr, XattrMode};
-use protocol::posix_acl::ACCESS_XATTR;
+use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
 use protocol::quota::Capacity;
 use protocol::{Attr, Errno, FileKind};
 use std::ffi::OsString;
@@ -83,6 +83,12 @@ impl Call<'_> {
             self.note(Act::Writes);
         }
         self.with(subject, async |attr| {
+            match &access {
+                _ if name != DEFAULT_XATTR || attr.kind == FileKind::Directory => {}
+                XattrCall::Get => return Err(Errno::ENODATA),
+                XattrCall::Set(..) => return Err(Errno::EACCES),
+                XattrCall::Remove => return Ok(Vec::new()),
+            }
             if who.xattr_rule(&attr, &name, access.changes())? == XattrRule::ByPermissions {
                 self.check(&attr, if access.changes() { WRITE } else { READ }).await?;
             }

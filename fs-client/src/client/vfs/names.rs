@@ -72,7 +72,7 @@ impl Call<'_> {
         create: impl AsyncFnOnce(Name) -> Result<Attr, Errno>,
     ) -> Result<(), Errno> {
         let Parent { directory, last, has_trailing_slash } = self.resolve_parent(place).await?;
-        let (directory, Last::Name(name)) = (directory.into_node(), last) else { return Err(Errno::EEXIST) };
+        let (directory, name) = (directory.into_node(), last.name().ok_or(Errno::EEXIST)??);
         let place = (directory.inode, name);
         let allowed = async {
             if has_trailing_slash && !is_directory {
@@ -82,11 +82,15 @@ impl Call<'_> {
             check().await?;
             self.may_create(&directory, &place.1).await
         };
-        match allowed.await {
-            // The creation itself finds a name that is taken.
-            Ok(()) => self.holding(&[&place], create(place.clone())).await.map(drop),
-            Err(errno) => Err(self.lookup(place.0, &place.1).await?.map_or(errno, |_| Errno::EEXIST)),
-        }
+        // A name that is taken comes before every other refusal. It is looked up only then, as the creation finds it too.
+        let refusal = match allowed.await {
+            Ok(()) => match self.holding(&[&place], create(place.clone())).await {
+                Err(errno @ (Errno::EPERM | Errno::ENOENT)) => errno,
+                created => return created.map(drop),
+            },
+            Err(errno) => errno,
+        };
+        Err(self.lookup(place.0, &place.1).await?.map_or(refusal, |_| Errno::EEXIST))
     }
 
     async fn make(self, path: &[u8], new: NewInode) -> Result<(), Errno> {
@@ -162,6 +166,7 @@ impl Call<'_> {
                 self.resolve_parent((self.from.directory, path)).await?;
             let (directory, name) = match last {
                 Last::Name(name) => (directory.into_node(), name),
+                Last::Illegal(errno) => return Err(errno),
                 _ if !wants_directory => return Err(Errno::EISDIR),
                 Last::Dot => return Err(Errno::EINVAL),
                 Last::DotDot => return Err(Errno::ENOTEMPTY),
@@ -201,12 +206,14 @@ impl Call<'_> {
         retrying(async || {
             let (old, new) =
                 (self.resolve_parent((self.from.directory, from)).await?, self.resolve_parent(to).await?);
-            let (from, to) = match (&old.last, &new.last) {
-                (Last::Name(from), Last::Name(to)) => {
-                    ((old.directory.node().inode, from.clone()), (new.directory.node().inode, to.clone()))
+            let busy = if mode == RenameMode::NoReplace { Errno::EEXIST } else { Errno::EBUSY };
+            let (old_name, new_name) = (old.last.name().ok_or(Errno::EBUSY)?, new.last.name().ok_or(busy)?);
+            let from = (old.directory.node().inode, old_name?);
+            let to = match new_name {
+                Ok(name) => (new.directory.node().inode, name),
+                Err(errno) => {
+                    return Err(self.lookup(from.0, &from.1).await?.map_or(Errno::ENOENT, |_| errno));
                 }
-                (Last::Name(_), _) if mode == RenameMode::NoReplace => return Err(Errno::EEXIST),
-                _ => return Err(Errno::EBUSY),
             };
             let change = self.change()?;
             let rename = async {

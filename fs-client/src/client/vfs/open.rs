@@ -3,7 +3,7 @@
 use super::walk::{Node, replaced, retrying};
 use super::{Call, Subject};
 use crate::client::OpenOptions;
-use crate::client::path::{Last, LastLink, Target};
+use crate::client::path::{LastLink, Target};
 use crate::client::permissions::{READ, SEARCH, WRITE};
 use crate::core::cache::Listed;
 use crate::core::removers::Act;
@@ -62,7 +62,7 @@ impl Call<'_> {
             Target::Existing(found) => found,
         };
         let attr = self.attr_of(found.node()).await?;
-        if let Some(directory) = found.ancestors().last().filter(|_| attr.kind == FileKind::File) {
+        if let Some(directory) = found.ancestors().last() {
             self.vfs.policy.check_create(&self.from.who, &self.attr_of(directory).await?, &attr)?;
         }
         self.open_existing(&attr, options).await.map_err(replaced)
@@ -148,7 +148,7 @@ impl Call<'_> {
     /// The directory that has the last name of `path` itself, and not through a link.
     pub(in crate::client) async fn enter(self, path: &[u8]) -> Result<InodeId, Errno> {
         let parent = retrying(async || self.resolve_parent((self.from.directory, path)).await).await?;
-        let Last::Name(name) = &parent.last else { return Err(Errno::EINVAL) };
+        let name = &parent.last.name().ok_or(Errno::EINVAL)??;
         Ok(require_directory(self.lookup(parent.directory.node().inode, name).await?.ok_or(Errno::ENOENT)?)?
             .inode)
     }

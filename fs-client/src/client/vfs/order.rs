@@ -3,7 +3,7 @@
 //! A program that drops a future takes its call to be over, while the change goes on. So a later call waits for it if the two
 //! may touch the same file. Calls whose callers are still there are concurrent, and wait for nothing here.
 
-use protocol::{InodeId, mutant};
+use protocol::InodeId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -74,9 +74,7 @@ impl Running {
     pub(super) fn admit(self: &Rc<Self>, order: Order, caller: Weak<()>) -> Ticket {
         self.last.update(|last| last + 1);
         let mut calls = self.calls.borrow_mut();
-        let is_gone =
-            |caller: &Weak<()>| caller.strong_count() == 0 && !mutant!("dropped-changes-are-overtaken");
-        let abandoned = calls.iter().filter(|(_, (_, caller))| is_gone(caller));
+        let abandoned = calls.iter().filter(|(_, (_, caller))| caller.strong_count() == 0);
         let abandoned = abandoned.map(|(number, (order, _))| (*number, *order)).collect();
         calls.extend(order.is_listed().then_some((self.last.get(), (order, caller))));
         Ticket { running: self.clone(), number: self.last.get(), order, abandoned }

@@ -8,6 +8,7 @@
 //! answers that request only once the size is in place.
 
 use super::FilePages;
+use crate::backoff::Backoff;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::os;
@@ -24,7 +25,7 @@ const PATIENCE_MAX: Duration = Duration::from_secs(1);
 const CORRECTIONS_MAX: u32 = 10;
 
 fn patience(round: u32) -> Duration {
-    PATIENCE_MIN.saturating_mul(1 << round).min(PATIENCE_MAX)
+    Backoff::new(PATIENCE_MIN, PATIENCE_MAX).nth(round)
 }
 
 impl ZabFs {
