@@ -18,6 +18,7 @@ mod dev_command;
 mod doctor_command;
 mod file_system;
 mod flag_values;
+mod fs_command;
 mod fsck_command;
 mod help;
 mod http;
@@ -137,6 +138,11 @@ enum Command {
     ///
     /// Look first at what was lost: 'zabfs status' names the directory with the list and the saved files.
     Resume(ResumeCommand),
+    /// Files without a mount: ls, cat, put, get, rm, mkdir, mv, stat
+    ///
+    /// These need neither FUSE nor root. Paths in the cluster begin at its root, and calls are made as this process's user.
+    #[command(subcommand)]
+    Fs(fs_command::FsCommand),
     /// Show servers, roles, revision, placement groups and space
     Status(StatusCommand),
     /// Serve a read-only web page that shows the cluster
@@ -246,7 +252,8 @@ fn main() -> ExitCode {
         return umount_helper::run();
     }
     let cli = Cli::parse();
-    if !cli.command.serves() {
+    // `zabfs fs` closes its session first.
+    if !cli.command.serves() && !matches!(cli.command, Command::Fs(_)) {
         end_quietly_when_nobody_reads();
     }
     cli.logging.install();
@@ -271,6 +278,7 @@ fn main() -> ExitCode {
         Command::Mount(command) => command.run(),
         Command::Umount(command) => command.run(),
         Command::Resume(command) => command.run(),
+        Command::Fs(command) => command.run(),
         Command::Queue(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Dashboard(command) => command.run(),

@@ -26,7 +26,7 @@ fn in_session<T>(
 }
 
 /// Adds `path` to a JSON object, and `path_hex` if it is not UTF-8.
-fn with_path(mut object: Value, path: Option<&[u8]>) -> Value {
+pub(crate) fn with_path(mut object: Value, path: Option<&[u8]>) -> Value {
     object["path"] = path.map(String::from_utf8_lossy).into();
     if let Some(hex) = path.and_then(crate::coordination_command::hex_unless_utf8) {
         object["path_hex"] = hex.into();
