@@ -13,6 +13,8 @@ pub enum Suite {
     Sim,
     /// The same with data servers that hold contents.
     Contents,
+    /// The same without contents, and with a client of the library beside the mounts.
+    Library,
     /// zab alone, simulated.
     ZabSim,
     /// zab, one rule per test.
@@ -368,8 +370,8 @@ const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "dropped-changes-are-overtaken",
-        "library: cancellation",
-        &[Sim],
+        "caching: library",
+        &[Suite::Library],
         "a call does not wait for a change whose future was dropped",
     ),
     mutant("lost-changes-are-not-reported", "caching: deferral", &[Sim], "lost changes give no EIO later"),

@@ -1,6 +1,8 @@
 //! The house rules that a compiler does not check: which crate may use which, what the pure cores must not
 //! touch, and what no file may hold.
 
+mod client_layers;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -102,7 +104,7 @@ fn cores_have_no_io_clock_randomness_or_tasks() {
 #[test]
 fn the_client_decides_nothing_at_random() {
     let mut faults = Vec::new();
-    for part in ["core", "data", "fs", "meta"] {
+    for part in ["client", "core", "data", "engine", "fs", "meta"] {
         for path in files_below(&root().join("fs-client/src").join(part), &["rs"]) {
             if path.to_string_lossy().contains("/bench") {
                 continue;

@@ -22,6 +22,7 @@ mod hosts;
 mod illness;
 mod install;
 mod joining;
+mod library;
 mod load;
 mod local;
 mod locks;
@@ -120,6 +121,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         times::TESTS,
         appends::TESTS,
         locks::TESTS,
+        library::TESTS,
         scenarios::TESTS,
         config::TESTS,
         deferral::TESTS,

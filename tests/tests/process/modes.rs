@@ -28,6 +28,7 @@ const EVERY_MODE: &[&str] = &[
     "appends::",
     "coherence::",
     "coordination::",
+    "library::",
     "local::",
     "locks::",
     "programs::",
@@ -39,6 +40,9 @@ const EVERY_MODE: &[&str] = &[
 /// What a run without `--cache` repeats in another mode.
 const SELECTION: &[(Mode, &str)] = &[
     (Mode::Full, "coherence::who_reads_in_sequence"),
+    (Mode::Full, "library::a_client_and_a_mount"),
+    (Mode::Full, "library::random_calls"),
+    (Mode::Full, "library::tasks"),
     (Mode::Full, "local::idioms"),
     (Mode::Full, "locks::flock_and_fcntl"),
     (Mode::Full, "programs::gcc"),

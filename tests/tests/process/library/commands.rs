@@ -1,0 +1,74 @@
+//! `zabfs fs`
+
+use anyhow::ensure;
+use cluster_tests::programs;
+use cluster_tests::workload::{Aspects, Extras, compare_trees, make_tree};
+
+use crate::scene::Scene;
+
+const SCRIPT: &str = r#"
+fails() { local why=$1; shift; if z "$@" > out 2> error; then echo "succeeded: $*"; exit 1; fi; grep -qF -- "$why" error || { cat error; exit 1; }; }
+is() { [ "$1" = "$2" ] || { echo "'$1' is not '$2'"; exit 1; }; }
+
+z put tree /copy | grep -q '^copied .* files'
+z get /copy back -q
+is "$(du -k back/sparse.img | cut -f1 | awk '{ print ($1 < 16384) }')" 1
+
+# Names stay text, and streams work in both directions.
+z mkdir -p /a/b/c /a/b
+printf 'one\n' | z put -q - $'/a/line\nbreak'
+z put -q <(printf 'two\n') /a/plain
+is "$(z ls /a | wc -l)" 3
+is "$(z cat $'/a/line\nbreak' /a/plain)" $'one\ntwo'
+is "$(z get /a/plain -)" two
+z get /a/plain /dev/null && [ -c /dev/null ]
+is "$(z cat /copy/sparse.img 2>&1 | head -c 1 | wc -c)" 1
+z ls -l /a | grep -q '^-rw-r--r--   1     0     0            4 20.*Z plain$'
+z stat --json /a/plain | grep -q '"size":4'
+z mv /a/plain /a/b && z stat /a/b/plain | grep -qx 'type      file'
+
+# A copy replaces files, merges directories, and keeps owners only on request.
+mkdir -p new/b && echo three > new/b/plain && chown 7:8 new/b/plain && chmod 4755 new/b/plain
+z put -q new/. /a && is "$(stat -c '%u %a' mnt/a/b/plain) $(cat mnt/a/b/plain) $(ls mnt/a/b | wc -l)" '0 755 three 2'
+z put -q --owners new/b/plain /a/b && is "$(stat -c '%u %g %a' mnt/a/b/plain)" '7 8 4755'
+
+# Bad input changes nothing.
+fails 'No such file' cat /missing
+fails 'does not exist' put missing /a
+fails 'not a directory' put new tree /a/b/plain
+fails 'is not one' put new /a/b/plain
+fails 'is a directory' put - /a < /dev/null
+fails 'File exists' mv -n $'/a/line\nbreak' /a/b/plain
+fails '-r removes a tree' rm /a
+fails 'refusing to remove' rm -r /
+fails 'Invalid argument' rm -r /a/.
+fails 'into itself' put mnt/a/b /a/b/c
+mkfifo new/fifo && fails 'incomplete' put new /partly && is "$(cat mnt/partly/b/plain)" three
+z mkdir /limited && "$ZABFS" quota set /limited --bytes 100K > /dev/null && echo old | z put -q - /limited/file
+head -c 5M /dev/zero > large && fails 'quota' put large /limited/file
+is "$(ls -A mnt/limited) $(cat mnt/limited/file mnt/a/b/plain)" $'file old\nthree'
+
+# A link that is in the way is not followed.
+mkdir -p trap/a elsewhere && ln -s ../../elsewhere trap/a/b
+fails 'is not one' get /a trap && is "$(ls elsewhere)" ''
+
+# A removed tree comes back from the trash whole.
+"$ZABFS" config set trash 1d > /dev/null
+z rm -r /copy && z rm -f /copy && [ ! -e mnt/copy ]
+"$ZABFS" trash restore /copy > /dev/null
+diff -r --no-dereference tree mnt/copy
+is "$("$ZABFS" session list | grep -c 'zabfs fs' || true)" 0
+"#;
+
+pub(super) fn run(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster()?;
+    scene.mount(&cluster, "mnt")?;
+    let tree = scene.dir().join("tree");
+    make_tree(&tree, scene.seed(), 120, Extras { symlinks: true, sparse: true, ..Extras::default() })?;
+    let (zabfs, directory) = (programs::zabfs_binary()?, cluster.layout().dir());
+    scene.bash(100, &format!("umask 022; export ZABFS={zabfs:?} ZABFS_DIR={directory:?}; z() {{ \"$ZABFS\" fs \"$@\"; }}\n{SCRIPT}"))?;
+    ensure!(
+        compare_trees(&tree, &scene.dir().join("back"), Aspects { times: true, hard_links: false })? > 120
+    );
+    Ok(())
+}
