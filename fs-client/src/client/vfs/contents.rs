@@ -92,12 +92,18 @@ impl<'a> Call<'a> {
         if range.1 == 0 {
             return Err(Errno::EINVAL);
         }
-        let allocate =
-            self.vfs
-                .engine
-                .contents
-                .allocate(self.change_of(file)?, file, range, allocation, || self.from.who.is_root());
-        self.alone(file.inode(), allocate).await.map_err(replaced)
+        let (engine, change, inode) = (&self.vfs.engine, self.change_of(file)?, file.inode());
+        let allocate = async {
+            let before = engine.namespace.attr(inode).await?.mtime;
+            engine.contents.allocate(change, file, range, allocation, || self.from.who.is_root()).await?;
+            // A range without data needs no commit, and still counts as a change.
+            if engine.namespace.attr(inode).await?.mtime == before {
+                let touch = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+                engine.namespace.set_attr(change, (inode, Some(file)), touch).await?;
+            }
+            Ok(())
+        };
+        self.alone(inode, allocate).await.map_err(replaced)
     }
 
     pub(in crate::client) async fn seek(
