@@ -94,8 +94,12 @@ impl Prep<'_> {
         open: Option<BTreeSet<InodeId>>,
     ) -> Result<Option<Timestamp>> {
         self.check_open(session)?;
-        let pinned = owned_inodes(&self.draft, session, key::OWNED_PIN)?;
+        let (pinned, is_known) = (owned_inodes(&self.draft, session, key::OWNED_PIN)?, open.is_some());
         let mut wanted = open.unwrap_or_else(|| pinned.clone());
+        // A creation that it repeats on its return is answered with the file as opened.
+        if !is_known {
+            wanted.extend(self.opened_by_replies(session)?.into_iter().map(|(_, inode)| inode));
+        }
         for kind in [key::OWNED_HOLD, key::OWNED_WRITER] {
             wanted.extend(owned_inodes(&self.draft, session, kind)?);
         }
