@@ -40,6 +40,20 @@ impl ZabFs {
             return Ok(attr);
         }
         let node = self.pages.get(attr.inode);
+        // If the kernel discards this answer and the file grows, the read would end at a size from before a truncation.
+        for round in 0..CORRECTIONS_MAX {
+            let exceeds = |size| self.names.lending.given(id).is_some_and(|given| given.size_max > size);
+            if !exceeds(attr.size) || self.untaken_end(id) > attr.size {
+                break;
+            }
+            let correcting = node.cached_pages.correction.lock().await;
+            let believed = self.lower_size(request, &node, attr.size, round).await;
+            drop(correcting);
+            attr = self.stat(request).await?;
+            if believed.is_none() {
+                break;
+            }
+        }
         let is_known = node.cached_pages.raising.try_lock().is_ok()
             && self.names.lending.given(id).is_none_or(|given| given.size_min >= attr.size);
         if !is_known && !mutant!("reads-end-at-an-old-size") {
@@ -84,6 +98,25 @@ impl ZabFs {
         }
         tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
         Err(Errno::EIO)
+    }
+
+    /// One attempt to have the kernel believe at most `end`, under the lock `correction`. Returns what it believes.
+    async fn lower_size(
+        &self,
+        request: RequestHeader,
+        node: &FilePages,
+        end: u64,
+        round: u32,
+    ) -> Option<u64> {
+        let id = request.node;
+        let before = self.names.lending.given(id).map_or(0, |given| given.size_max);
+        // The kernel discards the attributes that are on their way to it.
+        let untaken = self.untaken_end(id);
+        self.names.lending.amend(id, |given| given.size_max = untaken);
+        self.kernel.invalidate_attributes(id);
+        let believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
+        self.names.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+        believed
     }
 
     /// An append has taken effect, which the kernel takes to end at `end`. If other mounts have appended too, that is a size
@@ -184,15 +217,7 @@ impl ZabFs {
                 }
                 has_waited_in_vain.set(!self.outwait_growth(request, end).await);
             }
-            let before = self.names.lending.given(id).map_or(0, |given| given.size_max);
-            // The kernel discards the attributes that are on their way to it.
-            let untaken = self.untaken_end(id);
-            self.names.lending.amend(id, |given| given.size_max = untaken);
-            self.kernel.invalidate_attributes(id);
-            let believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
-            self.names
-                .lending
-                .amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+            let believed = self.lower_size(request, node, end, round).await;
             let reads_pages = || self.handles.file(handle).is_ok_and(|file| file.reads_pages.get());
             if believed.is_none() && reads_pages() && !self.kernel.sees(request.pid) {
                 break;
