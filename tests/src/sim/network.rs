@@ -53,6 +53,8 @@ pub(crate) struct Network {
     blocked: BTreeSet<(PeerId, PeerId)>,
     /// Actors that do not reach a server.
     cut_off: BTreeSet<(u32, PeerId)>,
+    /// An actor that reaches none.
+    isolated: Option<u32>,
     busy_until: BTreeMap<(PeerId, PeerId), u64>,
     /// Incremented by a reset: what is on its way is lost.
     resets: BTreeMap<(PeerId, PeerId), u64>,
@@ -66,6 +68,7 @@ impl Network {
             weather,
             blocked: BTreeSet::new(),
             cut_off: BTreeSet::new(),
+            isolated: None,
             busy_until: BTreeMap::new(),
             resets: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -126,8 +129,13 @@ impl Network {
         self.cut_off.insert((actor, server));
     }
 
+    /// Cuts one actor off from all servers, also from those that join later. The end of another fault does not undo it.
+    pub(crate) fn isolate(&mut self, actor: Option<u32>) {
+        self.isolated = actor;
+    }
+
     pub(crate) fn reaches(&self, actor: u32, server: PeerId) -> bool {
-        !self.cut_off.contains(&(actor, server))
+        !self.cut_off.contains(&(actor, server)) && self.isolated != Some(actor)
     }
 
     pub(crate) fn heal(&mut self) {
@@ -152,7 +160,8 @@ impl Network {
     ) -> Option<u64> {
         let (delay, loss) = (1 + rng.below(self.weather.delay_max_ms), self.weather.loss / 4);
         let link = self.connections.get_mut(&connection).filter(|link| !link.is_lost)?;
-        if self.cut_off.contains(&(link.actor, link.server)) || rng.chance(loss) {
+        let is_cut = self.isolated == Some(link.actor) || self.cut_off.contains(&(link.actor, link.server));
+        if is_cut || rng.chance(loss) {
             link.is_lost = true;
             return None;
         }

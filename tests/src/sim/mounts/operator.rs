@@ -164,7 +164,7 @@ fn purge(world: &mut World, console: &Console) -> Result<bool, String> {
         let Some(Reply::Trash(trash::Reply::Entries(entries, _))) = console.call(world, list)? else {
             return Ok(false);
         };
-        let ids: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
+        let ids: Vec<u64> = entries.iter().map(|entry| entry.id).take(trash::PURGE_MAX).collect();
         if ids.is_empty() {
             return Ok(true);
         }

@@ -49,7 +49,7 @@ impl World {
         match self.rng.below(3) {
             0 => self.host(silent).freeze(until),
             1 => self.host(silent).suspend(until),
-            _ => self.cut_off_mount(silent, until),
+            _ => self.network.isolate(Some(silent)),
         }
         self.run_until(stale_at)?;
         let is_stale = self.counts.leaders == leaders;
@@ -62,6 +62,7 @@ impl World {
             self.run_program(other, async move |process| take_lock(process, &lock).await)?;
         }
         self.run_until(until.max(self.time))?;
+        self.network.isolate(None);
         stage.set(if is_needed { Stage::Fenced } else { Stage::Spared });
         self.wait_for_idle_mounts()
     }
