@@ -164,7 +164,7 @@ impl<T: Args> With<T> {
         let builder = builder.servers(&self.client.metadata).identity(identity).root(&self.subtree);
         runtime::block_on_local(async {
             let (client, failures) =
-                (builder.cache(CacheMode::Strict).name("zabfs fs").connect().await?, Failures::default());
+                (builder.cache(CacheMode::Strict).name("zabfs-fs").connect().await?, Failures::default());
             let result =
                 until_signal(body(&self.own, &client, &failures)).await.context(INTERRUPTED).flatten();
             let closed = until_signal(client.close()).await.context(INTERRUPTED);

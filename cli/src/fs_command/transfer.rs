@@ -179,7 +179,7 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
                 began.elapsed().as_secs_f64()
             ));
         }
-        ensure!(failed == 0, "the copy is incomplete: {failed} of its parts failed");
+        ensure!(failed == 0, "the copy is incomplete; errors above: {failed}");
         Ok(())
     }
 

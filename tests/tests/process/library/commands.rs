@@ -57,7 +57,7 @@ fails 'is not one' get /a trap && is "$(ls elsewhere)" ''
 z rm -r /copy && z rm -f /copy && [ ! -e mnt/copy ]
 "$ZABFS" trash restore /copy > /dev/null
 diff -r --no-dereference tree mnt/copy
-is "$("$ZABFS" session list | grep -c 'zabfs fs' || true)" 0
+is "$("$ZABFS" session list | grep -c zabfs-fs || true)" 0
 "#;
 
 pub(super) fn run(scene: &Scene) -> anyhow::Result<()> {
