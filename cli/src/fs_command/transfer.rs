@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
 
-/// Bytes of one read or write.
-const BLOCK_BYTES: usize = 4 << 20;
+/// Bytes of one read or write. Larger appends wait for a commit each, and larger reads are copied together.
+const BLOCK_BYTES: usize = 1 << 20;
 /// Files from this size on count as large. Each of them takes two blocks of memory.
 const LARGE_BYTES: u64 = 1 << 20;
 const LARGE_FILES_MAX: usize = 4;

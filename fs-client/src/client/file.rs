@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Bytes that a stream moves in one call.
-const STREAM_BYTES: usize = 4 << 20;
+/// Bytes that a stream moves in one call. An append of more waits for a commit.
+const STREAM_BYTES: usize = protocol::data::IO_MAX as usize;
 
 /// How to open a file: the flags of open(2). At least one of `read`, `write` and `append` has to be set.
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +193,7 @@ impl File {
 
     async fn read_parts(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
         // A request for "everything" must not take the whole queue.
-        let charged = length.min(2 * STREAM_BYTES);
+        let charged = length.min(8 * STREAM_BYTES);
         self.on(("read", Use::Read), charged, async move |call, file| {
             call.read(file, offset, length as u64).await
         })
