@@ -79,6 +79,17 @@ impl Queues {
         })
     }
 
+    /// The call with this ticket was refused for now, and its client repeats it unasked. It keeps its place as if just woken.
+    pub(super) fn postpone(&mut self, now: u64, session: SessionId, ticket: QueueTicket) {
+        let Some(waiter) = self.waiters.get_mut(&ticket).filter(|waiter| waiter.session == session) else {
+            return;
+        };
+        if let Some(deadline) = waiter.deadline.replace(now + GRACE_MS) {
+            self.deadlines.remove(&(deadline, ticket));
+        }
+        self.deadlines.insert((now + GRACE_MS, ticket));
+    }
+
     /// The call with this ticket is done.
     pub(super) fn leave(&mut self, now: u64, session: SessionId, ticket: Option<QueueTicket>) {
         let Some(ticket) = ticket.filter(|ticket| self.remove(session, *ticket)) else { return };
@@ -192,6 +203,18 @@ mod tests {
         queues.expire(GRACE_MS);
         assert_eq!(woken(&mut queues), [frozen[1], next]);
         assert_eq!(queues.ahead(FILE, Some(next)), None);
+    }
+
+    #[test]
+    fn a_postponed_call_keeps_its_place_for_another_grace_period() {
+        let mut queues = Queues::default();
+        let (first, next) = (enter(&mut queues, 1, Obstacle::Writer), enter(&mut queues, 2, Obstacle::Turn));
+        queues.wake(0, FILE, Obstacle::Writer);
+        queues.postpone(100, SessionId(1), first);
+        queues.expire(GRACE_MS + 99);
+        assert_eq!((woken(&mut queues), queues.ahead(FILE, Some(next))), (vec![first], Some(SessionId(1))));
+        queues.expire(GRACE_MS + 100);
+        assert_eq!(woken(&mut queues), [next]);
     }
 
     #[test]

@@ -174,6 +174,22 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Some(Reply::Queued(Queued::new(ticket?, holder, client.unwrap_or_default())))
     }
 
+    /// As [`queue_or_leave`](Self::queue_or_leave) for a change. One that finds the log full is not done, and keeps its place.
+    pub(crate) fn queue_change(
+        &mut self,
+        session: SessionId,
+        ticket: Option<QueueTicket>,
+        error: Option<&MetaError>,
+    ) -> Option<Reply> {
+        match (ticket, error) {
+            (Some(ticket), Some(MetaError::Overloaded)) if self.blocked.is_none() => {
+                self.core.leader.leases.queues.postpone(self.now.ms, session, ticket);
+                None
+            }
+            _ => self.queue_or_leave(session, ticket),
+        }
+    }
+
     /// A read of committed state waits for a write lease whose end may be proposed already.
     pub(super) fn wake_after_proposals(&mut self, inode: InodeId) {
         self.core.leader.leases.unblocking.push_back((self.core.last_proposed, inode));
