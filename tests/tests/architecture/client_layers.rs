@@ -19,7 +19,7 @@ fn sources(folder: &str) -> Vec<PathBuf> {
 /// The lines of code in a folder, without tests and comments, each with its file.
 fn code(folder: &str) -> Vec<(String, String)> {
     let lines = |path: PathBuf| {
-        let text = fs::read_to_string(&path).unwrap();
+        let text = fs::read_to_string(&path).expect("a source file");
         let code =
             |(_, line): (usize, &str)| (shown(&path), line.split("//").next().unwrap_or_default().to_owned());
         production_lines(&path, &text).into_iter().map(code).collect::<Vec<_>>()
