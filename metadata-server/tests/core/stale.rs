@@ -61,13 +61,14 @@ fn a_silent_mount_keeps_its_open_files_also_under_the_next_leader() {
 fn a_file_whose_creation_is_unanswered_is_kept_by_a_leader_that_never_heard_the_mount() {
     let mut rig = Rig::new();
     let (silent, other) = (rig.patient_mount(1), rig.open(2));
-    let inode = opened(rig.write(silent, 1, create("f", Some(1))));
+    let creation = MetaRequest::Write { sequence: 1, low_water: 1, op: create("f", Some(1)) };
+    let inode = opened(rig.answer(silent.connection, creation.clone()));
     rig.lead();
     let other = rig.attach(other, 2, &[]);
     rig.pass(2 * SILENCE_MS, &[other]);
     rig.insist(other, &unlink("f")).expect("it is there");
     let back = rig.attach(silent, 1, &[]);
-    assert_eq!(opened(rig.write(back, 1, create("f", Some(1)))), inode);
+    assert_eq!(opened(rig.answer(back.connection, creation)), inode);
     assert!(rig.exists(inode));
 }
 
