@@ -110,7 +110,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         | Change::Znodes(_, ticket)
         | Change::Batch(_, ticket, _)
         | Change::Coordination(_, ticket) = change
-            && let Some(queued) = self.queue_change(session, ticket, result.as_ref().err())
+            && let Some(queued) = self.queue_or_leave(session, ticket, result.as_ref().err())
         {
             return Ok(Next::Applied(zxid, Step::Answer(queued)));
         }

@@ -58,7 +58,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             _ => return Err(MetaError::Refused("this server does not know the request".into())),
         };
-        let step = match (self.queue_or_leave(session, ticket), result) {
+        let step = match (self.queue_or_leave(session, ticket, result.as_ref().err()), result) {
             (Some(queued), _) => Step::Answer(queued),
             (None, Ok(reply)) => Step::Answer(call::Reply::Trash(reply)),
             (None, Err(error)) => Step::Say(Err(error)),

@@ -138,7 +138,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(true) => self.read_leased(session, &fetching.fetch, ticket),
             Err(error) => Err(error),
         };
-        match self.queue_or_leave(session, ticket) {
+        match self.queue_or_leave(session, ticket, fetched.as_ref().err()) {
             Some(queued) => Ok(Next::Answer(queued)),
             None => fetched.map(|fetched| Next::Answer(Reply::Fetched(fetched))),
         }

@@ -151,15 +151,20 @@ impl<D: Disk, T> Turn<'_, D, T> {
         leases.queues.ahead(inode, ticket).is_none() && !leases.contention.is_shared(self.now.ms, inode)
     }
 
-    /// Ends a call's attempt. If it was [blocked](Turn::blocked) it is queued, and that is its answer.
+    /// Ends a call's attempt. If it was [blocked](Turn::blocked) it is queued, and that is its answer. One that
+    /// finds the log full is not done, and keeps its place.
     pub(crate) fn queue_or_leave(
         &mut self,
         session: SessionId,
         ticket: Option<QueueTicket>,
+        error: Option<&MetaError>,
     ) -> Option<Reply> {
         let (now, leases) = (self.now.ms, &mut self.core.leader.leases);
         let Some(Blocked { inode, session: holder, obstacle }) = self.blocked.take() else {
-            leases.queues.leave(now, session, ticket);
+            match (ticket, error) {
+                (Some(ticket), Some(MetaError::Overloaded)) => leases.queues.postpone(now, session, ticket),
+                _ => leases.queues.leave(now, session, ticket),
+            }
             self.send_retries();
             return None;
         };
@@ -172,22 +177,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.send_retries();
         let client = self.core.leader.clocks.get(&holder).map(|clock| clock.session.info.clone());
         Some(Reply::Queued(Queued::new(ticket?, holder, client.unwrap_or_default())))
-    }
-
-    /// As [`queue_or_leave`](Self::queue_or_leave) for a change. One that finds the log full is not done, and keeps its place.
-    pub(crate) fn queue_change(
-        &mut self,
-        session: SessionId,
-        ticket: Option<QueueTicket>,
-        error: Option<&MetaError>,
-    ) -> Option<Reply> {
-        match (ticket, error) {
-            (Some(ticket), Some(MetaError::Overloaded)) if self.blocked.is_none() => {
-                self.core.leader.leases.queues.postpone(self.now.ms, session, ticket);
-                None
-            }
-            _ => self.queue_or_leave(session, ticket),
-        }
     }
 
     /// A read of committed state waits for a write lease whose end may be proposed already.

@@ -68,7 +68,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Err(MetaError::Busy);
         }
         let (zxid, export) = self.propose(|prep| prep.change_export(step));
-        let step = match (self.queue_or_leave(session, ticket), export) {
+        let step = match (self.queue_or_leave(session, ticket, export.as_ref().err()), export) {
             (Some(queued), _) => Step::Answer(queued),
             (None, Ok(export)) => Step::Answer(Reply::Export(export)),
             (None, Err(error)) => Step::Say(Err(error)),

@@ -127,7 +127,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (item, ticket) = self.core.leader.znodes.lanes.take(lane);
         let result = self.attempt(&item.0);
         let (now, lanes) = (self.now.ms, &mut self.core.leader.znodes.lanes);
-        match result {
+        match &result {
             Ok(true) => lanes.schedule(lane),
             _ if self.core.turns.paused.is_some() => {
                 lanes.put_back(lane, item, None);
@@ -141,9 +141,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 lanes.put_back(lane, item, Some(now + RETRY_MS));
             }
         }
-        if let Some(Reply::Queued(queued)) = self.queue_or_leave(lane, ticket) {
-            self.core.leader.znodes.lanes.set_ticket(lane, queued.ticket);
-        }
+        let place = match self.queue_or_leave(lane, ticket, result.as_ref().err()) {
+            Some(Reply::Queued(queued)) => Some(queued.ticket),
+            _ => ticket.filter(|_| matches!(result, Err(MetaError::Overloaded))),
+        };
+        place.into_iter().for_each(|ticket| self.core.leader.znodes.lanes.set_ticket(lane, ticket));
     }
 
     /// Proposes the next transaction of `work`. `false` if it needs another.
