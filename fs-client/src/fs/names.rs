@@ -20,7 +20,7 @@ impl ZabFs {
         if self.is_special(request.node, &name) {
             return Ok(Reply::Entry(self.special_root()));
         }
-        let arrived = os::boottime();
+        let arrived = self.meta.earliest_request();
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
         let (name, known_parent) = (EntryName::new(name).ok(), self.names.moves.parent(attr.inode));
         if let Some(name) = &name

@@ -101,6 +101,11 @@ impl MetaClient {
         self.drop_stale(stale);
     }
 
+    /// Since when a request that is read now may have been waiting.
+    pub(crate) fn earliest_request(&self) -> Duration {
+        self.cache.borrow().earliest_request(os::boottime())
+    }
+
     /// Whether a recall waits for the kernel's lock on `directory`.
     pub(crate) fn is_dropping_name_in(&self, directory: InodeId) -> bool {
         self.dropping.borrow().contains(&directory)

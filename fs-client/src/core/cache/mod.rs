@@ -64,6 +64,8 @@ pub(crate) struct Cache {
     horizon: Duration,
     /// When the clocks were last compared, and for how long the machine had been suspended by then.
     clocks: Option<(Duration, Duration)>,
+    /// The last time in which they were not.
+    stall: std::ops::Range<Duration>,
     /// What the leader is to be told next.
     releases: Vec<Recall>,
     announcements: Vec<InodeId>,
@@ -110,6 +112,7 @@ impl Default for Cache {
             series: Series::default(),
             horizon: Duration::ZERO,
             clocks: None,
+            stall: Duration::ZERO..Duration::ZERO,
             releases: Vec::new(),
             announcements: Vec::new(),
             closed: Vec::new(),

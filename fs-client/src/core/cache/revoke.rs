@@ -14,6 +14,8 @@ const SHARED_FOR: Duration = Duration::from_secs(60);
 const SHARED_MAX: usize = 4096;
 /// A name whose timeout ended this long ago is not dropped, although a stopped caller may start its timeout late.
 const LATE_MAX: Duration = Duration::from_secs(10);
+/// The clocks are compared more often than this, unless the process is stopped.
+const STALL_MIN: Duration = Duration::from_millis(500);
 /// Leases per release, which keeps it on the stream of small requests.
 const RELEASE_MAX: usize = 1024;
 /// Entries that eviction inspects for each one that is about to be added.
@@ -198,8 +200,8 @@ impl Cache {
     /// The session is lost, and its changes in flight with it.
     pub(crate) fn lose(&mut self) -> Stale {
         let stale = self.clear();
-        *self =
-            Self { bytes_max: self.bytes_max, tenures: self.tenures, clocks: self.clocks, ..Self::default() };
+        let (clocks, stall) = (self.clocks, self.stall.clone());
+        *self = Self { bytes_max: self.bytes_max, tenures: self.tenures, clocks, stall, ..Self::default() };
         stale
     }
 
@@ -238,7 +240,19 @@ impl Cache {
     pub(crate) fn compare_clocks(&mut self, now: Duration, suspended: Duration) -> Stale {
         let (checked, before) = self.clocks.unwrap_or((now, suspended));
         self.clocks = Some((now, suspended.max(before)));
+        if now > checked + STALL_MIN {
+            self.stall = checked..now;
+        }
         self.delay(checked, suspended.saturating_sub(before), None)
+    }
+
+    /// The earliest time at which the kernel may have made a request that is read `now`: this process may have been stopped.
+    pub(crate) fn earliest_request(&self, now: Duration) -> Duration {
+        match self.clocks {
+            Some((checked, _)) if now > checked + STALL_MIN => checked,
+            _ if !self.stall.is_empty() && now < self.stall.end + STALL_MIN => self.stall.start,
+            _ => now,
+        }
     }
 
     /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.

@@ -197,6 +197,21 @@ fn pages_go_at_the_horizon_unless_they_may_be_dirty() {
 }
 
 #[test]
+fn a_request_that_is_read_after_a_stall_may_be_as_old_as_the_stall() {
+    let (mut cache, later) = (filled(), NOW + Duration::from_secs(30));
+    cache.compare_clocks(NOW, Duration::ZERO);
+    assert_eq!((cache.earliest_request(NOW), cache.earliest_request(later)), (NOW, NOW));
+    let times = (0..8).map(|step| later + Duration::from_millis(100) * step);
+    let earliest: Vec<_> = times
+        .map(|now| {
+            cache.compare_clocks(now, Duration::ZERO);
+            cache.earliest_request(now)
+        })
+        .collect();
+    assert_eq!((earliest[0], earliest[7]), (NOW, later + Duration::from_millis(700)));
+}
+
+#[test]
 fn a_suspension_expires_what_the_kernel_has() {
     let mut cache = filled();
     cache.lend_attr(NOW, &attr(FILE.0, 3));

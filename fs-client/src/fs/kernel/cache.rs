@@ -15,6 +15,9 @@ pub(in crate::fs) struct Given {
     lookups: u64,
     /// A digest of the name that it was given under last; 0 if it had none.
     pub(in crate::fs) place: u64,
+    /// When the kernel's timeout for that name ends, and that for the name before.
+    named_until: Duration,
+    left_until: Duration,
     /// The kernel has no larger size for it, and no larger one is on its way there.
     pub(in crate::fs) size_max: u64,
     /// Likewise no smaller one.
@@ -27,6 +30,15 @@ pub(in crate::fs) struct Given {
 }
 
 impl Given {
+    /// Until when the kernel could reach the node without a lookup under another name than `place`.
+    pub(in crate::fs) fn elsewhere_until(&self, place: u64) -> Duration {
+        if self.place == place { self.left_until } else { self.named_until.max(self.left_until) }
+    }
+
+    pub(in crate::fs) fn note_place(&mut self, place: u64) {
+        (self.left_until, self.place) = (self.elsewhere_until(place), place);
+    }
+
     fn note_size(&mut self, size: u64) {
         self.was_resized |= self.lookups > 0 && !(self.size_min..=self.size_max).contains(&size);
         self.size_max = self.size_max.max(size);
@@ -150,7 +162,7 @@ impl ZabFs {
         let given = all.entry(node).or_default();
         given.note_size(attr.size);
         given.lookups += 1;
-        given.place = name.map_or(given.place, |(parent, name)| place_digest(parent, name));
+        name.into_iter().for_each(|(parent, name)| given.note_place(place_digest(parent, name)));
         drop(all);
         if let Some((parent, name)) = name {
             self.pages.usages.note_name(attr.inode, name.as_bytes());
@@ -164,6 +176,9 @@ impl ZabFs {
             }
             None => UNCACHED,
         };
+        if entry_valid != UNCACHED {
+            self.names.lending.amend(node, |given| given.named_until = os::boottime() + entry_valid);
+        }
         Entry { node, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
     }
 

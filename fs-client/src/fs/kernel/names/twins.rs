@@ -47,6 +47,11 @@ impl Twins {
         self.repeating.borrow_mut().remove(&thread) && self.found.borrow().get(&thread).is_some_and(is_same)
     }
 
+    /// Whether the thread's last lookup has found the same.
+    fn has_found(&self, thread: u32, inode: InodeId, name: &Name) -> bool {
+        self.found.borrow().get(&thread).is_some_and(|(before, place, _)| (*before, place) == (inode, name))
+    }
+
     /// Returns where and when the thread's lookup before this one found the same inode.
     fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
         let mut found = self.found.borrow_mut();
@@ -82,11 +87,19 @@ impl ZabFs {
         {
             return Some(new_twin());
         }
+        let is_again = self.names.twins.has_found(request.pid, attr.inode, name);
         let before = self.names.twins.note(request.pid, attr.inode, name);
         // Another thread may have found it under this name already.
         let was_elsewhere = attr.kind != FileKind::Directory
             && before.as_ref().is_some_and(|(_, at)| arrived < *at + ONE_CALL);
-        self.names.lending.given(node).filter(|given| was_elsewhere || ![0, place].contains(&given.place))?;
+        let given = self.names.lending.given(node)?;
+        // The kernel may have taken the source from its cache, and the other mount has waited for that timeout only.
+        let (until, slack) =
+            (given.elsewhere_until(place), if attr.nlink == 1 { ONE_CALL } else { Duration::ZERO });
+        let was_cached = !is_again && !until.is_zero() && arrived < until + slack && until <= os::boottime();
+        if !was_elsewhere && !was_cached && [0, place].contains(&given.place) {
+            return None;
+        }
         let has_moved = match &before {
             // The kernel itself refuses to move a directory to another parent during a rename.
             _ if attr.kind == FileKind::Directory => {
@@ -96,18 +109,18 @@ impl ZabFs {
             Some(((parent, name), _)) => {
                 !self.meta.lookup(*parent, name.clone()).await.is_ok_and(|found| found.inode == attr.inode)
             }
-            None => false,
+            None => was_cached,
         };
         let is_renaming = has_moved
             && match self.settled_intent(request.pid).await {
-                Intent::Unknown => before.is_some_and(|(_, at)| arrived < at + ONE_CALL),
+                Intent::Unknown => was_cached || before.is_some_and(|(_, at)| arrived < at + ONE_CALL),
                 intent => intent == Intent::Rename,
             };
         if !is_renaming || mutant!("a-rename-succeeds-twice") {
             return None;
         }
         // Later lookups get the inode itself.
-        self.names.lending.amend(node, |given| given.place = place);
+        self.names.lending.amend(node, |given| given.note_place(place));
         self.names.twins.repeating.borrow_mut().insert(request.pid);
         Some(new_twin())
     }
