@@ -15,6 +15,8 @@ pub enum Suite {
     Contents,
     /// The same without contents, and with a client of the library beside the mounts.
     Library,
+    /// The same as `Sim`, with mounts that often lose deferred work.
+    Losses,
     /// zab alone, simulated.
     ZabSim,
     /// zab, one rule per test.
@@ -347,7 +349,7 @@ const MUTANTS: &[Mutant] = &[
     mutant(
         "changes-go-on-after-a-loss",
         "caching: deferral",
-        &[Sim],
+        &[Suite::Losses],
         "a mount that has dropped work takes more changes",
     ),
     mutant(

@@ -44,7 +44,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 13] = [
+const SUITES: [Suite; 14] = [
     Suite::Paper,
     Suite::Core,
     Suite::Port,
@@ -54,6 +54,7 @@ const SUITES: [Suite; 13] = [
     Suite::Model,
     Suite::Sim,
     Suite::Library,
+    Suite::Losses,
     Suite::Client,
     Suite::Chunks,
     Suite::Groups,
@@ -88,7 +89,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         bail!("no mutant has such a name; --list prints them");
     }
     let suites = |mutant: &Mutant| if cli.every_suite { SUITES.to_vec() } else { mutant.suites.to_vec() };
-    let is_simulated = |suite| matches!(suite, Suite::Sim | Suite::Contents | Suite::Library);
+    let is_simulated = |suite| matches!(suite, Suite::Sim | Suite::Contents | Suite::Library | Suite::Losses);
     let programs = build(!chosen.iter().flat_map(|mutant| suites(mutant)).all(is_simulated))?;
     let mut sound = BTreeSet::new();
     let mut survivors = Vec::new();
@@ -170,6 +171,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Sim => ("tests", "bin sim", &["--seeds", SIM_SEEDS]),
         Suite::Contents => ("tests", "bin sim", &["--data", "--seeds", CONTENTS_SEEDS]),
         Suite::Library => ("tests", "bin sim", &["--library", "--seeds", SIM_SEEDS]),
+        Suite::Losses => ("tests", "bin sim", &["--losses", "--seeds", SIM_SEEDS]),
         Suite::ZabSim => ("zab", "test integration", &["sim::seeds"]),
         Suite::Paper => ("zab", "test integration", &["paper::"]),
         Suite::Model => ("zab", "test integration", &["what_real"]),

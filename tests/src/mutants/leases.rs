@@ -12,6 +12,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         SIM,
         "a change is proposed while its recall is on its way",
     ),
+    mutant(
+        "a-cached-source-is-overlooked",
+        "caching: kernel",
+        SIM,
+        "a rename that outlasts the timeout of its source succeeds on two mounts",
+    ),
     mutant("names-are-not-recalled", "caching: conflicts", SIM, "removing a link recalls no name"),
     mutant(
         "entries-bypass-leases",

@@ -48,6 +48,7 @@ impl World {
             self.demand_prompt_commits()?;
             self.demand_bounded_waits()?;
             self.demand_rest(self.time + HEALING_MS)?;
+            self.demand_single_claims()?;
             self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_harmless_burst()?;

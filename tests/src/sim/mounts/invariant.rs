@@ -10,6 +10,8 @@ pub(super) enum Invariant {
     Linearizable,
     /// A write across a chunk boundary is seen whole or not at all.
     WritesAreAtomic,
+    /// Of several mounts that make the same rename, one succeeds.
+    RenamesSucceedOnce,
     /// A change whose caller got no result takes effect before its session ends, or never.
     FencedSessionsChangeNothing,
     /// A mapping shows a write soon after it returned, and `sendfile` does after `fstat`.

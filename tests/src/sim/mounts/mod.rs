@@ -9,9 +9,10 @@
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
 //! | `invariant` | what must hold |
-//! | `history`, `models`, `mtimes`, `waits`, `silence` | the checks that look at more than one call |
+//! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
+mod claims;
 mod commits;
 mod daemon;
 mod env;
