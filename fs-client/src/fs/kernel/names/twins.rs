@@ -30,6 +30,8 @@ pub(in crate::fs) struct Twins {
     found: RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>,
     /// The threads for which that was a first twin. If the kernel was only checking an old name, it asks again at once.
     repeating: RefCell<BTreeSet<u32>>,
+    /// The inode of each thread's last twin, and the end of the timeout for its old name.
+    doubted: RefCell<BTreeMap<u32, (InodeId, Duration)>>,
 }
 
 impl Twins {
@@ -37,6 +39,7 @@ impl Twins {
     pub(in crate::fs) fn end_call(&self, thread: u32) {
         self.found.borrow_mut().remove(&thread);
         self.repeating.borrow_mut().remove(&thread);
+        self.doubted.borrow_mut().remove(&thread);
     }
 
     /// Whether the thread repeats the lookup that got a first twin.
@@ -47,11 +50,6 @@ impl Twins {
         self.repeating.borrow_mut().remove(&thread) && self.found.borrow().get(&thread).is_some_and(is_same)
     }
 
-    /// Whether the thread's last lookup has found the same.
-    fn has_found(&self, thread: u32, inode: InodeId, name: &Name) -> bool {
-        self.found.borrow().get(&thread).is_some_and(|(before, place, _)| (*before, place) == (inode, name))
-    }
-
     /// Returns where and when the thread's lookup before this one found the same inode.
     fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
         let mut found = self.found.borrow_mut();
@@ -60,6 +58,7 @@ impl Twins {
             let (_, middle, _) = times.select_nth_unstable(THREADS_MAX / 2);
             found.retain(|_, (.., at)| *at > *middle);
             self.repeating.borrow_mut().retain(|thread| found.contains_key(thread));
+            self.doubted.borrow_mut().retain(|thread, _| found.contains_key(thread));
         }
         let (before, place, at) = found.insert(thread, (inode, name.clone(), os::boottime()))?;
         (before == inode && place != *name).then_some((place, at))
@@ -87,7 +86,6 @@ impl ZabFs {
         {
             return Some(new_twin());
         }
-        let is_again = self.names.twins.has_found(request.pid, attr.inode, name);
         let before = self.names.twins.note(request.pid, attr.inode, name);
         // Another thread may have found it under this name already.
         let was_elsewhere = attr.kind != FileKind::Directory
@@ -96,7 +94,13 @@ impl ZabFs {
         // The kernel may have taken the source from its cache, and the other mount has waited for that timeout only.
         let (until, slack) =
             (given.elsewhere_until(place), if attr.nlink == 1 { ONE_CALL } else { Duration::ZERO });
-        let was_cached = !is_again && !until.is_zero() && arrived < until + slack && until <= os::boottime();
+        // When it walks a path again it uses no cache, and has no retry left.
+        let is_retry = self.names.twins.doubted.borrow().get(&request.pid) == Some(&(attr.inode, until))
+            || self
+                .names
+                .vanished
+                .was_told_within(request.pid, os::boottime().saturating_sub(arrived) + ONE_CALL);
+        let was_cached = !is_retry && !until.is_zero() && arrived < until + slack && until <= os::boottime();
         if !was_elsewhere && !was_cached && [0, place].contains(&given.place) {
             return None;
         }
@@ -122,6 +126,7 @@ impl ZabFs {
         // Later lookups get the inode itself.
         self.names.lending.amend(node, |given| given.note_place(place));
         self.names.twins.repeating.borrow_mut().insert(request.pid);
+        self.names.twins.doubted.borrow_mut().insert(request.pid, (attr.inode, until));
         Some(new_twin())
     }
 }

@@ -99,7 +99,11 @@ impl Vanished {
     }
 
     pub(in crate::fs) fn is_retrying(&self, thread: u32) -> bool {
-        self.threads.borrow().iter().any(|(other, at, _)| *other == thread && at.elapsed() < A_MOMENT)
+        self.was_told_within(thread, A_MOMENT)
+    }
+
+    pub(in crate::fs) fn was_told_within(&self, thread: u32, time: Duration) -> bool {
+        self.threads.borrow().iter().any(|(other, at, _)| *other == thread && at.elapsed() < time)
     }
 
     /// The kernel gets these attributes.
