@@ -24,6 +24,8 @@ use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Ro
 
 #[path = "core/access.rs"]
 mod access;
+#[path = "core/allowances.rs"]
+mod allowances;
 #[path = "core/batches.rs"]
 mod batches;
 #[path = "core/coordination.rs"]

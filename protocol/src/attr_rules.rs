@@ -3,6 +3,9 @@
 use crate::attr::{Attr, FileKind, Timestamp};
 use crate::id::InodeId;
 use crate::meta::{NewNode, SetAttr, SetTime};
+use crate::posix_acl::Acl;
+
+const PERMISSION_BITS: u32 = 0o777;
 
 /// Most names of one file, as on ext4.
 pub const LINKS_MAX: u32 = 65_000;
@@ -33,6 +36,17 @@ pub fn created(directory: &Attr, node: &NewNode, inode: InodeId, time: Timestamp
         ctime: time,
         btime: time,
     }
+}
+
+/// Gives a new inode the mode that its directory's default ACL allows. `unmasked` is the mode before the umask.
+pub fn inherit_mode(attr: &mut Attr, default: &Acl, unmasked: Option<u32>) {
+    attr.mode = attr.mode & !PERMISSION_BITS | unmasked.unwrap_or(attr.mode) & default.mode();
+}
+
+/// Gives an inode the mode of its new access ACL.
+pub fn follow_acl(attr: &mut Attr, access: &Acl, clears_setgid: bool) {
+    let cleared = if clears_setgid { libc::S_ISGID } else { 0 };
+    attr.mode = attr.mode & !(PERMISSION_BITS | cleared) | access.mode();
 }
 
 /// Applies everything in `change` but the size and the removal of privileges.

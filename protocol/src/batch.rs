@@ -44,7 +44,7 @@ pub struct Batch {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Deferred {
-    /// A change of names or attributes, or an inline write.
+    /// A change of names or attributes, an inline write, or what [terms](crate::terms) allow.
     pub op: WriteOp,
     /// Its time, which the caller may have seen.
     pub time: Timestamp,

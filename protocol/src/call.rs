@@ -40,9 +40,7 @@ impl Call {
     pub fn reduced_to(&self, version: u16) -> Option<Self> {
         let qualifier = self.qualifier.filter(|qualifier| qualifier.since() <= version);
         let request = match &self.request {
-            Request::BatchWithRemovals { sequence, low_water, batch, .. }
-                if version < crate::version::REMOVALS =>
-            {
+            Request::ExtendedBatch { sequence, low_water, batch, .. } if version < crate::version::TERMS => {
                 Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
             }
             _ if qualifier == self.qualifier => return None,
@@ -148,16 +146,17 @@ pub enum Request {
     /// The session is a mount's. It may be repeated. Since [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) →
     /// [`Reply::Announced`]
     Announce(crate::presence::Presence),
-    /// [`Self::Batch`], which says who removes names. Since [`REMOVALS`](crate::version::REMOVALS).
-    BatchWithRemovals {
+    /// [`Self::Batch`] with extras. Since [`TERMS`](crate::version::TERMS) → [`Reply::BatchedWithTerms`], or as there before the
+    /// cluster's upgrade is finished
+    ExtendedBatch {
         /// As there.
         sequence: u64,
         /// As there.
         low_water: u64,
         /// The batch.
         batch: Batch,
-        /// Each with the index of its change, in rising order.
-        removals: Vec<(u32, crate::trash::Removal)>,
+        /// The extras.
+        extras: crate::terms::Extras,
     },
     /// Since [`HEALTH`](crate::version::HEALTH) → [`MetaReply::Done`]
     Report(crate::health::Report),
@@ -210,6 +209,8 @@ pub enum Reply {
     PrimaryLease(crate::failover::PrimaryLease),
     /// Whether the session may become stale. It may not before the cluster's upgrade is finished.
     Announced(bool),
+    /// The batch is committed, and these terms hold from now on.
+    BatchedWithTerms(Batched, crate::terms::Terms),
 }
 
 /// What travels back.

@@ -69,6 +69,7 @@ pub mod ranges;
 pub mod replication;
 pub mod settings;
 pub mod split;
+pub mod terms;
 pub mod text;
 pub mod ticket;
 pub mod transport;

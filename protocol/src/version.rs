@@ -29,6 +29,8 @@ pub const WRITE_TIMES: u16 = 24;
 /// From this version on a connection carries [`Removal`](crate::trash::Removal)s and surveys of the trash, and a cluster
 /// records the former and counts the size of its trash.
 pub const REMOVALS: u16 = 24;
+/// From this version on a batch comes with [`terms`](crate::terms), and a cluster has their rows.
+pub const TERMS: u16 = 24;
 /// From this version on a cluster has the setting [`FUSEBLK`](crate::settings::FUSEBLK).
 pub const BLOCK_MOUNTS: u16 = 24;
 /// From this version on a cluster has transactions that take several entries of the log, counts each session's ephemeral

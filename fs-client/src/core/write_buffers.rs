@@ -1,7 +1,8 @@
 //! Writes that have returned and are not sent (`cache=full`).
 //!
 //! A file's buffer is drained in *rounds*, one at a time. A round takes everything that is buffered. Writes are numbered, so a
-//! flush waits for the writes before it and for no later one.
+//! flush waits for the writes before it and for no later one. A round that appends can be *continued*: the next one is written
+//! while this one commits.
 //!
 //! Invariants: a file has an entry only while it has buffered writes or a round; `bytes` is the cost of all of them; the
 //! writes of a round are older than those in the buffer.
@@ -38,6 +39,7 @@ struct Pending {
 #[derive(Debug)]
 struct Round {
     first: u64,
+    since: Duration,
     cost: usize,
     end: u64,
     written_at: Option<Timestamp>,
@@ -48,6 +50,8 @@ struct Round {
 struct Buffer {
     pending: Option<Pending>,
     round: Option<Round>,
+    /// It begins where `round` ends.
+    next: Option<Round>,
 }
 
 /// The buffers of one session.
@@ -93,10 +97,19 @@ impl WriteBuffers {
         self.round(inode).is_some()
     }
 
+    /// Whether a file has buffered as much as its next round should take: two of those fit.
+    pub(crate) fn is_ahead(&self, inode: InodeId, length: usize) -> bool {
+        self.pending(inode).is_some_and(|pending| pending.extents.cost() + length > BYTES_MAX / 2)
+    }
+
+    fn rounds(&self, inode: InodeId) -> impl Iterator<Item = &Round> {
+        self.files.get(&inode).into_iter().flat_map(|buffer| buffer.round.iter().chain(&buffer.next))
+    }
+
     /// The size of a file that has `drained` bytes outside its buffer.
     pub(crate) fn size(&self, inode: InodeId, drained: u64) -> u64 {
         let pending = self.pending(inode).map_or(0, |pending| pending.extents.end());
-        drained.max(pending).max(self.round(inode).map_or(0, |round| round.end))
+        self.rounds(inode).map(|round| round.end).fold(drained.max(pending), u64::max)
     }
 
     /// Whether a write would begin a second run in the file's buffer.
@@ -116,7 +129,7 @@ impl WriteBuffers {
 
     /// The file's bytes that no server is known to have, oldest first.
     pub(crate) fn unsent(&self, inode: InodeId) -> Runs {
-        let sent = self.round(inode).into_iter().flat_map(|round| round.runs.iter().cloned());
+        let sent = self.rounds(inode).flat_map(|round| round.runs.iter().cloned());
         sent.chain(self.pending(inode).into_iter().flat_map(|pending| pending.extents.runs())).collect()
     }
 
@@ -166,14 +179,28 @@ impl WriteBuffers {
         self.files.keys().copied().filter(is_overdue).collect()
     }
 
-    /// Begins a round if one is due and none is running. Returns its bytes, and their modification time.
-    pub(crate) fn begin_round(&mut self, inode: InodeId) -> Option<(Extents, Option<Timestamp>)> {
+    /// Begins a round if one is due and none is running. Returns its bytes, and their modification time. A file
+    /// that could be staged `whole` up to so many bytes waits for more than those.
+    pub(crate) fn begin_round(
+        &mut self,
+        inode: InodeId,
+        whole: usize,
+    ) -> Option<(Extents, Option<Timestamp>)> {
         let buffer = self.files.get_mut(&inode).filter(|buffer| buffer.round.is_none())?;
-        let Pending { extents, first, written_at, .. } =
-            buffer.pending.take_if(|pending| pending.is_wanted || pending.extents.cost() >= ROUND_BYTES)?;
+        let is_large = |extents: &Extents| {
+            extents.cost() >= ROUND_BYTES && extents.whole_length().is_none_or(|length| length > whole)
+        };
+        let Pending { extents, first, since, written_at, .. } =
+            buffer.pending.take_if(|pending| pending.is_wanted || is_large(&pending.extents))?;
         assert!(extents.end() > 0, "a round has bytes");
-        buffer.round =
-            Some(Round { first, cost: extents.cost(), end: extents.end(), written_at, runs: Runs::new() });
+        buffer.round = Some(Round {
+            first,
+            since,
+            cost: extents.cost(),
+            end: extents.end(),
+            written_at,
+            runs: Runs::new(),
+        });
         Some((extents, written_at))
     }
 
@@ -186,12 +213,38 @@ impl WriteBuffers {
         round.runs.clone()
     }
 
+    /// The running round is written up to its `end`. Returns the runs of the next, if that is due and goes on from there.
+    pub(crate) fn continue_round(&mut self, inode: InodeId, end: u64) -> Option<Vec<Bytes>> {
+        let buffer = self.files.get_mut(&inode).filter(|buffer| buffer.next.is_none())?;
+        buffer.round.as_ref().filter(|round| round.end == end)?;
+        let goes_on =
+            |pending: &mut Pending| pending.extents.cost() >= ROUND_BYTES && pending.extents.is_all_from(end);
+        let Pending { extents, first, since, written_at, .. } = buffer.pending.take_if(goes_on)?;
+        let (cost, end) = (extents.cost(), extents.end());
+        let runs: Runs = extents.into_runs().map(|(offset, run)| (offset, Bytes::from(run))).collect();
+        let parts = runs.iter().map(|(_, run)| run.clone()).collect();
+        buffer.next = Some(Round { first, since, cost, end, written_at, runs });
+        Some(parts)
+    }
+
+    /// A round that was continued is committed, and the next takes its place. Returns when the oldest write of that was made,
+    /// unless the session is lost.
+    pub(crate) fn advance_round(&mut self, inode: InodeId) -> Option<Duration> {
+        let buffer = self.files.get_mut(&inode).expect("a file with a round has an entry");
+        let next = buffer.next.take().expect("it was continued");
+        let since = (next.end > 0).then_some(next.since);
+        let done = buffer.round.replace(next).expect("a round is continued before it ends");
+        self.free(inode, done.cost);
+        since
+    }
+
     pub(crate) fn end_round(&mut self, inode: InodeId) {
         let buffer = self.files.get_mut(&inode).expect("a file with a round has an entry");
         let round = buffer.round.take().expect("a round ends once");
         let is_older = buffer.pending.as_ref().is_none_or(|pending| round.first < pending.first);
         assert!(is_older, "rounds take writes in their order");
-        self.free(inode, round.cost);
+        let next = buffer.next.take();
+        self.free(inode, round.cost + next.map_or(0, |next| next.cost));
     }
 
     /// The running round has failed. Later writes are dropped: they would leave a hole where its bytes are missing.
@@ -203,7 +256,8 @@ impl WriteBuffers {
 
     /// The session is lost, and the file's bytes with it. A running round still has to end.
     pub(crate) fn lose(&mut self, inode: InodeId) {
-        if let Some(round) = self.files.get_mut(&inode).and_then(|buffer| buffer.round.as_mut()) {
+        let buffer = self.files.get_mut(&inode).into_iter();
+        for round in buffer.flat_map(|buffer| buffer.round.iter_mut().chain(&mut buffer.next)) {
             (round.end, round.runs) = (0, Runs::new());
         }
         self.discard(inode);
@@ -235,9 +289,9 @@ mod tests {
     fn in_round() -> (WriteBuffers, u64) {
         let mut buffers = WriteBuffers::default();
         assert!(buffers.push(NOW, FILE, (0, b"ab"), None));
-        assert!(buffers.begin_round(FILE).is_none(), "a small write lingers");
+        assert!(buffers.begin_round(FILE, 0).is_none(), "a small write lingers");
         let mark = buffers.flush(FILE).expect("buffered");
-        let (extents, _) = buffers.begin_round(FILE).expect("due");
+        let (extents, _) = buffers.begin_round(FILE, 0).expect("due");
         buffers.send_round(FILE, extents);
         assert!(!buffers.push(NOW, FILE, (2, b"cd"), None));
         (buffers, mark)
@@ -247,12 +301,12 @@ mod tests {
     fn a_flush_waits_for_earlier_writes_only() {
         let (mut buffers, mark) = in_round();
         let later = buffers.flush(FILE).expect("buffered");
-        assert!(buffers.begin_round(FILE).is_none(), "one round at a time");
+        assert!(buffers.begin_round(FILE, 0).is_none(), "one round at a time");
         assert_eq!((buffers.is_drained(FILE, mark), buffers.size(FILE, 0)), (false, 4));
         assert_eq!(buffers.unsent(FILE), [(0, Bytes::from("ab")), (2, Bytes::from("cd"))]);
         buffers.end_round(FILE);
         assert!(buffers.is_drained(FILE, mark) && !buffers.is_drained(FILE, later));
-        buffers.begin_round(FILE).expect("it was flushed");
+        buffers.begin_round(FILE, 0).expect("it was flushed");
         buffers.end_round(FILE);
         assert!(buffers.is_drained(FILE, later) && buffers.is_empty());
     }
@@ -263,7 +317,22 @@ mod tests {
         buffers.push(NOW, FILE, (0, b"x"), None);
         assert_eq!((buffers.overdue(NOW), buffers.overdue(NOW + LINGER)), (vec![], vec![FILE]));
         buffers.push(NOW, FILE, (1, &vec![0; ROUND_BYTES]), None);
-        assert!(buffers.begin_round(FILE).is_some() && !buffers.has_room(BYTES_MAX - ROUND_BYTES));
+        assert!(buffers.begin_round(FILE, 0).is_some() && !buffers.has_room(BYTES_MAX - ROUND_BYTES));
+    }
+
+    #[test]
+    fn a_continued_round_keeps_its_bytes_until_it_is_committed() {
+        let (mut buffers, mark) = in_round();
+        assert_eq!(buffers.continue_round(FILE, 2), None, "the next is too small");
+        buffers.push(NOW, FILE, (4, &vec![0; ROUND_BYTES]), None);
+        assert_eq!(buffers.continue_round(FILE, 1), None, "more of the round is to be written");
+        let (runs, end) = (buffers.continue_round(FILE, 2).expect("it goes on"), ROUND_BYTES as u64 + 4);
+        assert_eq!((runs.concat().len(), buffers.size(FILE, 0)), (ROUND_BYTES + 2, end));
+        assert!(!buffers.is_drained(FILE, mark) && buffers.unsent(FILE)[0] == (0, Bytes::from("ab")));
+        assert_eq!(buffers.advance_round(FILE), Some(NOW));
+        assert!(buffers.is_drained(FILE, mark) && !buffers.is_drained(FILE, mark + 1));
+        buffers.push(NOW, FILE, (end + 1, &vec![0; ROUND_BYTES]), None);
+        assert_eq!(buffers.continue_round(FILE, end), None, "it would leave a hole");
     }
 
     #[test]

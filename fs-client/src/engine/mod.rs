@@ -199,6 +199,9 @@ impl Engine {
         let synced = synced.map(|synced| synced.is_ok() && self.files.losses() == reported);
         let (changes, bytes) =
             (self.meta.behind_usage().map_or(0, |usage| usage.changes), self.files.buffered_bytes());
+        if changes == 0 {
+            let _ = timeout(CLOSE_TIMEOUT, self.meta.end_staging()).await;
+        }
         self.files.finish_rescues().await;
         self.meta.close(CLOSE_TIMEOUT).await;
         match synced {

@@ -1,8 +1,8 @@
 //! The driver of [write-behind](crate::core::behind): deferring changes, sending batches, and the barriers before everything else.
 
-use super::{Attempt, MetaClient, MetaFailure};
+use super::{Attempt, MetaClient, MetaFailure, Qualified};
 use crate::backoff::Backoff;
-use crate::core::behind::{Behind, Dropped, Extents, Prediction, Step, Usage, Verdict};
+use crate::core::behind::{Behind, Dropped, Extents, Prediction, Staged, Step, Usage, Verdict};
 use crate::core::cache::{Order, Targets};
 use crate::{os, simulation};
 use bytes::Bytes;
@@ -10,8 +10,8 @@ use protocol::batch::{Batch, Batched};
 use protocol::call::{Call, Reply, Request};
 use protocol::handle::Purpose;
 use protocol::meta::{MetaReply, ReadOp, WriteOp};
-use protocol::trash::Removal;
-use protocol::{Attr, InodeId, Timestamp};
+use protocol::terms::{Extras, Terms};
+use protocol::{Attr, InodeId, PoolId, Timestamp};
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -187,8 +187,7 @@ impl MetaClient {
     pub(crate) async fn defer(
         &self,
         generation: Option<u64>,
-        op: &WriteOp,
-        removal: Option<Removal>,
+        Qualified { op, qualifier }: &Qualified,
     ) -> Result<Option<MetaReply>, MetaFailure> {
         self.check_privilege(op)?;
         // A reference is announced with the batch, if the kernel has not dropped it by then.
@@ -196,11 +195,8 @@ impl MetaClient {
             let handles = &self.state.borrow().handles;
             handles.iter().any(|(handle, open)| *open == inode && Purpose::of(*handle) != Purpose::Reference)
         };
-        let deferring = self.clear_way(generation, |core, now, may_ask| {
-            let prediction = core.defer(now, op, may_ask, is_open)?;
-            removal.into_iter().for_each(|removal| core.note_removal(removal));
-            Ok(prediction)
-        });
+        let deferring = self
+            .clear_way(generation, |core, now, may_ask| core.defer(now, (op, *qualifier), may_ask, is_open));
         let Some(prediction) = deferring.await? else { return Ok(None) };
         self.follow_prediction(&prediction);
         if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {
@@ -251,12 +247,15 @@ impl MetaClient {
     }
 
     /// The size of a file without its buffer, if a write may be buffered. That has to happen before the next `await`.
+    /// `place` is as for [`Behind::may_buffer`].
     pub(crate) async fn may_buffer(
         &self,
         generation: u64,
         inode: InodeId,
+        place: impl Fn(u64) -> (u64, u64),
     ) -> Result<Option<u64>, MetaFailure> {
-        self.clear_way(Some(generation), |core, now, may_ask| core.may_buffer(now, inode, may_ask)).await
+        self.clear_way(Some(generation), |core, now, may_ask| core.may_buffer(now, inode, may_ask, &place))
+            .await
     }
 
     /// The lease is kept, and the window counts, from the oldest write that is only in the file's buffer.
@@ -279,6 +278,41 @@ impl MetaClient {
             );
         }
         takes
+    }
+
+    /// Up to which size a file's buffered writes could be staged.
+    pub(crate) fn stageable_bytes(&self, inode: InodeId) -> usize {
+        self.behind.get().stageable_bytes(inode)
+    }
+
+    /// Moves the size of a new file into the stream, if it [can be staged](Behind::stage). The caller has to write its bytes, and
+    /// to [say so](Self::end_staged_write).
+    pub(crate) fn stage(
+        &self,
+        inode: InodeId,
+        writes: (&mut Extents, Option<Timestamp>),
+        is_served: impl FnOnce(PoolId) -> bool,
+    ) -> Option<Staged> {
+        let (staged, prediction) =
+            self.behind.change(|core| core.stage(os::boottime(), inode, writes, is_served))?;
+        self.follow_prediction(&prediction);
+        Some(staged)
+    }
+
+    /// Later changes build on a staged file, so none may arrive if that was not written.
+    pub(crate) fn end_staged_write(&self, generation: u64, batch: u64, written: Result<(), String>) {
+        match written {
+            _ if self.generation() != generation => {}
+            Ok(()) => self.behind.change(|core| core.staged_file_written(batch)),
+            Err(why) => {
+                self.lose_session(&format!("data servers did not take a file that was closed ({why})"))
+            }
+        }
+    }
+
+    /// Gives back the right to stage files, so that the session's end leaves the leader nothing to look for.
+    pub(crate) async fn end_staging(&self) {
+        let _ = self.commit_batch(self.behind.change(Behind::end_staging)).await;
     }
 
     /// Whether a leased file with bytes up to `end` is small enough to be inline.
@@ -314,7 +348,7 @@ impl MetaClient {
             let now = os::boottime();
             let step = self.behind.core.borrow_mut().poll(now);
             match step {
-                Step::Send(batch) => self.send_batch(batch).await,
+                Step::Send(batch, extras) => self.send_batch(batch, extras).await,
                 Step::Wait(until) => {
                     self.behind.sleeps_until.set(until);
                     let _ = timeout(until.saturating_sub(now), self.behind.wake.notified()).await;
@@ -329,7 +363,7 @@ impl MetaClient {
     }
 
     /// Returns when the batch is committed or the session is lost.
-    async fn send_batch(self: &Rc<Self>, mut batch: Batch) {
+    async fn send_batch(self: &Rc<Self>, mut batch: Batch, extras: Extras) {
         let (generation, mut backoff, mut ticket) = (self.generation(), Backoff::short(), None);
         if !batch.returns.is_empty() {
             let returned: std::collections::BTreeSet<_> =
@@ -338,16 +372,12 @@ impl MetaClient {
             let (cache, now) = (self.cache.borrow(), os::boottime());
             batch.returns.iter_mut().for_each(|(inode, kept)| *kept = cache.parts_in_use(now, *inode));
         }
-        let removals = self.behind.get().removals_in_flight();
         loop {
             let call = |sequence, low_water| {
-                let request = match (batch.clone(), removals.clone()) {
-                    (batch, removals) if removals.is_empty() => Request::Batch { sequence, low_water, batch },
-                    (batch, removals) => Request::BatchWithRemovals { sequence, low_water, batch, removals },
-                };
-                Call::new(request, ticket)
+                let (batch, extras) = (batch.clone(), extras.clone());
+                Call::new(Request::ExtendedBatch { sequence, low_water, batch, extras }, ticket)
             };
-            let done = |reply| matches!(reply, Reply::Batched(_)).then_some(());
+            let done = |reply| matches!(reply, Reply::Batched(_) | Reply::BatchedWithTerms(..)).then_some(());
             match self.attempt(Some(generation), Targets::batch(), call, done).await {
                 Ok(Attempt::Done(())) => return,
                 Ok(Attempt::Busy) => backoff.wait().await,
@@ -357,6 +387,7 @@ impl MetaClient {
                 }
                 Err(_) if self.generation() != generation => return,
                 Err(failure) => {
+                    assert!(simulation::machine().is_none(), "a batch was refused: {failure}");
                     // Later changes build on these, so none may arrive.
                     self.lose_session(&format!("the leader did not take deferred changes ({failure})"));
                     while self.generation() == generation && !self.closing.get() {
@@ -369,10 +400,10 @@ impl MetaClient {
     }
 
     /// The batch in flight has its answer.
-    pub(super) fn batch_committed(&self, batched: &Batched) {
+    pub(super) fn batch_committed(&self, batched: &Batched, terms: Option<&Terms>) {
         self.note_fence(batched.stamp.fence);
         let committed =
-            self.behind.change(|core| core.committed(os::boottime(), self.attachments(), batched));
+            self.behind.change(|core| core.committed(os::boottime(), self.attachments(), (batched, terms)));
         committed
             .settled
             .iter()

@@ -151,7 +151,8 @@ impl MetaClient {
     pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
         match response {
             _ if !self.writes_behind() => {}
-            Ok(Reply::Batched(batched)) => return self.batch_committed(batched),
+            Ok(Reply::Batched(batched)) => return self.batch_committed(batched, None),
+            Ok(Reply::BatchedWithTerms(batched, terms)) => return self.batch_committed(batched, Some(terms)),
             Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
                 self.behind.change(|core| core.follow(os::boottime(), self.attachments(), targets, update));
             }

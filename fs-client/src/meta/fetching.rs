@@ -8,7 +8,7 @@ use crate::core::prefetch::{Page, Wanted};
 use crate::os;
 use protocol::call::{Reply, Request};
 use protocol::lease::{Fetch, Fetched, Item, Parts};
-use protocol::meta::{DirEntry, MetaReply, ReadOp};
+use protocol::meta::DirEntry;
 use protocol::{Attr, EntryName, Errno, FileView, InodeId, MapEpoch};
 
 /// Entries that are fetched at once of a directory whose listing can be cached.
@@ -225,13 +225,13 @@ impl MetaClient {
     }
 
     /// Takes a lease that tells when the pages which the kernel is about to fill become stale. That is needless once
-    /// `is_dropped` says that an invalidation waits for them.
+    /// `is_dropped` says that an invalidation waits for them. `false` if it gets none.
     pub(crate) async fn lease_pages(
         &self,
         inode: InodeId,
         known: u64,
         is_dropped: impl Fn() -> bool,
-    ) -> Result<(), MetaFailure> {
+    ) -> Result<bool, MetaFailure> {
         let mut backoff = Backoff::short();
         for attempt in 0.. {
             if self.copies().is_some_and(|copies| copies.attr(inode).is_some()) {
@@ -254,10 +254,10 @@ impl MetaClient {
                 && self.attachments() == attachment
                 && self.attachment.borrow().is_some()
             {
-                break;
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Nobody has the file open.
@@ -271,21 +271,9 @@ impl MetaClient {
         self.cache.borrow_mut().keep_pages(os::boottime(), inode).or(is_leased.then_some(false))
     }
 
-    /// The names of an inode's extended attributes.
-    pub(crate) async fn list_xattrs(&self, inode: InodeId) -> Result<Vec<Vec<u8>>, MetaFailure> {
-        if self.lacks_xattrs(inode) {
-            return Ok(Vec::new());
-        }
-        match self.read(ReadOp::Listxattr(inode)).await? {
-            MetaReply::Names(names) => Ok(names),
-            _ => Err(MetaFailure::Unexpected("a listxattr")),
-        }
-    }
-
-    /// Whether a lease says that the inode has no extended attributes.
-    pub(crate) fn lacks_xattrs(&self, inode: InodeId) -> bool {
-        self.copies().is_some_and(|copies| copies.lacks_xattrs(inode))
-            || self.cache.borrow().lacks_xattrs(os::boottime(), inode)
+    /// Whether a lease says that no other session has changed the file since the kernel's pages were filled under it.
+    pub(crate) fn has_current_pages(&self, inode: InodeId) -> bool {
+        self.cache.borrow().has_current_pages(os::boottime(), inode)
     }
 
     /// Opens a handle; its number must never have been used in this session.

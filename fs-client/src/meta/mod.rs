@@ -50,6 +50,7 @@ pub mod search;
 mod settings;
 pub mod status;
 mod waits;
+mod xattrs;
 pub mod znodes;
 
 pub(crate) use caching::{BufferOwner, CacheObserver};
@@ -387,7 +388,7 @@ impl MetaClient {
     ) -> Result<Option<MetaReply>, MetaFailure> {
         if self.writes_behind()
             && change.is_deferrable()
-            && let Some(reply) = self.defer(generation, &change.op, change.removal()).await?
+            && let Some(reply) = self.defer(generation, &change).await?
         {
             return Ok(Some(reply));
         }

@@ -81,7 +81,7 @@ impl Ordered {
             && let Request::Meta(MetaRequest::Write { low_water: said, .. })
             | Request::ChangeLease { low_water: said, .. }
             | Request::Batch { low_water: said, .. }
-            | Request::BatchWithRemovals { low_water: said, .. }
+            | Request::ExtendedBatch { low_water: said, .. }
             | Request::Coordinate { low_water: said, .. }
             | Request::ChangeZnodes { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
         {
@@ -141,7 +141,7 @@ fn numbers(call: &Call) -> Option<(u64, u64)> {
         Request::Meta(MetaRequest::Write { sequence, low_water, .. })
         | Request::ChangeLease { sequence, low_water, .. }
         | Request::Batch { sequence, low_water, .. }
-        | Request::BatchWithRemovals { sequence, low_water, .. }
+        | Request::ExtendedBatch { sequence, low_water, .. }
         | Request::Coordinate { sequence, low_water, .. }
         | Request::ChangeZnodes { sequence, low_water, .. } => Some((sequence, low_water)),
         _ => None,

@@ -3,9 +3,8 @@
 use super::{MetaClient, MetaFailure};
 use crate::os;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
-use protocol::meta::{MetaReply, MetaRequest, ReadOp};
 use protocol::posix_acl::{ACCESS_XATTR, Acl};
-use protocol::{Errno, FileView, InodeId};
+use protocol::{FileView, InodeId};
 
 /// What may forbid writing a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,24 +15,16 @@ pub(crate) struct Protection {
 }
 
 impl MetaClient {
-    /// An attribute that is never changed in the stream of deferred changes, and so need not wait for all of it.
+    /// An ACL, or the flags.
     pub(crate) async fn protecting_xattr(
         &self,
         inode: InodeId,
         name: &[u8],
     ) -> Result<Option<Vec<u8>>, MetaFailure> {
-        if self.lacks_xattrs(inode) || self.copies().is_some_and(|copies| copies.lacks_rules(inode)) {
+        if self.copies().is_some_and(|copies| copies.lacks_rules(inode)) {
             return Ok(None);
         }
-        let batch = self.behind.get().last_batch(inode);
-        // A lost session is reported where changes are synced, and reading goes on.
-        let _ = self.commit_batch(batch).await;
-        match self.ask(MetaRequest::Read(ReadOp::Getxattr { inode, name: name.to_vec() })).await {
-            Ok(MetaReply::Bytes(value)) => Ok(Some(value)),
-            Ok(_) => Err(MetaFailure::Unexpected("a getxattr")),
-            Err(MetaFailure::Errno(Errno::ENODATA)) => Ok(None),
-            Err(failure) => Err(failure),
-        }
+        self.xattr(inode, name).await
     }
 
     pub(crate) async fn access_acl(&self, inode: InodeId) -> Result<Option<Acl>, MetaFailure> {
@@ -54,8 +45,8 @@ impl MetaClient {
         inode: InodeId,
         handle: u64,
     ) -> Result<(Option<FileView>, Protection), MetaFailure> {
-        let has_rules = self.behind.get().has_rules(inode);
-        if !has_rules && self.open_leased(inode, handle) {
+        let may_have_flags = self.behind.get().may_have_flags(inode);
+        if !may_have_flags && self.open_leased(inode, handle) {
             return Ok((None, Protection::default()));
         }
         let cached = self.cache.borrow_mut().attr(os::boottime(), inode);

@@ -16,14 +16,11 @@ impl From<WriteOp> for Qualified {
 }
 
 impl Qualified {
-    pub(super) fn removal(&self) -> Option<protocol::trash::Removal> {
-        if let Some(Qualifier::Removal(removal)) = self.qualifier { Some(removal) } else { None }
-    }
-
-    /// Whether a write-behind lease may allow to defer it, and to drop the qualifier. Nothing is deferred below a default
-    /// ACL, so the umask applies. The caller of a creation that opens expects a view.
+    /// Whether a write-behind lease may allow to defer it. The caller of a creation that opens expects a view.
     pub(super) fn is_deferrable(&self) -> bool {
-        matches!(self.qualifier, None | Some(Qualifier::Unmasked(_) | Qualifier::Removal(_)))
-            && !matches!(self.op, WriteOp::Create { handle: Some(_), .. })
+        matches!(
+            self.qualifier,
+            None | Some(Qualifier::Unmasked(_) | Qualifier::Removal(_) | Qualifier::ClearSetgid)
+        ) && !matches!(self.op, WriteOp::Create { handle: Some(_), .. })
     }
 }

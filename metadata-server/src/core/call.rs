@@ -86,10 +86,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(Next::Unfinished(Step::BeginCall(Box::new(again))))
             }
             Request::Batch { sequence, low_water, batch } => {
-                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, &[]))
+                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, None))
             }
-            Request::BatchWithRemovals { sequence, low_water, batch, removals } => {
-                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, &removals))
+            Request::ExtendedBatch { sequence, low_water, batch, extras } => {
+                self.write(client, (sequence, low_water), Change::Batch(&batch, ticket, Some(&extras)))
             }
             Request::Announce(presence) => self.announce(client, presence),
             Request::ReadZnode(read) => self.confirm_read(client, Step::ReadZnode(read)),

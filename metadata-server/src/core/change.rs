@@ -8,6 +8,7 @@ use super::lease::{Effects, Subjects};
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
+use crate::state::prep::batch::Offer;
 use crate::state::prep::lease::{Allowed, write_mode};
 use crate::state::prep::load;
 use crate::state::prep::znode::Caller;
@@ -22,7 +23,7 @@ use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
 use protocol::qualifier::Qualifier;
-use protocol::trash::Removal;
+use protocol::terms::Extras;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
 use protocol::{Errno, FileView, InodeId, SessionId};
 use serde::de::DeserializeOwned;
@@ -42,7 +43,7 @@ pub(super) enum Change<'a> {
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
     /// Likewise.
-    Batch(&'a Batch, Option<QueueTicket>, &'a [(u32, Removal)]),
+    Batch(&'a Batch, Option<QueueTicket>, Option<&'a Extras>),
     Coordination(&'a coordination::Op, Option<QueueTicket>),
 }
 
@@ -69,7 +70,10 @@ impl<'a> Change<'a> {
             (Self::Znodes(..), reply) => {
                 return with_outcome(reply, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
             }
-            (Self::Batch(..), reply) => return with_outcome(reply, Step::Batched),
+            (Self::Batch(.., extras), reply) => {
+                let wanted = extras.map(|extras| extras.staging.clone().map_or(0..0, |(_, numbers)| numbers));
+                return with_outcome(reply, |outcome| Step::Batched(outcome, wanted));
+            }
             (Self::Lease(change, ..), _) => (Some(change.inode), None),
             (
                 Self::Called(WriteOp::Create { .. }, ..),
@@ -187,14 +191,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
         let asking =
             Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
-        let (mut granted, mut is_watched) = (Vec::new(), false);
+        let (mut offer, mut is_watched) = (Offer::default(), false);
         let client = self.core.attached.get(&session).copied().unwrap_or_default();
-        if let Change::Batch(batch, ..) = change {
-            let chosen =
-                self.keep_read_leases(session, batch).and_then(|()| self.choose_grants(session, batch));
+        if let Change::Batch(batch, _, extras) = change {
+            let extras = extras.filter(|_| self.has_terms());
+            offer.has_space = extras
+                .and_then(|extras| extras.staging.as_ref())
+                .is_some_and(|(pool, _)| self.may_stage(*pool));
+            let chosen = self.keep_read_leases(session, batch);
+            let chosen = chosen.and_then(|()| self.choose_grants(session, batch, extras.is_some()));
             let chosen = self.core.stored(chosen).and_then(|chosen| {
-                granted = chosen;
-                self.retain_in_scope(client, &mut granted, |guard, granted| {
+                offer.leases = chosen;
+                self.retain_in_scope(client, &mut offer.leases, |guard, granted| {
                     Ok(guard.may_defer(granted.inode)?)
                 })
             });
@@ -216,8 +224,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
                     MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
                 }
-                Change::Batch(batch, _, removals) => {
-                    let outcome = prep.execute_batch(session, (batch, removals), granted)?;
+                Change::Batch(batch, _, extras) => {
+                    let outcome = prep.execute_batch(session, (batch, extras), offer)?;
                     is_watched = prep.has_followed_steps()?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }

@@ -16,6 +16,7 @@ use protocol::meta::{
     BalanceOrder, ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest,
     MetaResponse, ReadOp,
 };
+use protocol::terms::Terms;
 use protocol::ticket::{TicketKey, TicketSecret};
 use protocol::{DataServerId, EntryName, FileView, InodeId, MapEpoch, Revision, SessionId, znode};
 use zab::{ReadError, Zxid, mutant};
@@ -98,7 +99,7 @@ pub(super) enum Step {
     /// A change that came as a call is applied.
     Changed(Changed),
     /// A batch is applied.
-    Batched(Outcome),
+    Batched(Outcome, Option<std::ops::Range<u64>>),
     Fetch(Box<Fetching>),
     Renew {
         low_water: u64,
@@ -215,6 +216,18 @@ impl<D: Disk, T> Core<D, T> {
         if let Reply::Fetched(fetched) = &mut reply {
             // A page of entries may have views of files that only root may read.
             fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(self, view, READ))));
+        }
+        if let Reply::BatchedWithTerms(_, Terms { staging, .. }) = &mut reply {
+            let key = self.ticket_key()?;
+            staging.take_if(|_| key.is_none());
+            for ((inode, ticket), key) in
+                staging.iter_mut().flat_map(|staging| &mut staging.tickets).zip(key.iter().cycle())
+            {
+                *ticket = match scope {
+                    Some(_) => key.limited_ticket(&holder, *inode, session),
+                    None => key.ticket(&holder, *inode),
+                };
+            }
         }
         let views: Vec<&mut FileView> = match &mut reply {
             Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
@@ -383,7 +396,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::BeginCall(call) => self.begin_call(client, *call),
             Step::BeginAccess(request) => self.begin_access(client, *request),
             Step::Changed(changed) => self.changed(client, changed),
-            Step::Batched(outcome) => self.batched(client, outcome),
+            Step::Batched(outcome, wanted) => self.batched(client, outcome, wanted),
             Step::Fetch(fetching) => self.fetch(client, fetching),
             Step::Renew { low_water, .. } => self.renew_leases(client, low_water),
             Step::ReadZnode(read) => self.read_znode(client, &read),

@@ -7,6 +7,7 @@ use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::lease::writers;
 use crate::state::prep::mend::{Mended, fsck_file};
+use crate::state::prep::staging::may_be_staged;
 use crate::state::read::read;
 use crate::state::record::Inode;
 use protocol::meta::{FSCK_NAMES_MAX, FsckAnswer, FsckRequest, MetaError, MetaReply, ReadOp, Space};
@@ -77,6 +78,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let in_use = !machine.open.holders(id).is_empty()
             || state.get(&key::purge(id))?.is_some()
             || state.get(&key::hold(id))?.is_some()
+            || (inode.as_ref().is_none_or(|inode| !inode.chunked) && may_be_staged(&state, id)?)
             || inode.as_ref().map_or(Ok(false), |inode| writers(&state, inode).map(|all| !all.is_empty()))?
             || inode.as_ref().is_some_and(|inode| inode.open_end().is_some());
         // A path that cannot be told is no reason to stop: names may be what is wrong.

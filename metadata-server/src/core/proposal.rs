@@ -97,7 +97,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Err(error) => (before, Err(error)),
             },
             Err((PrepError::Refused(error), pushes)) => {
-                self.recall_writers(pushes.into_iter().filter(|(_, p)| is_recall(p)));
+                let recalls = self.recall_allowances(pushes);
+                self.recall_writers(recalls.into_iter().filter(|(_, p)| is_recall(p)));
                 (before, Err(error))
             }
             Err((PrepError::Store(error), _)) => (before, Err(self.core.store_failed(&error))),

@@ -117,7 +117,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.recall_below(directory, Deferrals::All)?;
         }
         match self.propose(|prep| prep.set_quota(directory, change)) {
-            (_, Err(MetaError::Busy)) => self.propagate_and_retry(),
+            (_, Err(MetaError::Busy)) if change != LimitsChange::REMOVE => self.propagate_and_retry(),
             (zxid, Err(error)) => Ok(Next::Applied(zxid, Step::Say(Err(error)))),
             (zxid, Ok(())) => Ok(Next::Applied(zxid, Step::Answer(call::Reply::Quota(Reply::Done)))),
         }

@@ -81,7 +81,7 @@ impl Step {
             Self::Say(_)
                 | Self::Answer(_)
                 | Self::Changed(_)
-                | Self::Batched(_)
+                | Self::Batched(..)
                 | Self::Closed
                 | Self::Renew { .. }
                 | Self::Heartbeat { .. }

@@ -14,7 +14,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Fetch(Fetch::Open { .. }) => "open",
         Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_) => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
-        Request::Batch { .. } | Request::BatchWithRemovals { .. } => "batch",
+        Request::Batch { .. } | Request::ExtendedBatch { .. } => "batch",
         Request::Announce(_) => "session",
         Request::ChangeZnodes { .. } | Request::ReadZnode(_) | Request::ZnodeEvents(_) => "znode",
         Request::Coordinate { .. } | Request::ReadCoordination(_) => "coordination",

@@ -39,6 +39,9 @@
 //! | 21 | service instances | service, id | `Instance` |
 //! | 22 | watched paths | path | `Watched` |
 //! | 23 | change log | revision | changes |
+//! | 24 | the right to stage files | session | `Staging` |
+//! | 25 | allowances below quotas | session, directory | `Allowance` |
+//! | 26 | their sum for each quota | directory | `Amount` |
 //! | 28 | write-behind leases | inode | session |
 //! | 29 | reserved inode numbers | session | `Reserved` |
 //! | 2a | sessions that may become stale | session | since when it is, if so |
@@ -147,6 +150,12 @@ tables! {
     WATCHED = 0x22,
     /// revision → changes
     CHANGE = 0x23,
+    /// session → Staging
+    STAGING = 0x24,
+    /// session, directory → Allowance
+    ALLOWANCE = 0x25,
+    /// directory → Amount
+    ALLOWED = 0x26,
     /// inode → SessionId
     WRITE_BEHIND = 0x28,
     /// session → Reserved
@@ -236,6 +245,18 @@ fn table1(table: u8, a: u64) -> Key {
     key.push(table);
     key.extend_from_slice(&a.to_be_bytes());
     key
+}
+
+pub(crate) fn staging(session: SessionId) -> Key {
+    table1(STAGING, session.0)
+}
+
+pub(crate) fn allowance(session: SessionId, quota: InodeId) -> Key {
+    table2(ALLOWANCE, session.0, quota.0)
+}
+
+pub(crate) fn allowed(quota: InodeId) -> Key {
+    table1(ALLOWED, quota.0)
 }
 
 fn table2(table: u8, a: u64, b: u64) -> Key {

@@ -107,7 +107,7 @@ impl Rights {
                 WriteMode::None | WriteMode::Extending => row(Clients, Reads, Guarded),
                 WriteMode::Shared | WriteMode::Exclusive => row(Clients, Writes, Guarded),
             },
-            Request::Batch { .. } | Request::BatchWithRemovals { .. } => row(Clients, Writes, Guarded),
+            Request::Batch { .. } | Request::ExtendedBatch { .. } => row(Clients, Writes, Guarded),
             Request::ChangeZnodes { .. } => row(Clients, Writes, Superuser),
             Request::ReadZnode(_) | Request::ZnodeEvents(_) | Request::Export(export::Step::Show) => {
                 row(Clients, Reads, Superuser)

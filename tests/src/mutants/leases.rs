@@ -18,6 +18,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         SIM,
         "a rename that outlasts the timeout of its source succeeds on two mounts",
     ),
+    mutant(
+        "sizes-overtake-staged-chunks",
+        "caching: staging",
+        DATA,
+        "a batch leaves before the data servers have the files that it stages",
+    ),
+    mutant(
+        "allowances-are-not-set-aside",
+        "caching: quotas",
+        SIM,
+        "a synchronous change takes the room of an allowance",
+    ),
     mutant("names-are-not-recalled", "caching: conflicts", SIM, "removing a link recalls no name"),
     mutant(
         "entries-bypass-leases",

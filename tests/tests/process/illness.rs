@@ -61,7 +61,7 @@ fn stuck_mount(scene: &Scene) -> anyhow::Result<()> {
         r#"mkdir a/d; head -c 1M /dev/zero > a/d/first; sync a/d/first
         own=$(ss -Huanp | awk '/pid={},/ {{ sub(/.*:/, "", $4); print $4 }}' | paste -sd,)
         nft "table inet cut {{ chain input {{ type filter hook input priority 0; udp sport {{ $own }} udp dport {{ {} }} drop; }}; }}"
-        head -c 100000 /dev/zero > a/d/second 2> /dev/null &
+        head -c 5M /dev/zero > a/d/second 2> /dev/null &
         until grep -q 'cannot reach data server' cluster/log/mount-1.log; do sleep 0.1; done
         ls -l b/d > /dev/null
         rm b/d/second

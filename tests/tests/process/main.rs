@@ -47,6 +47,7 @@ mod shutdown;
 mod space;
 mod suites;
 mod supervisor;
+mod terms;
 mod times;
 mod upgrade;
 mod zookeeper;
@@ -125,6 +126,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         scenarios::TESTS,
         config::TESTS,
         deferral::TESTS,
+        terms::TESTS,
         outages::TESTS,
         quotas::TESTS,
         zookeeper::TESTS,

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeMap;
 
-/// Adjacent writes are joined up to this size.
+/// Runs that one write touches are joined up to this size.
 const RUN_BYTES_MAX: usize = 8 << 20;
+/// A write is added to the end of a run up to this size, as a larger one is copied again when it grows. A file's first run
+/// takes as much as can be staged.
+const GROWN_BYTES_MAX: usize = 1 << 20;
+pub(super) const FIRST_BYTES_MAX: usize = 4 << 20;
 /// What a run counts for beside its bytes, which also limits the number of tiny ones.
 const RUN_OVERHEAD: usize = 512;
 
@@ -14,6 +18,10 @@ pub(crate) struct Extents {
     bytes: usize,
 }
 
+fn grown_max(start: u64) -> usize {
+    if start == 0 { FIRST_BYTES_MAX } else { GROWN_BYTES_MAX }
+}
+
 impl Extents {
     /// The memory that they take.
     pub(crate) fn cost(&self) -> usize {
@@ -22,6 +30,17 @@ impl Extents {
 
     pub(crate) fn end(&self) -> u64 {
         self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
+    }
+
+    /// Whether they begin at `start` and have no gap.
+    pub(crate) fn is_all_from(&self, start: u64) -> bool {
+        self.runs.first_key_value().is_some_and(|(first, _)| *first == start)
+            && self.end() - start == self.bytes as u64
+    }
+
+    /// Their length, if they are one run from the start of the file.
+    pub(crate) fn whole_length(&self) -> Option<usize> {
+        self.runs.get(&0).filter(|_| self.runs.len() == 1).map(Vec::len)
     }
 
     /// Whether a write would begin a second run.
@@ -49,7 +68,7 @@ impl Extents {
                     run[at as usize..][..overlap].copy_from_slice(&data[..overlap]);
                     overlap
                 }
-                Some((at, run)) if at == run.len() as u64 && run.len() + gap <= RUN_BYTES_MAX => {
+                Some((at, run)) if at == run.len() as u64 && run.len() + gap <= grown_max(offset - at) => {
                     run.extend_from_slice(&data[..gap]);
                     self.bytes += gap;
                     gap

@@ -1,11 +1,12 @@
 //! How write-behind leases begin, follow synchronous changes, and end.
 
 use super::policy::COLD_ENTRIES;
+use super::xattrs::Knowledge;
 use super::{BYTES_MAX, Behind, LEASES_MAX, Lease, Moment, State, Step};
 use crate::core::cache::Targets;
 use protocol::batch::{self, Batched, Grant, NUMBERS};
 use protocol::lease::{Parts, Update};
-use protocol::trash::Removal;
+use protocol::terms::{Amount, GrantTerms, Terms};
 use protocol::{FileKind, InodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,15 +27,19 @@ pub(crate) struct Committed {
 }
 
 impl Lease {
-    pub(super) fn new(now: Duration, at: Moment, grant: Grant) -> Self {
+    pub(super) fn new(now: Duration, at: Moment, grant: Grant, terms: Option<&GrantTerms>) -> Self {
         let mut lease = Self {
+            xattrs: Knowledge::new(&grant, terms.and_then(|terms| terms.xattrs.as_ref())),
             state: State::Held,
             attr: grant.attr,
             is_stale: false,
             parent: grant.parent,
             covers_names: grant.covers_names,
-            lacks_xattrs: grant.lacks_xattrs,
-            has_rules: grant.has_rules,
+            quota: terms.and_then(|terms| terms.quota),
+            charged_end: 0,
+            pool: terms.map(|terms| terms.pool),
+            is_fresh: false,
+            ticket: None,
             inline_limit: grant.inline_limit,
             inline: grant.inline.map(Vec::from),
             names: grant.name.into_iter().collect(),
@@ -56,6 +61,7 @@ impl Lease {
 impl Behind {
     pub(super) fn insert(&mut self, lease: Lease) {
         self.bytes += lease.bytes();
+        lease.quota.into_iter().for_each(|quota| self.allowances.add_lease(quota));
         let before = self.leases.insert(lease.attr.inode, Box::new(lease));
         assert!(before.is_none(), "a lease is granted once");
     }
@@ -67,7 +73,7 @@ impl Behind {
         }
     }
 
-    fn seal(&mut self) {
+    pub(super) fn seal(&mut self) {
         let mut pending = std::mem::take(&mut self.stream.open);
         pending.digest = batch::digest(
             pending.touched.iter().filter_map(|id| self.leases.get(id)).map(|lease| &lease.attr),
@@ -80,6 +86,14 @@ impl Behind {
         self.make_room(0);
         self.stream.open.batch.wanted.extend(wanted);
         self.top_up_numbers();
+        let batch = self.stream.open_number();
+        self.stream.hurry(batch);
+        batch
+    }
+
+    /// Has a batch sent at once. Returns its number.
+    pub(super) fn ask_for_terms(&mut self) -> u64 {
+        self.stream.open.wants_terms = true;
         let batch = self.stream.open_number();
         self.stream.hurry(batch);
         batch
@@ -121,7 +135,11 @@ impl Behind {
         }
         let mut inodes = inode.map_or_else(|| self.leases.keys().copied().collect(), |inode| vec![inode]);
         inodes.iter().for_each(|inode| self.give_up(*inode, true));
-        inode.into_iter().for_each(|inode| self.policy.pause(now, inode));
+        match inode.map(|inode| (inode, self.leases.get(&inode).map(|lease| lease.attr.kind))) {
+            Some((file, Some(FileKind::File))) => self.policy.pause_briefly(now, file),
+            Some((inode, _)) => self.policy.pause(now, inode),
+            None => {}
+        }
         inodes.retain(|inode| self.is_buffered(*inode));
         inodes
     }
@@ -163,9 +181,15 @@ impl Behind {
         if self.stream.sealed.is_empty() && self.stream.due().is_some_and(|due| now >= due) {
             self.seal();
         }
-        if let Some(first) = self.stream.sealed.front_mut() {
+        if self.stream.is_held_up() {
+            return Step::Wait(self.swept_at + SWEEP_EVERY);
+        }
+        if !self.stream.sealed.is_empty() {
             self.stream.is_in_flight = true;
-            return Step::Send(first.batch.clone());
+            let (first, quotas) = (self.stream.sealed[0].batch.clone(), self.kept_allowances());
+            let mut extras = self.stream.sealed[0].extras.clone();
+            (extras.quotas, extras.staging) = (quotas, self.staging_wish(now));
+            return Step::Send(first, extras);
         }
         if self.leases.is_empty() && self.stream.open.is_empty() {
             return Step::Rest;
@@ -173,20 +197,36 @@ impl Behind {
         Step::Wait(self.stream.due().unwrap_or(Duration::MAX).min(self.swept_at + SWEEP_EVERY))
     }
 
-    /// Whether [`poll`](Self::poll) would say something else than to wait until `until`.
-    pub(crate) fn is_due_before(&self, until: Duration) -> bool {
-        !self.stream.sealed.is_empty()
-            || self.stream.due().is_some_and(|due| due < until)
-            || (self.is_crowded() && self.swept_at + CROWDED_SWEEP_EVERY < until)
+    /// The first batch leaves. Returns the quotas below which leases remain.
+    fn kept_allowances(&mut self) -> Vec<InodeId> {
+        if self.allowances.is_empty() {
+            return Vec::new();
+        }
+        let returns = self.stream.sealed[0].batch.returns.iter();
+        let returned = returns.filter_map(|(inode, _)| self.leases.get(inode)?.quota);
+        let batched = self.stream.all().skip(1).flat_map(|pending| pending.growth.clone());
+        let buffered = self.buffered.iter().filter_map(|(_, inode)| {
+            let lease = &self.leases[inode];
+            Some((lease.quota?, Amount::new(lease.charged_end.saturating_sub(lease.attr.size), 0)))
+        });
+        self.allowances.send(returned, batched.chain(buffered))
     }
 
-    /// Who removes names in the batch in flight.
-    pub(crate) fn removals_in_flight(&self) -> Vec<(u32, Removal)> {
-        self.stream.sealed.front().map(|pending| pending.removals.clone()).unwrap_or_default()
+    /// Whether [`poll`](Self::poll) would say something else than to wait until `until`.
+    pub(crate) fn is_due_before(&self, until: Duration) -> bool {
+        let is_due = !self.stream.sealed.is_empty()
+            || self.stream.due().is_some_and(|due| due < until)
+            || (self.is_crowded() && self.swept_at + CROWDED_SWEEP_EVERY < until);
+        is_due && !self.stream.is_held_up()
     }
 
     /// The batch in flight is committed.
-    pub(crate) fn committed(&mut self, now: Duration, attachment: u64, batched: &Batched) -> Committed {
+    pub(crate) fn committed(
+        &mut self,
+        now: Duration,
+        attachment: u64,
+        (batched, terms): (&Batched, Option<&Terms>),
+    ) -> Committed {
         assert!(std::mem::take(&mut self.stream.is_in_flight), "only a batch in flight is answered");
         let pending = self.stream.sealed.pop_front().expect("it is in flight");
         self.stream.committed += 1;
@@ -196,17 +236,24 @@ impl Behind {
         self.numbers.extend(batched.numbers.clone());
         let settled = pending.touched.iter().copied().filter(|inode| self.last_batch(*inode) == 0).collect();
         for (inode, _) in &pending.batch.returns {
-            self.bytes -= self.leases.remove(inode).map_or(0, |lease| lease.bytes());
+            if let Some(lease) = self.leases.remove(inode) {
+                self.bytes -= lease.bytes();
+                lease.quota.into_iter().for_each(|quota| self.allowances.remove_lease(quota));
+            }
             self.forgotten += 1;
         }
         let (at, recalled) = ((attachment, batched.stamp.number), std::mem::take(&mut self.early_recalls));
-        for grant in &batched.grants {
+        self.has_terms = terms.is_some();
+        self.follow_staging(terms.and_then(|terms| terms.staging.as_ref()));
+        for (index, grant) in batched.grants.iter().enumerate() {
             let inode = grant.attr.inode;
-            self.insert(Lease { is_stale: at < self.newest_update, ..Lease::new(now, at, grant.clone()) });
+            let lease = Lease::new(now, at, grant.clone(), terms.and_then(|terms| terms.grants.get(index)));
+            self.insert(Lease { is_stale: at < self.newest_update, ..lease });
             if at < self.newest_update || recalled.contains(&Some(inode)) || recalled.contains(&None) {
                 self.give_up(inode, true);
             }
         }
+        self.allowances.renew(terms.map_or(&[], |terms| &terms.allowances));
         for inode in &batched.gone {
             self.make_room(0);
             self.append_return(*inode);
@@ -215,7 +262,7 @@ impl Behind {
             let lease = self.served(*inode).filter(|lease| lease.state == State::Held);
             let (is_refused, lacks_names) = (lease.is_none(), lease.is_none_or(|lease| !lease.covers_names));
             if is_refused {
-                self.policy.pause(now, *inode);
+                self.policy.note_refusal(now, *inode);
             }
             if *siblings > 0 && lacks_names {
                 self.policy.pause(now, COLD_ENTRIES);
@@ -240,11 +287,17 @@ impl Behind {
                 }
                 // Changes of names leave the bytes alone.
                 if targets.names().is_empty() {
-                    lease.inline = None;
+                    (lease.inline, lease.is_fresh) = (None, false);
                 }
-                lease.lacks_xattrs &= !targets.sets_xattr();
-                lease.has_rules |= targets.sets_rules();
+                if targets.changes_xattr() {
+                    lease.xattrs.follow(targets.sets_xattr(), targets.sets_rules());
+                    lease.pool = None;
+                }
             });
+            // The next grant tells what the copy has lost.
+            if targets.changes_xattr() && self.has_terms && item.attr.kind == FileKind::Directory {
+                self.give_up(item.attr.inode, true);
+            }
         }
         for (parent, name, target) in &update.entries {
             let (place, inode) = ((*parent, name.clone()), target.map(|(inode, ..)| inode));

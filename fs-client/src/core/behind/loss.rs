@@ -4,7 +4,7 @@ use super::Behind;
 use protocol::batch::Deferred;
 use protocol::meta::{SetAttr, WriteOp};
 use protocol::{EntryName, FileKind, InodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Deepest path that is reported.
 const DEPTH_MAX: usize = 256;
@@ -23,7 +23,7 @@ pub(crate) struct Unsent {
     pub(crate) place: Place,
     /// Those changes include its creation, or writes to it.
     pub(crate) lacks_bytes: bool,
-    /// Of a regular file that still has a name: its size without its buffer, and its bytes if it is inline.
+    /// Of a regular file that still has a name: its size without its buffer, and its bytes if it is inline or staged.
     pub(crate) file: Option<(u64, Option<Vec<u8>>)>,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct DroppedChange {
     pub(crate) verb: &'static str,
     /// What it is about, and for a rename or link the new name.
     pub(crate) places: Vec<Place>,
-    /// The target of a new symbolic link, or new attributes.
+    /// The target of a new symbolic link, new attributes, or the name of an extended attribute.
     pub(crate) detail: Vec<u8>,
 }
 
@@ -78,19 +78,23 @@ impl Behind {
         let changes = || self.stream.all().flat_map(|pending| &pending.batch.changes);
         let written = |change: &Deferred| match change.op {
             WriteOp::WriteInline { inode, .. }
+            | WriteOp::CommitWrite { inode, .. }
             | WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } => Some(inode),
             _ => change.created,
         };
         let written: BTreeSet<InodeId> = changes().filter_map(written).collect();
+        let staged: BTreeMap<_, _> =
+            self.stream.all().flat_map(|pending| pending.staged.iter().cloned()).collect();
         let mut inodes = Vec::new();
         for (inode, lease) in &self.leases {
             if lease.buffered_since.is_some() || !self.is_committed(lease.changed_in) {
                 let is_file = lease.attr.kind == FileKind::File && lease.attr.nlink > 0;
+                let bytes = || lease.inline.clone().or_else(|| staged.get(inode).map(|bytes| bytes.to_vec()));
                 inodes.push(Unsent {
                     inode: *inode,
                     place: self.locate(*inode),
                     lacks_bytes: lease.buffered_since.is_some() || written.contains(inode),
-                    file: is_file.then(|| (lease.attr.size, lease.inline.clone())),
+                    file: is_file.then(|| (lease.attr.size, bytes())),
                 });
             }
         }
@@ -124,7 +128,11 @@ impl Behind {
             WriteOp::Setattr { inode, change } => {
                 ("setattr", vec![self.locate(*inode)], attributes(change).into())
             }
-            WriteOp::WriteInline { inode, .. } => ("write", vec![self.locate(*inode)], vec![]),
+            WriteOp::WriteInline { inode, .. } | WriteOp::CommitWrite { inode, .. } => {
+                ("write", vec![self.locate(*inode)], vec![])
+            }
+            WriteOp::Setxattr { inode, name, .. } => ("setxattr", vec![self.locate(*inode)], name.clone()),
+            WriteOp::Removexattr { inode, name } => ("removexattr", vec![self.locate(*inode)], name.clone()),
             _ => unreachable!("nothing else is deferred"),
         };
         DroppedChange { verb, places, detail }

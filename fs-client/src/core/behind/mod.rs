@@ -15,35 +15,47 @@
 //! | `predict` | whether a change can be deferred, and what it does |
 //! | `stream` | batches, and when they leave |
 //! | `leases` | grants, updates, recalls and returns |
+//! | `allowances` | room below quotas |
+//! | `staging` | new files whose size enters the stream while their chunk is written |
+//! | `xattrs` | extended attributes and ACLs of leased inodes |
 //! | `loss` | what is dropped with the session |
 //! | `policy` | which leases are worth asking for |
 //! | `clock` | the cluster's time |
 //! | `extents` | one file's buffered writes |
 
+mod allowances;
 mod clock;
 mod extents;
 mod leases;
 mod loss;
 mod policy;
 mod predict;
+mod staging;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod xattrs;
 
 pub(crate) use extents::Extents;
 pub(crate) use loss::{Dropped, DroppedChange, Place};
 pub(crate) use predict::{Prediction, Verdict};
+pub(crate) use staging::Staged;
 pub(crate) use stream::Step;
+pub(crate) use xattrs::Xattrs;
 
 use super::cache::{Name, Targets};
+use allowances::Allowances;
 use clock::Clock;
 use policy::Policy;
 use protocol::lease::Parts;
-use protocol::{Attr, EntryName, FileKind, InodeId, Timestamp};
+use protocol::ticket::Ticket;
+use protocol::{Attr, EntryName, FileKind, InodeId, PoolId, Timestamp};
+use staging::Staging;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 use stream::Stream;
+use xattrs::Knowledge;
 
 /// Nothing more is deferred while the oldest uncommitted work is this old.
 pub(crate) const WINDOW: Duration = Duration::from_secs(1);
@@ -73,9 +85,16 @@ struct Lease {
     is_stale: bool,
     parent: InodeId,
     covers_names: bool,
-    lacks_xattrs: bool,
-    /// It may have a default ACL or flags, which are not predicted.
-    has_rules: bool,
+    xattrs: Knowledge,
+    /// The nearest quota that it counts against; of a directory, that its entries do.
+    quota: Option<InodeId>,
+    /// Up to which size its buffered writes are counted against that.
+    charged_end: u64,
+    /// `None` if it is not known.
+    pool: Option<PoolId>,
+    /// It is a file that this session has created, and that never had a byte. With a ticket it can be staged.
+    is_fresh: bool,
+    ticket: Option<Ticket>,
     inline_limit: u32,
     inline: Option<Vec<u8>>,
     /// Those of its names that are known.
@@ -100,7 +119,11 @@ impl Lease {
     }
 
     fn bytes(&self) -> usize {
-        self.entry_bytes + self.inline.as_ref().map_or(0, Vec::len)
+        self.entry_bytes + self.inline.as_ref().map_or(0, Vec::len) + self.xattr_bytes()
+    }
+
+    fn xattr_bytes(&self) -> usize {
+        self.xattrs.all().map_or(0, Xattrs::bytes)
     }
 
     /// `None` if that is not known.
@@ -147,6 +170,10 @@ pub(crate) struct Behind {
     leases: BTreeMap<InodeId, Box<Lease>>,
     bytes: usize,
     stream: Stream,
+    /// The leader's last answer came with terms.
+    has_terms: bool,
+    allowances: Allowances,
+    staging: Staging,
     policy: Policy,
     clock: Clock,
     /// Reserved inode numbers.
@@ -217,17 +244,18 @@ impl Behind {
         self.served(inode).and_then(|lease| Some((lease.attr.size, lease.inline.as_deref()?)))
     }
 
-    pub(crate) fn lacks_xattrs(&self, inode: InodeId) -> bool {
-        self.served(inode).is_some_and(|lease| lease.lacks_xattrs)
+    /// All extended attributes of an inode, and its mode.
+    pub(crate) fn xattrs(&self, inode: InodeId) -> Option<(&Xattrs, u32)> {
+        self.served(inode).and_then(|lease| Some((lease.xattrs.all()?, lease.attr.mode)))
     }
 
     /// Whether it is known to have neither an ACL nor flags.
     pub(crate) fn lacks_rules(&self, inode: InodeId) -> bool {
-        self.served(inode).is_some_and(|lease| !lease.has_rules)
+        self.served(inode).is_some_and(|lease| lease.xattrs.lacks_rules())
     }
 
-    pub(crate) fn has_rules(&self, inode: InodeId) -> bool {
-        self.served(inode).is_some_and(|lease| lease.has_rules)
+    pub(crate) fn may_have_flags(&self, inode: InodeId) -> bool {
+        self.served(inode).is_some_and(|lease| lease.xattrs == Knowledge::Nothing)
     }
 
     /// Whether a handle that the leader does not know keeps the file.
@@ -342,6 +370,7 @@ impl Behind {
             self.buffered.remove(&(before, inode));
         }
         self.buffered.extend(since.map(|since| (since, inode)));
+        lease.charged_end = since.map_or(0, |_| lease.charged_end);
         if since.is_none() && lease.state == State::Recalled {
             self.give_up(inode, true);
         }

@@ -11,6 +11,8 @@ pub(super) const FILE_STREAK: u32 = 2;
 const STREAK_GAP: Duration = Duration::from_secs(5);
 /// After a refusal or a recall nothing is asked for this long.
 const PAUSE: Duration = Duration::from_secs(1);
+/// For a file the pause begins with this and grows: its reader may have been an occasional one.
+const FIRST_PAUSE: Duration = Duration::from_millis(150);
 /// Each entry without a lease earns this many siblings, and each use of one earns [`HIT_CREDIT`]: in the directory's order
 /// the groups double, and random access wastes a few leases per change.
 const MISS_CREDIT: u32 = 8;
@@ -28,6 +30,7 @@ struct Streak {
     count: u32,
     last: Duration,
     paused_until: Duration,
+    pause: Duration,
 }
 
 #[derive(Default)]
@@ -61,7 +64,19 @@ impl Policy {
     }
 
     pub(super) fn pause(&mut self, now: Duration, inode: InodeId) {
-        *self.streak(inode) = Streak { paused_until: now + PAUSE, ..Streak::default() };
+        *self.streak(inode) = Streak { paused_until: now + PAUSE, pause: PAUSE, ..Streak::default() };
+    }
+
+    /// The lease on a file is recalled.
+    pub(super) fn pause_briefly(&mut self, now: Duration, file: InodeId) {
+        *self.streak(file) =
+            Streak { paused_until: now + FIRST_PAUSE, pause: FIRST_PAUSE, ..Streak::default() };
+    }
+
+    pub(super) fn note_refusal(&mut self, now: Duration, inode: InodeId) {
+        let streak = self.streak(inode);
+        let pause = if streak.pause.is_zero() { PAUSE } else { PAUSE.min(streak.pause * 3 / 2) };
+        *streak = Streak { paused_until: now + pause, pause, ..Streak::default() };
     }
 
     /// How many siblings to ask for with an entry.

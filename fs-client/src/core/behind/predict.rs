@@ -2,7 +2,9 @@
 //!
 //! Only success is predicted. A change that would fail is sent synchronously, so every error comes from the leader.
 
+use super::allowances::Shortage;
 use super::policy::{COLD_ENTRIES, DIRECTORY_STREAK, FILE_STREAK};
+use super::xattrs::{Knowledge, Xattrs};
 use super::{Behind, Extents, Lease, State};
 use crate::core::cache::Name;
 use protocol::attr::FILE_SIZE_MAX;
@@ -10,11 +12,13 @@ use protocol::attr_rules::{self, LINKS_MAX};
 use protocol::batch::{Deferred, Grant};
 use protocol::lease::Parts;
 use protocol::meta::{NewNode, RenameMode, SetAttr, WriteOp};
+use protocol::qualifier::Qualifier;
+use protocol::terms::Amount;
 use protocol::{Attr, EntryName, FileKind, InodeId, Timestamp};
 use std::time::Duration;
 
 /// What a change counts for in a batch, beside the contents that it writes.
-const CHANGE_BYTES: usize = 640;
+pub(super) const CHANGE_BYTES: usize = 640;
 /// Attributes of entries without a lease are asked for from this many changes in a row on.
 const SETATTR_STREAK: u32 = 4;
 
@@ -55,11 +59,28 @@ fn is_directory(lease: &Lease) -> bool {
     lease.attr.kind == FileKind::Directory
 }
 
+/// What a change of an extended attribute leads to, if that can be predicted.
+fn changed_xattrs(lease: &Lease, op: &WriteOp, qualifier: Option<Qualifier>) -> Option<(Xattrs, Attr)> {
+    let change = match op {
+        WriteOp::Setxattr { name, value, mode, .. } => (&name[..], Some((&value[..], *mode))),
+        WriteOp::Removexattr { name, .. } => (&name[..], None),
+        _ => return None,
+    };
+    lease.xattrs.all()?.changed(lease.attr, change, qualifier == Some(Qualifier::ClearSetgid))
+}
+
 /// A change that is being applied.
-struct Applying {
+pub(super) struct Applying {
     now: Duration,
     time: Timestamp,
-    prediction: Prediction,
+    qualifier: Option<Qualifier>,
+    pub(super) prediction: Prediction,
+}
+
+impl Applying {
+    pub(super) fn new(now: Duration, time: Timestamp) -> Self {
+        Self { now, time, qualifier: None, prediction: Prediction::default() }
+    }
 }
 
 impl Behind {
@@ -67,41 +88,81 @@ impl Behind {
     pub(crate) fn defer(
         &mut self,
         now: Duration,
-        op: &WriteOp,
+        (op, qualifier): (&WriteOp, Option<Qualifier>),
         may_ask: bool,
         is_open: impl Fn(InodeId) -> bool,
     ) -> Checked<Prediction> {
         require(self.is_enabled && self.has_room(now))?;
         self.ask_for_missing(now, op, may_ask)?;
         let moved = self.check(op, is_open)?;
-        let bytes = if let WriteOp::Create { node, .. } = op { node.target.len() } else { 0 };
-        // A truncation writes what is left of the contents.
-        let cut = if let WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } = op {
-            self.leases[inode].bytes()
-        } else {
-            0
-        };
-        self.make_room(CHANGE_BYTES + bytes + cut);
-        let mut change = Applying { now, time: self.clock.next(now), prediction: Prediction::default() };
+        let (quota, growth) = self.growth(op);
+        self.spend(quota, growth, may_ask)?;
+        let bytes = CHANGE_BYTES + self.payload(op, moved);
+        self.make_room(bytes);
+        self.note_growth(quota, growth);
+        let mut change = Applying { qualifier, ..Applying::new(now, self.clock.next(now)) };
         let created = self.apply(&mut change, op);
         let mut op = op.clone();
         if let WriteOp::Create { handle, .. } = &mut op {
             *handle = None;
         }
-        self.append(now, CHANGE_BYTES + bytes + cut, Deferred::new(op, change.time, created));
+        let open = &mut self.stream.open;
+        open.extras.qualifiers.extend(change.qualifier.map(|qualifier| (open.changes as u32, qualifier)));
+        self.append(now, bytes, Deferred::new(op, change.time, created));
         if moved.into_iter().flatten().any(|inode| self.policy.was_synced(now, inode)) {
             change.prediction.barrier = self.stream.changed_in;
         }
         Ok(change.prediction)
     }
 
-    /// Says who has made the change that was deferred last.
-    pub(crate) fn note_removal(&mut self, removal: protocol::trash::Removal) {
-        let open = &mut self.stream.open;
-        open.removals.push((open.changes as u32 - 1, removal));
+    /// The bytes that a change makes the leader write or remove, beside names and attributes.
+    fn payload(&self, op: &WriteOp, moved: [Option<InodeId>; 2]) -> usize {
+        let xattr_bytes = |inode: &InodeId| self.leases[inode].xattr_bytes();
+        match op {
+            // A directory inherits two ACLs.
+            WriteOp::Create { parent, node, .. } => node.target.len() + 2 * xattr_bytes(parent),
+            // A truncation writes what is left of the contents.
+            WriteOp::Setattr { inode, change: SetAttr { size: Some(_), .. } } => self.leases[inode].bytes(),
+            WriteOp::Setxattr { name, value, .. } => name.len() + value.len(),
+            WriteOp::Rmdir { parent, name } => {
+                self.leases[parent].entry(name).flatten().iter().map(xattr_bytes).sum()
+            }
+            _ => moved.iter().flatten().map(xattr_bytes).sum(),
+        }
     }
 
-    fn append(&mut self, since: Duration, bytes: usize, change: Deferred) {
+    /// The quota that a change counts against, and what it adds.
+    fn growth(&self, op: &WriteOp) -> (Option<InodeId>, Amount) {
+        match op {
+            WriteOp::Create { parent, .. } => (self.leases[parent].quota, Amount::new(0, 1)),
+            WriteOp::Setattr { inode, change: SetAttr { size: Some(size), .. } } => {
+                let lease = &self.leases[inode];
+                (lease.quota, Amount::new(size.saturating_sub(lease.attr.size), 0))
+            }
+            _ => (None, Amount::ZERO),
+        }
+    }
+
+    /// Takes room from the allowance below a quota.
+    fn spend(&mut self, quota: Option<InodeId>, amount: Amount, may_ask: bool) -> Checked<()> {
+        match quota.map_or(Ok(false), |quota| self.allowances.spend(quota, amount)) {
+            Ok(false) => {}
+            Ok(true) => _ = self.ask_for_terms(),
+            Err(Shortage::UntilRenewed) if may_ask => return Err(Verdict::Asked(self.ask_for_terms())),
+            Err(_) => return Err(Verdict::Synchronous),
+        }
+        Ok(())
+    }
+
+    /// The open batch adds this, which has been spent.
+    pub(super) fn note_growth(&mut self, quota: Option<InodeId>, amount: Amount) {
+        if let Some(quota) = quota {
+            let growth = self.stream.open.growth.entry(quota).or_default();
+            *growth = growth.plus(amount);
+        }
+    }
+
+    pub(super) fn append(&mut self, since: Duration, bytes: usize, change: Deferred) {
         self.stream.changed_in = self.stream.open_number();
         self.stream.open.count(since, bytes);
         self.stream.open.batch.changes.push(change);
@@ -120,6 +181,11 @@ impl Behind {
             }
             WriteOp::Setattr { inode, change } if change.size.is_none() || self.has_lease(*inode) => {
                 ([COLD_ENTRIES; 2], [None; 2], Some(*inode), SETATTR_STREAK)
+            }
+            WriteOp::Setxattr { inode, .. } | WriteOp::Removexattr { inode, .. }
+                if self.has_lease(*inode) =>
+            {
+                return require(self.has_terms);
             }
             _ => return Err(Verdict::Synchronous),
         };
@@ -150,7 +216,7 @@ impl Behind {
     /// A lease under which changes may be deferred now.
     fn usable(&self, inode: InodeId) -> Checked<&Lease> {
         let lease = self.served(inode).filter(|lease| lease.state == State::Held && lease.attr.nlink > 0);
-        let lease = lease.filter(|lease| !lease.has_rules).ok_or(Verdict::Synchronous)?;
+        let lease = lease.filter(|lease| lease.xattrs != Knowledge::Nothing).ok_or(Verdict::Synchronous)?;
         if self.is_changing(lease) { Err(Verdict::Changing) } else { Ok(lease) }
     }
 
@@ -169,10 +235,11 @@ impl Behind {
 
     /// Whether the change would succeed. Returns the files whose names it changes.
     fn check(&self, op: &WriteOp, is_open: impl Fn(InodeId) -> bool) -> Checked<[Option<InodeId>; 2]> {
-        // Only the leader pins open files, and extended attributes could make the transaction too large.
+        // Only the leader pins open files, and unknown extended attributes could make the transaction too large.
         let removable = |lease: &Lease| {
             let is_free = !is_open(lease.attr.inode) && lease.buffered_since.is_none();
-            require(lease.lacks_xattrs && if is_directory(lease) { lease.attr.size == 0 } else { is_free })
+            let is_small = lease.xattrs.all().is_some();
+            require(is_small && if is_directory(lease) { lease.attr.size == 0 } else { is_free })
         };
         let file = |lease: &Lease| (!is_directory(lease)).then_some(lease.attr.inode);
         match op {
@@ -186,7 +253,8 @@ impl Behind {
                 require(
                     self.entry(*parent, name)?.is_none()
                         && !is_directory(lease)
-                        && lease.attr.nlink < LINKS_MAX,
+                        && lease.attr.nlink < LINKS_MAX
+                        && lease.quota == self.leases[parent].quota,
                 )?;
                 Ok([Some(*inode), None])
             }
@@ -199,6 +267,7 @@ impl Behind {
                 let source = self.movable(*parent, name)?;
                 // Two mounts with disjoint leases could move directories into a cycle.
                 require(*mode != RenameMode::Exchange && (!is_directory(source) || parent == new_parent))?;
+                require(self.usable(*new_parent)?.quota == self.leases[parent].quota)?;
                 if self.entry(*new_parent, new_name)?.is_none() {
                     return Ok([file(source), None]);
                 }
@@ -211,11 +280,14 @@ impl Behind {
                 let lease = self.usable(*inode)?;
                 let may_resize = |size| lease.inline.is_some() && size <= FILE_SIZE_MAX;
                 require(
-                    lease.lacks_xattrs
+                    lease.xattrs.all().is_some()
                         && change.size.is_none_or(may_resize)
                         && attr_rules::has_legal_times(change),
                 )?;
                 Ok([None; 2])
+            }
+            WriteOp::Setxattr { inode, .. } | WriteOp::Removexattr { inode, .. } => {
+                require(changed_xattrs(self.usable(*inode)?, op, None).is_some()).map(|()| [None; 2])
             }
             _ => Err(Verdict::Synchronous),
         }
@@ -243,13 +315,20 @@ impl Behind {
                 self.add_name(change, (*new_parent, new_name), inode);
             }
             WriteOp::Setattr { inode, change: set } => self.set(change, *inode, set),
+            WriteOp::Setxattr { inode, .. } | WriteOp::Removexattr { inode, .. } => {
+                let qualifier = change.qualifier;
+                self.touch(change, *inode, false, |lease| {
+                    let (xattrs, attr) = changed_xattrs(lease, op, qualifier).expect("it was checked");
+                    (lease.xattrs, lease.attr) = (Knowledge::All(xattrs), attr);
+                });
+            }
             _ => unreachable!("it was checked"),
         }
         None
     }
 
     /// Changes a copy, and its ctime.
-    fn touch(
+    pub(super) fn touch(
         &mut self,
         change: &mut Applying,
         inode: InodeId,
@@ -282,13 +361,26 @@ impl Behind {
         self.numbers.retain(|range| !range.is_empty());
         self.top_up_numbers();
         let directory = &self.leases[&parent];
-        let attr = attr_rules::created(&directory.attr, node, inode, change.time);
+        let mut attr = attr_rules::created(&directory.attr, node, inode, change.time);
+        // Without a default ACL the umask applies.
+        let rules = directory.xattrs.all().filter(|xattrs| xattrs.has_default_acl());
+        change.qualifier = rules.and(change.qualifier);
+        let unmasked = if let Some(Qualifier::Unmasked(mode)) = change.qualifier { Some(mode) } else { None };
+        let xattrs = rules.map(|rules| rules.inherited(&mut attr, unmasked)).unwrap_or_default();
         let mut grant = Grant::new(attr, parent, directory.inline_limit);
-        (grant.covers_names, grant.lacks_xattrs) = (true, true);
+        grant.covers_names = true;
         grant.inline = (node.kind == FileKind::File).then(Default::default);
         grant.entries = (node.kind == FileKind::Directory).then(Vec::new);
-        let changed_in = self.stream.open_number();
-        self.insert(Lease { changed_in, ..Lease::new(change.now, self.newest_update, grant) });
+        let lease = Lease {
+            changed_in: self.stream.open_number(),
+            xattrs: Knowledge::All(xattrs),
+            quota: directory.quota,
+            pool: directory.pool,
+            is_fresh: node.kind == FileKind::File,
+            ticket: self.staging.take_ticket(inode),
+            ..Lease::new(change.now, self.newest_update, grant, None)
+        };
+        self.insert(lease);
         self.touch(change, inode, true, |_| {});
         self.add_name(change, (parent, name), inode);
         change.prediction.attr = Some(attr);
@@ -346,6 +438,7 @@ impl Behind {
         self.touch(change, inode, false, |lease| {
             if let (Some(size), Some(bytes)) = (set.size, &mut lease.inline) {
                 bytes.truncate(usize::try_from(size).unwrap_or(usize::MAX));
+                lease.is_fresh &= size == 0;
                 lease.attr =
                     Attr { size, blocks: (bytes.len() as u64).div_ceil(512), mtime: time, ..lease.attr };
             }
@@ -357,18 +450,29 @@ impl Behind {
         change.prediction.attr = Some(self.leases[&inode].attr);
     }
 
-    /// Whether a write to a file may be buffered now; if so, the size that the file has without its buffer.
-    pub(crate) fn may_buffer(&mut self, now: Duration, inode: InodeId, may_ask: bool) -> Checked<u64> {
+    /// Whether a write to a file may be buffered now. `place` is given the size that the file has without its buffer, and says
+    /// what size it has with that, and where the write ends. Returns the former.
+    pub(crate) fn may_buffer(
+        &mut self,
+        now: Duration,
+        inode: InodeId,
+        may_ask: bool,
+        place: impl FnOnce(u64) -> (u64, u64),
+    ) -> Checked<u64> {
         require(self.is_enabled && self.has_room(now))?;
-        let Some(lease) = self.leases.get_mut(&inode) else {
+        let Some(lease) = self.leases.get(&inode) else {
             require(may_ask && self.policy.wants(now, inode, FILE_STREAK))?;
             return Err(Verdict::Asked(self.ask(&[(inode, 0)])));
         };
         // A write has to remove privileges before it returns.
-        let is_plain = lease.lacks_xattrs && lease.attr.mode & (libc::S_ISUID | libc::S_ISGID) == 0;
+        let is_plain = lease.xattrs.all().is_some() && lease.attr.mode & (libc::S_ISUID | libc::S_ISGID) == 0;
         require(lease.state == State::Held && !lease.is_stale && is_plain)?;
-        lease.used_at = now;
-        Ok(lease.attr.size)
+        let (quota, committed) = (lease.quota, lease.attr.size);
+        let (size, end) = quota.map_or((0, 0), |_| place(committed));
+        self.spend(quota, Amount::new(end.saturating_sub(size), 0), may_ask)?;
+        let lease = self.leases.get_mut(&inode).expect("it was there");
+        (lease.used_at, lease.charged_end) = (now, lease.charged_end.max(end));
+        Ok(committed)
     }
 
     /// Whether a file with bytes up to `end` is small enough to be inline.
@@ -396,10 +500,13 @@ impl Behind {
         let since = lease.buffered_since.unwrap_or(now);
         let bytes = CHANGE_BYTES + end.max(lease.bytes());
         let time = written_at.filter(|at| *at > lease.attr.ctime).unwrap_or_else(|| self.clock.next(now));
+        let (quota, growth) = (lease.quota, Amount::new((end as u64).saturating_sub(lease.attr.size), 0));
         self.make_room(bytes);
-        let mut change = Applying { now, time, prediction: Prediction::default() };
+        self.note_growth(quota, growth);
+        let mut change = Applying::new(now, time);
         let (time, mut start, mut data) = (change.time, end, Vec::new());
         self.touch(&mut change, inode, false, |lease| {
+            lease.is_fresh = false;
             let contents = lease.inline.as_mut().expect("it takes them");
             contents.resize(contents.len().max(end), 0);
             for (offset, run) in extents.into_runs() {

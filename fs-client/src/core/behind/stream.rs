@@ -1,8 +1,10 @@
 //! The batches that wait to be committed. One is in flight at a time, so the leader has a prefix of the changes.
 
+use bytes::Bytes;
 use protocol::InodeId;
 use protocol::batch::{BYTES_MAX, Batch, CHANGES_MAX, GRANTS_MAX, RETURNS_MAX};
-use std::collections::{BTreeSet, VecDeque};
+use protocol::terms::{Amount, Extras};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// A batch leaves this long after its first change at the latest, if none is in flight.
@@ -14,7 +16,7 @@ const WAITING_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Send this until it is answered. Its returns do not name the read leases to keep yet.
-    Send(Batch),
+    Send(Batch, Extras),
     /// Nothing before this time, unless something happens.
     Wait(Duration),
     /// There is no lease.
@@ -28,8 +30,15 @@ pub(super) struct Pending {
     pub(super) touched: BTreeSet<InodeId>,
     pub(super) digest: u32,
     pub(super) changes: usize,
-    /// Each with the index of its change.
-    pub(super) removals: Vec<(u32, protocol::trash::Removal)>,
+    pub(super) extras: Extras,
+    /// What it adds below each quota.
+    pub(super) growth: BTreeMap<InodeId, Amount>,
+    /// The files that it stages, their bytes, and how many of them the data servers do not have yet.
+    pub(super) staged: Vec<(InodeId, Bytes)>,
+    pub(super) staged_bytes: usize,
+    pub(super) unwritten: usize,
+    /// It is sent for the terms in its answer, if for nothing else.
+    pub(super) wants_terms: bool,
     bytes: usize,
     /// When its oldest change was acknowledged.
     since: Option<Duration>,
@@ -41,6 +50,7 @@ impl Pending {
             && self.batch.returns.is_empty()
             && self.batch.wanted.is_empty()
             && !self.batch.reserve
+            && !self.wants_terms
     }
 
     /// Whether it takes any one further item, which may be a change of `bytes` that ends two leases.
@@ -84,6 +94,20 @@ impl Stream {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Pending> {
         self.sealed.iter().chain([&self.open])
+    }
+
+    pub(super) fn pending_mut(&mut self, batch: u64) -> Option<&mut Pending> {
+        let index = batch.checked_sub(self.committed + 1)?;
+        self.sealed.iter_mut().chain([&mut self.open]).nth(index as usize)
+    }
+
+    pub(super) fn staged_bytes(&self) -> usize {
+        self.all().map(|pending| pending.staged_bytes).sum()
+    }
+
+    /// Whether the next batch waits for data servers.
+    pub(super) fn is_held_up(&self) -> bool {
+        self.sealed.front().is_some_and(|first| first.unwritten > 0)
     }
 
     pub(super) fn changes(&self) -> usize {

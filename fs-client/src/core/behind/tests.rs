@@ -35,7 +35,7 @@ fn unlink(text: &str) -> WriteOp {
 
 impl Behind {
     fn try_at(&mut self, now: Duration, op: &WriteOp) -> Result<Prediction, Verdict> {
-        self.defer(now, op, true, |_| false)
+        self.defer(now, (op, None), true, |_| false)
     }
 
     fn made(&mut self, parent: InodeId, text: &str, kind: FileKind) -> InodeId {
@@ -44,7 +44,7 @@ impl Behind {
 
     fn sent(&mut self, now: Duration) -> Batch {
         match self.poll(now) {
-            Step::Send(batch) => batch,
+            Step::Send(batch, _) => batch,
             other => panic!("nothing is sent: {other:?}"),
         }
     }
@@ -53,7 +53,7 @@ impl Behind {
     fn answer(&mut self, now: Duration, mut batched: Batched) -> Vec<InodeId> {
         batched.digest = self.stream.sealed[0].digest;
         batched.stamp.number = self.stream.committed + 1;
-        self.committed(now, 1, &batched).settled
+        self.committed(now, 1, (&batched, None)).settled
     }
 }
 
@@ -121,7 +121,7 @@ fn what_could_fail_or_form_a_cycle_is_synchronous() {
         assert_eq!(behind.try_at(NOW, &op), Err(Verdict::Synchronous), "{op:?}");
     }
     behind.made(DIRECTORY, "open", FileKind::File);
-    assert_eq!(behind.defer(NOW, &unlink("open"), true, |_| true), Err(Verdict::Synchronous));
+    assert_eq!(behind.defer(NOW, (&unlink("open"), None), true, |_| true), Err(Verdict::Synchronous));
 }
 
 #[test]
@@ -141,10 +141,10 @@ fn removing_a_file_that_was_just_synced_waits_for_its_commit() {
 fn a_recalled_file_is_returned_after_its_buffered_writes() {
     let mut behind = leased();
     let file = behind.made(DIRECTORY, "f", FileKind::File);
-    assert_eq!(behind.may_buffer(NOW, file, true), Ok(0));
+    assert_eq!(behind.may_buffer(NOW, file, true, |size| (size, size)), Ok(0));
     behind.set_buffered(file, Some(NOW));
     assert_eq!(behind.recall(NOW, Some(file)), [file]);
-    assert_eq!(behind.may_buffer(NOW, file, true), Err(Verdict::Synchronous));
+    assert_eq!(behind.may_buffer(NOW, file, true, |size| (size, size)), Err(Verdict::Synchronous));
     assert!(matches!(behind.poll(NOW), Step::Wait(_)));
     let mut extents = Extents::default();
     extents.write(2, b"abc");
@@ -234,3 +234,5 @@ fn a_write_across_buffered_runs_is_sent_in_one_piece() {
     }
     assert_eq!(extents.into_runs().collect::<Vec<_>>(), [(0, b"axxxxxc".to_vec()), (9, b"d".to_vec())]);
 }
+
+mod terms;

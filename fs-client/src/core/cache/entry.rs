@@ -1,6 +1,7 @@
 //! What is cached of one inode.
 
 use super::listing::Listing;
+use super::xattrs::CachedXattrs;
 use protocol::lease::Parts;
 use protocol::{Attr, EntryName, FileView, InodeId, Layout, MapEpoch};
 use std::time::Duration;
@@ -57,6 +58,7 @@ pub(super) struct Body {
     pub(super) view: Option<Box<FileView>>,
     /// Whether it is known to have no extended attributes.
     pub(super) lacks_xattrs: bool,
+    pub(super) xattrs: Option<Box<CachedXattrs>>,
     pub(super) listing: Option<Box<Listing>>,
 }
 
@@ -68,7 +70,9 @@ impl Entry {
             size_of::<FileView>() + ENTRY_OVERHEAD + inline
         });
         let listing = self.body.as_ref().and_then(|body| body.listing.as_deref()).map_or(0, Listing::bytes);
-        size_of::<Self>() + ENTRY_OVERHEAD + links + view + listing
+        let xattrs =
+            self.body.as_ref().and_then(|body| body.xattrs.as_deref()).map_or(0, |xattrs| xattrs.bytes);
+        size_of::<Self>() + ENTRY_OVERHEAD + links + view + listing + xattrs
     }
 
     pub(super) fn is_in_kernel(&self, now: Duration) -> bool {

@@ -287,10 +287,25 @@ impl Cache {
 fn renewed(before: Option<Body>, item: &Item, stamp: Stamp, tenure: u64) -> Body {
     let Item { attr, data_revision, parent, lacks_xattrs, .. } = *item;
     let map_epoch = stamp.map_epoch;
-    let fresh =
-        Body { attr, data_revision, parent, map_epoch, tenure, view: None, lacks_xattrs, listing: None };
+    let fresh = Body {
+        attr,
+        data_revision,
+        parent,
+        map_epoch,
+        tenure,
+        view: None,
+        lacks_xattrs,
+        xattrs: None,
+        listing: None,
+    };
     let Some(before) = before else { return fresh };
     let mut view = before.view.filter(|view| view.data_revision == data_revision);
     view.iter_mut().for_each(|view| view.attr = attr);
-    Body { view, tenure: before.tenure, listing: before.listing, ..fresh }
+    Body {
+        view,
+        tenure: before.tenure,
+        xattrs: before.xattrs.filter(|_| before.attr == attr),
+        listing: before.listing,
+        ..fresh
+    }
 }

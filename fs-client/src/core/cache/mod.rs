@@ -5,7 +5,7 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `entry`, `listing` | what is kept per inode and per directory |
+//! | `entry`, `listing`, `xattrs` | what is kept per inode and per directory |
 //! | `serve` | answers, and timeouts for the kernel |
 //! | `grant` | grants and the session's own changes |
 //! | `revoke` | recalls, eviction, attachments |
@@ -23,6 +23,7 @@ mod serve;
 mod targets;
 #[cfg(test)]
 mod tests;
+mod xattrs;
 
 pub(super) use grant::count_down;
 pub(crate) use revoke::{Recalled, Stale};

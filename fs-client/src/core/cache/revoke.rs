@@ -153,7 +153,7 @@ impl Cache {
                     return false;
                 }
                 if let Some(body) = entry.body.as_mut().filter(|_| lacks_bytes) {
-                    (body.view, body.listing) = (None, None);
+                    (body.view, body.xattrs, body.listing) = (None, None, None);
                 }
                 !entry.is_in_kernel(now) && !entry.has_pages && entry.recalls == 0 && !is_changing
             });

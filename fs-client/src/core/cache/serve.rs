@@ -1,7 +1,7 @@
 //! Answers from the cache, and the timeouts under which the kernel may keep them.
 
 use super::Cache;
-use super::entry::{Body, NameLease};
+use super::entry::{Body, Entry, NameLease};
 use protocol::lease::Target;
 use protocol::{Attr, EntryName, FileView, InodeId, MapEpoch};
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) struct Listed {
 }
 
 impl Cache {
-    fn body(&self, now: Duration, inode: InodeId) -> Option<&Body> {
+    pub(super) fn body(&self, now: Duration, inode: InodeId) -> Option<&Body> {
         let is_current = now < self.horizon && !self.changing_inodes.contains_key(&inode);
         self.entries.get(&inode).filter(|_| is_current)?.body.as_ref()
     }
@@ -142,6 +142,14 @@ impl Cache {
             entry.has_pages |= entry.body.is_some();
             entry.has_pages
         })
+    }
+
+    /// Whether a recall would have come if another session had changed what the kernel has of the file.
+    pub(crate) fn has_current_pages(&self, now: Duration, inode: InodeId) -> bool {
+        let is_leased = |entry: &Entry| entry.has_pages && entry.recalls == 0;
+        self.has_leased()
+            && now < self.horizon
+            && self.entries.get(&inode).is_some_and(|entry| is_leased(entry))
     }
 
     /// Nobody has the file open, so nobody would drop its pages. The next open does, unless it may [keep](Self::keep_pages) them.

@@ -26,6 +26,7 @@ pub(crate) struct Targets {
     pub(super) inodes: Vec<InodeId>,
     pub(super) names: Vec<Name>,
     order: Order,
+    changes_xattr: bool,
     sets_xattr: bool,
     sets_rules: bool,
 }
@@ -57,12 +58,13 @@ impl Targets {
             WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
                 named(&[(parent, name), (new_parent, new_name)])
             }
-            WriteOp::Setattr { inode, .. } | WriteOp::Removexattr { inode, .. } => {
-                Self { inodes: vec![*inode], ..ordered }
+            WriteOp::Setattr { inode, .. } => Self { inodes: vec![*inode], ..ordered },
+            WriteOp::Removexattr { inode, .. } => {
+                Self { inodes: vec![*inode], changes_xattr: true, ..ordered }
             }
             WriteOp::Setxattr { inode, name, .. } => {
                 let sets_rules = is_acl(name) || name == FLAGS_XATTR;
-                Self { inodes: vec![*inode], sets_xattr: true, sets_rules, ..ordered }
+                Self { inodes: vec![*inode], changes_xattr: true, sets_xattr: true, sets_rules, ..ordered }
             }
             WriteOp::WriteInline { inode, .. }
             | WriteOp::Hold(inode)
@@ -98,6 +100,11 @@ impl Targets {
 
     pub(crate) fn order(&self) -> Order {
         self.order
+    }
+
+    /// Whether it sets or removes one.
+    pub(crate) fn changes_xattr(&self) -> bool {
+        self.changes_xattr
     }
 
     pub(crate) fn sets_xattr(&self) -> bool {

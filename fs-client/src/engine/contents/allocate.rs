@@ -36,15 +36,6 @@ pub(crate) struct Allocation {
     pub(crate) extend: bool,
 }
 
-/// No write to the file is buffered until this is dropped.
-struct Resizing<'a>(&'a Node);
-
-impl Drop for Resizing<'_> {
-    fn drop(&mut self) {
-        self.0.resizes.update(|resizes| resizes - 1);
-    }
-}
-
 /// Bytes at most that `offset..end` needs beside what the file has: what lies behind its end, and its holes.
 fn missing(attr: &Attr, offset: u64, end: u64) -> u64 {
     let holes = attr.size.saturating_sub(attr.blocks * 512);
@@ -65,9 +56,7 @@ impl Contents {
             return Err(Errno::EFBIG);
         }
         let node = self.files.node(inode);
-        node.resizes.update(|resizes| resizes + 1);
-        let _resizing = Resizing(&node);
-        self.files.drain(inode).await;
+        let _resizing = self.files.begin_resize(&node).await;
         let _gate = node.gate.write().await;
         drop(self.files.use_lease(&node, Need::Truncate, change.generation).await?);
         let is_abandoned = || change.caller.is_abandoned();
@@ -147,6 +136,7 @@ impl Contents {
 
     /// Raises the size to `end` at least, and never lowers it.
     pub(super) async fn extend(self: &Rc<Self>, node: &Node, end: u64, generation: u64) -> Result<(), Errno> {
+        let _resizing = self.files.begin_resize(node).await;
         let _gate = node.gate.write().await;
         // Under the lease nobody raises it further in between.
         let (_using, view) = self.files.use_size(node, Need::Extend, generation).await?;

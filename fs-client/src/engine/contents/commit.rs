@@ -33,7 +33,7 @@ impl Contents {
         let (view, end, allocated, may_share) = match commit {
             Commit::Inline { offset, data } => {
                 let op = WriteOp::WriteInline { inode, offset, data, kill_privileges };
-                return self.send(node, job.generation, op).await;
+                return self.send(node, (job.generation, job.is_buffered), op).await;
             }
             Commit::Chunks { view, end } => (view, end, job.allocated, false),
             // Under the exclusive lease, one commit of its own spares the next writes theirs.
@@ -57,7 +57,7 @@ impl Contents {
         let moment = tenure().map(|tenure| node.privileges.moment(tenure));
         let op =
             WriteOp::CommitWrite { inode, truncate_seq: basis.truncate_seq, end, allocated, kill_privileges };
-        let round = self.send(node, job.generation, op).await?;
+        let round = self.send(node, (job.generation, job.is_buffered), op).await?;
         if let Some(moment) = moment.filter(|_| round == Round::Done) {
             node.privileges.taken(moment, kill_privileges);
         }
@@ -74,16 +74,22 @@ impl Contents {
             allocated: 0,
             kill_privileges: false,
         };
-        let outcome = self.send(&node, generation, op).await;
+        let outcome = self.send(&node, (generation, true), op).await;
         drop(slot);
         // A member may be gone.
         members.into_iter().for_each(|member| _ = member.send(outcome));
     }
 
-    /// Sends a commit and follows its answer. Bytes that were buffered get the time at which they were written.
-    async fn send(&self, node: &Node, generation: u64, op: WriteOp) -> Result<Round, Errno> {
+    /// Sends a commit and follows its answer. Bytes that were buffered get the time at which they were written, and the
+    /// room that a quota has allowed for them.
+    async fn send(
+        &self,
+        node: &Node,
+        (generation, is_buffered): (u64, bool),
+        op: WriteOp,
+    ) -> Result<Round, Errno> {
         let is_inline = matches!(op, WriteOp::WriteInline { .. });
-        let qualifier = self.files.time_of_round(node.inode).map(Qualifier::Written);
+        let qualifier = self.files.time_of_round(node.inode).filter(|_| is_buffered).map(Qualifier::Written);
         match self.meta.write_qualified(Some(generation), Qualified { op, qualifier }).await {
             Ok(MetaReply::Written { attr, .. }) if is_inline => node.note_inline(attr.size),
             Ok(MetaReply::Written { attr, data_revision, .. }) => {

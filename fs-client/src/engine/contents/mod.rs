@@ -5,6 +5,7 @@
 //! | `read` | reads that show one moment |
 //! | `write`, `write_plan` | writes into the znode or to chunks |
 //! | `commit`, `commits` | telling the leader of written chunks; overwrites that share one commit |
+//! | `stream` | buffered appends that go on while their size is committed |
 //! | `allocate` | truncating, extending and punching |
 //! | `holes`, `copy` | where a file has data; copies by the data servers |
 
@@ -14,6 +15,7 @@ mod commits;
 mod copy;
 mod holes;
 mod read;
+mod stream;
 mod write;
 mod write_plan;
 
@@ -22,6 +24,7 @@ pub(crate) use copy::CopyRange;
 
 use super::Change;
 use super::files::{Files, Node, OpenFile, RoundWriter};
+use crate::core::behind::Staged;
 use crate::core::write_buffers::Runs;
 use crate::data::{DataClient, WriteData};
 use crate::meta::MetaClient;
@@ -136,7 +139,8 @@ impl Contents {
 }
 
 impl RoundWriter for Contents {
-    /// Overwrites go in parallel. Extensions go in order, so that the file never has a hole that its writer did not make.
+    /// Overwrites go in parallel. Extensions commit in order, so that the file never has a hole that its writer did not make;
+    /// those without a gap are in flight together, and have one commit.
     fn write_round(
         self: Rc<Self>,
         node: Rc<Node>,
@@ -154,7 +158,12 @@ impl RoundWriter for Contents {
                     written.is_ok() && running.len() < if is_overwrite { PARALLEL_MAX } else { 1 }
                 };
                 if let Some((offset, run)) = runs.next_if(may_begin) {
-                    let mut job = Job::new(Position::At(offset), run, generation);
+                    let (mut end, mut rest) = (offset + run.len() as u64, Vec::new());
+                    while let Some((_, next)) = runs.next_if(|(next, _)| offset >= size && *next == end) {
+                        end += next.len() as u64;
+                        rest.push(next);
+                    }
+                    let mut job = Job::buffered(offset, run, rest, generation);
                     let (contents, node) = (self.clone(), node.clone());
                     running.spawn_local(async move { contents.write_node(&node, &mut job).await });
                 } else if let Some(ended) = running.join_next().await {
@@ -162,6 +171,13 @@ impl RoundWriter for Contents {
                 }
             }
             written
+        })
+    }
+
+    fn write_staged(self: Rc<Self>, staged: Staged, generation: u64) -> LocalFuture<Result<(), String>> {
+        Box::pin(async move {
+            let (_, written) = self.write_chunks(&staged.view, 0, staged.bytes, generation).await;
+            written.map_err(|failure| failure.to_string())
         })
     }
 }

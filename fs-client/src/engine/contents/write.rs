@@ -33,6 +33,8 @@ const TIMES_AHEAD: Duration = Duration::from_millis(50);
 pub(super) struct Job {
     pub(super) range: Range,
     pub(super) data: WriteData,
+    /// Further bytes, which follow `data` without a gap and are not copied behind it.
+    pub(super) rest: Vec<Bytes>,
     pub(super) kill_privileges: bool,
     /// Of the session when it began.
     pub(super) generation: u64,
@@ -42,6 +44,8 @@ pub(super) struct Job {
     pub(super) reached_chunks: bool,
     /// It writes cached pages back, which never make a file longer.
     pub(super) never_extends: bool,
+    /// It has returned already, and belongs to a round of the file's buffer.
+    pub(super) is_buffered: bool,
 }
 
 impl Job {
@@ -55,11 +59,35 @@ impl Job {
         Self {
             range,
             data,
+            rest: Vec::new(),
             kill_privileges: false,
             generation,
             allocated: 0,
             reached_chunks: false,
             never_extends: false,
+            is_buffered: false,
+        }
+    }
+
+    /// The runs of a file's buffer from `offset` on.
+    pub(super) fn buffered(offset: u64, first: Bytes, rest: Vec<Bytes>, generation: u64) -> Self {
+        let job = Self::new(Position::At(offset), first, generation);
+        let length = job.range.length + rest.iter().map(|run| run.len() as u64).sum::<u64>();
+        Self { range: Range { length, ..job.range }, rest, is_buffered: true, ..job }
+    }
+
+    /// Takes on the buffered job that follows it.
+    pub(super) fn append(&mut self, next: Self) {
+        (self.range.length, self.allocated) =
+            (self.range.length + next.range.length, self.allocated + next.allocated);
+        self.rest.extend([next.data.bytes].into_iter().chain(next.rest));
+    }
+
+    /// Only a write beyond the end takes its bytes in parts.
+    fn prepare_for(&mut self, way: Way) {
+        if way != Way::Hold && !self.rest.is_empty() {
+            self.rest.insert(0, self.data.bytes.clone());
+            self.data = Bytes::from(std::mem::take(&mut self.rest).concat()).into();
         }
     }
 
@@ -97,7 +125,13 @@ impl Contents {
             if job.never_extends && !self.crop(node, job).await? {
                 return Ok(());
             }
-            let done = match self.next_way(node, job.range).await? {
+            let way = self.next_way(node, job.range).await?;
+            job.prepare_for(way);
+            let _resizing = match way != Way::Overwrite && !job.is_buffered && !job.never_extends {
+                true => Some(self.files.begin_resize(node).await),
+                false => None,
+            };
+            let done = match way {
                 Way::Inline if !job.never_extends => {
                     let _gate = node.gate.read().await;
                     self.write_inline(node, job).await?
@@ -257,6 +291,7 @@ impl Contents {
         let (start, shape) = (job.range.start(view), self.shape(node, view).await);
         let is_append = view.layout == Layout::Chunks
             && start == view.attr.size
+            && job.rest.is_empty()
             && is_one_operation(start, job.range.length, shape);
         match way(view, job.range, shape) {
             Way::Whole => Need::Whole,
@@ -276,6 +311,7 @@ impl Contents {
             return Ok(Round::Again);
         }
         let way = self.way(node, view, job.range).await;
+        job.prepare_for(way);
         if way == Way::Inline {
             // Of a mapping, or the file was cut to nothing while this waited.
             return self.write_inline(node, job).await;
@@ -299,7 +335,7 @@ impl Contents {
         let (data, generation) = (job.data.clone(), job.generation);
         let (allocated, written) = match way {
             Way::Whole => self.write_backwards(view, start, data, generation).await,
-            _ => self.write_chunks(view, start, data, generation).await,
+            _ => self.write_parts(view, start, (data, &job.rest), generation).await,
         };
         job.allocated += allocated;
         if let Err(failure) = written {
@@ -315,6 +351,9 @@ impl Contents {
             return Ok(Round::Done);
         }
         self.files.sync_ahead(node, view, start..end, job.generation).await;
+        if job.is_buffered && need == Need::Extend && way == Way::Hold {
+            return self.commit_stream(node, view, job).await;
+        }
         self.commit(node, job, Commit::Chunks { view, end }).await
     }
 
@@ -364,8 +403,19 @@ impl Contents {
         data: impl Into<WriteData>,
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
+        self.write_parts(view, offset, (data.into(), &[]), generation).await
+    }
+
+    /// The same for bytes in several parts, one behind the other.
+    pub(super) async fn write_parts(
+        self: &Rc<Self>,
+        view: &FileView,
+        offset: u64,
+        parts: (WriteData, &[Bytes]),
+        generation: u64,
+    ) -> (i64, Result<(), DataFailure>) {
         self.files.note_unsynced(view.attr.inode);
-        let written = self.write_pieces(view, offset, data.into(), generation).await;
+        let written = self.write_pieces(view, offset, parts, generation).await;
         // Again: an fsync that began meanwhile does not cover it.
         self.files.note_unsynced(view.attr.inode);
         written
@@ -374,26 +424,31 @@ impl Contents {
     async fn write_pieces(
         self: &Rc<Self>,
         view: &FileView,
-        offset: u64,
-        data: WriteData,
+        mut offset: u64,
+        (first, rest): (WriteData, &[Bytes]),
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         let basis = Basis::new(generation, view);
         let file = self.data.chunked(view).await;
-        let pieces = match file.pieces(offset, data.len() as u64, IO_MAX) {
-            Ok(pieces) => pieces,
-            Err(error) => return (0, Err(DataFailure::Rejected(error.to_string()))),
-        };
-        if let [piece] = pieces.as_slice() {
-            return match self.data.write_data(&basis, *piece, data).await {
+        let mut pieces = Vec::new();
+        for part in [first].into_iter().chain(rest.iter().cloned().map(WriteData::from)) {
+            match pieces_of(&file, offset, part.len() as u64) {
+                Ok(cut) => pieces.extend(cut.into_iter().map(|piece| {
+                    (piece, part.slice(piece.at as usize..piece.at as usize + piece.length as usize))
+                })),
+                Err(failure) => return (0, Err(failure)),
+            }
+            offset += part.len() as u64;
+        }
+        if let [(piece, data)] = pieces.as_slice() {
+            return match self.data.write_data(&basis, *piece, data.clone()).await {
                 Ok(allocated) => (allocated, Ok(())),
                 Err(failure) => (0, Err(failure)),
             };
         }
         let mut writing = JoinSet::new();
-        for piece in pieces {
+        for (piece, bytes) in pieces {
             let (client, basis) = (self.data.clone(), basis.clone());
-            let bytes = data.slice(piece.at as usize..piece.at as usize + piece.length as usize);
             writing.spawn_local(async move { client.write_data(&basis, piece, bytes).await });
         }
         // All of them, also after a failure: what goes on behind a redone write could undo it.

@@ -1,14 +1,17 @@
 //! Buffered writes (`cache=full`): a write returns when the engine has the bytes, under a write-behind lease.
 //!
-//! A round goes into the stream of deferred changes if the file stays inline, and otherwise through the ordinary write path.
+//! A round goes into the stream of deferred changes if the file stays inline or is staged, and otherwise through the ordinary
+//! write path.
 //! Whatever reads the file, changes it in another way or gives it a name drains it first.
 
 use super::{Files, Node, OpenFile};
+use crate::core::behind::Staged;
 use crate::core::write_buffers::Runs;
 use crate::engine::Position;
 use crate::os;
 use crate::simulation::LocalFuture;
-use protocol::{Errno, InodeId, Timestamp};
+use bytes::Bytes;
+use protocol::{Errno, InodeId, ObjectId, PoolId, Timestamp};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -27,6 +30,18 @@ pub(in crate::engine) trait RoundWriter {
         runs: Runs,
         generation: u64,
     ) -> LocalFuture<Result<(), Errno>>;
+
+    /// Writes the chunk of a staged file.
+    fn write_staged(self: Rc<Self>, staged: Staged, generation: u64) -> LocalFuture<Result<(), String>>;
+}
+
+/// No write to the file is buffered until this is dropped.
+pub(in crate::engine) struct Resizing<'a>(&'a Node);
+
+impl Drop for Resizing<'_> {
+    fn drop(&mut self) {
+        self.0.resizes.update(|resizes| resizes - 1);
+    }
 }
 
 impl Files {
@@ -53,11 +68,15 @@ impl Files {
         }
         let has_room = || buffers().has_room(data.len());
         let is_in_round = || buffers().is_in_round(inode);
-        while !has_room() && is_in_round() {
+        while (!has_room() || buffers().is_ahead(inode, data.len())) && is_in_round() {
             node.round_ended.notified().await;
         }
+        let place = |committed| {
+            let size = self.size(inode, committed);
+            (size, position.offset(size).saturating_add(length))
+        };
         while has_room()
-            && let Some(size) = self.meta.may_buffer(generation, inode).await?
+            && let Some(size) = self.meta.may_buffer(generation, inode, place).await?
             && node.resizes.get() == 0
             && has_room()
         {
@@ -118,6 +137,15 @@ impl Files {
         true
     }
 
+    /// Drains the file, and buffers no write to it while the result lives. Whoever changes the size under the gate needs that:
+    /// the leader may make him wait for the lease's return, and a round would wait for the gate.
+    pub(in crate::engine) async fn begin_resize<'a>(self: &Rc<Self>, node: &'a Node) -> Resizing<'a> {
+        node.resizes.update(|resizes| resizes + 1);
+        let resizing = Resizing(node);
+        self.drain(node.inode).await;
+        resizing
+    }
+
     /// As [`drain`](Self::drain), and first waits for the writes that the front end has acknowledged by itself.
     pub(in crate::engine) async fn settle_returned(self: &Rc<Self>, inode: InodeId) {
         self.observer.wait_for_writes(inode).await;
@@ -155,10 +183,20 @@ impl Files {
     }
 
     fn begin_round(self: &Rc<Self>, inode: InodeId) {
-        let Some((mut extents, written_at)) = self.buffers.borrow_mut().begin_round(inode) else { return };
+        let whole = self.meta.stageable_bytes(inode);
+        let Some((mut extents, written_at)) = self.buffers.borrow_mut().begin_round(inode, whole) else {
+            return;
+        };
         let node = self.nodes.get(inode);
         if self.meta.defer_inline(inode, &mut extents, written_at) {
             node.forget_view();
+            return self.end_round(&node);
+        }
+        if let Some(staged) =
+            self.meta.stage(inode, (&mut extents, written_at), |pool| self.is_served(pool, inode))
+        {
+            node.forget_view();
+            self.write_staged(staged);
             return self.end_round(&node);
         }
         let runs = self.buffers.borrow_mut().send_round(inode, extents);
@@ -173,6 +211,37 @@ impl Files {
             }
             files.end_round(&node);
         });
+    }
+
+    /// Whether the group of a file's first chunk takes writes. One that does not would hold up every later change.
+    fn is_served(&self, pool: PoolId, inode: InodeId) -> bool {
+        let map = self.data.map();
+        let group = map.locate(ObjectId { pool, inode, chunk: 0 }).zip(map.pools.get(&pool));
+        group.is_some_and(|((_, group), pool)| {
+            group.primary.is_some() && group.in_sync.len() >= pool.min_size as usize
+        })
+    }
+
+    fn write_staged(&self, staged: Staged) {
+        let Some(writer) = self.writer.upgrade() else { return };
+        let (meta, generation, batch) = (self.meta.clone(), self.meta.generation(), staged.batch);
+        spawn_local(async move {
+            meta.end_staged_write(generation, batch, writer.write_staged(staged, generation).await);
+        });
+    }
+
+    /// The runs that go on from the `end` of the file's running round, to be written while that commits.
+    pub(in crate::engine) fn continue_round(&self, node: &Node, end: u64) -> Option<Vec<Bytes>> {
+        let runs = self.buffers.borrow_mut().continue_round(node.inode, end)?;
+        node.round_ended.notify_waiters();
+        Some(runs)
+    }
+
+    /// The round that was continued is committed.
+    pub(in crate::engine) fn advance_round(&self, node: &Node) {
+        let since = self.buffers.borrow_mut().advance_round(node.inode);
+        since.into_iter().for_each(|since| self.meta.set_buffered(node.inode, Some(since)));
+        node.round_ended.notify_waiters();
     }
 
     fn end_round(self: &Rc<Self>, node: &Node) {

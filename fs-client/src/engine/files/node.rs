@@ -68,8 +68,8 @@ pub(in crate::engine) struct Node {
     pub(super) sync_habit: SyncHabit,
     /// Rung when a round of its buffered writes has ended.
     pub(super) round_ended: Notify,
-    /// Truncations that are under way. The end of the file is not known meanwhile, so no write is buffered.
-    pub(in crate::engine) resizes: Cell<u32>,
+    /// Synchronous changes of the size that are under way. The end of the file is not known meanwhile, so no write is buffered.
+    pub(super) resizes: Cell<u32>,
 }
 
 impl Node {

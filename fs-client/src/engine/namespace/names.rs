@@ -84,7 +84,7 @@ impl Namespace {
         let number = self.files.next_number();
         let creation =
             self.creation(new, |node| WriteOp::Create { parent, name, node, handle: Some(number) });
-        let (attr, view) = match self.meta.defer(Some(change.generation), &creation.op, None).await? {
+        let (attr, view) = match self.meta.defer(Some(change.generation), &creation).await? {
             Some(reply) => (expect_attr(reply, "a creation")?, None),
             None => {
                 let view = self.meta.create_open(change.generation, number, creation).await?;

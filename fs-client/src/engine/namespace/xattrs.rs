@@ -2,9 +2,9 @@
 
 use super::Namespace;
 use crate::engine::Change;
-use crate::meta::{MetaFailure, Qualified};
+use crate::meta::Qualified;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
-use protocol::meta::{MetaReply, POOL_XATTR, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
+use protocol::meta::{WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
 use protocol::posix_acl::is_acl;
 use protocol::qualifier::Qualifier;
@@ -13,7 +13,7 @@ use protocol::{Errno, FileKind, InodeId};
 
 impl Namespace {
     /// Every write clears this attribute.
-    pub(crate) const CAPABILITY_XATTR: &[u8] = b"security.capability";
+    pub(crate) const CAPABILITY_XATTR: &[u8] = protocol::terms::CAPABILITY_XATTR;
 
     /// `clears_setgid`: the caller sets an access ACL, and is not in the file's group.
     pub(crate) async fn set_xattr(
@@ -50,13 +50,7 @@ impl Namespace {
             let total = self.meta.totals(inode).await?.totals.xattr(&name);
             return Ok(total.ok_or(Errno::ENODATA)?.to_string().into_bytes());
         }
-        if name != POOL_XATTR && self.meta.lacks_xattrs(inode) {
-            return Err(Errno::ENODATA);
-        }
-        match self.meta.read(ReadOp::Getxattr { inode, name }).await? {
-            MetaReply::Bytes(value) => Ok(value),
-            _ => Err(MetaFailure::Unexpected("a getxattr").into()),
-        }
+        self.meta.xattr(inode, &name).await?.ok_or(Errno::ENODATA)
     }
 
     /// Whether the name is that of a recursive total. ENODATA if so, and the inode is no directory.

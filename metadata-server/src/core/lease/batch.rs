@@ -20,6 +20,7 @@ use protocol::lease::Parts;
 use protocol::map::{INLINE_LIMIT_DEFAULT, Pool};
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{EntryName, FileKind, InodeId, SessionId};
+use std::ops::Range;
 
 /// A directory with at most this many entries is granted with all of them.
 const LISTING_MAX: u64 = 1024;
@@ -81,8 +82,13 @@ fn add_contents(state: &dyn View, inode: &Inode, grant: &mut Grant) -> Result<us
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
-    /// Those of the wanted leases that can be granted.
-    pub(crate) fn choose_grants(&self, session: SessionId, batch: &Batch) -> Result<Vec<Granted>> {
+    /// Those of the wanted leases that can be granted. Below a quota that takes terms.
+    pub(crate) fn choose_grants(
+        &self,
+        session: SessionId,
+        batch: &Batch,
+        has_terms: bool,
+    ) -> Result<Vec<Granted>> {
         let leases = &self.core.leader.leases;
         // Without a leader lease clocks are not trusted, and a mount could not tell that its session still lives.
         let may_grant = self.quorum.lease_valid()
@@ -91,11 +97,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && leases.table.unknown(self.now.ms, Some(session)).is_none();
         let (state, mut granted) = (self.core.machine.proposed(), Vec::<Granted>::new());
         for (id, count) in batch.wanted.iter().take(if may_grant { GRANTS_MAX } else { 0 }) {
-            let Some(covers_names) = self.is_unused(&state, session, *id)? else { continue };
+            let Some(covers_names) = self.is_unused(&state, (session, has_terms), *id)? else { continue };
             granted.push(Granted { inode: *id, covers_names, is_named: true });
             let count = (*count as usize).min(GRANTS_MAX.saturating_sub(granted.len()));
             for inode in if count > 0 { siblings(&state, *id, count)? } else { Vec::new() } {
-                if self.is_unused(&state, session, inode)? == Some(true) {
+                if self.is_unused(&state, (session, has_terms), inode)? == Some(true) {
                     granted.push(Granted { inode, covers_names: true, is_named: false });
                 }
             }
@@ -106,7 +112,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// `None` if the inode cannot be leased; otherwise whether its names can.
-    fn is_unused(&self, state: &dyn View, session: SessionId, id: InodeId) -> Result<Option<bool>> {
+    fn is_unused(
+        &self,
+        state: &dyn View,
+        (session, has_terms): (SessionId, bool),
+        id: InodeId,
+    ) -> Result<Option<bool>> {
         let (leases, now) = (&self.core.leader.leases, self.now.ms);
         let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
         let is_unused = inode.attr.nlink > 0
@@ -114,14 +125,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
             && leases.table.recalled(id, session) == Parts::NONE
             && leases.queues.ahead(id, None).is_none()
-            && !leases.contention.is_used_in_turn(now, id)
+            && !leases.contention.is_used_in_turn(now, id, inode.attr.kind)
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
             && !self.core.machine.open.is_running_elsewhere(session, id)
             && flags(state, id)? == Flags::NONE
             && !is_exported(state, &inode)?
             && !self.is_passed_through(state, session, &inode)?
-            && !self.is_restricted(state, &inode, true)?
+            && !self.is_restricted(state, &inode, !has_terms)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
     }
@@ -158,8 +169,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Ok(())
     }
 
-    /// The batch is applied.
-    pub(crate) fn batched(&mut self, client: ClientId, mut outcome: Outcome) -> Flow {
+    /// The batch is applied. If it had extras, these are the inode numbers that it `wanted` tickets for.
+    pub(crate) fn batched(
+        &mut self,
+        client: ClientId,
+        mut outcome: Outcome,
+        wanted: Option<Range<u64>>,
+    ) -> Flow {
         let session = self.session(client)?;
         if self.core.scope(client).is_some() {
             // A repeated batch must not show what has been returned since, and may have left the subtree.
@@ -169,7 +185,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .retain(|granted| holder(&state, granted.inode).is_ok_and(|held| held == Some(session)));
         }
         let batched = self.describe_outcome(session, outcome);
-        Ok(Next::Answer(Reply::Batched(self.core.stored(batched)?)))
+        let batched = self.core.stored(batched)?;
+        let Some(wanted) = wanted.filter(|_| self.has_terms()) else {
+            return Ok(Next::Answer(Reply::Batched(batched)));
+        };
+        let terms = self.describe_terms(session, &batched, wanted);
+        Ok(Next::Answer(Reply::BatchedWithTerms(batched, self.core.stored(terms)?)))
     }
 
     fn describe_outcome(&mut self, session: SessionId, outcome: Outcome) -> Result<Batched> {

@@ -62,6 +62,8 @@ impl<'a> Subjects<'a> {
             ReadOp::Getattr(inode)
             | ReadOp::SeeInode(inode)
             | ReadOp::Path(inode)
+            | ReadOp::Getxattr { inode, .. }
+            | ReadOp::Listxattr(inode)
             | ReadOp::View { inode, .. }
             | ReadOp::Confirm { inode, .. }
             | ReadOp::Readdir { inode, .. }

@@ -1,13 +1,16 @@
 //! Inodes on which a lease was recalled a moment ago: another one would only be recalled too. Pure.
 
 use protocol::lease::Parts;
-use protocol::{InodeId, SessionId};
+use protocol::{FileKind, InodeId, SessionId};
 use std::collections::BTreeMap;
 
 /// For how many milliseconds a conflict counts.
 pub(super) const CONTENDED_MS: u64 = 1_000;
 /// Likewise for write-behind leases, whose recall costs a commit.
 const IN_TURN_MS: u64 = 2_000;
+/// A file is leased again so long after another session's visit, unless that has begun within [`CALM_MS`] of the last.
+const VISIT_MS: u64 = 100;
+const CALM_MS: u64 = 400;
 /// Most inodes that are tracked; further conflicts are not.
 const INODES_MAX: usize = 65_536;
 
@@ -18,10 +21,23 @@ struct Mark {
     body: u64,
     exclusive: u64,
     write_behind: u64,
+    /// For a file these two take the place of `write_behind`: it is being visited, or is visited often.
+    visited: u64,
+    frequented: u64,
     /// The session that read or changed it last.
     user: Option<SessionId>,
     /// The session that changed it last.
     author: Option<SessionId>,
+}
+
+impl Mark {
+    /// Two sessions use the inode in turn.
+    fn note_turn(&mut self, now: u64) {
+        if self.visited > 0 && (self.visited..self.visited + CALM_MS).contains(&now) {
+            self.frequented = now + IN_TURN_MS;
+        }
+        (self.write_behind, self.visited) = (now + IN_TURN_MS, now + VISIT_MS);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +60,7 @@ impl Contention {
     /// A change had to recall these parts.
     pub(super) fn note_recall(&mut self, now: u64, inode: InodeId, parts: Parts) {
         let Some(mark) = self.mark(now, inode) else { return };
-        mark.write_behind = now + IN_TURN_MS;
+        mark.note_turn(now);
         if parts.has(Parts::NAME) {
             mark.name = now + CONTENDED_MS;
         }
@@ -56,14 +72,15 @@ impl Contention {
     /// An exclusive lease had to be downgraded.
     pub(super) fn note_downgrade(&mut self, now: u64, inode: InodeId) {
         if let Some(mark) = self.mark(now, inode) {
-            (mark.exclusive, mark.write_behind) = (now + CONTENDED_MS, now + IN_TURN_MS);
+            mark.exclusive = now + CONTENDED_MS;
+            mark.note_turn(now);
         }
     }
 
     /// A write-behind lease had to be recalled.
     pub(super) fn note_turn(&mut self, now: u64, inode: InodeId) {
         if let Some(mark) = self.mark(now, inode) {
-            mark.write_behind = now + IN_TURN_MS;
+            mark.note_turn(now);
         }
     }
 
@@ -72,12 +89,16 @@ impl Contention {
         if let Some(mark) =
             self.marks.get_mut(&inode).filter(|mark| now < mark.write_behind && mark.user != user)
         {
-            (mark.write_behind, mark.user) = (now + IN_TURN_MS, user);
+            mark.user = user;
+            mark.note_turn(now);
         }
     }
 
-    pub(super) fn is_used_in_turn(&self, now: u64, inode: InodeId) -> bool {
-        self.marks.get(&inode).is_some_and(|mark| now < mark.write_behind)
+    pub(super) fn is_used_in_turn(&self, now: u64, inode: InodeId, kind: FileKind) -> bool {
+        self.marks.get(&inode).is_some_and(|mark| match kind {
+            FileKind::File => now < mark.visited.max(mark.frequented),
+            _ => now < mark.write_behind,
+        })
     }
 
     /// An inode stays contended while sessions change it in turn.
@@ -116,6 +137,18 @@ mod tests {
             contention.note_change(now, DIRECTORY, Some(SessionId(author)));
         }
         assert_eq!([2399, 2400].map(|now| contention.withheld(now, DIRECTORY)), [Parts::BODY, Parts::NONE]);
+    }
+
+    #[test]
+    fn an_occasional_reader_keeps_a_file_synchronous_only_while_it_reads() {
+        let (mut contention, file) = (Contention::default(), InodeId(8));
+        for (now, is_frequent) in [(1_000, false), (2_000, false), (2_300, true)] {
+            contention.note_turn(now, file);
+            contention.note_use(now + 50, file, Some(SessionId(now)));
+            let is_withheld = |after, kind| contention.is_used_in_turn(now + after, file, kind);
+            assert!(is_withheld(149, FileKind::File) && is_withheld(900, FileKind::Directory));
+            assert_eq!(is_withheld(150, FileKind::File), is_frequent);
+        }
     }
 
     #[test]

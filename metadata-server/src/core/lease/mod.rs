@@ -9,6 +9,7 @@
 //! | `recall` | holding a transaction back, and waking its caller |
 //! | `grant` | fetches, updates, renewals and releases |
 //! | `batch`, `behind` | granting write-behind leases; keeping others away from them |
+//! | `terms` | allowances, tickets and extended attributes in the answer to a batch |
 //! | `subtree` | recalling what is deferred below a directory |
 //! | `timed` | the leases of 0.1.0, for library users only |
 //!
@@ -24,6 +25,7 @@ mod queue;
 mod recall;
 mod subtree;
 mod table;
+mod terms;
 mod timed;
 
 pub(super) use behind::Subjects;

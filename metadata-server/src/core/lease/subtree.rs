@@ -1,4 +1,4 @@
-//! Has mounts commit what they defer below a directory, and keeps them from deferring below a quota.
+//! Has mounts commit what they defer below a directory, and keeps a leased file from changing its quota.
 
 use crate::core::Turn;
 use crate::state::key;
@@ -76,6 +76,23 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Err(MetaError::Busy)
     }
 
+    /// Recalls the allowances among `recalls`, which name the directory of a quota, and returns the others.
+    pub(crate) fn recall_allowances(
+        &mut self,
+        mut recalls: Vec<(SessionId, Push)>,
+    ) -> Vec<(SessionId, Push)> {
+        recalls.retain(|(session, push)| {
+            let Push::Settle(top) = *push else { return true };
+            let is_quota = matches!(self.core.machine.proposed().get(&key::quota(top)), Ok(Some(_)));
+            if is_quota {
+                self.core.leader.leases.paused.add(self.now.ms, top);
+                self.demand_write_behind(*session, None);
+            }
+            !is_quota
+        });
+        recalls
+    }
+
     /// Whether a file may get an append reservation, as far as recalls are concerned.
     pub(crate) fn may_reserve(&mut self, id: InodeId) -> Result<bool, MetaError> {
         if self.core.leader.leases.paused.is_empty(self.now.ms) {
@@ -107,7 +124,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         is_within(&mut Ancestors::new(state, is_marked), ledger, inode)
     }
 
-    /// *Busy*, with a recall, if a rename would take a file below a quota while the caller has its write-behind lease.
+    /// *Busy*, with a recall, if a rename would take a file to another quota while the caller has its write-behind lease.
     pub(crate) fn check_entering_quota(&mut self, op: &WriteOp) -> Result<(), MetaError> {
         let WriteOp::Rename { parent, name, new_parent, new_name, mode } = op else { return Ok(()) };
         if parent == new_parent || !self.core.machine.has_write_behind() {
@@ -121,7 +138,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             {
                 if let Some(entry) = row::<Dentry>(state, &key::dentry(from, name))?
                     && let Some(session) = holder(state, entry.inode)?
-                    && Ancestors::with_quota(state).nearest(to)?.is_some()
+                    && let mut quotas = Ancestors::with_quota(state)
+                    && quotas.nearest(from)? != quotas.nearest(to)?
                 {
                     return Ok(Some((entry.inode, session)));
                 }

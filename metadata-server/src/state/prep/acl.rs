@@ -7,9 +7,7 @@ use crate::state::protection::default_acl;
 use protocol::meta::MetaReply;
 use protocol::posix_acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
 use protocol::qualifier::Qualifier;
-use protocol::{Attr, Errno, FileKind, InodeId};
-
-const PERMISSION_BITS: u32 = 0o777;
+use protocol::{Attr, Errno, FileKind, InodeId, attr_rules};
 
 impl Prep<'_> {
     /// Sets or removes one of the two ACLs. Removing one that is absent succeeds.
@@ -27,8 +25,7 @@ impl Prep<'_> {
             return Err(Errno::EACCES.into());
         }
         if let Some(access) = acl.as_ref().filter(|_| name == ACCESS_XATTR) {
-            let cleared = if self.qualifier == Some(Qualifier::ClearSetgid) { libc::S_ISGID } else { 0 };
-            inode.attr.mode = inode.attr.mode & !(PERMISSION_BITS | cleared) | access.mode();
+            attr_rules::follow_acl(&mut inode.attr, access, self.qualifier == Some(Qualifier::ClearSetgid));
             acl.take_if(|access| access.is_minimal());
         }
         let row = key::xattr(id, name);
@@ -52,8 +49,8 @@ impl Prep<'_> {
         else {
             return Ok(());
         };
-        let asked = if let Some(Qualifier::Unmasked(mode)) = self.qualifier { mode } else { attr.mode };
-        attr.mode = attr.mode & !PERMISSION_BITS | asked & default.mode();
+        let unmasked = if let Some(Qualifier::Unmasked(mode)) = self.qualifier { Some(mode) } else { None };
+        attr_rules::inherit_mode(attr, &default, unmasked);
         if !default.is_minimal() {
             self.draft.put(key::xattr(attr.inode, ACCESS_XATTR), default.encode().into());
         }

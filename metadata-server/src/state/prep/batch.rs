@@ -5,22 +5,24 @@
 //! | [`key::WRITE_BEHIND`] | the session that may have changed the inode without saying so; it outlives the inode until it is returned |
 //! | [`key::RESERVED`] | a session's inode numbers and its count of leases; every holder has one |
 
+use super::staging::Staging;
 use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::machine::AHEAD_MAX_S;
 use crate::state::record::encode;
 use protocol::batch::{self, Batch, Deferred};
-use protocol::meta::{MetaError, WriteOp};
+use protocol::inode_flags::FLAGS_XATTR;
+use protocol::meta::{MetaError, POOL_XATTR, WriteOp};
 use protocol::qualifier::Qualifier;
-use protocol::trash::Removal;
+use protocol::terms::{CAPABILITY_XATTR, Extras};
 use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::version::cluster_version;
-use protocol::version::LARGE_TRANSACTIONS;
+use protocol::version::{LARGE_TRANSACTIONS, TERMS};
 
 /// Leases that one transaction looks through for those of an ended session.
 const SEARCHED_MAX: usize = 8192;
@@ -31,6 +33,25 @@ pub(crate) struct Reserved {
     /// Unused inode numbers, in at most two ranges.
     numbers: Vec<Range<u64>>,
     pub(crate) leases: u32,
+}
+
+impl Reserved {
+    /// In rising order.
+    pub(crate) fn unused(&self) -> impl Iterator<Item = u64> {
+        self.numbers.iter().cloned().flatten()
+    }
+
+    pub(crate) fn has(&self, id: InodeId) -> bool {
+        self.numbers.iter().any(|range| range.contains(&id.0))
+    }
+}
+
+/// What the leader has decided to give to a batch.
+#[derive(Debug, Default)]
+pub(crate) struct Offer {
+    pub(crate) leases: Vec<Granted>,
+    /// The pool in which the session wants to stage files surely has space for them.
+    pub(crate) has_space: bool,
 }
 
 /// A lease that the leader has decided to grant.
@@ -57,7 +78,7 @@ fn time_after(now: Timestamp, deferred: impl Iterator<Item = Timestamp>) -> Time
     deferred.filter(|time| time.seconds <= now.seconds.saturating_add(AHEAD_MAX_S)).fold(now, Timestamp::max)
 }
 
-fn refuse<T>(why: impl Into<String>) -> Result<T> {
+pub(super) fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(MetaError::Refused(why.into()).into())
 }
 
@@ -81,7 +102,7 @@ pub(crate) fn holders(state: &dyn View) -> std::result::Result<Vec<SessionId>, S
 pub(crate) fn creator(state: &dyn View, id: InodeId) -> std::result::Result<Option<SessionId>, StoreError> {
     for session in holders(state)? {
         let reserved = load::<Reserved>(state, &key::reserved(session))?.unwrap_or_default();
-        if reserved.numbers.iter().any(|range| range.contains(&id.0)) {
+        if reserved.has(id) {
             return Ok(Some(session));
         }
     }
@@ -92,8 +113,8 @@ impl Prep<'_> {
     pub(crate) fn execute_batch(
         &mut self,
         session: SessionId,
-        (batch, removals): (&Batch, &[(u32, Removal)]),
-        mut granted: Vec<Granted>,
+        (batch, extras): (&Batch, Option<&Extras>),
+        offer: Offer,
     ) -> Result<Outcome> {
         self.check_open(session)?;
         if batch.changes.len() > batch::CHANGES_MAX || batch.returns.len() > batch::RETURNS_MAX {
@@ -104,12 +125,15 @@ impl Prep<'_> {
         let is_first = stored.is_none();
         let (mut reserved, time) = (stored.unwrap_or_default(), self.time);
         self.is_deferred = true;
-        let mut removals = removals.iter().peekable();
+        let mut qualifiers = extras.iter().flat_map(|extras| &extras.qualifiers).peekable();
+        let has_terms = cluster_version(&self.draft)? >= TERMS;
         for (index, change) in (0..).zip(&batch.changes) {
             self.time = change.time;
-            self.qualifier =
-                removals.next_if(|(of, _)| *of == index).map(|(_, removal)| Qualifier::Removal(*removal));
-            self.step(|prep| prep.execute_deferred(session, change, &mut reserved))?;
+            self.qualifier = qualifiers.next_if(|(of, _)| *of == index).map(|(_, qualifier)| *qualifier);
+            self.step(|prep| prep.execute_deferred(session, (change, has_terms), &mut reserved))?;
+        }
+        if !self.draw_allowances(session)? {
+            return refuse("the changes exceed the session's allowance below a quota");
         }
         (self.is_deferred, self.time) =
             (false, time_after(time, batch.changes.iter().map(|change| change.time)));
@@ -128,9 +152,23 @@ impl Prep<'_> {
                 batch::SESSION_LEASES_MAX
             ));
         };
-        granted.truncate(room);
-        granted.iter().for_each(|granted| self.lease_to(session, granted.inode, &mut reserved));
+        let extras = extras.filter(|_| has_terms);
+        if let Some(extras) = extras {
+            self.renew_allowances(session, &extras.quotas)?;
+        }
+        let mut granted = Vec::new();
+        for lease in offer.leases.into_iter().take(room) {
+            if self.allow_lease(session, lease.inode)? {
+                self.lease_to(session, lease.inode, &mut reserved);
+                granted.push(lease);
+            }
+        }
         let numbers = batch.reserve.then(|| self.reserve_numbers(&mut reserved)).transpose()?;
+        if let Some(extras) = extras {
+            let wish = extras.staging.as_ref().filter(|_| reserved.leases > 0);
+            let wish = wish.map(|(pool, numbers)| (*pool, numbers.end));
+            self.renew_staging(session, (wish, offer.has_space), &reserved)?;
+        }
         self.draft.put(key::reserved(session), encode(&reserved));
         if is_first {
             self.raise_format();
@@ -141,16 +179,26 @@ impl Prep<'_> {
     fn execute_deferred(
         &mut self,
         session: SessionId,
-        change: &Deferred,
+        (change, has_terms): (&Deferred, bool),
         reserved: &mut Reserved,
     ) -> Result<()> {
+        let is_legal = |qualifier| {
+            matches!(qualifier, Qualifier::Removal(_) | Qualifier::Unmasked(_) | Qualifier::ClearSetgid)
+        };
         let (subject, other) = match &change.op {
+            _ if !self.qualifier.is_none_or(is_legal) => return refuse("this qualifier cannot be deferred"),
             WriteOp::Create { parent, handle: None, .. }
             | WriteOp::Unlink { parent, .. }
             | WriteOp::Rmdir { parent, .. } => (*parent, None),
             WriteOp::Link { parent, inode: other, .. }
             | WriteOp::Rename { parent, new_parent: other, .. } => (*parent, Some(*other)),
             WriteOp::Setattr { inode, .. } | WriteOp::WriteInline { inode, .. } => (*inode, None),
+            WriteOp::CommitWrite { inode, .. } if has_terms => (*inode, None),
+            WriteOp::Setxattr { inode, name, .. } | WriteOp::Removexattr { inode, name }
+                if has_terms && ![POOL_XATTR, FLAGS_XATTR, CAPABILITY_XATTR].contains(&&name[..]) =>
+            {
+                (*inode, None)
+            }
             _ => return refuse("a change of this kind cannot be deferred"),
         };
         for id in [subject].into_iter().chain(other) {
@@ -170,7 +218,12 @@ impl Prep<'_> {
             self.reserved_number = Some(number);
             self.lease_to(session, number, reserved);
         }
-        self.execute_mounted(session, &change.op).map(drop)
+        match change.op {
+            WriteOp::CommitWrite { inode, end, allocated, .. } => {
+                self.commit_staged(session, inode, end, allocated)
+            }
+            _ => self.execute_mounted(session, &change.op).map(drop),
+        }
     }
 
     fn lease_to(&mut self, session: SessionId, id: InodeId, reserved: &mut Reserved) {
@@ -192,6 +245,7 @@ impl Prep<'_> {
     /// sessions go too, or each of them would read the whole table.
     pub(super) fn end_write_behind(&mut self, session: SessionId, from: &[u8]) -> Result<Option<key::Key>> {
         let Some(own) = self.load::<Reserved>(&key::reserved(session))? else { return Ok(None) };
+        self.renew_allowances(session, &[])?;
         // An older leader would not go on.
         let limit =
             if cluster_version(&self.draft)? < LARGE_TRANSACTIONS { usize::MAX } else { SEARCHED_MAX };
@@ -210,12 +264,18 @@ impl Prep<'_> {
             {
                 reserved.leases = reserved.leases.saturating_sub(rows.len() as u32);
                 self.draft.put(key::reserved(holder), encode(&reserved));
-                rows.into_iter().for_each(|row| self.draft.delete(row));
+                let staging = self.load::<Staging>(&key::staging(holder))?;
+                for row in rows {
+                    let id = InodeId(key::number_at(&row, 1).unwrap_or_default());
+                    staging.map_or(Ok(()), |staging| self.abandon_staged(staging, id))?;
+                    self.draft.delete(row);
+                }
             }
         }
         let has_more = self.load::<Reserved>(&key::reserved(session))?.is_some_and(|own| own.leases > 0);
         let next = next.filter(|_| has_more);
         if next.is_none() {
+            self.end_staging(session, &own)?;
             self.draft.delete(key::reserved(session));
         }
         Ok(next)

@@ -302,6 +302,7 @@ impl Prep<'_> {
         if now != seen
             || self.draft.get(&key::purge(id))?.is_some()
             || self.draft.get(&key::hold(id))?.is_some()
+            || (now.is_none_or(|file| !file.chunked) && super::staging::may_be_staged(&self.draft, id)?)
         {
             return Err(busy());
         }

@@ -26,10 +26,11 @@ mod restore;
 mod session;
 pub(crate) mod settings;
 mod slice;
+pub(crate) mod staging;
 pub(crate) mod stale;
 mod system;
 mod trash;
-mod usage;
+pub(crate) mod usage;
 pub(crate) mod version;
 pub(crate) mod znode;
 
@@ -160,7 +161,9 @@ impl<'a> Prep<'a> {
         self.check_open(session)?;
         let reply = self.execute_mounted(session, op)?;
         // Removing a hard link may move the file's charge to another quota, and is allowed all the same.
-        if !matches!(op, WriteOp::Unlink { .. }) {
+        let is_allowed = matches!(op, WriteOp::Unlink { .. })
+            || (self.is_buffered(session, op)? && self.draw_allowances(session)?);
+        if !is_allowed {
             self.check_quotas()?;
         }
         Ok(reply)

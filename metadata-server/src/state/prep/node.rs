@@ -14,7 +14,7 @@ const XATTR_NAMES_MAX: usize = 65_536;
 /// Bytes of all values of one inode: whoever asks for their names reads them, too.
 const XATTR_VALUES_MAX: usize = 1 << 20;
 /// Capabilities of an executable file: capabilities(7).
-const CAPABILITIES_XATTR: &[u8] = b"security.capability";
+const CAPABILITIES_XATTR: &[u8] = protocol::terms::CAPABILITY_XATTR;
 /// Longest name of an extended attribute, as in the kernel.
 const XATTR_NAME_MAX: usize = 255;
 

@@ -21,7 +21,7 @@ pub(crate) mod read;
 mod tree;
 
 pub(crate) use pending::fold;
-pub(crate) use tree::{Ancestors, LINKS_MAX, home, is_within, oldest_link, quotas_above};
+pub(crate) use tree::{Ancestors, LINKS_MAX, home, is_within, nearest_quotas, oldest_link, quotas_above};
 
 use super::examine::{Found, find};
 use super::key;

@@ -17,8 +17,9 @@ const PAGE_MAX: usize = 128;
 pub(crate) fn allowances(state: &dyn View, id: InodeId) -> Result<(Option<Allowance>, Option<Allowance>)> {
     let Some(inode) = row::<Inode>(state, &key::inode(id))? else { return Ok((None, None)) };
     let quotas = quotas_above(state, &inode)?;
-    let bytes = quotas.iter().filter_map(|quota| Some((quota.limits.bytes?, quota.used.totals().bytes)));
-    let inodes = quotas.iter().filter_map(|quota| Some((quota.limits.inodes?, quota.used.totals().inodes())));
+    let bytes = quotas.iter().filter_map(|(_, quota)| Some((quota.limits.bytes?, quota.used.totals().bytes)));
+    let inodes =
+        quotas.iter().filter_map(|(_, quota)| Some((quota.limits.inodes?, quota.used.totals().inodes())));
     Ok((Allowance::of(bytes), Allowance::of(inodes)))
 }
 

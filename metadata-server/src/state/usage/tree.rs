@@ -5,7 +5,7 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::Inode;
 use protocol::InodeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Of a file's links only this many, in key order, are compared.
 pub(crate) const LINKS_MAX: usize = 256;
@@ -96,14 +96,18 @@ impl<'a> Ancestors<'a> {
     }
 }
 
+/// The directory itself, or those in which a file has names.
+fn places(state: &dyn View, ledger: Ledger, inode: &Inode) -> Result<Vec<InodeId>> {
+    Ok(match inode.attr.nlink {
+        _ if inode.is_directory() => vec![inode.attr.inode],
+        0 | 1 => Vec::from_iter(home(state, ledger, inode)?),
+        _ => links(state, inode.attr.inode)?.into_iter().map(|(_, directory)| directory).collect(),
+    })
+}
+
 /// Whether the inode is a marked directory, or has any of its names below one.
 pub(crate) fn is_within(ancestors: &mut Ancestors<'_>, ledger: Ledger, inode: &Inode) -> Result<bool> {
-    let directories = match inode.attr.nlink {
-        _ if inode.is_directory() => vec![inode.attr.inode],
-        0 | 1 => Vec::from_iter(home(ancestors.state, ledger, inode)?),
-        _ => links(ancestors.state, inode.attr.inode)?.into_iter().map(|(_, directory)| directory).collect(),
-    };
-    for directory in directories {
+    for directory in places(ancestors.state, ledger, inode)? {
         if ancestors.nearest(directory)?.is_some() {
             return Ok(true);
         }
@@ -111,8 +115,20 @@ pub(crate) fn is_within(ancestors: &mut Ancestors<'_>, ledger: Ledger, inode: &I
     Ok(false)
 }
 
+/// The different nearest quotas of a file's names, or that of a directory's entries.
+pub(crate) fn nearest_quotas(
+    state: &dyn View,
+    ledger: Ledger,
+    inode: &Inode,
+) -> Result<Vec<Option<InodeId>>> {
+    let mut ancestors = Ancestors::with_quota(state);
+    let places = if ledger.quotas > 0 { places(state, ledger, inode)? } else { Vec::new() };
+    let nearest: Result<BTreeSet<_>> = places.into_iter().map(|place| ancestors.nearest(place)).collect();
+    Ok(nearest?.into_iter().collect())
+}
+
 /// The quotas that a file counts against, or that a directory's entries do; nearest first.
-pub(crate) fn quotas_above(state: &dyn View, inode: &Inode) -> Result<Vec<Quota>> {
+pub(crate) fn quotas_above(state: &dyn View, inode: &Inode) -> Result<Vec<(InodeId, Quota)>> {
     let ledger = Ledger::load(state)?;
     let start = match ledger.quotas {
         0 => None,
@@ -121,5 +137,6 @@ pub(crate) fn quotas_above(state: &dyn View, inode: &Inode) -> Result<Vec<Quota>
     };
     let Some(start) = start else { return Ok(Vec::new()) };
     let directories = Ancestors::with_quota(state).all(start)?;
-    directories.into_iter().filter_map(|directory| row(state, &key::quota(directory)).transpose()).collect()
+    let quota = |directory| Ok(row(state, &key::quota(directory))?.map(|quota| (directory, quota)));
+    directories.into_iter().filter_map(|directory| quota(directory).transpose()).collect()
 }

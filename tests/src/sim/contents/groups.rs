@@ -59,7 +59,7 @@ fn settings() -> Settings {
 impl Groups {
     pub(super) fn open(server: DataServerId, disk: &SimDisk) -> Result<Self, StoreError> {
         let config = StoreConfig {
-            capacity_bytes: Some(64 << 20),
+            capacity_bytes: Some(1 << 30),
             large_write_bytes: 16 << 10,
             index_cache_bytes: 1 << 20,
             journal_segment_bytes: 256 << 10,

@@ -1,7 +1,7 @@
 //! What all machines of a world share: time, randomness, the trace, and the record of what their processes saw.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::history::{History, Object};
@@ -28,6 +28,10 @@ pub struct MountCounts {
     pub unknown: u64,
     /// Batches of deferred operations that were sent.
     pub batches: u64,
+    /// Staged files in them.
+    pub staged: u64,
+    /// Batches that were sent with an allowance below a quota.
+    pub allowed: u64,
     /// Recalls of write-behind leases.
     pub recalls: u64,
     /// Calls of `read` that went through the page cache.
@@ -55,6 +59,8 @@ impl MountCounts {
         self.cache_hits += other.cache_hits;
         self.invalidations += other.invalidations;
         self.orphan_reads += other.orphan_reads;
+        self.staged += other.staged;
+        self.allowed += other.allowed;
         self.unknown += other.unknown;
         self.batches += other.batches;
         self.recalls += other.recalls;
@@ -89,7 +95,7 @@ pub(super) struct Env {
     /// Of each mount's private tree. There are none if all mounts are strict.
     pub(super) journals: RefCell<BTreeMap<u32, Rc<RefCell<Journal>>>>,
     /// The files in the directory with a quota whose creation has returned, and whose removal has not begun.
-    pub(super) below_quota: RefCell<BTreeSet<String>>,
+    pub(super) below_quota: RefCell<BTreeMap<String, super::workloads::quota::Charge>>,
     /// The objects of the changes that have returned in this step.
     pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,

@@ -1,17 +1,22 @@
-//! The write leases of one mount as its messages show them, and whether its chunk writes rest on them.
+//! The write leases and staging tickets of one mount as its messages show them, and whether its chunk writes rest on them.
 
 use std::collections::BTreeMap;
 
 use protocol::call::{Call, Reply, Request, Response};
 use protocol::data::DataRequest;
 use protocol::lease::WriteMode;
+use protocol::meta::WriteOp;
 use protocol::{InodeId, MapEpoch};
 
 use super::invariant::{Exercised, Invariant};
 
-/// By file: the fence in the first grant since the lease was last returned.
 #[derive(Default)]
-pub(super) struct Grants(BTreeMap<InodeId, MapEpoch>);
+pub(super) struct Grants {
+    /// By file: the fence in the first grant since the lease was last returned.
+    leases: BTreeMap<InodeId, MapEpoch>,
+    /// Likewise for a ticket, until the file's size is sent or the mount gives up staging.
+    tickets: BTreeMap<InodeId, MapEpoch>,
+}
 
 impl Grants {
     /// The leader's answer has reached the mount.
@@ -19,7 +24,12 @@ impl Grants {
         if let Ok(Reply::Leased(grant, _)) = response
             && let Some(view) = grant.view.as_ref().filter(|_| grant.mode != WriteMode::None)
         {
-            self.0.entry(view.attr.inode).or_insert(grant.fence);
+            self.leases.entry(view.attr.inode).or_insert(grant.fence);
+        }
+        if let Ok(Reply::BatchedWithTerms(batched, terms)) = response {
+            for (inode, _) in terms.staging.iter().flat_map(|staging| &staging.tickets) {
+                self.tickets.entry(*inode).or_insert(batched.stamp.fence);
+            }
         }
     }
 
@@ -28,7 +38,17 @@ impl Grants {
         if let Request::ChangeLease { change, .. } = &call.request
             && change.mode == WriteMode::None
         {
-            self.0.remove(&change.inode);
+            self.leases.remove(&change.inode);
+        }
+        if let Request::ExtendedBatch { batch, extras, .. } = &call.request {
+            for change in &batch.changes {
+                if let WriteOp::CommitWrite { inode, .. } = change.op {
+                    self.tickets.remove(&inode);
+                }
+            }
+            if extras.staging.is_none() {
+                self.tickets.clear();
+            }
         }
     }
 
@@ -43,7 +63,9 @@ impl Grants {
             return Ok(());
         };
         let (inode, shown) = (context.object.inode, context.fence);
-        match self.0.get(&inode) {
+        let ticket =
+            self.tickets.get(&inode).filter(|_| context.object.chunk == 0 && context.truncations.is_empty());
+        match self.leases.get(&inode).or(ticket) {
             None => Err(Invariant::ChunkWritesHaveALease.violated(&format!("mount {mount} writes {inode}"))),
             Some(fence) if shown < *fence => Err(Invariant::ChunkWritesShowTheFence.violated(&format!(
                 "mount {mount} writes {inode} with {shown:?}, and was granted {fence:?}"

@@ -39,7 +39,7 @@ pub(super) enum Invariant {
     SilenceCostsNoWork,
     /// Nobody is told that a lock is held by a session whose timeout has passed.
     StaleSessionsYield,
-    /// A directory never holds more inodes than its quota.
+    /// A directory never holds more than its quota, and only the call that would exceed it gets `EDQUOT`.
     QuotasHold,
     /// A file that was removed is in the trash, whether the removal was deferred or not.
     RemovalsReachTheTrash,
@@ -49,7 +49,8 @@ pub(super) enum Invariant {
     CommitsKeepAttributes,
     /// No two living sessions hold one exclusive lock.
     LocksExclude,
-    /// A mount sends a chunk write only between the grant of a write lease and its return.
+    /// A mount sends a chunk write only between the grant of a write lease and its return. That of a staged file comes
+    /// between its ticket and its size.
     ChunkWritesHaveALease,
     /// Such a write shows the data server the fence that came with the grant, or a newer one.
     ChunkWritesShowTheFence,

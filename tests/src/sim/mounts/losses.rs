@@ -135,7 +135,7 @@ impl Losses {
     fn changes_at_risk(&self, loss: &Loss, object: Object, records: &[Record]) -> Vec<usize> {
         let session = Doubt { mount: loss.mount, stamps: loss.stamps.clone() };
         let is_deferrable = |record: &Record| match loss.cause {
-            Cause::Session => !record.op.is_observation() && !matches!(record.op, Op::SetXattr(_)),
+            Cause::Session => !record.op.is_observation(),
             Cause::NoSpace => is_chunk_write(object, record),
         };
         let changes = records.iter().enumerate().filter(|(_, record)| {

@@ -213,6 +213,7 @@ impl World {
             }
             Event::Patrol => {
                 self.patrol();
+                self.check_quota()?;
                 self.evict_some()
             }
             Event::Strike(id) => {

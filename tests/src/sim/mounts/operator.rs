@@ -7,8 +7,9 @@ use bytes::Bytes;
 use metadata_server::state::key;
 use metadata_server::state::layers::View;
 use protocol::call::{Reply, Request};
-use protocol::meta::{MetaReply, MetaRequest, NewNode, ReadOp, WriteOp};
-use protocol::quota::LimitsChange;
+use protocol::meta::{MetaReply, MetaRequest, NewNode, ReadOp, WriteOp, XattrMode};
+use protocol::posix_acl::DEFAULT_XATTR;
+use protocol::quota::{Limits, LimitsChange};
 use protocol::trash::{self, Action};
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId, settings};
 
@@ -22,8 +23,36 @@ fn in_trash(action: Action) -> Request {
     Request::Trash(trash::Request::new(Default::default(), action))
 }
 
+/// `u::rwx,u:7:rwx,g::r-x,m::rwx,o::--x`
+fn default_acl() -> Vec<u8> {
+    let entries: [(u16, u16, u32); 5] = [(1, 7, !0), (2, 7, 7), (4, 5, !0), (0x10, 7, !0), (0x20, 1, !0)];
+    let entries = entries
+        .map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
+    [2u32.to_le_bytes().to_vec(), entries.concat()].concat()
+}
+
 impl World {
-    /// Makes the directory with the quota.
+    /// Whatever mounts have deferred and lost, the committed tree fits into its quota.
+    pub(super) fn check_quota(&self) -> Result<(), String> {
+        let Some(leader) = self.leader().and_then(|leader| self.servers[&leader].running.as_ref()) else {
+            return Ok(());
+        };
+        let rows = leader.core.machine().committed().scan(&[key::QUOTA], &[key::QUOTA + 1], usize::MAX);
+        for (_, row) in rows.map_err(|error| error.to_string())? {
+            let (limits, (bytes, reserved, files, directories)): (Limits, (i128, i128, i64, i64)) =
+                postcard::from_bytes(&row).map_err(|error| error.to_string())?;
+            let exceeds = |limit: Option<u64>, used: i128| limit.is_some_and(|limit| used > limit.into());
+            if exceeds(limits.bytes, bytes + reserved) || exceeds(limits.inodes, (files + directories).into())
+            {
+                return Err(
+                    Invariant::QuotasHold.violated(&format!("{bytes} bytes and {files} files are committed"))
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the directory with the quota, and with a default ACL.
     pub(crate) fn limit_a_directory(&mut self) -> Result<(), String> {
         let name = EntryName::new(quota::DIRECTORY).map_err(|error| error.to_string())?;
         self.at_console("no quota was set", |world, console| {
@@ -43,7 +72,15 @@ impl World {
             else {
                 return Ok(false);
             };
-            let limits = LimitsChange::new(None, Some(Some(quota::INODES_MAX)));
+            let (name, value, mode) = (DEFAULT_XATTR.to_vec(), default_acl(), XattrMode::Either);
+            let op = WriteOp::Setxattr { inode: directory.inode, name, value, mode };
+            if console
+                .call(world, Request::Meta(MetaRequest::Write { sequence: 2, low_water: 0, op }))?
+                .is_none()
+            {
+                return Ok(false);
+            }
+            let limits = LimitsChange::new(Some(Some(quota::BYTES_MAX)), Some(Some(quota::INODES_MAX)));
             Ok(console
                 .call(world, Request::Quota(protocol::quota::Request::Set(directory.inode, limits)))?
                 .is_some())

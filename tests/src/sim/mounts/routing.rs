@@ -12,6 +12,7 @@ use protocol::call;
 use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::frame::decode_header;
 use protocol::lease::HORIZON_MS;
+use protocol::meta::WriteOp;
 use protocol::{PgId, channel_kind};
 use serde::Serialize;
 use tokio::sync::oneshot;
@@ -160,9 +161,15 @@ impl World {
         let asked = asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
         if let Asked::Call(call) = &asked {
             link.endpoint.grants.borrow_mut().called(call);
-            let is_batch =
-                matches!(&call.request, call::Request::Batch { batch, .. } if !batch.changes.is_empty());
+            let is_batch = matches!(&call.request, call::Request::ExtendedBatch { batch, .. } if !batch.changes.is_empty());
             self.mounts.env.counts.borrow_mut().batches += u64::from(is_batch);
+            if let call::Request::ExtendedBatch { batch, extras, .. } = &call.request {
+                let mut counts = self.mounts.env.counts.borrow_mut();
+                let staged =
+                    batch.changes.iter().filter(|change| matches!(change.op, WriteOp::CommitWrite { .. }));
+                counts.staged += staged.count() as u64;
+                counts.allowed += u64::from(is_batch && !extras.quotas.is_empty());
+            }
             if is_batch && self.is_chaos && self.rng.chance(self.shape.strikes_per_mille) {
                 let longest = self.rng.pick(&[0, 10, 200]);
                 let after = self.rng.between(0, longest);

@@ -158,9 +158,13 @@ impl ZabFs {
         let node = self.pages.get(self.inode(request.node));
         self.begin_fill(&node).await;
         let (known, recalls) = (self.engine.files.data_revision(node.inode), node.cached_pages.recalls());
-        self.meta.lease_pages(node.inode, known, || node.cached_pages.recalls() != recalls).await?;
+        let is_leased =
+            self.meta.lease_pages(node.inode, known, || node.cached_pages.recalls() != recalls).await?;
         // An invalidation that began during the wait does not cover the lease's end.
         self.note_fill(&node);
+        if !is_leased {
+            node.cached_pages.unleased.set(node.cached_pages.fills());
+        }
         let parts = self.read_to_fill((request, caller), &node, (handle, offset, size)).await;
         if node.opened.get() == 0 {
             self.meta.forget_pages(node.inode);

@@ -2,7 +2,7 @@
 //!
 //! | event | pages that are written back and dropped |
 //! |---|---|
-//! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared |
+//! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared, unless they are clean and leased |
 //! | the file's read lease is recalled, or lost | all of the file's |
 //! | this mount writes or zeroes a range | that range: a fault may have read the old bytes meanwhile |
 //! | [`baselines`] exceed [`BASELINE_BYTES_MAX`] | the next ones in turn |
@@ -133,6 +133,8 @@ pub(crate) struct CachedPages {
     /// Requests that filled pages, and how many of them had begun before the last invalidation of the whole file.
     fills: Cell<u64>,
     dropped: Cell<u64>,
+    /// The last of them that had no lease.
+    unleased: Cell<u64>,
     /// The session generation in which each running invalidation began.
     invalidations: RefCell<Vec<u64>>,
     /// Invalidations after a recall: those that have not ended, and all.
@@ -375,6 +377,17 @@ impl ZabFs {
         }
     }
 
+    /// Whether the kernel's pages of a file are clean, and a lease says that nobody has changed it since they were filled.
+    fn is_current(&self, node: &FilePages) -> bool {
+        let pages = &node.cached_pages;
+        let is_clean = node.mappers.get() == 0 && node.write_backs.finished() == node.write_backs.begun();
+        let is_settled = !pages.are_stale() && !pages.are_being_invalidated();
+        is_clean
+            && is_settled
+            && pages.unleased.get() <= pages.dropped.get()
+            && self.meta.has_current_pages(node.inode)
+    }
+
     /// The cached files that a lock may protect: `locked` and those that the processes `users` map shared.
     async fn covered_by_lock(&self, locked: Option<&Rc<FilePages>>, users: &[u32]) -> Vec<Rc<FilePages>> {
         if locked.is_some_and(|node| node.sharing.is_claimed()) {
@@ -384,7 +397,9 @@ impl ZabFs {
             self.pages.mappings.files.borrow().iter().filter_map(|inode| self.pages.find(*inode)).collect();
         let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
             .into_iter()
-            .filter(|node| node.cached_pages.are_there() && !node.sharing.is_claimed())
+            .filter(|node| {
+                node.cached_pages.are_there() && !node.sharing.is_claimed() && !self.is_current(node)
+            })
             .partition(|node| locked.is_some_and(|locked| Rc::ptr_eq(locked, node)));
         if !others.is_empty() {
             if let Some(mapped) = self.mapped_by(users).await {

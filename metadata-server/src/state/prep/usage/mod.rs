@@ -3,8 +3,10 @@
 //! | module | job |
 //! |---|---|
 //! | `quota` | setting quotas, and refusing what exceeds them |
+//! | `allowance` | room that is set aside for deferred work |
 //! | `background` | moving pending rows up the tree, and counting a tree that has no totals |
 
+pub(crate) mod allowance;
 mod background;
 mod quota;
 
@@ -110,17 +112,30 @@ impl Prep<'_> {
         Ok((before != after || recharge.is_destroyed).then_some(recharge))
     }
 
+    /// What the quotas gain by the changes so far. Each inode counts for so many `levels` of them.
+    fn gains(&self, levels: usize) -> Result<Amounts> {
+        let ledger = self.changes_inodes().then(|| Ledger::load(self.draft.base())).transpose()?;
+        let ledger = ledger.filter(|ledger| ledger.quotas > 0);
+        ledger.map_or(Ok(Amounts::new()), |ledger| self.quota_gains(&self.recharges(ledger)?, levels))
+    }
+
     /// What each quota gains. No directory moves from one quota to another, so only inodes that changed matter.
-    fn quota_gains(&self, recharges: &[Recharge]) -> Result<Amounts> {
+    fn quota_gains(&self, recharges: &[Recharge], levels: usize) -> Result<Amounts> {
         let mut gains = Amounts::new();
         let (mut old, mut new) =
             (Ancestors::with_quota(self.draft.base()), Ancestors::with_quota(&self.draft));
         for Recharge { before, after, .. } in recharges {
             if let Some(Charge { home, usage, .. }) = *before {
-                old.all(home)?.into_iter().for_each(|top| *gains.entry(top).or_default() += -usage);
+                old.all(home)?
+                    .into_iter()
+                    .take(levels)
+                    .for_each(|top| *gains.entry(top).or_default() += -usage);
             }
             if let Some(Charge { home, usage, .. }) = *after {
-                new.all(home)?.into_iter().for_each(|top| *gains.entry(top).or_default() += usage);
+                new.all(home)?
+                    .into_iter()
+                    .take(levels)
+                    .for_each(|top| *gains.entry(top).or_default() += usage);
             }
         }
         gains.retain(|_, gain| *gain != Usage::ZERO);
@@ -128,7 +143,7 @@ impl Prep<'_> {
     }
 
     fn charge_quotas(&mut self, recharges: &[Recharge]) -> Result<()> {
-        for (directory, gain) in self.quota_gains(recharges)? {
+        for (directory, gain) in self.quota_gains(recharges, usize::MAX)? {
             if let Some(quota) = row::<Quota>(&self.draft, &key::quota(directory))? {
                 self.draft
                     .put(key::quota(directory), encode_row(&Quota { used: quota.used + gain, ..quota }));

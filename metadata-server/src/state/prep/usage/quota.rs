@@ -19,6 +19,7 @@ impl Prep<'_> {
         let old = row::<Quota>(&self.draft, &key::quota(directory))?;
         let limits = change.apply(old.map_or_else(Limits::default, |quota| quota.limits));
         if limits == Limits::default() {
+            self.recall_allowances(directory)?;
             return self.put_quota(directory, None);
         }
         if let Some(old) = old {
@@ -55,15 +56,11 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// EDQUOT if the changes so far add to a quota and leave it exceeded. If only append reservations are in the way, they are
-    /// recalled and the result is *busy*.
+    /// EDQUOT if the changes so far add to a quota and leave it exceeded. If only append reservations or allowances
+    /// are in the way, they are recalled and the result is *busy*.
     pub(in crate::state::prep) fn check_quotas(&mut self) -> Result<()> {
-        let ledger = if self.changes_inodes() { Ledger::load(self.draft.base())? } else { return Ok(()) };
-        if ledger.quotas == 0 {
-            return Ok(());
-        }
         let mut crowded = None;
-        for (directory, gain) in self.quota_gains(&self.recharges(ledger)?)? {
+        for (directory, gain) in self.gains(usize::MAX)? {
             let Quota { limits, used } = match find(&self.draft, &key::quota(directory))? {
                 Found::Value(quota) => quota,
                 Found::Broken if gain.inodes() > 0 || gain.charged() > 0 => return Err(Errno::EIO.into()),
@@ -74,9 +71,14 @@ impl Prep<'_> {
             if (gain.inodes() > 0 && exceeds(limits.inodes, used.inodes()))
                 || (adds_bytes && exceeds(limits.bytes, used.bytes))
             {
+                // Deferred removals may have made room.
+                self.recall_allowances(directory)?;
                 return Err(Errno::EDQUOT.into());
             }
-            if adds_bytes && exceeds(limits.bytes, used.charged()) {
+            let allowed = self.allowed(directory)?;
+            if (adds_bytes && exceeds(limits.bytes, used.charged().saturating_add(allowed.bytes.into())))
+                || (gain.inodes() > 0 && exceeds(limits.inodes, used.inodes() + i128::from(allowed.inodes)))
+            {
                 crowded = Some(directory);
             }
         }
@@ -85,6 +87,7 @@ impl Prep<'_> {
 
     /// Always fails.
     fn recall_reservations(&mut self, directory: InodeId) -> Result<()> {
+        self.recall_allowances(directory)?;
         let mut error = MetaError::from(Errno::EDQUOT);
         for (session, id) in reservations(&self.draft, directory)? {
             // One that this transaction would grant cannot be recalled.
@@ -98,11 +101,17 @@ impl Prep<'_> {
 
     /// Whether the quotas above a file have space for a reservation, and as much again for the writes of others.
     pub(in crate::state::prep) fn fits_reservation(&self, file: &Inode) -> Result<bool> {
-        let fits = |quota: &Quota| {
-            let wanted = quota.used.charged().saturating_add((2 * RESERVATION_BYTES).into());
-            quota.limits.bytes.is_none_or(|limit| wanted <= limit.into())
-        };
-        Ok(quotas_above(&self.draft, file)?.iter().all(fits))
+        for (directory, quota) in quotas_above(&self.draft, file)? {
+            let wanted = self.allowed(directory)?.bytes.saturating_add(2 * RESERVATION_BYTES);
+            if quota
+                .limits
+                .bytes
+                .is_some_and(|limit| quota.used.charged().saturating_add(wanted.into()) > limit.into())
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// EXDEV unless the entries of both directories count against the same quotas.
