@@ -126,7 +126,7 @@ fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
     let (total, _) = LOSSES.total(0..worlds);
     let mounts = total.mounts;
     assert!(mounts.audits >= worlds && mounts.lost >= worlds, "mounts lose too little: {mounts:?}");
-    assert!(mounts.evictions > 0, "{mounts:?}");
+    assert!(mounts.evictions > 0 && mounts.allowed > 0, "{mounts:?}");
     assert_exercised(&total, |name| NEED_LOSSES.contains(&name));
 }
 
@@ -136,6 +136,7 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
     let (total, _) = CONTENTS.total(0..worlds);
     assert!(total.data_calls > 1_000 * worlds, "data servers answered only {} calls", total.data_calls);
     assert!(total.member_reads > 0, "only primaries answered reads");
+    assert!(total.mounts.staged > 0, "no file was staged: {:?}", total.mounts);
     assert!(total.power_losses > 0 && total.lost_disks > 0 && total.trims > 0, "{total:?}");
     assert_exercised(&total, |name| NEED_CONTENTS.contains(&name));
 }

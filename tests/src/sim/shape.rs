@@ -152,7 +152,7 @@ pub(crate) fn shape_with_losses(seed: u64) -> Shape {
         clients: 1,
         caching: Caching::Full,
         fault_every_ms: 15_000,
-        strikes_per_mille: 150,
+        strikes_per_mille: 250,
         ..shape(seed)
     }
 }

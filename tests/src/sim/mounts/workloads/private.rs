@@ -186,7 +186,7 @@ impl Owner {
             (_, 0..12) => {
                 self.toggle_directory(format!("{}{}", self.root, env.pick(&DIRECTORIES[1..]))).await
             }
-            (None, kind) => self.create(path, tree.files > 1 && kind < 30).await,
+            (None, kind) => self.create(path, tree.files > 1 && kind < 60).await,
             (Some(_), 12..30) => self.unlink(path).await,
             (Some(_), 30..50) => self.rename(path, &other).await,
             (Some(tag), 50..65) if self.tag_at(&other).is_none() => {
