@@ -130,6 +130,8 @@ def a_running_program_is_not_overwritten(a, b):
         changes = [(os.open, writer / "cat", os.O_WRONLY), (os.truncate, writer / "cat", 0), (os.write, earlier, b"x")]
         expect([outcome(*change) for change in changes], ["ETXTBSY"] * 3, "open, truncate and write")
         os.close(earlier)
+        expect(outcome(os.open, runner / "cat", os.O_RDONLY | os.O_TRUNC), "ETXTBSY", "emptying it where it runs")
+        expect(os.path.getsize(runner / "cat"), os.path.getsize("/bin/cat"), "its size")
         echoes()
         program.communicate()
         expect(program.returncode, 0, "the program's exit code")

@@ -123,7 +123,7 @@ def extended_attributes_are_cached_until_they_change(a, b, servers):
     (a / "f").touch()
     for value in (b"first", b"second"):
         os.setxattr(a / "f", "user.x", value)
-        seen = []
+        seen: list[tuple] = []
 
         def read(seen=seen):
             seen.append((os.listxattr(b / "f"), os.getxattr(b / "f", "user.x"), outcome(os.getxattr, b / "f", "user.y")))

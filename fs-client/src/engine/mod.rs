@@ -145,6 +145,10 @@ impl Engine {
             self.check_writable()?;
         }
         after_exits(async || {
+            // The kernel refuses to empty a program that runs here through a read-only open, but only afterwards.
+            if truncation.is_some() && !mode.writes && self.files.is_executed(inode) {
+                return Err(Errno::ETXTBSY);
+            }
             let file = self.files.open(inode, mode).await?;
             if let Some((change, kill_privileges)) = truncation {
                 let emptied = SetAttr {

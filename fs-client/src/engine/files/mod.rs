@@ -178,6 +178,13 @@ impl Files {
         self.nodes.find(inode).is_some_and(|node| node.opened.get() > 0)
     }
 
+    /// Whether a process executes the file through this session.
+    pub(super) fn is_executed(&self, inode: InodeId) -> bool {
+        let executions = Purpose::Execution.handle(0)..;
+        let executes = |file: &OpenFile| Purpose::of(file.number()) == Purpose::Execution;
+        self.open.borrow().range(executions).any(|(_, file)| executes(file) && file.inode() == inode)
+    }
+
     /// Whether the file is open, or still has writes or a lease from when it was.
     pub(crate) fn is_in_use(&self, inode: InodeId) -> bool {
         self.nodes.find(inode).is_some()
