@@ -135,8 +135,10 @@ impl MetaClient {
     }
 
     pub(super) fn drop_attributes(&self, inodes: Vec<InodeId>) {
-        if let Some(observer) = self.observer() {
-            inodes.into_iter().for_each(|inode| _ = observer.drop_attributes(inode));
+        let Some(observer) = self.observer() else { return };
+        for inode in inodes.into_iter().filter(|inode| !observer.drop_attributes(*inode)) {
+            let (observer, until) = (observer.clone(), self.cache.borrow_mut().keep_lent(inode));
+            spawn_local(async move { insist_on_drop(&*observer, inode, until).await });
         }
     }
 
@@ -233,10 +235,7 @@ impl MetaClient {
             }
         }
         if let Some(until) = recalled.attributes {
-            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(16));
-            while !observer.drop_attributes(inode) && os::boottime() < until {
-                backoff.wait().await;
-            }
+            insist_on_drop(&*observer, inode, until).await;
         }
         let Some(until) = recalled.names else { return };
         while let Some(name) = { self.cache.borrow().name_in_kernel(inode) } {
@@ -297,6 +296,14 @@ impl MetaClient {
             Ok(Err(_)) | Err(_) if self.attachments() != attachment => {}
             Ok(Err(_)) | Err(_) => self.abandon_link(&link),
         }
+    }
+}
+
+/// Returns when the inode's attributes are dropped, or time out at `until`.
+async fn insist_on_drop(observer: &dyn CacheObserver, inode: InodeId, until: Duration) {
+    let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(16));
+    while !observer.drop_attributes(inode) && os::boottime() < until {
+        backoff.wait().await;
     }
 }
 

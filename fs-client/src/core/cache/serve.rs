@@ -182,6 +182,13 @@ impl Cache {
         self.horizon - now
     }
 
+    /// The attributes could not be dropped, as they are still on their way to the kernel. Returns when they time out.
+    pub(crate) fn keep_lent(&mut self, inode: InodeId) -> Duration {
+        let until = self.horizon + CONSUMED_WITHIN;
+        self.entries.entry(inode).and_modify(|entry| entry.attr_until = entry.attr_until.max(until));
+        until
+    }
+
     /// For how long the kernel may resolve this name by itself.
     pub(crate) fn lend_name(
         &mut self,

@@ -212,6 +212,18 @@ fn a_request_that_is_read_after_a_stall_may_be_as_old_as_the_stall() {
 }
 
 #[test]
+fn a_recall_waits_for_attributes_that_an_earlier_invalidation_missed() {
+    let mut cache = filled();
+    cache.lend_attr(NOW, &attr(FILE.0, 3));
+    let (targets, _) = rename(&mut cache, 2);
+    cache.doubt(&targets);
+    let until = cache.keep_lent(FILE);
+    assert!(until >= NOW + TERM);
+    let recall = protocol::lease::Recall::new(FILE, Parts::BODY, 3);
+    assert_eq!(cache.begin_recall(NOW, recall).attributes, Some(until));
+}
+
+#[test]
 fn a_suspension_expires_what_the_kernel_has() {
     let mut cache = filled();
     cache.lend_attr(NOW, &attr(FILE.0, 3));
