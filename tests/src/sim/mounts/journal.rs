@@ -225,16 +225,31 @@ impl Journal {
         was_killed: bool,
         exercised: &mut Exercised,
     ) -> Result<usize, Violation> {
+        // A last change without a result can hide how many were kept, as an unlink does after writes.
+        let mut first = None;
+        for kept in self.prefixes(tree) {
+            match self.check_prefix(tree, kept, (has_lost_session, was_killed), exercised) {
+                Ok(lost) => return Ok(lost),
+                Err(violation) => _ = first.get_or_insert(violation),
+            }
+        }
+        let (invariant, what) = first.unwrap_or((
+            Invariant::CrashesLeaveAPrefix,
+            "no prefix of the changes leads to the tree".to_owned(),
+        ));
+        Err((invariant, format!("{what}\n  found {tree:?}{}", self.describe())))
+    }
+
+    /// Checks every promise, supposing that the first `kept` changes led to `tree`.
+    fn check_prefix(
+        &self,
+        tree: &Snapshot,
+        kept: usize,
+        (has_lost_session, was_killed): (bool, bool),
+        exercised: &mut Exercised,
+    ) -> Result<usize, Violation> {
         let acknowledged = self.acknowledged_before(u64::MAX);
-        let violation = |invariant, what: String| {
-            Err((invariant, format!("{what}\n  found {tree:?}{}", self.describe())))
-        };
-        let Some(kept) = self.longest_prefix(tree, acknowledged) else {
-            return violation(
-                Invariant::CrashesLeaveAPrefix,
-                "no prefix of the changes leads to the tree".to_owned(),
-            );
-        };
+        let violation = |invariant, what: String| Err((invariant, what));
         if kept < acknowledged {
             let missing = format!("changes {}..={acknowledged} are missing", kept + 1);
             let oldest = self.entries[kept].acknowledged.map_or(Duration::ZERO, |(at, _)| at);
@@ -282,8 +297,10 @@ impl Journal {
         Ok(acknowledged - kept)
     }
 
-    /// How many of the acknowledged changes lead to `tree`, perhaps with a last one that has no result.
-    fn longest_prefix(&self, tree: &Snapshot, acknowledged: usize) -> Option<usize> {
+    /// How many of the acknowledged changes may have led to `tree`, perhaps with a last one that has no result. The longest
+    /// comes first, and without such a change it is the only one.
+    fn prefixes(&self, tree: &Snapshot) -> Vec<usize> {
+        let acknowledged = self.acknowledged_before(u64::MAX);
         let is_tree = |state: &Snapshot| {
             let is_same = |(tag, (mode, contents)): (&Tag, &(u32, Contents))| {
                 state.files.get(tag).is_some_and(|file| {
@@ -293,11 +310,12 @@ impl Journal {
             state.names == tree.names && tree.files.iter().all(is_same)
         };
         let unfinished = self.entries.get(acknowledged);
-        (0..=acknowledged).rfind(|kept| {
+        let fitting = (0..=acknowledged).rev().filter(|kept| {
             let state = self.state(*kept);
             is_tree(state)
                 || unfinished.is_some_and(|entry| state.after_retry(&entry.change).iter().any(is_tree))
-        })
+        });
+        fitting.take(if unfinished.is_some() { usize::MAX } else { 1 }).collect()
     }
 
     fn explains(&self, state: &Snapshot, finding: &Finding) -> bool {
@@ -356,6 +374,19 @@ mod tests {
         assert_eq!(settle(journal([1, 2_000, 2_900]), "a", &[]), Ok(2));
         assert_eq!(settle(journal([1, 2_000, 3_100]), "a", &[]), Err(Invariant::LossesAreBounded));
         assert_eq!(settle(journal([1, 2, 3]), "b", &[]), Err(Invariant::CrashesLeaveAPrefix));
+    }
+
+    #[test]
+    fn an_unfinished_unlink_may_hide_a_loss_but_not_a_silent_one() {
+        let with = |is_loss_reported| {
+            let mut journal = Journal { is_loss_reported, ..journal([1, 2, 3]) };
+            journal.entries.pop();
+            journal.attempt(Change::Unlink("a".into()), Duration::from_millis(4));
+            journal.found(Finding::Attributes { tag: 7, mode: FIRST_MODE, words: 0 }, Finder::Visitor, 5);
+            let settled = journal.settle(Snapshot::default(), 1, 0, 9_000, &mut Exercised::default());
+            settled.map_err(|(invariant, _)| invariant)
+        };
+        assert_eq!((with(true), with(false)), (Ok(1), Err(Invariant::SeenChangesSurvive)));
     }
 
     #[test]
