@@ -361,13 +361,13 @@ const MUTANTS: &[Mutant] = &[
     mutant(
         "short-fills-become-zeros",
         "caching: pages",
-        &[Sim],
+        &[Suite::Losses],
         "a READ is answered short of the kernel's size",
     ),
     mutant(
         "reads-end-at-an-old-size",
         "caching: pages",
-        &[Sim],
+        &[Suite::Losses],
         "a read goes on although the kernel discarded the size",
     ),
     mutant(
@@ -376,7 +376,12 @@ const MUTANTS: &[Mutant] = &[
         &[Suite::Library],
         "a call does not wait for a change whose future was dropped",
     ),
-    mutant("lost-changes-are-not-reported", "caching: deferral", &[Sim], "lost changes give no EIO later"),
+    mutant(
+        "lost-changes-are-not-reported",
+        "caching: deferral",
+        &[Suite::Losses],
+        "lost changes give no EIO later",
+    ),
     mutant(
         "preparations-are-not-sliced",
         "⚠ bounded turns",

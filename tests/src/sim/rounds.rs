@@ -49,6 +49,9 @@ impl World {
             self.demand_bounded_waits()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_single_claims()?;
+            if self.shape.caching == super::Caching::Full {
+                self.demand_exact_ends()?;
+            }
             self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_harmless_burst()?;

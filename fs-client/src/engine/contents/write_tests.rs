@@ -1,6 +1,7 @@
 //! Bytes on their way to the data servers, with small ones that wait and fail.
 
 use super::*;
+use crate::core::behind::{Dropped, Place, Unsent};
 use crate::data::Source;
 use crate::data::tests::{run, setup};
 use crate::engine::locks::whole_file;
@@ -98,6 +99,22 @@ fn a_failed_fsync_leaves_the_file_dirty() {
         assert_eq!(file.check_change(), Ok(()), "the data servers have what it wrote");
         file.lose_writes();
         assert_eq!(file.check_change(), Err(Errno::EIO));
+    });
+}
+
+#[test]
+fn a_file_whose_deferred_bytes_are_dropped_takes_no_more() {
+    run(async {
+        let setup = setup().await;
+        let engine = engine(&setup);
+        let [written, other] =
+            [INODE, INODE + 1].map(|inode| open_held(&engine, inline_view(inode, b"abc", 1)));
+        written.dirty.set(true);
+        other.dirty.set(true);
+        let place = Place { anchor: written.inode(), names: Vec::new() };
+        let unsent = Unsent { inode: written.inode(), place, lacks_bytes: true, file: None };
+        engine.files.lose_work(Dropped { inodes: vec![unsent], changes: Vec::new() });
+        assert_eq!((written.check_change(), other.check_change()), (Err(Errno::EIO), Ok(())));
     });
 }
 

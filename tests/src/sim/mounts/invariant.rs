@@ -12,6 +12,8 @@ pub(super) enum Invariant {
     WritesAreAtomic,
     /// Of several mounts that make the same rename, one succeeds.
     RenamesSucceedOnce,
+    /// Beside another mount's resizes, a cached read neither ends early nor shows the kernel's padding.
+    ReadsEndWithTheFile,
     /// A change whose caller got no result takes effect before its session ends, or never.
     FencedSessionsChangeNothing,
     /// A mapping shows a write soon after it returned, and `sendfile` does after `fstat`.

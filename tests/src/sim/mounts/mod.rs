@@ -9,7 +9,7 @@
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
 //! | `invariant` | what must hold |
-//! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims` | the checks that look at more than one call |
+//! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims`, `resizes` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
 mod claims;
@@ -31,6 +31,7 @@ mod models;
 mod mtimes;
 mod operator;
 mod process;
+mod resizes;
 mod routing;
 mod silence;
 mod syscalls;

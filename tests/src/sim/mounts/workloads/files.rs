@@ -24,11 +24,11 @@ struct Shared<'a> {
     losses: usize,
 }
 
-pub(super) fn filled(words: u64, value: u64) -> Bytes {
+pub(in crate::sim::mounts) fn filled(words: u64, value: u64) -> Bytes {
     value.to_le_bytes().repeat(words as usize).into()
 }
 
-pub(super) fn words_of(bytes: &[u8]) -> Vec<u64> {
+pub(in crate::sim::mounts) fn words_of(bytes: &[u8]) -> Vec<u64> {
     // Part of a word matches nothing that was written.
     bytes.chunks(WORD as usize).map(|word| word.try_into().map_or(u64::MAX, u64::from_le_bytes)).collect()
 }
