@@ -1,4 +1,4 @@
-//! Broken rules of `docs/CACHING.md`. Each is the patch of its name in `tests/mutants`, and has to fail a simulated world.
+//! Broken rules of `docs/CACHING.md`. Each is the patch of its name in `tests/mutants`, and has to fail its suite.
 
 use super::{Mutant, Suite, mutant};
 
@@ -27,7 +27,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "allowances-are-not-set-aside",
         "caching: quotas",
-        SIM,
+        &[Suite::Core],
         "a synchronous change takes the room of an allowance",
     ),
     mutant("names-are-not-recalled", "caching: conflicts", SIM, "removing a link recalls no name"),

@@ -219,7 +219,7 @@ fn a_recall_waits_for_attributes_that_an_earlier_invalidation_missed() {
     cache.doubt(&targets);
     let until = cache.keep_lent(FILE);
     assert!(until >= NOW + TERM);
-    let recall = protocol::lease::Recall::new(FILE, Parts::BODY, 3);
+    let recall = Recall::new(FILE, Parts::BODY, 3);
     assert_eq!(cache.begin_recall(NOW, recall).attributes, Some(until));
 }
 
