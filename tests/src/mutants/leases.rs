@@ -3,6 +3,7 @@
 use super::{Mutant, Suite, mutant};
 
 const SIM: &[Suite] = &[Suite::Sim];
+const LOSSES: &[Suite] = &[Suite::Losses];
 const DATA: &[Suite] = &[Suite::Contents];
 
 pub(super) const MUTANTS: &[Mutant] = &[
@@ -143,6 +144,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant("suspension-goes-unnoticed", "caching: kernel", SIM, "timeouts that stood still are left to run"),
     mutant("absent-names-get-a-timeout", "caching: kernel", SIM, "the kernel may cache an absent name"),
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
-    mutant("fsync-leaves-deferred-changes", "caching: deferral", SIM, "fsync of a file commits nothing"),
-    mutant("deferral-has-no-window", "caching: deferral", SIM, "a mount that is cut off goes on deferring"),
+    mutant("fsync-leaves-deferred-changes", "caching: deferral", LOSSES, "fsync of a file commits nothing"),
+    mutant(
+        "deferral-has-no-window",
+        "caching: deferral",
+        LOSSES,
+        "a mount that is cut off goes on deferring",
+    ),
 ];

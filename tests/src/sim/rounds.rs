@@ -51,6 +51,7 @@ impl World {
             self.demand_single_claims()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
+                self.demand_synced_commits()?;
             }
             self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
