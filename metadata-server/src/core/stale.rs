@@ -42,6 +42,8 @@ const PINS_SEEN_MAX: usize = 256;
 pub(super) struct Mounts {
     /// Stale in the proposed state, and since when.
     stale: BTreeMap<SessionId, Timestamp>,
+    /// When this leader first found each of those stale, in monotonic milliseconds: wall clocks jump.
+    watched: BTreeMap<SessionId, u64>,
     /// Stale in the committed state alone.
     returning: BTreeSet<SessionId>,
     /// Stale, and to be ended.
@@ -62,6 +64,7 @@ impl Mounts {
     /// The session has ended.
     pub(super) fn forget(&mut self, session: SessionId) {
         self.stale.remove(&session);
+        self.watched.remove(&session);
         self.returning.remove(&session);
         self.needed.remove(&session);
         self.stopped.remove(&session);
@@ -171,6 +174,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         tracing::info!("the stale session {session} is back");
         let mounts = &mut self.core.leader.mounts;
         mounts.stale.remove(&session);
+        mounts.watched.remove(&session);
         mounts.needed.remove(&session);
         mounts.returning.insert(session);
         self.core.leader.expiry_failed(session);
@@ -266,13 +270,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let limit = stale_seconds(&self.core.machine.proposed());
         let Ok(limit) = self.core.stored(limit) else { return };
-        let (now, mounts) = (self.core.machine.time(self.now.wall), &mut self.core.leader.mounts);
-        let is_old = |since: &Timestamp| {
-            limit.is_none_or(|limit| now.seconds.saturating_sub_unsigned(limit) > since.seconds)
-        };
-        mounts
-            .needed
-            .extend(mounts.stale.iter().filter(|(_, since)| is_old(since)).map(|(session, _)| *session));
+        let mounts = &mut self.core.leader.mounts;
+        for session in mounts.stale.keys() {
+            let seconds = (self.now.ms - *mounts.watched.entry(*session).or_insert(self.now.ms)) / 1000;
+            if limit.is_none_or(|limit| seconds >= limit) {
+                mounts.needed.insert(*session);
+            }
+        }
         if mounts.stale.len() > STALE_MAX {
             mounts
                 .needed

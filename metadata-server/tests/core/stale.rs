@@ -127,6 +127,16 @@ fn a_reader_of_what_is_deferred_ends_a_stale_session() {
 }
 
 #[test]
+fn a_jump_of_the_wall_clock_ends_no_stale_session() {
+    let Volume { mut rig, admin } = Volume::new();
+    let silent = rig.patient_mount(1);
+    rig.pass(SILENCE_MS, &[admin]);
+    rig.wall_offset += 2 * 86_400_000;
+    rig.pass(2_000, &[admin]);
+    assert!(rig.lives(silent));
+}
+
+#[test]
 fn a_stale_session_ends_at_the_time_that_is_set() {
     let Volume { mut rig, admin } = Volume::new();
     let set = |rig: &mut Rig, value: &str| {
