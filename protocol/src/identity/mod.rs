@@ -12,6 +12,7 @@
 mod authority;
 mod certificate;
 mod enrollment;
+mod packet_cipher;
 mod store;
 mod terms;
 pub mod uri;
