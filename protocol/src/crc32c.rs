@@ -24,8 +24,13 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 pub fn crc32c_of_blocks(crc: u32, bytes: &[u8]) -> (Vec<u32>, u32) {
     debug_assert!(bytes.len().is_multiple_of(BLOCK_BYTES));
     let blocks: Vec<u32> = bytes.chunks_exact(BLOCK_BYTES).map(crc32c).collect();
-    let whole = blocks.iter().fold(crc, |before, block| followed_by_a_block(before) ^ block);
+    let whole = crc32c_append_blocks(crc, blocks.iter().copied());
     (blocks, whole)
+}
+
+/// Of the bytes that have the checksum `crc`, followed by blocks of [`BLOCK_BYTES`] that have these checksums.
+pub fn crc32c_append_blocks(crc: u32, blocks: impl IntoIterator<Item = u32>) -> u32 {
+    blocks.into_iter().fold(crc, |before, block| followed_by_a_block(before) ^ block)
 }
 
 /// What bytes with this checksum add to the one that they have with a block behind them. That is linear, so it is the sum

@@ -2,15 +2,18 @@
 //! is in memory and sends heartbeats, and the disk has several things to do at once.
 
 use super::Driver;
-use crate::store::{BLOCK_BYTES, ObjectKey};
+use crate::store::ObjectKey;
 use protocol::PgId;
 use protocol::data::ObjectContext;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Reads that wait for the disk at once; more wait for these.
 pub(super) const READS_MAX: usize = 32;
-/// A small read looks so often whether its block has arrived, with a turn of all other tasks in between, before it takes a thread.
-const LOOKS_MAX: usize = 16;
+/// A read of up to so many bytes polls for them, with a turn of all other tasks in between, for so long before it takes a thread.
+const POLLED_BYTES_MAX: u32 = 128 << 10;
+const POLL_TIME: Duration = Duration::from_micros(300);
+/// It does not poll while more reads than this wait on threads.
+const POLLED_BESIDE_MAX: usize = 4;
 /// After so long the group reads by itself. A disk that answers no read then stops the server, and others take over.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -21,21 +24,23 @@ impl Driver {
             return;
         }
         let key = ObjectKey { pg: pg.to_u64(), inode: context.object.inode.0, chunk: context.object.chunk };
-        let cold = || self.store.cold(key, offset.into(), length.into());
-        // The first look sets the disk to work on a block, and a fast one is done before a thread is awake.
-        if length as usize <= BLOCK_BYTES {
-            for _ in 0..LOOKS_MAX {
-                if cold().is_none() {
+        let Some(blocks) = self.store.cold_blocks(key, offset.into(), length.into()) else { return };
+        // A fast disk is done before a thread is awake. One that has a queue is not worth the processor.
+        if length <= POLLED_BYTES_MAX && self.cold_reads.available_permits() + POLLED_BESIDE_MAX >= READS_MAX
+        {
+            blocks.request();
+            let began = Instant::now();
+            while began.elapsed() < POLL_TIME {
+                tokio::task::yield_now().await;
+                if blocks.have_arrived() {
                     return;
                 }
-                tokio::task::yield_now().await;
             }
         }
-        let Some(wait) = cold() else { return };
         let waiting = async {
             let thread = self.cold_reads.clone().acquire_owned().await;
             tokio::task::spawn_blocking(move || {
-                wait();
+                blocks.wait();
                 drop(thread);
             })
             .await

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::{
+    cold::ColdBlocks,
     config::StoreConfig,
     core::{Core, kept_bytes},
     disk::{Disk, OsDisk},
@@ -214,9 +215,13 @@ impl Store {
 
     /// If [`read`](Self::read) would wait for the disk: what does that waiting in its place, on another thread.
     pub fn cold(&self, key: ObjectKey, offset: u64, len: u64) -> Option<impl FnOnce() + Send + use<>> {
+        self.cold_blocks(key, offset, len).map(|blocks| move || blocks.wait())
+    }
+
+    /// The blocks for which [`read`](Self::read) would wait, if any.
+    pub(crate) fn cold_blocks(&self, key: ObjectKey, offset: u64, len: u64) -> Option<ColdBlocks> {
         let runs = self.core.cold_runs(key, offset, len).ok().filter(|runs| !runs.is_empty())?;
-        let core = Arc::clone(&self.core);
-        Some(move || core.warm(&runs))
+        Some(ColdBlocks { core: Arc::clone(&self.core), runs })
     }
 
     /// Where a range of an object, or what it has of it, lies on the disk: for processes of this machine that read it

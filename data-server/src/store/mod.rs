@@ -23,6 +23,7 @@
 //! Formats are drawn in `docs/FORMATS.md`.
 
 mod alloc;
+mod cold;
 mod config;
 mod contents;
 mod core;

@@ -1,7 +1,7 @@
 //! Reading: on the caller's thread, straight from memory and the page cache, every block verified. Or not reading: saying
 //! where the bytes are, to somebody who gets there.
 
-use protocol::crc32c::crc32c;
+use protocol::crc32c::{crc32c, crc32c_append, crc32c_append_blocks};
 use std::{
     collections::BTreeMap,
     ops::{Bound, Range},
@@ -81,15 +81,6 @@ impl Core {
         let is_recent = |run: &Run| in_memory.range(run.start..run.end()).count() == run.len as usize;
         let runs = object.mapped(first, last).map(|extent| extent.run);
         Ok(runs.filter(|run| !is_recent(run) && self.extents.are_cold(run.start, run.len)).collect())
-    }
-
-    /// Waits until the disk has brought the last block of each run, and so nearly all.
-    pub(super) fn warm(&self, runs: &[Run]) {
-        runs.iter().for_each(|run| self.extents.will_need(run.start, run.len));
-        for run in runs {
-            // Whoever reads it is told what is wrong.
-            let _ = self.extents.read(run.end() - 1, &mut [0; BLOCK_BYTES]);
-        }
     }
 
     pub(super) fn info(&self, key: ObjectKey) -> Result<Option<ObjectInfo>, StoreError> {
@@ -229,7 +220,20 @@ impl Snapshot {
         buffer.resize(place(last), 0);
         let from = (offset % BLOCK) as usize;
         let data = Bytes::from(buffer).slice(from..from + (end - offset) as usize);
-        Ok(Piece { crc: crc32c(&data), data, info })
+        Ok(Piece { crc: self.crc(offset, &data), data, info })
+    }
+
+    /// Of the object's bytes from `offset` on. Whole blocks are not read for that: the index has their checksums.
+    fn crc(&self, offset: u64, data: &[u8]) -> u32 {
+        let (mut crc, mut done) = (0, 0);
+        let (first, last) = (offset.div_ceil(BLOCK) as u32, ((offset + data.len() as u64) / BLOCK) as u32);
+        for extent in self.object.mapped(first, last.max(first)) {
+            let start = (u64::from(extent.block) * BLOCK - offset) as usize;
+            let blocks = (extent.block..extent.block + extent.run.len).map(|block| self.object.crc(block));
+            crc = crc32c_append_blocks(crc32c_append(crc, &data[done..start]), blocks);
+            done = start + extent.run.len as usize * BLOCK_BYTES;
+        }
+        crc32c_append(crc, &data[done..])
     }
 
     fn place(&self, extents: &ExtentFiles, offset: u64, len: u64) -> Option<Placed> {

@@ -55,6 +55,10 @@ fn who_has_waited_for_the_disk_finds_the_bytes_in_memory() {
     store.checkpoint().unwrap();
     disk.open("extents.00000", false).unwrap().unwrap().forget_cached().unwrap();
     // A file system that lives in memory has nothing to wait for.
+    if let Some(blocks) = store.cold_blocks(object, 100_000, 100_000) {
+        blocks.wait();
+        assert!(blocks.have_arrived());
+    }
     store.cold(object, 8192, 100).into_iter().for_each(|wait| wait());
     assert!(store.cold(object, 8192, 100).is_none());
     assert!(store.cold(object, 1 << 20, 100).is_none() && store.cold(key(7, 2, 0), 0, 100).is_none());
