@@ -42,6 +42,7 @@
 //! | 24 | the right to stage files | session | `Staging` |
 //! | 25 | allowances below quotas | session, directory | `Allowance` |
 //! | 26 | their sum for each quota | directory | `Amount` |
+//! | 27 | allowances by quota | directory, session, nearest directory | – |
 //! | 28 | write-behind leases | inode | session |
 //! | 29 | reserved inode numbers | session | `Reserved` |
 //! | 2a | sessions that may become stale | session | since when it is, if so |
@@ -156,6 +157,8 @@ tables! {
     ALLOWANCE = 0x25,
     /// directory → Amount
     ALLOWED = 0x26,
+    /// directory, session, nearest directory → nothing
+    ALLOWANCE_BELOW = 0x27,
     /// inode → SessionId
     WRITE_BEHIND = 0x28,
     /// session → Reserved
@@ -253,6 +256,12 @@ pub(crate) fn staging(session: SessionId) -> Key {
 
 pub(crate) fn allowance(session: SessionId, quota: InodeId) -> Key {
     table2(ALLOWANCE, session.0, quota.0)
+}
+
+pub(crate) fn allowance_below(quota: InodeId, session: SessionId, nearest: InodeId) -> Key {
+    let mut key = table2(ALLOWANCE_BELOW, quota.0, session.0);
+    key.extend_from_slice(&nearest.0.to_be_bytes());
+    key
 }
 
 pub(crate) fn allowed(quota: InodeId) -> Key {

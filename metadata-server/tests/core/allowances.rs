@@ -82,7 +82,8 @@ fn a_change_that_needs_the_room_waits_for_the_allowance_and_then_fits_exactly() 
     volume.terms(one, &[], |batch| batch.returns = vec![(file, Parts::NONE)]);
     assert_eq!(volume.run(resize(second, BYTES + 1)), Err(Errno::EDQUOT.into()));
     assert_eq!(volume.run(resize(second, BYTES)), Ok(()));
-    assert_eq!((volume.rig.rows(key::ALLOWANCE), volume.rig.rows(key::ALLOWED)), (0, 0));
+    let tables = [key::ALLOWANCE, key::ALLOWED, key::ALLOWANCE_BELOW];
+    assert_eq!(tables.map(|table| volume.rig.rows(table)), [0; 3]);
 }
 
 #[test]

@@ -221,6 +221,7 @@ impl World {
             (rows(key::WRITE_BEHIND)?.is_empty(), "a write-behind lease is left"),
             (rows(key::RESERVED)?.len() <= self.mounts.len(), "an ended session has reserved inode numbers"),
             (rows(key::ALLOWANCE)?.is_empty() && rows(key::ALLOWED)?.is_empty(), "an allowance is left"),
+            (rows(key::ALLOWANCE_BELOW)?.is_empty(), "a quota lists an allowance that has ended"),
             (rows(key::STAGING)?.is_empty(), "the right to stage files is left"),
             (rows(key::OWNED)?.is_empty(), "a session owns something"),
             (totals.finish() == Some(Vec::new()), "the totals of a directory are wrong"),

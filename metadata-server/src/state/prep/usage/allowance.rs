@@ -9,6 +9,7 @@ use crate::state::prep::batch::holder;
 use crate::state::prep::{Prep, Result, load};
 use crate::state::record::{Inode, encode};
 use crate::state::usage::{Ancestors, Ledger, Quota, Usage, nearest_quotas, row};
+use bytes::Bytes;
 use protocol::meta::{MetaError, Push, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::terms::{ALLOWANCES_MAX, Amount};
@@ -21,23 +22,26 @@ const SHARE: u64 = 4;
 /// A smaller one is not granted.
 const LEAST: Amount = Amount::new(4096, 1);
 
+/// Sessions that one attempt of a change recalls. The next attempt finds the others.
+const RECALLED_MAX: usize = 1024;
+
 /// The value of [`key::ALLOWANCE`].
 #[derive(Debug, Serialize, Deserialize)]
-struct Allowance {
+struct AllowanceRow {
     amount: Amount,
     /// The quotas that it counts against, nearest first.
     quotas: Vec<InodeId>,
 }
 
-fn allowances_in(
+/// A session's rows, by their nearest quota.
+fn rows_of(
     state: &dyn View,
-    prefix: &[u8],
-) -> std::result::Result<Vec<(SessionId, InodeId, Allowance)>, StoreError> {
-    let mut found = Vec::new();
-    for (at, _) in state.scan(prefix, &key::prefix_end(prefix), usize::MAX)? {
-        let number = |offset| key::number_at(&at, offset).unwrap_or_default();
-        found
-            .extend(load(state, &at)?.map(|allowance| (SessionId(number(1)), InodeId(number(9)), allowance)));
+    session: SessionId,
+) -> std::result::Result<Vec<(InodeId, AllowanceRow)>, StoreError> {
+    let (prefix, mut found) = (key::prefix1(key::ALLOWANCE, session.0), Vec::new());
+    for (at, _) in state.scan(&prefix, &key::prefix_end(&prefix), ALLOWANCES_MAX)? {
+        let nearest = InodeId(key::number_at(&at, prefix.len()).unwrap_or_default());
+        found.extend(load(state, &at)?.map(|allowance| (nearest, allowance)));
     }
     Ok(found)
 }
@@ -47,8 +51,7 @@ pub(crate) fn allowances_of(
     state: &dyn View,
     session: SessionId,
 ) -> std::result::Result<Vec<(InodeId, Amount)>, StoreError> {
-    let all = allowances_in(state, &key::prefix1(key::ALLOWANCE, session.0))?;
-    Ok(all.into_iter().map(|(_, quota, allowance)| (quota, allowance.amount)).collect())
+    Ok(rows_of(state, session)?.into_iter().map(|(quota, allowance)| (quota, allowance.amount)).collect())
 }
 
 /// What a gain adds, without what it frees.
@@ -66,7 +69,7 @@ impl Prep<'_> {
     fn set_allowance(
         &mut self,
         (session, nearest): (SessionId, InodeId),
-        old: Allowance,
+        old: AllowanceRow,
         new: Option<Amount>,
     ) -> Result<()> {
         for quota in &old.quotas {
@@ -74,10 +77,13 @@ impl Prep<'_> {
                 Amount::ZERO => self.draft.delete(key::allowed(*quota)),
                 sum => self.draft.put(key::allowed(*quota), encode(&sum)),
             }
+            if new.is_none() {
+                self.draft.delete(key::allowance_below(*quota, session, nearest));
+            }
         }
         match new {
             Some(amount) => {
-                self.draft.put(key::allowance(session, nearest), encode(&Allowance { amount, ..old }))
+                self.draft.put(key::allowance(session, nearest), encode(&AllowanceRow { amount, ..old }))
             }
             None => self.draft.delete(key::allowance(session, nearest)),
         }
@@ -88,7 +94,7 @@ impl Prep<'_> {
     pub(in crate::state::prep) fn draw_allowances(&mut self, session: SessionId) -> Result<bool> {
         let mut drawn = Vec::new();
         for (quota, gain) in self.gains(1)? {
-            match self.load::<Allowance>(&key::allowance(session, quota))? {
+            match self.load::<AllowanceRow>(&key::allowance(session, quota))? {
                 _ if growth(gain) == Amount::ZERO => {}
                 Some(old) if old.amount.covers(growth(gain)) => drawn.push((quota, growth(gain), old)),
                 _ => return Ok(false),
@@ -118,7 +124,7 @@ impl Prep<'_> {
         session: SessionId,
         kept: &[InodeId],
     ) -> Result<()> {
-        for (_, quota, old) in allowances_in(&self.draft, &key::prefix1(key::ALLOWANCE, session.0))? {
+        for (quota, old) in rows_of(&self.draft, session)? {
             let renewed = kept.contains(&quota).then(|| self.share(&old)).transpose()?;
             let renewed = renewed.map(|share| share.zip(old.amount, u64::max));
             if renewed != Some(old.amount) {
@@ -129,7 +135,7 @@ impl Prep<'_> {
     }
 
     /// What the holder of this allowance would get if it had none.
-    fn share(&self, own: &Allowance) -> Result<Amount> {
+    fn share(&self, own: &AllowanceRow) -> Result<Amount> {
         let (gains, mut share) = (self.gains(usize::MAX)?, MOST);
         for directory in &own.quotas {
             let Some(Quota { limits, used }) = row(&self.draft, &key::quota(*directory))? else {
@@ -158,10 +164,13 @@ impl Prep<'_> {
             return Ok(true);
         }
         let none =
-            Allowance { amount: Amount::ZERO, quotas: Ancestors::with_quota(&self.draft).all(nearest)? };
+            AllowanceRow { amount: Amount::ZERO, quotas: Ancestors::with_quota(&self.draft).all(nearest)? };
         let share = self.share(&none)?;
         let is_allowed = share.covers(LEAST) && allowances_of(&self.draft, session)?.len() < ALLOWANCES_MAX;
         if is_allowed {
+            for quota in &none.quotas {
+                self.draft.put(key::allowance_below(*quota, session, nearest), Bytes::new());
+            }
             self.set_allowance((session, nearest), none, Some(share))?;
             self.raise_format();
         }
@@ -170,10 +179,16 @@ impl Prep<'_> {
 
     /// *Busy*, with recalls, while a session has an allowance that counts against the quota.
     pub(super) fn recall_allowances(&mut self, quota: InodeId) -> Result<()> {
-        let all = allowances_in(&self.draft, &[key::ALLOWANCE])?;
-        let holders = all.iter().filter(|(.., allowance)| allowance.quotas.contains(&quota));
-        let before = self.pushes.len();
-        self.pushes.extend(holders.map(|(session, ..)| (*session, Push::Settle(quota))));
-        if self.pushes.len() > before { Err(MetaError::Busy.into()) } else { Ok(()) }
+        let below = key::prefix1(key::ALLOWANCE_BELOW, quota.0);
+        let (mut from, end, mut recalled) = (below.clone(), key::prefix_end(&below), 0);
+        // One row for each session, however many allowances it has there.
+        while recalled < RECALLED_MAX
+            && let Some((row, _)) = self.draft.scan(&from, &end, 1)?.pop()
+        {
+            let session = SessionId(key::number_at(&row, below.len()).unwrap_or_default());
+            self.pushes.push((session, Push::Settle(quota)));
+            (from, recalled) = (key::prefix_end(&row[..row.len() - size_of::<u64>()]), recalled + 1);
+        }
+        if recalled > 0 { Err(MetaError::Busy.into()) } else { Ok(()) }
     }
 }
