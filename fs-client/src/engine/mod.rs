@@ -157,8 +157,7 @@ impl Engine {
                     kill_privileges,
                     ..SetAttr::default()
                 };
-                self.contents
-                    .truncate(change, inode, emptied)
+                Box::pin(self.contents.truncate(change, inode, emptied))
                     .await
                     .inspect_err(|_| drop(self.close(&file)))?;
             }

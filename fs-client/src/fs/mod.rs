@@ -257,7 +257,7 @@ impl ZabFs {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
         }
         if InodeId::LOCAL_BASE <= request.node {
-            return self.special_operation(request, operation, interrupt).await;
+            return Box::pin(self.special_operation(request, operation, interrupt)).await;
         }
         if self.is_replaying(request.pid)
             && let Some(answer) = Box::pin(self.replay(request, &operation)).await
@@ -301,6 +301,7 @@ impl ZabFs {
         );
     }
 
+    /// Large futures are boxed: every request would pay for copying the largest.
     async fn answer_here(
         self: &Rc<Self>,
         request: RequestHeader,
@@ -329,7 +330,7 @@ impl ZabFs {
             Operation::Statx { .. } => {
                 self.stat(request).await.map(|attr| Reply::Statx(attr, self.attr_timeout(&attr)))
             }
-            Operation::SetAttr(change) => self.setattr(request, change, &interrupt).await,
+            Operation::SetAttr(change) => Box::pin(self.setattr(request, change, &interrupt)).await,
             Operation::ReadLink => {
                 Ok(Reply::Data(self.engine.namespace.read_link(self.inode(node)).await?.into()))
             }
@@ -343,31 +344,24 @@ impl ZabFs {
             Operation::Unlink { name } => self.remove(request, name, false, &interrupt).await,
             Operation::RmDir { name } => self.remove(request, name, true, &interrupt).await,
             Operation::Rename { name, new_parent, new_name, flags } => {
-                self.rename(request, name, (new_parent, new_name), flags, &interrupt).await
+                Box::pin(self.rename(request, name, (new_parent, new_name), flags, &interrupt)).await
             }
-            Operation::Link { source, name } => self.link(source, node, name, &interrupt).await,
-            Operation::Open { flags, kill_suid_gid } => self
-                .open(node, Opening { request, flags, kill_suid_gid, caller: &interrupt })
-                .await
-                .map(Reply::Opened),
+            Operation::Link { source, name } => Box::pin(self.link(source, node, name, &interrupt)).await,
+            Operation::Open { flags, kill_suid_gid } => {
+                let opening = Opening { request, flags, kill_suid_gid, caller: &interrupt };
+                Box::pin(self.open(node, opening)).await.map(Reply::Opened)
+            }
             Operation::Create { name, flags, mode, umask, kill_suid_gid } => {
-                self.create(
-                    name,
-                    (mode, umask),
-                    Opening { request, flags, kill_suid_gid, caller: &interrupt },
-                )
-                .await
+                let opening = Opening { request, flags, kill_suid_gid, caller: &interrupt };
+                Box::pin(self.create(name, (mode, umask), opening)).await
             }
             Operation::TmpFile { flags, mode, umask } => {
-                self.tmpfile(
-                    (mode, umask),
-                    Opening { request, flags, kill_suid_gid: false, caller: &interrupt },
-                )
-                .await
+                let opening = Opening { request, flags, kill_suid_gid: false, caller: &interrupt };
+                Box::pin(self.tmpfile((mode, umask), opening)).await
             }
             Operation::Read { handle, offset, size, lock_owner, .. } => {
                 match lock_owner {
-                    Some(_) => self.read(node, handle, offset, size).await.map(Reply::DataParts),
+                    Some(_) => Box::pin(self.read(node, handle, offset, size)).await.map(Reply::DataParts),
                     // The kernel names one unless it reads for its page cache.
                     None => {
                         self.count_fill(
@@ -385,7 +379,7 @@ impl ZabFs {
                     offset.filter(|_| is_append).map(|offset| offset.saturating_add(write.data.len() as u64));
                 // The kernel has locked the pages of a cached descriptor's write, and fills them itself.
                 let is_direct = !self.handles.file(write.handle).is_ok_and(|file| file.is_cached.get());
-                let reply = self.write(node, write, &interrupt).await?;
+                let reply = Box::pin(self.write(node, write, &interrupt)).await?;
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;
                 }
@@ -406,7 +400,7 @@ impl ZabFs {
                     .amend(node, |given| given.size_min = given.size_min.max(given.written_end));
                 self.flush(node, handle, lock_owner).await
             }
-            Operation::Fsync { handle, .. } => self.fsync(handle).await,
+            Operation::Fsync { handle, .. } => Box::pin(self.fsync(handle)).await,
             Operation::SetXattr { name, value, flags, kill_sgid } => {
                 self.setxattr(node, name, &value, (flags, kill_sgid), &interrupt).await
             }
@@ -421,23 +415,24 @@ impl ZabFs {
             }
             Operation::OpenDir { flags } => Ok(self.opendir(node, flags)),
             Operation::ReadDir { handle, offset, size, plus } => {
-                self.readdir(node, handle, offset, size, plus).await
+                Box::pin(self.readdir(node, handle, offset, size, plus)).await
             }
             Operation::ReleaseDir { handle, .. } => {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
-            Operation::FsyncDir { handle, .. } => self.fsyncdir(handle).await,
+            Operation::FsyncDir { handle, .. } => Box::pin(self.fsyncdir(handle)).await,
             Operation::GetLock(lock) => self.getlk(node, lock).await,
-            Operation::SetLock { lock, wait } => self.setlk(request, lock, wait, interrupt).await,
+            Operation::SetLock { lock, wait } => Box::pin(self.setlk(request, lock, wait, interrupt)).await,
             Operation::Fallocate { handle, offset, length, mode } => {
-                let reply = self.fallocate(request, handle, offset, length, mode, &interrupt).await?;
+                let reply =
+                    Box::pin(self.fallocate(request, handle, offset, length, mode, &interrupt)).await?;
                 if let Some(growth) = &growth {
                     growth.drop_padding(false, &interrupt).await;
                 }
                 Ok(reply)
             }
-            Operation::SyncFs => self.sync_for_kernel(request.pid).await,
+            Operation::SyncFs => Box::pin(self.sync_for_kernel(request.pid)).await,
             Operation::Ioctl { command, input, output_size, .. } => {
                 Box::pin(self.ioctl(node, command, (&input, output_size), &interrupt)).await
             }

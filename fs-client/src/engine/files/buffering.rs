@@ -138,7 +138,7 @@ impl Files {
     }
 
     /// Drains the file, and buffers no write to it while the result lives. Whoever changes the size under the gate needs that:
-    /// the leader may make him wait for the lease's return, and a round would wait for the gate.
+    /// the leader may hold that change until the lease is returned, and a round would wait for the gate.
     pub(in crate::engine) async fn begin_resize<'a>(self: &Rc<Self>, node: &'a Node) -> Resizing<'a> {
         node.resizes.update(|resizes| resizes + 1);
         let resizing = Resizing(node);
