@@ -9,7 +9,8 @@
 //!
 //! Bounds: [`PIECES_MAX`] pieces of at most [`IO_MAX`] bytes, of all files together. One that nobody came for in
 //! [`UNUSED_MAX`] gives way; where there is none, nothing more is read ahead. No more is read ahead than was read in
-//! sequence before, so that whoever stops has cost at most as much again.
+//! sequence before, so that whoever stops has cost at most as much again. The exception is a file of up to
+//! [`WHOLE_BYTES_MAX`], which is asked for when it is opened.
 
 use super::reading::{ReadBytes, Source, Stamp};
 use super::{Basis, ChunkedFile, DataClient, DataFailure, Piece};
@@ -28,6 +29,8 @@ const AHEAD_BYTES_PER_MS: u64 = 2 << 20;
 const AHEAD_BYTES_MAX: u64 = 24 << 20;
 /// The same while several files share more than half of the room.
 const AHEAD_BYTES_CROWDED: u64 = 2 << 20;
+/// Who opens a file of up to this size is expected to read all of it. The kernel would read about as much for the first byte.
+const WHOLE_BYTES_MAX: u64 = 128 << 10;
 const PIECES_MAX: usize = 32;
 const UNUSED_MAX: Duration = Duration::from_secs(5);
 
@@ -94,6 +97,13 @@ impl ReadAhead {
         self.kept.retain(|kept| kept.used.elapsed() < UNUSED_MAX);
         self.kept.len() < PIECES_MAX
     }
+
+    /// Streams keep half of the room.
+    fn has_room_for_whole(&mut self, basis: &Basis, piece: &Piece) -> bool {
+        self.has_room()
+            && self.kept.len() < PIECES_MAX / 2
+            && self.kept.iter().all(|kept| kept.reach(basis, piece).is_none())
+    }
 }
 
 fn ahead_bytes(round_trip: Duration) -> u64 {
@@ -128,6 +138,16 @@ impl DataClient {
             }
             next += reach.map_or(step, u64::from);
         }
+    }
+
+    /// Has a small file of `size` bytes sent, if a read lease will vouch for them. Returns whether it asks for them.
+    pub(crate) fn read_whole_ahead(self: &Rc<Self>, basis: &Basis, file: &ChunkedFile, size: u64) -> bool {
+        if size > WHOLE_BYTES_MAX || self.meta.tenure(file.inode).is_none() {
+            return false;
+        }
+        let Ok(&[piece]) = file.pieces(0, size, IO_MAX).as_deref() else { return false };
+        let has_room = self.ahead.borrow_mut().has_room_for_whole(basis, &piece);
+        has_room && self.begin_ahead(basis, piece, true)
     }
 
     /// Whoever read this file in sequence has closed it.

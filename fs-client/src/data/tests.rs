@@ -465,6 +465,31 @@ fn under_a_read_lease_bytes_that_were_read_ahead_are_not_confirmed() {
 }
 
 #[test]
+fn a_small_file_is_asked_for_once_and_only_under_a_lease() {
+    run(async {
+        let Setup { world, client, .. } = &setup().await;
+        let file = ChunkedFile { pool: PoolId(1), inode: InodeId(9), chunk_size: 1 << 20 };
+        let is_asked_for = |size| {
+            client.forget_ahead(InodeId(9));
+            client.read_whole_ahead(&basis(), &file, size)
+        };
+        assert!(!is_asked_for(4000), "there is no lease");
+        world.borrow_mut().leases = true;
+        let began = Instant::now();
+        while !is_asked_for(4000) {
+            assert!(began.elapsed() < Duration::from_secs(30), "the lease has no effect");
+            client.meta().confirm(InodeId(9), 0).await.expect("a view");
+            tokio::task::yield_now().await;
+        }
+        assert!(!client.read_whole_ahead(&basis(), &file, 4000), "a second opening asks again");
+        let piece = file.pieces(0, 4000, 4096).expect("in reach")[0];
+        client.read(&basis(), piece, Source::Any).await.expect("it is read");
+        assert_eq!(client.read_counts().ahead, 1);
+        assert!(!is_asked_for(0) && !is_asked_for(200_000));
+    });
+}
+
+#[test]
 fn who_reads_in_sequence_finds_it_ahead_whatever_the_size() {
     const END: u64 = 50_000;
     run(async {

@@ -65,8 +65,11 @@ impl ZabFs {
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         let truncation = truncation.map(|change| (change, opening.kill_suid_gid));
-        let mut opened =
-            self.register(opening, self.engine.open(self.inode(node), opening.mode(), truncation).await?);
+        let file = self.engine.open(self.inode(node), opening.mode(), truncation).await?;
+        let mut opened = self.register(opening, file.clone());
+        if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
+            self.engine.contents.expect_read(&file);
+        }
         if opened.flags & fopen::KEEP_CACHE != 0
             && self.must_see_read(&*self.handles.file(opened.handle)?).await
         {
@@ -117,7 +120,8 @@ impl ZabFs {
         if truncate && self.names.vanished.comes_first(request.pid) {
             return Err(Errno::ESTALE);
         }
-        let opened = self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change)).await?;
+        let opening = self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change));
+        let opened = Box::pin(opening).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
         Ok(Reply::Created(self.made(attr, None), opened))
     }

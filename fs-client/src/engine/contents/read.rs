@@ -17,7 +17,7 @@ use super::write_plan::shows_several;
 use super::{Contents, ROUNDS_MAX};
 use crate::backoff::Backoff;
 use crate::core::write_lease::Need;
-use crate::data::{Basis, CopySource, DataFailure, Piece, ReadBytes, Source};
+use crate::data::{Basis, ChunkedFile, CopySource, DataFailure, Piece, ReadBytes, Source};
 use crate::engine::files::{Confirmed, Node, OpenFile};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
@@ -57,6 +57,16 @@ impl Contents {
             self.read_ahead(&file.node, (offset.saturating_add(size.into()), size), run).await;
         }
         self.read_node(&file.node, offset, size).await
+    }
+
+    /// A file was opened whose bytes nobody here has. If it is small, they travel while its reader gets ready.
+    pub(crate) fn expect_read(&self, file: &OpenFile) {
+        let Some(view) = file.node.view().filter(|view| view.layout == Layout::Chunks) else { return };
+        if file.node.writers.get() == 0 && self.is_leased(&file.node, &view) {
+            let chunked =
+                ChunkedFile { pool: view.pool, inode: view.attr.inode, chunk_size: view.chunk_size.max(1) };
+            self.data.read_whole_ahead(&self.basis(&view), &chunked, view.attr.size);
+        }
     }
 
     /// Reads without a handle.
