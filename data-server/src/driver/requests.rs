@@ -184,7 +184,9 @@ impl Driver {
         let limit = limit.clamp(1, LIST_MAX) as usize;
         let after = after.map(|(inode, chunk)| (inode.0, chunk));
         let rows = self.store.list(pg.to_u64(), after, limit);
-        let rows = rows.map_err(|error| DataError::Unavailable(error.to_string()))?;
+        let mut rows = rows.map_err(|error| DataError::Unavailable(error.to_string()))?;
+        // They come last. `fsck` would take them for chunks without a file.
+        rows.retain(|(key, _)| !crate::pg::is_hidden(key.inode));
         let end = rows.len() < limit;
         let shown = |(key, info): (ObjectKey, ObjectInfo)| ListedObject {
             inode: InodeId(key.inode),

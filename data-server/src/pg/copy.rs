@@ -20,13 +20,13 @@ use bytes::Bytes;
 use protocol::replication::{
     Cursor, Fill, GroupObject, LogEntry, LogOp, Position, ScrubRecord, TableImage, Unit,
 };
-use protocol::{InodeId, ObjectId, PgId, mutant, split};
+use protocol::{InodeId, PgId, mutant, split};
 use serde::{Deserialize, Serialize};
 
 use super::log::OpLog;
 use super::table::Table;
-use super::truncation;
 use super::types::{Context, PgStore};
+use super::{truncation, versions};
 use crate::store::{ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
 
 /// Objects or records listed at once.
@@ -467,10 +467,7 @@ impl LocalCopy {
         ops.push(keep_extent(self.pg, pg_num, position));
         let Some(seed) = split::child(self.pg.seed, self.pg_num, pg_num) else { return Ok(None) };
         let child = PgId { pool: self.pg.pool, seed };
-        let moves = |object: GroupObject| {
-            let object = ObjectId { pool: child.pool, inode: object.inode, chunk: object.chunk };
-            object.pg(pg_num) == child
-        };
+        let moves = |object: GroupObject| versions::group_of(child.pool, object, pg_num) == child;
         let known = LocalCopy::load(child, cx.store)?;
         let begins = !known.exists || known.head() < position;
         if begins {

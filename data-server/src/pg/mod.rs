@@ -15,6 +15,7 @@
 //! | `member` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
 //! | `survey` | where a file has data |
+//! | `versions`, `primary/versions` | what chunks held at earlier revisions |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
 //!
 //! Invariants (DESIGN 7):
@@ -38,6 +39,7 @@ mod table;
 mod truncation;
 mod types;
 mod verify;
+mod versions;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -52,11 +54,14 @@ pub use copy::stored_groups;
 pub use fences::Fences;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};
 
+pub(crate) use versions::is_hidden;
+
 use crate::store::{StoreError, Ticket};
 use copy::{LocalCopy, Newborn};
 use group::Group;
 use member::{MemberRole, Taken};
 use primary::{Primary, Request};
+use versions::Versioning;
 
 /// Peer messages that may wait for a busy store; beyond it the link is ended and starts over.
 const INBOX_MAX: usize = 4096;
@@ -269,11 +274,24 @@ impl Replica {
         payload: Bytes,
         mask: Option<WriteMask>,
     ) {
+        self.handle_versioned_request(cx, token, (body, None), payload, mask);
+    }
+
+    /// As [`Self::handle_masked_request`], also for a file with snapshots.
+    pub(crate) fn handle_versioned_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        token: RequestToken,
+        (body, versioning): (DataRequest, Option<Versioning>),
+        payload: Bytes,
+        mask: Option<WriteMask>,
+    ) {
         match &mut self.role {
             Role::Primary(primary) => {
-                primary.handle_request(&mut self.group, cx, Request { token, body, payload, mask });
+                let request = Request { token, body, payload, mask, versioning, next_chunk: 0.into() };
+                primary.handle_request(&mut self.group, cx, request);
             }
-            Role::Member(member) => {
+            Role::Member(member) if versioning.is_none() => {
                 let is_behind = !self.inbox.is_empty();
                 let answer = member.read(&mut self.group, cx, &body).filter(|_| !is_behind);
                 match answer {
@@ -281,7 +299,7 @@ impl Replica {
                     None => self.group.refuse_as_not_primary(token),
                 }
             }
-            Role::Outside => self.group.refuse_as_not_primary(token),
+            Role::Member(_) | Role::Outside => self.group.refuse_as_not_primary(token),
         }
     }
 

@@ -64,7 +64,7 @@ impl Table {
         if let Some(request) = entry.request {
             self.record_request(request, entry.allocated, entry.position.sequence);
         }
-        if let LogOp::Trim { inode, floor, .. } = &entry.op {
+        if let LogOp::Trim { inode, floor: floor @ 1.., .. } = &entry.op {
             let known = self.floors.entry(inode.0).or_default();
             *known = (*known).max(*floor);
             while self.floors.len() > FLOORS_MAX {

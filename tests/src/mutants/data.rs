@@ -808,5 +808,30 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[Groups, Contents],
         "the last member shows writes that were never acknowledged",
     ),
+    mutant(
+        "cut-bytes-are-not-saved",
+        "data: versions",
+        GROUPS,
+        "a write that cuts its chunk saves only what it overwrites",
+    ),
+    mutant(
+        "trims-save-nothing",
+        "data: versions",
+        GROUPS,
+        "the garbage collector cuts what a snapshot shows",
+    ),
+    mutant(
+        "pruning-takes-newer-versions",
+        "data: versions",
+        GROUPS,
+        "reclaim frees versions of snapshots that it does not know",
+    ),
+    mutant(
+        "saved-objects-are-forgotten",
+        "data: versions",
+        GROUPS,
+        "a manifest drops a version and its bytes stay",
+    ),
+    mutant("barrier-is-not-durable", "data: versions", GROUPS, "a power cut changes a ready snapshot"),
     mutant("free-space-is-kept", "data: space", CHUNKS, "a store never gives blocks back to its file system"),
 ];

@@ -25,7 +25,9 @@ mod scrub;
 mod split;
 mod takeover;
 mod verdict;
+mod versions;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -38,6 +40,7 @@ use protocol::{DataServerId, mutant};
 
 use super::group::Group;
 use super::types::{Context, Output, RequestToken, Tick};
+use super::versions::Versioning;
 use commit::{HeldRead, HeldSync, Pending};
 use confirm::Unconfirmed;
 use leases::Leases;
@@ -67,6 +70,9 @@ pub(super) struct Request {
     pub(super) payload: Bytes,
     /// Of a write that changes only some bytes of its range.
     pub(super) mask: Option<WriteMask>,
+    pub(super) versioning: Option<Versioning>,
+    /// A request about all chunks of a file is done with those before this one.
+    pub(super) next_chunk: Cell<u64>,
 }
 
 #[derive(Debug)]

@@ -7,10 +7,11 @@ use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, IO_MAX, ObjectContext};
 use protocol::mask::WriteMask;
 use protocol::replication::{GroupObject, LogEntry, LogOp, Position, Room, StreamBody, Unit};
-use protocol::{InodeId, RequestId, Truncation, mutant};
+use protocol::{InodeId, MapEpoch, RequestId, Truncation, mutant};
 
 use super::commit::{HeldRead, Pending};
 use super::peer::{Peer, Stage};
+use super::versions::{Change, Space};
 use super::{Primary, Request};
 use crate::pg::copy::OpBytes;
 use crate::pg::group::{Group, touches};
@@ -18,6 +19,7 @@ use crate::pg::read;
 use crate::pg::table::Seen;
 use crate::pg::truncation;
 use crate::pg::types::{Context, Output, RequestToken};
+use crate::pg::versions::Versioning;
 use crate::store::{BLOCK_BYTES, ObjectInfo, StoreError};
 
 /// What became of a request.
@@ -26,12 +28,14 @@ enum Attempt {
     Done,
     /// Its place in the window, the store or the map is not there yet.
     Later(Request),
+    /// It has saved or pruned some versions, and lets others go first with the rest.
+    Begun(Request),
 }
 
 /// Either an answer or a reason to wait.
-type Judged<T> = Result<T, Verdict>;
+pub(super) type Judged<T> = Result<T, Verdict>;
 
-enum Verdict {
+pub(super) enum Verdict {
     Refuse(DataError),
     Wait,
     Damaged { object: GroupObject, offset: u32, length: u32 },
@@ -52,7 +56,7 @@ impl Primary {
         }
         let token = request.token;
         let attempt = if waits_in_line { Attempt::Later(request) } else { self.attempt(g, cx, request) };
-        if let Attempt::Later(request) = attempt {
+        if let Attempt::Later(request) | Attempt::Begun(request) = attempt {
             if self.queue.len() >= g.settings.queue_max {
                 return refuse(g, token, DataError::Overloaded);
             }
@@ -63,16 +67,19 @@ impl Primary {
     /// Orders what waited for its place.
     pub(in crate::pg) fn drain_queue(&mut self, g: &mut Group, cx: &mut Context<'_>) {
         while let Some(request) = self.queue.pop_front() {
-            if let Attempt::Later(request) = self.attempt(g, cx, request) {
-                self.queue.push_front(request);
-                return;
+            match self.attempt(g, cx, request) {
+                Attempt::Done => {}
+                Attempt::Later(request) => return self.queue.push_front(request),
+                Attempt::Begun(request) => return self.queue.push_back(request),
             }
         }
     }
 
     fn attempt(&mut self, g: &mut Group, cx: &mut Context<'_>, request: Request) -> Attempt {
+        let head = g.copy.head();
         match self.judge(g, cx, &request) {
             Ok(()) => Attempt::Done,
+            Err(Verdict::Wait) if g.copy.head() != head => Attempt::Begun(request),
             Err(Verdict::Wait) => Attempt::Later(request),
             Err(Verdict::Refuse(error)) => {
                 refuse(g, request.token, error);
@@ -102,6 +109,22 @@ impl Primary {
             return Err(Verdict::Wait);
         }
         let token = request.token;
+        let stamp = match (&request.versioning, &request.body) {
+            (None, _) => None,
+            (Some(Versioning::Stamp(stamp @ 1..)), body) if changed(body).is_some() => Some(*stamp),
+            (Some(Versioning::At(revision)), DataRequest::Read { context, offset, length, .. }) => {
+                return self.read_at(g, cx, token, (*revision, context), (*offset, *length));
+            }
+            (Some(Versioning::Barrier(fence)), DataRequest::Sync { .. }) => {
+                self.catch_up(g, *fence).map(|()| None)?
+            }
+            (Some(Versioning::Prune(pruning)), DataRequest::Sync { .. }) => {
+                self.prune(g, cx, pruning, &request.next_chunk).map(|()| None)?
+            }
+            (Some(other), _) => {
+                return Err(DataError::Malformed(format!("{other:?} does not go with this request")).into());
+            }
+        };
         match &request.body {
             DataRequest::Read { context, offset, length, near, lease, .. } => {
                 self.read(g, cx, token, context, (*offset, *length), (*near, *lease))
@@ -114,10 +137,19 @@ impl Primary {
                     return Err(DataError::Malformed(why).into());
                 }
                 let bytes = OpBytes { bytes: request.payload.clone(), crc: *crc };
-                self.modify(g, cx, token, *id, context, (*offset, length), Some(bytes), request.mask.as_ref())
+                self.modify(
+                    g,
+                    cx,
+                    token,
+                    *id,
+                    (context, stamp),
+                    (*offset, length),
+                    Some(bytes),
+                    request.mask.as_ref(),
+                )
             }
             DataRequest::Zero { request: id, context, offset, length } => {
-                self.modify(g, cx, token, *id, context, (*offset, *length), None, None)
+                self.modify(g, cx, token, *id, (context, stamp), (*offset, *length), None, None)
             }
             DataRequest::Sync { written, .. } => {
                 let is_there =
@@ -133,7 +165,11 @@ impl Primary {
                     .into())
             }
             DataRequest::TrimInode { inode, chunk_size, truncations, floor, .. } => {
-                self.trim(g, cx, token, *inode, *chunk_size, truncations, *floor)
+                let trim = Trim { inode: *inode, chunk_size: *chunk_size, truncations, floor: *floor };
+                if let Some(stamp) = stamp {
+                    self.save_trimmed(g, cx, (stamp, &request.next_chunk), &trim)?;
+                }
+                self.trim(g, cx, Some(token), &trim)
             }
         }
     }
@@ -164,7 +200,7 @@ impl Primary {
         (offset, length): (u32, u32),
         (near, lease): (bool, bool),
     ) -> Judged<()> {
-        self.catch_up(g, context)?;
+        self.catch_up(g, context.fence)?;
         if length > IO_MAX || offset.checked_add(length).is_none() {
             return Err(DataError::Malformed(format!("a read of {length} bytes at {offset}")).into());
         }
@@ -187,7 +223,7 @@ impl Primary {
         token: RequestToken,
         context: &ObjectContext,
     ) -> Judged<()> {
-        self.catch_up(g, context)?;
+        self.catch_up(g, context.fence)?;
         let object = read::object(context);
         let length = match read::length(g, cx, context) {
             Ok(length) => length.min(u64::from(context.chunk_size)) as u32,
@@ -230,12 +266,12 @@ impl Primary {
         cx: &mut Context<'_>,
         token: RequestToken,
         request: RequestId,
-        context: &ObjectContext,
+        (context, stamp): (&ObjectContext, Option<u64>),
         (offset, length): (u32, u32),
         bytes: Option<OpBytes>,
         mask: Option<&WriteMask>,
     ) -> Judged<()> {
-        self.catch_up(g, context)?;
+        self.catch_up(g, context.fence)?;
         if offset.checked_add(length).is_none_or(|end| end > context.chunk_size) {
             let why = format!("{length} bytes at {offset} do not fit into a chunk of {}", context.chunk_size);
             return Err(DataError::Malformed(why).into());
@@ -256,14 +292,19 @@ impl Primary {
         let object = read::object(context);
         let info = g.copy.info(cx, object).map_err(|error| trouble(g, object, (offset, length), error))?;
         let grows = bytes.is_some() && needs_space(info, offset + length);
-        let is_full = |peer: &Peer| peer.room == Room::Full && !peer.waits_for_room();
-        self.check_writable(g, grows && (cx.store.room() == Room::Full || self.peers.values().any(is_full)))?;
+        self.check_writable(g, grows && self.is_full(cx))?;
         let newest = read::check_fresh(g, &context.truncations, object, info)?;
         let cut = info.filter(|info| info.truncate_seq < newest).map(|info| {
             let cut =
                 truncation::cut(&context.truncations, info.truncate_seq, object.chunk, context.chunk_size);
             info.size.min(cut.map_or(u64::MAX, u64::from)) as u32
         });
+        let creates_nothing = bytes.is_none() && info.is_none();
+        if let Some(stamp) = stamp.filter(|_| !creates_nothing) {
+            let (chunk_size, info) = (context.chunk_size, info.unwrap_or_default());
+            let change = Change { chunk: object, chunk_size, info, cut, bytes: offset..offset + length };
+            self.save(g, cx, stamp, &change, Space::Ordinary)?;
+        }
         self.check_window(g, bytes.as_ref().map_or(0, |data| data.bytes.len()))?;
         let bytes = match (bytes, mask) {
             (Some(data), Some(mask)) => Some(merge(g, cx, context, offset, &data.bytes, mask)?),
@@ -273,12 +314,11 @@ impl Primary {
             Some(_) => LogOp::Write { object, cut, truncate_seq: newest, offset, length },
             None => LogOp::Zero { object, cut, truncate_seq: newest, offset, length },
         };
-        let creates_nothing = bytes.is_none() && info.is_none();
         // Truncated, the file does not count any more what is cut only now.
         let kept = |cut: u32| u64::from(cut).next_multiple_of(BLOCK_BYTES as u64);
         let forgotten =
             cut.zip(info).map_or(0, |(cut, info)| info.allocated_bytes.saturating_sub(kept(cut)) as i64);
-        let asked = Asked { request: Some(request), grows, forgotten, token };
+        let asked = Asked { request: Some(request), grows, forgotten, token: Some(token) };
         let allocated = self.order(g, cx, asked, op, bytes.unwrap_or_default())?;
         if !creates_nothing {
             g.stats.changed(object, info, allocated);
@@ -286,16 +326,12 @@ impl Primary {
         Ok(())
     }
 
-    #[allow(clippy::too_many_arguments, reason = "the parts of one message")]
-    fn trim(
+    pub(super) fn trim(
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,
-        token: RequestToken,
-        inode: InodeId,
-        chunk_size: u32,
-        truncations: &[Truncation],
-        floor: u64,
+        token: Option<RequestToken>,
+        &Trim { inode, chunk_size, truncations, floor }: &Trim<'_>,
     ) -> Judged<()> {
         self.check_writable(g, false)?;
         self.check_window(g, 0)?;
@@ -315,7 +351,7 @@ impl Primary {
     }
 
     /// Gives the operation its place, executes it here and sends it to the members.
-    fn order(
+    pub(super) fn order(
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,
@@ -359,14 +395,17 @@ impl Primary {
             Unit::Inode(_) | Unit::Group => DataReply::Trimmed { allocated: entry.allocated },
         };
         let (bytes, mut tokens) = (data.bytes.len(), Vec::new());
-        if matches!(entry.op, LogOp::Trim { .. }) && !mutant!("trim-answered-before-disk") {
+        if let (LogOp::Trim { .. }, Some(token)) = (&entry.op, token)
+            && !mutant!("trim-answered-before-disk")
+        {
             // The metadata cluster forgets the truncations then: after a loss of power nobody would cut again.
             self.begin_sync(g, token, reply.clone());
         } else {
-            tokens.push(token);
+            tokens.extend(token);
         }
         self.pending.push_back(Pending { sequence, unit, bytes, reply, tokens });
         self.pending_bytes += bytes;
+        assert!(self.pending.len() <= g.settings.window_ops, "a certain member can be sent what it lacks");
         self.send_to_members(g, &entry, &data);
         Ok(submitted.allocated_delta)
     }
@@ -401,15 +440,20 @@ impl Primary {
     }
 
     /// The client knows of a fenced session: so must this server, before it orders anything for it.
-    fn catch_up(&self, g: &mut Group, context: &ObjectContext) -> Judged<()> {
-        if context.fence > g.view.epoch && !mutant!("fence-not-learnt") {
+    fn catch_up(&self, g: &mut Group, fence: MapEpoch) -> Judged<()> {
+        if fence > g.view.epoch && !mutant!("fence-not-learnt") {
             g.outputs.push_back(Output::FetchMap);
             return Err(Verdict::Wait);
         }
         Ok(())
     }
 
-    fn check_writable(&self, g: &Group, full: bool) -> Judged<()> {
+    pub(super) fn is_full(&self, cx: &Context<'_>) -> bool {
+        let is_full = |peer: &Peer| peer.room == Room::Full && !peer.waits_for_room();
+        cx.store.room() == Room::Full || self.peers.values().any(is_full)
+    }
+
+    pub(super) fn check_writable(&self, g: &Group, full: bool) -> Judged<()> {
         if !self.has_quorum(g) {
             let (certain, least) = (g.config().certain().count(), g.view.min_size);
             let why = format!("{certain} replicas are up to date, {least} are needed for writing");
@@ -418,9 +462,14 @@ impl Primary {
         if full { Err(DataError::Full.into()) } else { Ok(()) }
     }
 
-    fn check_window(&self, g: &Group, bytes: usize) -> Judged<()> {
+    pub(super) fn check_window(&self, g: &Group, bytes: usize) -> Judged<()> {
+        self.check_window_for(g, 1, bytes)
+    }
+
+    /// Waits unless so many operations with so many bytes fit.
+    pub(super) fn check_window_for(&self, g: &Group, ops: usize, bytes: usize) -> Judged<()> {
         let bytes_fit = self.pending.is_empty() || self.pending_bytes + bytes <= g.settings.window_bytes;
-        if g.stalled || self.pending.len() >= g.settings.window_ops || !bytes_fit {
+        if g.stalled || self.pending.len() + ops > g.settings.window_ops || !bytes_fit {
             return Err(Verdict::Wait);
         }
         Ok(())
@@ -428,12 +477,20 @@ impl Primary {
 }
 
 /// Who asked for an operation, and whether it needs space.
-struct Asked {
-    request: Option<RequestId>,
-    grows: bool,
+pub(super) struct Asked {
+    pub(super) request: Option<RequestId>,
+    pub(super) grows: bool,
     /// Bytes here that its file does not count any more.
-    forgotten: i64,
-    token: RequestToken,
+    pub(super) forgotten: i64,
+    pub(super) token: Option<RequestToken>,
+}
+
+/// As in [`DataRequest::TrimInode`].
+pub(super) struct Trim<'a> {
+    pub(super) inode: InodeId,
+    pub(super) chunk_size: u32,
+    pub(super) truncations: &'a [Truncation],
+    pub(super) floor: u64,
 }
 
 /// Turns a masked write into a plain one. It is ordered in the same step, so no other write comes between the read and it, and
@@ -466,7 +523,12 @@ fn needs_space(info: Option<ObjectInfo>, end: u32) -> bool {
 }
 
 /// What an error of the store means for the request.
-fn trouble(g: &mut Group, object: GroupObject, (offset, length): (u32, u32), error: StoreError) -> Verdict {
+pub(super) fn trouble(
+    g: &mut Group,
+    object: GroupObject,
+    (offset, length): (u32, u32),
+    error: StoreError,
+) -> Verdict {
     match error {
         StoreError::Busy => {
             g.stall();

@@ -191,6 +191,10 @@ impl Clients {
 
     pub(super) fn fenced(&mut self, client: usize, epoch: MapEpoch, _now: u64) {
         self.clients[client].fenced = Some(epoch);
+        self.note_fence(epoch);
+    }
+
+    pub(super) fn note_fence(&mut self, epoch: MapEpoch) {
         for other in self.clients.iter_mut().filter(|c| c.fenced.is_none()) {
             other.fence = epoch;
         }

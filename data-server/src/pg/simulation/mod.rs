@@ -9,6 +9,7 @@
 //! * that a fenced session changes nothing once somebody who knows of it was answered,
 //! * that nobody acknowledges while another primary serves,
 //! * truncations, against a model of the file,
+//! * in `snapshots`, that each shows its file as it was, and leaves nothing behind,
 //! * that what a sync was answered for is on the disk of every certain member,
 //! * after the faults: the groups become whole, all copies are equal, every object is in the group that it belongs to, and nobody waits for an answer that never comes.
 //!
@@ -25,6 +26,8 @@ mod moments;
 mod reads;
 mod resumed;
 mod scrub;
+mod snapshots;
+mod snapshotted;
 mod split;
 mod store;
 mod world;

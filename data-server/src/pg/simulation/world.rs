@@ -13,7 +13,9 @@ use rand_core::{RngCore, SeedableRng};
 
 use super::clients::{Clients, Outbound};
 use super::meta::{Metadata, TIMEOUT_MS};
+use super::snapshotted::SnapshottedFile;
 use super::store::SimStore;
+use crate::pg::versions::Versioning;
 use crate::pg::{Context, GroupView, Me, Output, Replica, RequestToken, Settings, Tick, stored_groups};
 use crate::store::Ticket;
 
@@ -183,6 +185,7 @@ enum Event {
         client: usize,
         attempt: u64,
         body: DataRequest,
+        versioning: Option<Versioning>,
         payload: Bytes,
     },
     Answer {
@@ -200,6 +203,7 @@ mod coverage;
 mod faults;
 mod known;
 mod maps;
+mod snapshots;
 
 pub(super) use coverage::Coverage;
 
@@ -214,6 +218,8 @@ pub(super) struct World {
     nodes: BTreeMap<DataServerId, Node>,
     pub(super) meta: Metadata,
     pub(super) clients: Clients,
+    /// In worlds with snapshots.
+    pub(super) file: Option<SnapshottedFile>,
     /// The map that each client knows; without splits the newest.
     client_maps: Vec<Rc<ClusterMap>>,
     /// Number of the connection between two servers, and when it was cut.
@@ -284,6 +290,7 @@ impl World {
             nodes: BTreeMap::new(),
             meta: Metadata::new(if faults.split { 1 + (seed % 3) as u32 } else { 1 }),
             clients: Clients::new(clients, if faults.split { 4 } else { 2 }),
+            file: None,
             client_maps: vec![Rc::default(); clients],
             links: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -521,7 +528,7 @@ impl World {
                 self.meta.forget(server);
                 self.publish(before);
             }
-            Event::Request { server, pg, client, attempt, body, payload } => {
+            Event::Request { server, pg, client, attempt, body, versioning, payload } => {
                 self.cover(server, pg, coverage::name_of_request(&body));
                 let node = self.node(server);
                 if !node.alive {
@@ -542,9 +549,13 @@ impl World {
                 node.tokens.insert(token, (client, attempt));
                 let (body, payload, mask) = super::masks::widen(body, payload);
                 self.with(server, pg, |replica, cx| {
-                    replica.handle_masked_request(cx, token, body, payload, mask)
+                    replica.handle_versioned_request(cx, token, (body, versioning), payload, mask)
                 });
             }
+            Event::Answer { client: snapshots::CLIENT, attempt, response, payload } => {
+                self.answer_snapshots(attempt, response, &payload);
+            }
+            Event::ClientStep(snapshots::CLIENT) => self.step_snapshots(),
             Event::Answer { client, attempt, response, payload } => {
                 if self.faults.split && matches!(response, Err(DataError::NotPrimary { .. })) {
                     let map = Rc::new(self.meta.map());
@@ -840,7 +851,8 @@ impl World {
                 let server = if guess { any } else { to.unwrap_or(any) };
                 if !self.rng.chance(5) {
                     let delay = self.rng.latency();
-                    self.at(delay, Event::Request { server, pg, client, attempt, body, payload });
+                    let versioning = None;
+                    self.at(delay, Event::Request { server, pg, client, attempt, body, versioning, payload });
                 }
                 self.at(400, Event::ClientStep(client));
             }

@@ -10,6 +10,7 @@ impl World {
         let session = self.clients.session(client);
         let epoch = self.meta.fence(session);
         self.clients.fenced(client, epoch, self.now);
+        self.file.iter_mut().for_each(|file| file.note_fence(epoch));
         self.publish(before);
     }
 

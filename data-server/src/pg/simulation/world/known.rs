@@ -320,7 +320,8 @@ impl World {
         }
         let belongs = |key: &&crate::store::ObjectKey| {
             let (inode, chunk) = (protocol::InodeId(key.inode), key.chunk);
-            protocol::ObjectId { pool: pg.pool, inode, chunk }.pg(config.pg_num) == pg
+            let object = protocol::replication::GroupObject { inode, chunk };
+            crate::pg::versions::group_of(pg.pool, object, config.pg_num) == pg
         };
         if let Some(key) = expected.keys().find(|key| !belongs(key)) {
             return Some(format!("{key} on server {first} belongs to another group"));
