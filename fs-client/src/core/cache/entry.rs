@@ -4,11 +4,13 @@ use super::listing::Listing;
 use super::xattrs::CachedXattrs;
 use protocol::lease::Parts;
 use protocol::{Attr, EntryName, FileView, InodeId, Layout, MapEpoch};
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// Estimated bytes of an entry's place in the map, and of a link in its vector and in the index.
 const ENTRY_OVERHEAD: usize = 64;
 const LINK_OVERHEAD: usize = 176;
+const _: () = assert!(size_of::<Entry>() <= 256, "the allocator's next size is a quarter larger");
 
 #[derive(Default)]
 pub(super) struct Entry {
@@ -21,7 +23,7 @@ pub(super) struct Entry {
     /// The kernel may have pages of it that somebody uses.
     pub(super) has_pages: bool,
     /// The body's tenure when the file was last closed with current pages.
-    pub(super) kept_pages: Option<u64>,
+    pub(super) kept_pages: Option<NonZeroU64>,
     /// Until when the kernel may use its attributes, and one of its links; zero if it has none.
     pub(super) attr_until: Duration,
     pub(super) name_until: Duration,

@@ -157,7 +157,7 @@ impl Cache {
         if let Some(entry) = self.entries.get_mut(&inode)
             && std::mem::take(&mut entry.has_pages)
         {
-            entry.kept_pages = entry.body.as_ref().map(|body| body.tenure);
+            entry.kept_pages = entry.body.as_ref().and_then(|body| body.tenure.try_into().ok());
         }
     }
 
@@ -166,7 +166,7 @@ impl Cache {
     pub(crate) fn keep_pages(&mut self, now: Duration, inode: InodeId) -> Option<bool> {
         let tenure = self.tenure(now, inode);
         let entry = self.entries.get_mut(&inode).filter(|entry| entry.body.is_some())?;
-        entry.has_pages |= tenure.is_some() && entry.kept_pages.take() == tenure;
+        entry.has_pages |= tenure.is_some() && entry.kept_pages.take().map(u64::from) == tenure;
         Some(entry.has_pages && tenure.is_some())
     }
 

@@ -56,8 +56,8 @@ pub(in crate::fs) fn place_digest(parent: InodeId, name: &EntryName) -> u64 {
 pub(in crate::fs) struct Lending {
     /// The kernel gets no timeouts.
     is_off: Cell<bool>,
-    /// Lookups by node that the kernel has not forgotten: as many as it has inodes.
-    lookups: RefCell<BTreeMap<u64, Given>>,
+    /// Lookups by node that the kernel has not forgotten: as many as it has inodes. Boxed, as the tree's nodes are half empty.
+    lookups: RefCell<BTreeMap<u64, Box<Given>>>,
     /// Nodes whose ACL the kernel has read since their last GETATTR. It drops its copy before a GETATTR, but not before
     /// every LOOKUP, so a LOOKUP must not extend the time in which it uses that copy.
     acl_copies: RefCell<BTreeSet<u64>>,
@@ -80,12 +80,12 @@ impl Lending {
     }
 
     pub(in crate::fs) fn given(&self, node: u64) -> Option<Given> {
-        self.lookups.borrow().get(&node).copied()
+        self.lookups.borrow().get(&node).map(|given| **given)
     }
 
     /// Changes what is known of a node that the kernel has.
     pub(in crate::fs) fn amend(&self, node: u64, change: impl FnOnce(&mut Given)) {
-        self.lookups.borrow_mut().get_mut(&node).map(change);
+        self.lookups.borrow_mut().get_mut(&node).map(Box::as_mut).map(change);
     }
 
     /// The kernel may take this for the node's size.

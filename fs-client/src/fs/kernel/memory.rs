@@ -3,6 +3,7 @@
 //! Half of that is shared by the cache and by the tables that have a row for each inode which the kernel knows or a program has
 //! open. The cache gets what the tables leave, and the kernel is asked to forget inodes when they take too much.
 
+use super::cache::Given;
 use crate::fs::ZabFs;
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ const REST: Duration = Duration::from_secs(2);
 /// Nodes in one notification.
 const PRUNED_AT_ONCE: usize = 1024;
 /// Estimated bytes for an inode that the kernel knows, for a directory beyond that and its name, and for an open file.
-const KNOWN_BYTES: usize = 72;
+const KNOWN_BYTES: usize = size_of::<Given>() + 32;
 const DIRECTORY_BYTES: usize = 360;
 const OPEN_BYTES: usize = 1600;
 
