@@ -288,7 +288,7 @@ impl Replica {
     ) {
         match &mut self.role {
             Role::Primary(primary) => {
-                let request = Request { token, body, payload, mask, versioning, next_chunk: 0.into() };
+                let request = Request { token, body, payload, mask, versioning, next_chunk: 0 };
                 primary.handle_request(&mut self.group, cx, request);
             }
             Role::Member(member) if versioning.is_none() => {

@@ -27,7 +27,6 @@ mod takeover;
 mod verdict;
 mod versions;
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
@@ -72,7 +71,7 @@ pub(super) struct Request {
     pub(super) mask: Option<WriteMask>,
     pub(super) versioning: Option<Versioning>,
     /// A request about all chunks of a file is done with those before this one.
-    pub(super) next_chunk: Cell<u64>,
+    pub(super) next_chunk: u64,
 }
 
 #[derive(Debug)]

@@ -75,9 +75,9 @@ impl Primary {
         }
     }
 
-    fn attempt(&mut self, g: &mut Group, cx: &mut Context<'_>, request: Request) -> Attempt {
+    fn attempt(&mut self, g: &mut Group, cx: &mut Context<'_>, mut request: Request) -> Attempt {
         let head = g.copy.head();
-        match self.judge(g, cx, &request) {
+        match self.judge(g, cx, &mut request) {
             Ok(()) => Attempt::Done,
             Err(Verdict::Wait) if g.copy.head() != head => Attempt::Begun(request),
             Err(Verdict::Wait) => Attempt::Later(request),
@@ -92,7 +92,7 @@ impl Primary {
         }
     }
 
-    fn judge(&mut self, g: &mut Group, cx: &mut Context<'_>, request: &Request) -> Judged<()> {
+    fn judge(&mut self, g: &mut Group, cx: &mut Context<'_>, request: &mut Request) -> Judged<()> {
         if !self.serves(g, cx) {
             return Err(self.why_not_serving(g, cx).into());
         }
@@ -119,7 +119,7 @@ impl Primary {
                 self.catch_up(g, *fence).map(|()| None)?
             }
             (Some(Versioning::Prune(pruning)), DataRequest::Sync { .. }) => {
-                self.prune(g, cx, pruning, &request.next_chunk).map(|()| None)?
+                self.prune(g, cx, pruning, &mut request.next_chunk).map(|()| None)?
             }
             (Some(other), _) => {
                 return Err(DataError::Malformed(format!("{other:?} does not go with this request")).into());
@@ -167,7 +167,7 @@ impl Primary {
             DataRequest::TrimInode { inode, chunk_size, truncations, floor, .. } => {
                 let trim = Trim { inode: *inode, chunk_size: *chunk_size, truncations, floor: *floor };
                 if let Some(stamp) = stamp {
-                    self.save_trimmed(g, cx, (stamp, &request.next_chunk), &trim)?;
+                    self.save_trimmed(g, cx, (stamp, &mut request.next_chunk), &trim)?;
                 }
                 self.trim(g, cx, Some(token), &trim)
             }

@@ -3,7 +3,6 @@
 //! Bytes are freed before their manifest forgets them, so a repetition finds what is left. Until then only a read of a deleted
 //! snapshot meets them.
 
-use std::cell::Cell;
 use std::ops::Range;
 
 use protocol::replication::{GroupObject, LogOp, Unit};
@@ -25,17 +24,17 @@ impl Primary {
         g: &mut Group,
         cx: &mut Context<'_>,
         pruning: &Pruning,
-        next_chunk: &Cell<u64>,
+        next_chunk: &mut u64,
     ) -> Judged<()> {
         let manifests = manifests_of(pruning.inode);
         loop {
-            let listed = objects_from(g, cx, manifests, next_chunk.get())?;
+            let listed = objects_from(g, cx, manifests, *next_chunk)?;
             if listed.is_empty() {
                 break;
             }
             for (GroupObject { chunk, .. }, _) in listed {
                 self.prune_chunk(g, cx, GroupObject { inode: pruning.inode, chunk }, pruning)?;
-                next_chunk.set(u64::from(chunk) + 1);
+                *next_chunk = u64::from(chunk) + 1;
             }
         }
         let all = g.copy.objects_of(cx, manifests.0);

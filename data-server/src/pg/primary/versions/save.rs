@@ -1,6 +1,5 @@
 //! Saving what a change overwrites or cuts off.
 
-use std::cell::Cell;
 use std::ops::Range;
 
 use protocol::data::IO_MAX;
@@ -95,11 +94,11 @@ impl Primary {
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,
-        (stamp, next_chunk): (u64, &Cell<u64>),
+        (stamp, next_chunk): (u64, &mut u64),
         &Trim { inode, chunk_size, truncations, .. }: &Trim<'_>,
     ) -> Judged<()> {
         loop {
-            let objects = objects_from(g, cx, inode, next_chunk.get())?;
+            let objects = objects_from(g, cx, inode, *next_chunk)?;
             if objects.is_empty() {
                 return Ok(());
             }
@@ -116,7 +115,7 @@ impl Primary {
                     )?;
                     self.cut_own(g, cx, chunk, size)?;
                 }
-                next_chunk.set(u64::from(chunk.chunk) + 1);
+                *next_chunk = u64::from(chunk.chunk) + 1;
             }
         }
     }
