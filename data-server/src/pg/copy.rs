@@ -502,23 +502,39 @@ impl LocalCopy {
         Ok(begins.then_some(child))
     }
 
+    /// The first `limit` objects of an inode from a chunk on.
+    pub(super) fn objects_from(
+        &self,
+        cx: &mut Context<'_>,
+        inode: u64,
+        chunk: u64,
+        limit: usize,
+    ) -> Result<Vec<(ObjectKey, ObjectInfo)>, StoreError> {
+        let after = match chunk.checked_sub(1) {
+            Some(before) => Some((inode, before as u32)),
+            None => inode.checked_sub(1).map(|before| (before, u32::MAX)),
+        };
+        let mut listed = cx.store.list(self.pg.to_u64(), after, limit)?;
+        listed.retain(|(key, _)| key.inode == inode);
+        Ok(listed)
+    }
+
     /// All objects of an inode.
     pub(super) fn objects_of(
         &self,
         cx: &mut Context<'_>,
         inode: u64,
     ) -> Result<Vec<(ObjectKey, ObjectInfo)>, StoreError> {
-        let mut after = inode.checked_sub(1).map(|before| (before, u32::MAX));
         let mut found: Vec<(ObjectKey, ObjectInfo)> = Vec::new();
         // Most inodes have few objects in a group.
         let mut limit = 8;
         loop {
-            let batch = cx.store.list(self.pg.to_u64(), after, limit)?;
-            let complete = batch.len() < limit || batch.last().is_some_and(|(key, _)| key.inode != inode);
-            found.extend(batch.into_iter().filter(|(key, _)| key.inode == inode));
-            match found.last() {
-                Some((key, _)) if !complete => after = Some((key.inode, key.chunk)),
-                _ => return Ok(found),
+            let next = found.last().map_or(0, |(key, _)| u64::from(key.chunk) + 1);
+            let batch = self.objects_from(cx, inode, next, limit)?;
+            let complete = batch.len() < limit;
+            found.extend(batch);
+            if complete {
+                return Ok(found);
             }
             limit = LIST_BATCH;
         }

@@ -42,13 +42,8 @@ fn survey(g: &Group, cx: &mut Context<'_>, range: &FileRange) -> Result<Stored, 
     let (inode, chunks) = (range.inode, range.chunks());
     // The garbage collector may have deleted every object that would show a newer truncation.
     check_fresh(g, &range.truncations, GroupObject { inode, chunk: *chunks.start() }, None)?;
-    let after = match chunks.start().checked_sub(1) {
-        Some(chunk) => Some((inode.0, chunk)),
-        None => inode.0.checked_sub(1).map(|before| (before, u32::MAX)),
-    };
-    let listed = cx.store.list(g.copy.pg.to_u64(), after, OBJECTS_MAX + 1).map_err(unavailable)?;
-    let objects =
-        listed.into_iter().take_while(|(key, _)| key.inode == inode.0 && chunks.contains(&key.chunk));
+    let listed = g.copy.objects_from(cx, inode.0, (*chunks.start()).into(), OBJECTS_MAX + 1);
+    let objects = listed.map_err(unavailable)?.into_iter().take_while(|(key, _)| chunks.contains(&key.chunk));
     let mut spans = Vec::new();
     for (count, (key, info)) in objects.enumerate() {
         let start = range.start_of(key.chunk);

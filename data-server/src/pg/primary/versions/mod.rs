@@ -204,12 +204,7 @@ fn objects_from(
     inode: InodeId,
     chunk: u64,
 ) -> Judged<Vec<(GroupObject, ObjectInfo)>> {
-    let after = match chunk.checked_sub(1) {
-        Some(before) => Some((inode.0, before as u32)),
-        None => inode.0.checked_sub(1).map(|before| (before, u32::MAX)),
-    };
-    let listed = cx.store.list(g.copy.pg.to_u64(), after, LISTED_MAX);
+    let listed = g.copy.objects_from(cx, inode.0, chunk, LISTED_MAX);
     let listed = listed.map_err(|error| trouble(g, GroupObject { inode, chunk: 0 }, (0, 0), error))?;
-    let own = listed.into_iter().take_while(|(key, _)| key.inode == inode.0);
-    Ok(own.map(|(key, info)| (GroupObject { inode, chunk: key.chunk }, info)).collect())
+    Ok(listed.into_iter().map(|(key, info)| (GroupObject { inode, chunk: key.chunk }, info)).collect())
 }
