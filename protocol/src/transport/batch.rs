@@ -70,6 +70,13 @@ impl Batch {
     }
 }
 
+/// A transmit as sends that the kernel takes: ten jumbo frames are too much for one.
+pub(super) fn sends<'a>(transmit: &Transmit<'a>) -> impl Iterator<Item = Transmit<'a>> + use<'a> {
+    let Transmit { destination, ecn, contents, segment_size, src_ip } = *transmit;
+    let most = segment_size.map_or(BYTES_MAX, |size| BYTES_MAX / size * size);
+    contents.chunks(most).map(move |contents| Transmit { destination, ecn, contents, segment_size, src_ip })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -92,6 +99,16 @@ mod tests {
             assert_eq!(taken, transmits);
             assert_eq!(batch.transmit().unwrap().contents.len(), transmits * ten.len());
         }
+    }
+
+    #[test]
+    fn jumbo_frames_are_divided_between_datagrams() {
+        let lengths = |bytes, segment| -> Vec<_> {
+            sends(&transmit(1, &vec![7; bytes], segment)).map(|send| send.contents.len()).collect()
+        };
+        assert_eq!(lengths(89_000, Some(8952)), [7 * 8952, 89_000 - 7 * 8952]);
+        assert_eq!(lengths(14_520, Some(1452)), [14_520]);
+        assert_eq!(lengths(65_000, None), [65_000]);
     }
 
     #[test]

@@ -16,8 +16,8 @@
 //! sender's [versions](crate::version).
 //!
 //! Why it is tuned as it is: a datagram costs about the same whatever its size, so the MTU climbs to what the link
-//! carries (65000 on loopback); segmentation offload breaks above about 6550 bytes, because ten segments exceed
-//! 64 KiB; default socket buffers lose thousands of packets per second.
+//! carries (65000 on loopback); a send with segmentation offload is at most 64 KiB, so ten jumbo frames are
+//! two sends; default socket buffers lose thousands of packets per second.
 
 mod address;
 mod awake;

@@ -9,9 +9,6 @@ use super::TransportError;
 use super::congestion::LossTolerantCubic;
 use crate::identity::Roles;
 
-/// Above this MTU segmentation offload is off: the kernel's ten segments would exceed 64 KiB and be lost.
-const SEGMENTATION_MTU_MAX: u16 = 6500;
-
 /// QUIC's smallest datagram, where discovery starts.
 const MTU_MIN: u16 = 1200;
 
@@ -141,7 +138,7 @@ impl TransportConfig {
             .initial_mtu(MTU_MIN)
             .min_mtu(MTU_MIN)
             .mtu_discovery_config(Some(discovery))
-            .enable_segmentation_offload(upper <= SEGMENTATION_MTU_MAX)
+            .enable_segmentation_offload(upper <= NETWORK_MTU_MAX)
             .congestion_controller_factory(Arc::new(congestion))
             .ack_frequency_config(Some(acknowledgements))
             .stream_receive_window(VarInt::from_u32(self.stream_window_bytes))

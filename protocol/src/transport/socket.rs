@@ -21,7 +21,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::awake::Awake;
-use super::batch::Batch;
+use super::batch::{Batch, sends};
 use super::workers;
 
 /// Polls of a task that has bulk data to send, before other tasks get their turn: quinn sends 20 datagrams in each.
@@ -140,7 +140,9 @@ impl Socket {
     }
 
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let result = self.state.send(self.socket.get_ref().into(), transmit);
+        // If only its first part fits, quinn repeats all of it, and the receiver drops the duplicates.
+        let result =
+            sends(transmit).try_for_each(|send| self.state.send(self.socket.get_ref().into(), &send));
         if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Ordering::Relaxed);
             self.unbatched.store(UNBATCHED_WHEN_FULL, Ordering::Relaxed);
