@@ -41,6 +41,8 @@ pub const LARGE_TRANSACTIONS: u16 = 24;
 pub const HEALTH: u16 = 24;
 /// From this version on a connection carries [`Notice::MapChange`](crate::call::Notice::MapChange).
 pub const MAP_CHANGES: u16 = 24;
+/// From this version on a cluster records which members of a group are uncertain only because they were away.
+pub const ABSENT_MEMBERS: u16 = 24;
 
 /// From this version on a connection carries pages of a znode's children, the operations on zxids and
 /// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes

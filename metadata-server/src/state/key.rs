@@ -56,6 +56,7 @@
 //! | 32 | certificates | name | `Holder` |
 //! | 33 | revoked certificates | name | – |
 //! | 34 | scopes of sessions | session | `Scope` |
+//! | 35 | members that a takeover does not wait for | pool, seed | `Absent` |
 //! | 40 | recursive totals | directory | `Usage` |
 //! | 41 | pending changes of totals | directory | `Usage` |
 //! | 42 | where a file counts, if not in its `parent` | inode | directory |
@@ -185,6 +186,8 @@ tables! {
     REVOKED = 0x33,
     /// session → Scope
     SCOPE = 0x34,
+    /// pool, seed → Absent
+    ABSENT = 0x35,
     /// directory → Usage
     TOTALS = 0x40,
     /// directory → Usage
@@ -586,6 +589,11 @@ pub fn pg(pg: PgId) -> Key {
     let mut key = vec![PG];
     key.extend_from_slice(&pg.to_u64().to_be_bytes());
     key
+}
+
+/// Key of the members that a group's takeover does not wait for.
+pub(crate) fn absent(pg: PgId) -> Key {
+    table1(ABSENT, pg.to_u64())
 }
 
 /// Key that says that a session holds an inode's size.

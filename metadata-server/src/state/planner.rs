@@ -7,7 +7,7 @@
 //!    list stays, so that nobody forgets who may hold the newest writes. If only one remains it has to serve first, and to have been
 //!    heard since: two that lost their power together are not known to be dead at the same moment. A takeover waits for all
 //!    certain members, so dead ones become uncertain once the living have been heard since. These then serve reads, and fill
-//!    others.
+//!    others. If the living go before the takeover has ended, prep makes the former certain again.
 //! 2. Only a living, certain, in-sync member becomes primary: every acknowledged write is on all of these.
 //! 3. If all members are uncertain, the one with the largest position is taken once *all* of them are back
 //!    ([`Holding::best`]).

@@ -237,11 +237,13 @@ impl Prep<'_> {
     pub fn update_groups(&mut self, updates: &[PgUpdate]) -> Result<usize> {
         let mut done = 0;
         for update in updates {
-            let version = self.group(update.pg)?.map_or(0, |c| c.version);
+            let old = self.group(update.pg)?.unwrap_or_default();
             // A pool may have gone while the plan was made, and its groups must not come back.
             let has_pool = self.load::<Pool>(&key::map_pool(update.pg.pool))?.is_some();
-            if version == update.based_on && has_pool {
-                self.put_group(update.pg, update.config.clone());
+            if old.version == update.based_on && has_pool {
+                let mut config = update.config.clone();
+                self.follow_absences(update.pg, &old, &mut config)?;
+                self.put_group(update.pg, config);
                 done += 1;
             }
         }
@@ -273,6 +275,7 @@ impl Prep<'_> {
             apply_change(&mut config, from, change, min_size)
                 .map_err(|why| MetaError::Refused(format!("group {pg}: {why}")))?;
         }
+        self.forget_absences(pg)?;
         self.put_group(pg, config);
         Ok(())
     }

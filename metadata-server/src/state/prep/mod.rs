@@ -3,6 +3,7 @@
 //! One file per family of operations. Each is a method of [`Prep`] that reads through the draft, checks, and
 //! leaves its changes in the draft; the first error abandons the draft, so no operation happens by half.
 
+mod absence;
 pub(crate) mod access;
 mod acl;
 pub(crate) mod balance;

@@ -203,6 +203,7 @@ impl Prep<'_> {
             if self.load::<PgConfig>(&key::pg(pg))?.is_some() {
                 self.draft.delete(key::pg(pg));
             }
+            self.forget_absences(pg)?;
             if self.draft.get(&key::map_override(pg))?.is_some() {
                 self.draft.delete(key::map_override(pg));
             }

@@ -113,3 +113,31 @@ fn only_data_servers_have_primary_leases() {
         Err(MetaError::Refused(_))
     ));
 }
+
+/// Two replicas that are both needed. Server 1 stalls beyond its session, and 2 dies when it is to take over.
+#[test]
+fn a_member_that_was_only_away_leads_unless_the_group_has_served_without_it() {
+    for has_served in [false, true] {
+        let mut farm = Farm::new(version::NEWEST);
+        farm.set_pool(2, 2);
+        farm.pass(3000, &[]);
+        let is_shared = |config: &protocol::map::PgConfig| {
+            config.primary == Some(DataServerId(1)) && config.in_sync_member(DataServerId(2)).is_some()
+        };
+        let pg = *farm.map().pgs.iter().find(|(_, config)| is_shared(config)).expect("a group on both").0;
+        let stalled = farm.servers[&1];
+        while farm.map().pgs[&pg].certain().count() > 1 {
+            for id in [2, 3] {
+                farm.call(farm.servers[&id], Request::RenewPrimaryLease).expect("the session lives");
+            }
+            farm.rig.pass(100, &[]);
+        }
+        assert_eq!(farm.map().pgs[&pg].primary, Some(DataServerId(2)));
+        farm.pass(if has_served { 500 } else { 0 }, &[1]);
+        farm.register(1, (stalled, stalled)).expect("the same start is admitted again");
+        farm.pass(12_000, &[2]);
+        let config = &farm.map().pgs[&pg];
+        assert_eq!(config.primary, (!has_served).then_some(DataServerId(1)), "{config:?}");
+        assert_eq!(config.interruptions, []);
+    }
+}

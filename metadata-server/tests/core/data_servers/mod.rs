@@ -50,9 +50,13 @@ impl Farm {
         }
         let connection = self.rig.connect_server(Certificate::Data, id);
         self.rig.core.handle_announced(connection, Version::up_to(newest));
+        self.register(id, (connection, connection))
+    }
+
+    fn register(&mut self, id: u32, (connection, incarnation): (u64, u64)) -> Result<(), MetaError> {
         let said = DataServerRegistration {
             store: StoreUuid(id.into()),
-            incarnation: connection,
+            incarnation,
             clean: true,
             starts: Vec::new(),
             address: SocketAddr::from(([127, 0, 0, 1], 9000 + id as u16)),
