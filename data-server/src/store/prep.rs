@@ -9,6 +9,7 @@ use protocol::mutant;
 use super::{
     alloc::Allocator,
     contents::Contents,
+    core::ORDERED_BYTES,
     extents::ExtentFiles,
     layer::Layer,
     object::{Object, Run},
@@ -392,6 +393,7 @@ impl Preparer<'_> {
         loop {
             if let Some(runs) = self.alloc.allocate(count, hint) {
                 self.taken.extend(&runs);
+                self.keep_reserve(count);
                 return Ok(runs);
             }
             if self.should_wait() {
@@ -403,6 +405,20 @@ impl Preparer<'_> {
                 );
                 return Err(self.no_room(count));
             }
+        }
+    }
+
+    /// Grows the files before the blocks that are kept for ordered operations are needed: by then others may have filled the file
+    /// system. It tries whenever an allocation has passed another 64th of a file.
+    fn keep_reserve(&mut self, count: u32) {
+        let (files, taken) = (self.extents.bytes() / BLOCK, self.alloc.allocated_blocks());
+        let file = u64::from(self.alloc.blocks_per_file());
+        let (kept, step) = ((ORDERED_BYTES / BLOCK).min(files / 4).min(file * 5 / 8), (file / 64).max(1));
+        let is_due = taken / step != (taken - u64::from(count)) / step;
+        if is_due && files < self.limits.capacity_blocks && !self.should_wait() {
+            while (self.extents.bytes() / BLOCK).saturating_sub(taken) < kept
+                && self.extents.extend(self.alloc).is_ok()
+            {}
         }
     }
 

@@ -62,3 +62,18 @@ fn blocks_that_were_taken_again_survive_a_power_failure() {
         assert!(contents(&store, &[7]).unwrap() == model, "seed {seed}");
     }
 }
+
+#[test]
+fn ordered_operations_find_room_whenever_others_fill_the_file_system() {
+    for objects in 1..40 {
+        let disk = SimDisk::new(objects);
+        let store = open(&disk, small_config()).unwrap();
+        let object = |inode| vec![write(key(7, inode, 0), 0, &pattern(60_000, inode), 1)];
+        (0..objects).for_each(|inode| drop(submit(&store, object(inode)).unwrap()));
+        disk.set_free_bytes(0);
+        for inode in 100..103 {
+            let ordered = store.submit(&Transaction { ops: object(inode), use_reserve: true });
+            assert!(!matches!(ordered, Err(StoreError::Full { .. })), "after {objects} objects");
+        }
+    }
+}
