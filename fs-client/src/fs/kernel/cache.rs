@@ -143,8 +143,16 @@ impl Lending {
 impl ZabFs {
     /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
     pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+        // If the inode goes with another name before the kernel consumes this reply, so does what it was told meanwhile. Linux
+        // before 6.13 then takes these attributes for current.
+        let known = self.names.lending.given(self.node_id(attr.inode)).zip(name);
+        let has_moved =
+            known.is_some_and(|(given, (parent, name))| given.place != place_digest(parent, name));
         let entry = self.made(attr, name);
-        let needs_getattr = attr.kind == FileKind::Directory && self.names.moves.has_suspects();
+        let needs_getattr = match attr.kind {
+            FileKind::Directory => self.names.moves.has_suspects(),
+            _ => attr.nlink > 1 || has_moved,
+        };
         if needs_getattr || self.names.lending.acl_copies.borrow().contains(&entry.node) {
             return entry;
         }
