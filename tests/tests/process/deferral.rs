@@ -15,6 +15,7 @@ use crate::scenarios::Stage;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
+    ("deferral::a_read_sees_the_buffered_writes_of_its_mount_in_their_order", (60, 60), ordered_writes),
     ("deferral::changes_return_at_once_and_every_reader_sees_them", (120, 120), visible),
     ("deferral::a_lack_of_space_is_reported_late_but_never_lost", (90, 90), no_space),
     ("deferral::a_lost_session_reports_what_it_dropped", (90, 90), lost_session),
@@ -94,4 +95,34 @@ fn kills(scene: &Scene) -> anyhow::Result<()> {
         scene.mount_with(&stage.cluster, "a", SHORT_SESSION)?;
     }
     Ok(())
+}
+
+/// A round of buffered writes goes out by offset, which is not the order in which they were made.
+fn ordered_writes(scene: &Scene) -> anyhow::Result<()> {
+    use std::os::unix::fs::FileExt;
+    const LATER: usize = 50_000;
+    let cluster = scene.cluster()?;
+    let path = scene.mount_with(&cluster, "mnt", "cache=full")?.join("f");
+    std::fs::write(&path, [0; 100_000])?;
+    let file = std::fs::File::options().read(true).write(true).open(path)?;
+    let read = || {
+        let mut bytes = vec![0; LATER + 8];
+        for _ in 0..scene.size(1_000, 20_000) {
+            file.read_exact_at(&mut bytes, 0)?;
+            let [second, first] =
+                [0, LATER].map(|at| bytes[at..].first_chunk().copied().map_or(0, u64::from_le_bytes));
+            ensure!(
+                (second..=second + 1).contains(&first),
+                "the first write is at {first}, and the second at {second}"
+            );
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(read);
+        for number in (1u64..).take_while(|_| !reading.is_finished()) {
+            [LATER as u64, 0].into_iter().try_for_each(|at| file.write_all_at(&number.to_le_bytes(), at))?;
+        }
+        reading.join().expect("it does not panic")
+    })
 }

@@ -104,14 +104,14 @@ impl Contents {
     }
 
     async fn read_node(self: &Rc<Self>, node: &Node, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
-        self.files.drain(node.inode).await;
+        let end = offset.saturating_add(size.into());
+        let _reading = self.files.begin_read(node, offset..end).await;
         if let Some((file_size, bytes)) = self.meta.read_leased(node.inode, offset, size) {
             let (have, mut parts) = (bytes.len() as u64, vec![bytes]);
             pad(&mut parts, have, file_size.saturating_sub(offset).min(size.into()));
             return Ok(parts);
         }
         let mut backoff = Backoff::short();
-        let end = offset.saturating_add(size.into());
         let mut fresh: Option<Confirmed> = None;
         let mut source = Source::Any;
         for round in 0..ROUNDS_MAX {

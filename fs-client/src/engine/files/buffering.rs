@@ -12,6 +12,7 @@ use crate::os;
 use crate::simulation::LocalFuture;
 use bytes::Bytes;
 use protocol::{Errno, InodeId, ObjectId, PoolId, Timestamp};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -41,6 +42,17 @@ pub(in crate::engine) struct Resizing<'a>(&'a Node);
 impl Drop for Resizing<'_> {
     fn drop(&mut self) {
         self.0.resizes.update(|resizes| resizes - 1);
+    }
+}
+
+/// No overwrite of these bytes is buffered until this is dropped.
+pub(in crate::engine) struct Reading<'a>(&'a Node, Range<u64>);
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        let mut reads = self.0.reads.borrow_mut();
+        let index = reads.iter().position(|read| *read == self.1).expect("was entered");
+        reads.swap_remove(index);
     }
 }
 
@@ -80,8 +92,11 @@ impl Files {
             && node.resizes.get() == 0
             && has_room()
         {
-            let offset = position.offset(self.size(inode, size));
-            if offset.saturating_add(length) > END_MAX {
+            let size = self.size(inode, size);
+            let offset = position.offset(size);
+            // Appends land in the order in which they were made.
+            let is_read = |read: &Range<u64>| offset < read.end.min(size) && read.start < offset + length;
+            if offset.saturating_add(length) > END_MAX || node.reads.borrow().iter().any(is_read) {
                 break;
             }
             // A round that cannot enter the stream is sent run by run, and a crash could keep the later write alone.
@@ -144,6 +159,18 @@ impl Files {
         let resizing = Resizing(node);
         self.drain(node.inode).await;
         resizing
+    }
+
+    /// Drains the file for a read of `bytes`, which then sees later writes whole and in their order.
+    pub(in crate::engine) async fn begin_read<'a>(
+        self: &Rc<Self>,
+        node: &'a Node,
+        bytes: Range<u64>,
+    ) -> Reading<'a> {
+        node.reads.borrow_mut().push(bytes.clone());
+        let reading = Reading(node, bytes);
+        self.drain(node.inode).await;
+        reading
     }
 
     /// As [`drain`](Self::drain), and first waits for the writes that the front end has acknowledged by itself.

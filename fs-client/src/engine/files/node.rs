@@ -8,6 +8,7 @@ use protocol::inode_flags::Flags;
 use protocol::{Attr, FileView, InodeId, Layout, PoolId};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 use tokio::sync::{Notify, RwLock};
 
@@ -70,6 +71,8 @@ pub(in crate::engine) struct Node {
     pub(super) round_ended: Notify,
     /// Synchronous changes of the size that are under way. The end of the file is not known meanwhile, so no write is buffered.
     pub(super) resizes: Cell<u32>,
+    /// The bytes that reads are under way for. A round lands run by run, so no overwrite of them is buffered.
+    pub(super) reads: RefCell<Vec<Range<u64>>>,
 }
 
 impl Node {
@@ -92,6 +95,7 @@ impl Node {
             sync_habit: SyncHabit::default(),
             round_ended: Notify::new(),
             resizes: Cell::new(0),
+            reads: RefCell::default(),
         }
     }
 
