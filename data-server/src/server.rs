@@ -12,6 +12,7 @@ use crate::watchdog;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
+use protocol::data_call::DataCall;
 use protocol::identity::{Identity, Role, Roles};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
 use protocol::transport::{Connection, Endpoint, Resolver, TransportConfig, is_own_address};
@@ -267,22 +268,22 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
     while let Ok((kind, channel)) = connection.accept_channel().await {
         channels.retain(|task: &JoinHandle<()>| !task.is_finished());
         match (kind, peer.role) {
-            (channel_kind::DATA | channel_kind::MASKED_DATA, Role::Client | Role::Admin | Role::Metadata)
+            (
+                channel_kind::DATA | channel_kind::MASKED_DATA | channel_kind::DATA_CALLS,
+                Role::Client | Role::Admin | Role::Metadata,
+            )
             | (channel_kind::RANGES, Role::Client | Role::Admin | Role::Data) => {
                 let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
-                let handler = move |peer: Arc<_>, mut request: DataRequest, payload: Bytes| {
+                let handler = move |peer: Arc<_>, mut call: DataCall, payload: Bytes| {
                     let (driver, unread, requests) = (driver.clone(), unread.clone(), requests.clone());
-                    if let DataRequest::Read { near, .. } = &mut request {
+                    if let DataRequest::Read { near, .. } = &mut call.request {
                         *near &= is_here;
                     }
-                    let room = unread::room_for(&request);
-                    let (name, started, received) = (metrics::name(&request), Instant::now(), payload.len());
+                    let room = unread::room_for(&call.request);
+                    let (name, started, received) =
+                        (metrics::name(&call.request), Instant::now(), payload.len());
                     let answer = async move {
-                        let (response, data) = match kind {
-                            channel_kind::MASKED_DATA => driver.answer_masked(&peer, request, payload).await,
-                            channel_kind::RANGES => driver.answer_ranges(&peer, request, payload).await,
-                            _ => driver.answer(&peer, request, payload).await,
-                        };
+                        let (response, data) = driver.answer_call(&peer, call, payload).await;
                         requests.borrow_mut().record(
                             name,
                             started.elapsed(),
@@ -296,7 +297,16 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
                 channels.push(spawn_local(async move {
                     let limits =
                         ServeLimits { payload_bytes_max: CHANNEL_BYTES_MAX, ..ServeLimits::default() };
-                    if let Err(error) = serve_rpc(channel, limits, handler).await {
+                    let served = match kind {
+                        channel_kind::DATA_CALLS => serve_rpc(channel, limits, handler).await,
+                        _ => {
+                            let plain = move |peer, request, payload| {
+                                handler(peer, DataCall::new(request, kind, None), payload)
+                            };
+                            serve_rpc(channel, limits, plain).await
+                        }
+                    };
+                    if let Err(error) = served {
                         tracing::debug!("a channel of calls ended: {error}");
                     }
                 }));

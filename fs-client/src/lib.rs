@@ -41,6 +41,7 @@ mod rescue;
 pub mod sequence;
 #[doc(hidden)]
 pub mod simulation;
+pub mod snapshot;
 pub mod special;
 pub mod status_text;
 #[cfg(test)]

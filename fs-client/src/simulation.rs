@@ -151,6 +151,11 @@ pub fn meta(fs: &ZabFs) -> &Rc<MetaClient> {
     &fs.meta
 }
 
+/// Reads snapshots in the session of a mount.
+pub fn snapshot_reader(fs: &ZabFs) -> crate::snapshot::SnapshotReader {
+    fs.engine.snapshots().reader.clone()
+}
+
 /// Answers a request as the dispatcher does: it is listed as waiting meanwhile.
 pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, opcode: u32) -> Reply {
     let interrupt = fs.waiting.register(header, &operation, opcode, tokio::time::Instant::now().into_std());

@@ -1,9 +1,7 @@
 //! The core of one server between the quorum, the connections and the disk: moves what goes in and comes out.
 
 use crate::backup::{BackupView, Backups};
-use crate::core::{
-    Action, Broadcast, ClientId, Core, Now, Output, Trim, TrimFailed, UNDER_WAY_MAX, refusals,
-};
+use crate::core::{Action, Broadcast, ClientId, Core, DataCalls, Now, Output, TrimFailed, refusals};
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
 use crate::gateway::{Gateway, Route};
 use crate::metrics::{self, Counters, names};
@@ -104,9 +102,9 @@ pub struct Node {
     /// What the checkpoint under way writes.
     frozen: Option<std::sync::Arc<crate::state::rows::Changes>>,
     links: BTreeMap<ClientId, Link>,
-    trims: mpsc::Sender<Trim>,
+    trims: mpsc::Sender<DataCalls>,
     /// What finds no room there, of this leadership.
-    waiting_trims: VecDeque<Trim>,
+    waiting_trims: VecDeque<DataCalls>,
     backups: Backups,
     /// Joins that the core is deciding, by number.
     joins: BTreeMap<u64, JoinCall>,
@@ -136,7 +134,7 @@ impl Node {
         core: Core<DiskLayer, Responder<MetaResponse>>,
         file: StateFile,
         mut quorum: Quorum,
-        trims: mpsc::Sender<Trim>,
+        trims: mpsc::Sender<DataCalls>,
     ) -> Self {
         quorum.set_election_timeout(core.machine().election_timeout());
         Self {
@@ -261,6 +259,7 @@ impl Node {
                 .set(stale as u64);
             all.gauge("zabfs_cluster_stopped_mounts", "Mounts that lost deferred work and refuse changes.")
                 .set(stopped as u64);
+            metrics::add_snapshots(&mut all, self.core.snapshot_counts());
             let trash = self.core.trash_size().unwrap_or_default();
             all.gauge("zabfs_cluster_trash_entries", "Names in the trash.").set(trash.entries);
             all.gauge("zabfs_cluster_trash_bytes", "Space of the files in the trash.").set(trash.bytes);
@@ -356,7 +355,7 @@ impl Node {
         self.carry_out();
     }
 
-    /// Data servers answered a [`Trim`], or did not.
+    /// Data servers answered [`DataCalls`], or did not.
     pub fn trimmed(&mut self, number: u64, result: Result<Vec<DataReply>, TrimFailed>) {
         let now = self.now();
         self.send_trims();
@@ -414,6 +413,7 @@ impl Node {
                 Action::Answer { token, response } => token.cast().send(&response, Bytes::new()),
                 Action::Notice { client, notice } => self.notify(client, notice),
                 Action::Admit { number, response } => self.admit(number, response),
+                Action::AskDataServers(calls) => self.trim(calls),
                 Action::Output(output) => self.output(output),
             }
         }
@@ -432,7 +432,7 @@ impl Node {
                     link.connection.close(why);
                 }
             }
-            Output::Trim(trim) => self.trim(trim),
+            Output::Trim(trim) => self.trim(trim.into()),
             Output::Backup { client, token, at_least } => self.backup(client, token, at_least),
             Output::BackupNext { client, token } => self.backups.next(client, token),
             Output::Fatal(why) => self.fail(why),
@@ -477,8 +477,8 @@ impl Node {
         }
     }
 
-    fn trim(&mut self, trim: Trim) {
-        if self.waiting_trims.len() == UNDER_WAY_MAX {
+    fn trim(&mut self, trim: DataCalls) {
+        if self.waiting_trims.len() == crate::trims::AT_ONCE {
             // Of an earlier leadership: one asks for no more at a time.
             self.waiting_trims.pop_front();
         }

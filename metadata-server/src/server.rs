@@ -16,7 +16,7 @@
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
 
 use crate::config::MetadataServerConfig;
-use crate::core::{Core, CoreConfig, Output, Trim};
+use crate::core::{Core, CoreConfig, DataCalls, Output};
 use crate::damage::{self, Damage};
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
 use crate::gateway::{self, Ports};
@@ -87,7 +87,7 @@ pub struct MetadataServer {
     endpoint: Endpoint,
     driver: Driver,
     node: Rc<RefCell<Node>>,
-    trims: mpsc::Receiver<Trim>,
+    trims: mpsc::Receiver<DataCalls>,
 }
 
 /// Runs a metadata server until `shutdown` is rung. `ready` rings with the bound address when it accepts. Must be

@@ -1,14 +1,15 @@
-//! Asks data servers to cut or measure objects, as the core says.
+//! Asks data servers to cut, measure, sync or prune objects, as the core says.
 
-use crate::core::{Trim, TrimFailed, UNDER_WAY_MAX};
+use crate::core::{DataCalls, TrimFailed, UNDER_WAY_MAX};
 use crate::node::Node;
 use bytes::Bytes;
 use protocol::data::{DataReply, DataRequest, DataResponse};
+use protocol::data_call::DataCall;
 use protocol::identity::Role;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
 use protocol::{DataServerId, channel_kind};
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,28 +19,31 @@ use tokio::task::JoinSet;
 
 /// One request to a data server.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(10);
+/// What one leadership asks for at once: trims, and fewer barriers and prunings.
+pub(crate) const AT_ONCE: usize = 2 * UNDER_WAY_MAX;
 /// What may wait here: what is under way in this leadership, and what earlier ones left behind.
 pub(crate) const WAITING_MAX: usize = 4 * UNDER_WAY_MAX;
 /// Groups that are asked about one inode at once.
 const ASKED_MAX: usize = 16;
 
-/// Carries out [`UNDER_WAY_MAX`] at the same time; what else comes waits.
-pub async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint, mut waiting: mpsc::Receiver<Trim>) {
+/// Carries out [`AT_ONCE`] at the same time; what else comes waits.
+pub async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint, mut waiting: mpsc::Receiver<DataCalls>) {
     let servers = Rc::new(DataServers { endpoint, clients: RefCell::default() });
     let mut asking = JoinSet::new();
-    while let Some(Trim { number, requests }) = waiting.recv().await {
-        if asking.len() >= UNDER_WAY_MAX {
+    while let Some(DataCalls { number, calls }) = waiting.recv().await {
+        if asking.len() >= AT_ONCE {
             asking.join_next().await;
         }
         let (node, servers) = (node.clone(), servers.clone());
         asking.spawn_local(async move {
-            let result = servers.ask_all(requests).await;
+            let result = servers.ask_all(calls).await;
             node.borrow_mut().trimmed(number, result);
         });
     }
 }
 
-type Client = RpcClient<DataRequest, DataResponse>;
+/// The channels of one connection. An older server would close it over the second, so that opens with its first call.
+type Client = Rc<(RpcClient<DataRequest, DataResponse>, OnceCell<RpcClient<DataCall, DataResponse>>)>;
 
 /// Connections to data servers, made when needed.
 struct DataServers {
@@ -50,7 +54,7 @@ struct DataServers {
 impl DataServers {
     async fn ask_all(
         self: &Rc<Self>,
-        requests: Vec<(DataServerId, SocketAddr, DataRequest)>,
+        requests: Vec<(DataServerId, SocketAddr, DataCall)>,
     ) -> Result<Vec<DataReply>, TrimFailed> {
         let mut replies = Vec::with_capacity(requests.len());
         for some in requests.chunks(ASKED_MAX) {
@@ -72,29 +76,34 @@ impl DataServers {
         &self,
         server: DataServerId,
         address: SocketAddr,
-        request: DataRequest,
+        call: DataCall,
     ) -> Result<DataReply, TrimFailed> {
         let asked = async {
-            let client = self.client(server, address).await?;
-            client.call(&request, Bytes::new()).await.map_err(|error| error.to_string())
+            let (plain, extensible) = &*self.client(server, address).await?;
+            let open = || RpcClient::new(plain.connection(), channel_kind::DATA_CALLS);
+            let answer = match call.versioning {
+                Some(_) => extensible.get_or_init(open).call(&call, Bytes::new()).await,
+                None => plain.call(&call.request, Bytes::new()).await,
+            };
+            answer.map_err(|error| error.to_string())
         };
         let silent = |why| TrimFailed { silent: Some(server), why };
         let answer = tokio::time::timeout(TRIM_TIMEOUT, asked).await;
         let answer = answer.map_err(|_| silent(format!("data server {server} does not answer")))?;
         let (response, _) = answer.map_err(silent)?;
-        response.map_err(|error| TrimFailed { silent: None, why: error.to_string() })
+        response.map_err(|error| TrimFailed { silent: None, why: format!("data server {server}: {error}") })
     }
 
     async fn client(&self, server: DataServerId, address: SocketAddr) -> Result<Client, String> {
         if let Some((known, client)) = self.clients.borrow().get(&server)
             && *known == address
-            && !client.connection().is_closed()
+            && !client.0.connection().is_closed()
         {
             return Ok(client.clone());
         }
         let expect = Expect::server(Role::Data, server.0);
         let connection = self.endpoint.connect(address, expect).await.map_err(|e| e.to_string())?;
-        let client = RpcClient::new(&connection, channel_kind::DATA);
+        let client = Rc::new((RpcClient::new(&connection, channel_kind::DATA), OnceCell::new()));
         self.clients.borrow_mut().insert(server, (address, client.clone()));
         Ok(client)
     }

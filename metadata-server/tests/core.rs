@@ -46,6 +46,8 @@ mod posix;
 mod quotas;
 #[path = "core/scope.rs"]
 mod scope;
+#[path = "core/snapshots.rs"]
+mod snapshots;
 #[path = "core/stale.rs"]
 mod stale;
 #[path = "core/totals.rs"]
@@ -128,6 +130,8 @@ struct Rig {
     notices: Vec<(u64, Notice)>,
     /// What the transactions so far meant for ZooKeeper's clients.
     commits: Vec<zookeeper::Commit>,
+    /// The numbers of the calls to data servers that nobody has answered.
+    data_calls: Vec<u64>,
 }
 
 /// A client that is attached.
@@ -192,6 +196,7 @@ impl Rig {
             responses: BTreeMap::new(),
             notices: Vec::new(),
             commits: Vec::new(),
+            data_calls: Vec::new(),
         };
         rig.lead();
         rig.settle();
@@ -229,6 +234,7 @@ impl Rig {
                 }
                 Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),
                 Action::Notice { client, notice } => self.notices.push((client, notice)),
+                Action::AskDataServers(calls) => self.data_calls.push(calls.number),
                 Action::Output(Output::Fatal(why)) => panic!("it stops: {why}"),
                 _ => {}
             }

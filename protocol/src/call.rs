@@ -163,6 +163,8 @@ pub enum Request {
     /// From now on this connection gets [`Notice::MapChange`] instead of [`Push::Map`]. Since
     /// [`MAP_CHANGES`](crate::version::MAP_CHANGES) → [`MetaReply::Done`]
     PreferMapChanges,
+    /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshot`]
+    Snapshot(crate::snapshot::Request),
 }
 
 /// A successful answer to a [`Call`].
@@ -211,6 +213,11 @@ pub enum Reply {
     Announced(bool),
     /// The batch is committed, and these terms hold from now on.
     BatchedWithTerms(Batched, crate::terms::Terms),
+    /// The answer to a request about snapshots.
+    Snapshot(crate::snapshot::Reply),
+    /// [`Self::Leased`] for a file with snapshots. Every change of its chunks under the lease must carry this
+    /// [stamp](crate::data_call::Versioning::Stamp).
+    LeasedWithStamp(WriteGrant, Option<Update>, u64),
 }
 
 /// What travels back.

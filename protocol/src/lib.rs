@@ -40,6 +40,7 @@ pub mod call;
 pub mod coordination;
 pub mod crc32c;
 pub mod data;
+pub mod data_call;
 pub mod ends;
 pub mod errno;
 pub mod failover;
@@ -68,6 +69,7 @@ pub mod quota;
 pub mod ranges;
 pub mod replication;
 pub mod settings;
+pub mod snapshot;
 pub mod split;
 pub mod terms;
 pub mod text;
@@ -102,6 +104,8 @@ pub mod channel_kind {
     pub const FORWARD: u8 = 9;
     /// Calls to a data server as on [`DATA`], all of them about [ranges of files](crate::ranges).
     pub const RANGES: u8 = 10;
+    /// Calls to a data server: [`DataCall`](crate::data_call::DataCall) → [`DataResponse`](crate::data::DataResponse).
+    pub const DATA_CALLS: u8 = 11;
     /// Calls to a metadata server: [`access::Request`](crate::access::Request) → [`Response`](crate::call::Response).
     pub const ACCESS: u8 = 16;
     /// Frames of [`Revocations`](crate::access::Revocations), opened by a metadata server on a data server's connection.

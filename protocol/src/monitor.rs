@@ -62,6 +62,8 @@ pub enum Request {
     StaleSessions,
     /// Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Reply::ZooKeeper`]
     ZooKeeper,
+    /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshots`]
+    Snapshots,
 }
 
 /// A successful answer.
@@ -76,6 +78,20 @@ pub enum Reply {
     StaleSessions(Vec<crate::meta::SessionStatus>),
     /// `None` if no directory is exported.
     ZooKeeper(Option<ZooKeeper>),
+    Snapshots(Snapshots),
+}
+
+/// The snapshots of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Snapshots {
+    /// All but those that are being deleted.
+    pub count: u32,
+    /// Those whose space is being given back.
+    pub deleting: u32,
+    /// The first directories that have a schedule or snapshots: each with its schedule, which may keep nothing, the number of its
+    /// snapshots, and the newest that is ready.
+    pub directories: Vec<(crate::snapshot::Schedule, u32, Option<crate::snapshot::Snapshot>)>,
 }
 
 /// The ZooKeeper clients of a cluster.

@@ -58,18 +58,26 @@ impl FileRange {
     pub fn decode(payload: &[u8]) -> Result<Self, DataError> {
         let range: Self = postcard::from_bytes(payload)
             .map_err(|error| DataError::Malformed(format!("a range does not decode: {error}")))?;
-        let is_valid = (1..=CHUNK_SIZE_MAX).contains(&range.chunk_size)
-            && range.truncations.len() <= 4 * TRUNCATIONS_MAX
-            && !range.bytes.is_empty()
-            && range.bytes.end <= FILE_SIZE_MAX.min(u64::from(range.chunk_size) << 32);
+        range.check().map(|()| range)
+    }
+
+    /// Refuses a range that is empty or cannot be in a file.
+    ///
+    /// # Errors
+    /// It is such a range.
+    pub fn check(&self) -> Result<(), DataError> {
+        let is_valid = (1..=CHUNK_SIZE_MAX).contains(&self.chunk_size)
+            && self.truncations.len() <= 4 * TRUNCATIONS_MAX
+            && !self.bytes.is_empty()
+            && self.bytes.end <= FILE_SIZE_MAX.min(u64::from(self.chunk_size) << 32);
         if is_valid {
-            return Ok(range);
+            return Ok(());
         }
         Err(DataError::Malformed(format!(
             "the range {:?} with chunks of {} bytes and {} truncations is not in any file",
-            range.bytes,
-            range.chunk_size,
-            range.truncations.len()
+            self.bytes,
+            self.chunk_size,
+            self.truncations.len()
         )))
     }
 

@@ -8,6 +8,8 @@
 //! reads. The second also signs `w` and a session, and admits writes in that session's name only: data servers detect
 //! repeated writes by session, so a false one could suppress another client's. It is zero if the client may not write.
 //!
+//! A ticket for a snapshot also signs `s` and the snapshot's id, and admits only reads of that snapshot.
+//!
 //! The secret is part of the replicated metadata. Data servers are told it when they open their session, clients never; a
 //! cluster that is restored from a backup makes a new one.
 
@@ -86,6 +88,23 @@ impl TicketKey {
         let expected = || self.sign_writer(holder, inode, session);
         self.admits(holder, inode, ticket)
             || constant_time::verify_slices_are_equal(&expected().0[HALF..], &ticket.0[HALF..]).is_ok()
+    }
+
+    /// The ticket of a client for a file as a snapshot has it.
+    pub fn snapshot_ticket(&self, holder: &Fingerprint, inode: InodeId, snapshot: u64) -> Ticket {
+        self.sign(holder, inode, &[&b"s"[..], &snapshot.to_le_bytes()].concat())
+    }
+
+    /// Whether a ticket lets this client read this file in this snapshot.
+    pub fn admits_to_snapshot(
+        &self,
+        holder: &Fingerprint,
+        inode: InodeId,
+        snapshot: u64,
+        ticket: Ticket,
+    ) -> bool {
+        constant_time::verify_slices_are_equal(&self.snapshot_ticket(holder, inode, snapshot).0, &ticket.0)
+            .is_ok()
     }
 
     fn sign_writer(&self, holder: &Fingerprint, inode: InodeId, session: SessionId) -> Ticket {

@@ -43,6 +43,9 @@ pub const HEALTH: u16 = 24;
 pub const MAP_CHANGES: u16 = 24;
 /// From this version on a cluster records which members of a group are uncertain only because they were away.
 pub const ABSENT_MEMBERS: u16 = 24;
+/// From this version on a connection carries the requests of [`snapshot`](crate::snapshot) and
+/// [`data_call`](crate::data_call), a client stamps its writes, and a cluster may have snapshots.
+pub const SNAPSHOTS: u16 = 24;
 
 /// From this version on a connection carries pages of a znode's children, the operations on zxids and
 /// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes

@@ -1,9 +1,11 @@
 //! Who may ask for what: everybody by certificate, and clients by ticket.
 
+use protocol::InodeId;
 use protocol::data::{DataError, DataRequest};
+use protocol::data_call::Versioning;
 use protocol::identity::{Fingerprint, PeerIdentity, Role};
-use protocol::ticket::{TicketKey, TicketSecret};
-use std::cell::{Cell, RefCell};
+use protocol::ticket::{Ticket, TicketKey, TicketSecret};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 
 /// Certificates of which it is remembered that something was refused; then all are forgotten, and logged again.
@@ -41,6 +43,59 @@ impl Admission {
         refusal.inspect_err(|error| self.note(peer, error))
     }
 
+    /// As [`admit`](Self::admit), for a request that may have to do with snapshots.
+    pub(super) fn admit_versioned(
+        &self,
+        peer: &PeerIdentity,
+        request: &DataRequest,
+        versioning: Option<&Versioning>,
+    ) -> Result<(), DataError> {
+        let refusal = match (versioning, request) {
+            (None, _)
+            | (
+                Some(Versioning::Stamp(_)),
+                DataRequest::Write { .. } | DataRequest::Zero { .. } | DataRequest::TrimInode { .. },
+            ) => {
+                return self.admit(peer, request);
+            }
+            (Some(Versioning::At(snapshot)), DataRequest::Read { context, .. }) => {
+                self.check_snapshot(peer, context.object.inode, *snapshot, context.ticket)
+            }
+            (Some(Versioning::Survey(survey)), DataRequest::List { .. }) => {
+                self.check_snapshot(peer, survey.range.inode, survey.snapshot, survey.range.ticket)
+            }
+            (Some(Versioning::Barrier(_) | Versioning::Prune(_)), DataRequest::Sync { .. }) => {
+                match peer.role {
+                    Role::Metadata => Ok(()),
+                    _ => {
+                        Err(DataError::Refused("only metadata servers take and delete snapshots".to_owned()))
+                    }
+                }
+            }
+            (Some(_), _) => {
+                Err(DataError::Malformed("this request has nothing to do with snapshots".to_owned()))
+            }
+        };
+        refusal.inspect_err(|error| self.note(peer, error))
+    }
+
+    fn check_snapshot(
+        &self,
+        peer: &PeerIdentity,
+        inode: InodeId,
+        snapshot: u64,
+        ticket: Ticket,
+    ) -> Result<(), DataError> {
+        let is_admitted = self.key()?.admits_to_snapshot(&peer.fingerprint, inode, snapshot, ticket);
+        if is_admitted { Ok(()) } else { Err(DataError::WrongTicket(inode)) }
+    }
+
+    fn key(&self) -> Result<Ref<'_, TicketKey>, DataError> {
+        let why = "this data server has not heard from the metadata cluster since it started";
+        Ref::filter_map(self.tickets.borrow(), Option::as_ref)
+            .map_err(|_| DataError::Unavailable(why.to_owned()))
+    }
+
     /// Counts a refusal if it is the peer's fault, and logs the first of each peer.
     pub(super) fn note(&self, peer: &PeerIdentity, error: &DataError) {
         if !matches!(error, DataError::Refused(_) | DataError::WrongTicket(_) | DataError::Malformed(_)) {
@@ -63,12 +118,7 @@ impl Admission {
         else {
             return Ok(());
         };
-        let tickets = self.tickets.borrow();
-        let Some(key) = tickets.as_ref() else {
-            let why = "this data server has not heard from the metadata cluster since it started";
-            return Err(DataError::Unavailable(why.to_owned()));
-        };
-        let inode = context.object.inode;
+        let (key, inode) = (self.key()?, context.object.inode);
         let is_admitted = match request {
             DataRequest::Write { request, .. } | DataRequest::Zero { request, .. } => {
                 key.admits_writer(&peer.fingerprint, inode, request.session, context.ticket)
@@ -105,8 +155,7 @@ mod tests {
     use super::*;
     use protocol::data::ObjectContext;
     use protocol::identity::{ClusterId, Limits};
-    use protocol::ticket::Ticket;
-    use protocol::{InodeId, MapEpoch, ObjectId, PoolId, RequestId, SessionId};
+    use protocol::{MapEpoch, ObjectId, PoolId, RequestId, SessionId};
 
     const SECRET: TicketSecret = TicketSecret([3; 32]);
 
@@ -164,6 +213,27 @@ mod tests {
             assert!(admission.admit(&client, &read(6, ticket)).is_err());
             assert_eq!(admission.admit(&client, &write(5, ticket)).is_ok(), may_write);
         }
+    }
+
+    #[test]
+    fn a_ticket_for_a_snapshot_admits_only_reads_of_that() {
+        let (admission, client, key) =
+            (Admission::default(), peer(Role::Client, 1, false), TicketKey::new(SECRET));
+        admission.set_tickets(SECRET);
+        let admits = |request, versioning| {
+            admission.admit_versioned(&client, &request, Option::as_ref(&versioning)).is_ok()
+        };
+        let ticket = key.snapshot_ticket(&client.fingerprint, InodeId(5), 70);
+        assert!(admits(read(5, ticket), Some(Versioning::At(70))));
+        assert!(
+            !admits(read(5, ticket), Some(Versioning::At(71)))
+                && !admits(read(6, ticket), Some(Versioning::At(70)))
+        );
+        assert!(!admits(read(5, ticket), None) && !admits(write(5, ticket), Some(Versioning::At(70))));
+        assert!(!admits(read(5, key.ticket(&client.fingerprint, InodeId(5))), Some(Versioning::At(70))));
+        let sync = DataRequest::Sync { pgs: Vec::new(), written: Vec::new() };
+        let pruning = protocol::data_call::Pruning::new(InodeId(5), Vec::new(), 99, MapEpoch(0));
+        assert!(!admits(sync, Some(Versioning::Prune(pruning))));
     }
 
     #[test]

@@ -40,10 +40,10 @@ use peers::Peers;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::failover::PRIMARY_LEASE_MS;
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
-use protocol::mask::WriteMask;
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
 use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
+use requests::Refinements;
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
 use room::WriteRoom;
 pub use scrub::ScrubIntervals;
@@ -289,15 +289,15 @@ impl Driver {
         body: DataRequest,
         payload: Bytes,
     ) -> oneshot::Receiver<(DataResponse, Bytes)> {
-        self.submit_masked(pg, body, payload, None)
+        self.submit_refined(pg, body, payload, Refinements::default())
     }
 
-    fn submit_masked(
+    fn submit_refined(
         self: &Rc<Self>,
         pg: PgId,
         body: DataRequest,
         payload: Bytes,
-        mask: Option<WriteMask>,
+        Refinements { mask, versioning }: Refinements,
     ) -> oneshot::Receiver<(DataResponse, Bytes)> {
         let token = RequestToken(self.next_token.get());
         self.next_token.set(token.0 + 1);
@@ -307,7 +307,9 @@ impl Driver {
         if self.owes_map.get() {
             self.show_group(pg);
         }
-        if !self.step(pg, |replica, cx| replica.handle_masked_request(cx, token, body, payload, mask)) {
+        if !self.step(pg, |replica, cx| {
+            replica.handle_versioned_request(cx, token, (body, versioning), payload, mask)
+        }) {
             // The receiver says "dropped", which its owner turns into "not the primary".
             self.waiting.borrow_mut().remove(&token);
         }

@@ -4,9 +4,11 @@
 //! client's request id. So a copy is fenced, deduplicated and replicated as any write is.
 
 use super::Driver;
+use super::requests::Refinements;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, DataResponse, IO_MAX};
+use protocol::data_call::Versioning;
 use protocol::identity::{PeerIdentity, Role};
 use protocol::ranges::FileRange;
 use protocol::split::Extent;
@@ -33,19 +35,22 @@ fn read_of(range: &FileRange, chunk: u32, pg_num: u32) -> DataRequest {
 
 impl Driver {
     /// Answers one request on a channel for ranges.
-    pub(crate) async fn answer_ranges(
+    pub(super) async fn answer_ranges(
         self: Rc<Self>,
         peer: &PeerIdentity,
-        request: DataRequest,
+        (request, versioning): (DataRequest, Option<Versioning>),
         payload: Bytes,
     ) -> Answer {
         let answer = match request {
+            DataRequest::Write { .. } => self.copy(peer, (request, versioning), &payload).await,
+            _ if versioning.is_some() => {
+                Err(self.malformed(peer, "of these requests only a copy has a stamp"))
+            }
             // That server has checked its client's ticket.
             DataRequest::Read { .. } if peer.role == Role::Data => {
-                Ok(self.serve(request, payload, None).await)
+                Ok(self.serve(request, payload, Refinements::default()).await)
             }
             DataRequest::List { pg, pg_num, .. } => self.survey(peer, Extent { pg, pg_num }, &payload),
-            DataRequest::Write { .. } => self.copy(peer, request, &payload).await,
             _ => Err(self.malformed(peer, "this request is not about a range of a file")),
         };
         answer.unwrap_or_else(|error| (Err(error), Bytes::new()))
@@ -83,10 +88,10 @@ impl Driver {
     async fn copy(
         self: &Rc<Self>,
         peer: &PeerIdentity,
-        mut write: DataRequest,
+        (mut write, versioning): (DataRequest, Option<Versioning>),
         payload: &[u8],
     ) -> Result<Answer, DataError> {
-        self.admission.admit(peer, &write)?;
+        self.admission.admit_versioned(peer, &write, versioning.as_ref())?;
         let source = self.admit_range(peer, payload)?;
         let DataRequest::Write { crc, .. } = &mut write else { unreachable!("only writes copy") };
         if *crc != crc32c(payload) {
@@ -98,7 +103,7 @@ impl Driver {
         let silent = |_| DataError::Unavailable("the source of a copy does not answer".to_owned());
         let data = timeout(SOURCE_TIMEOUT, self.read_source(&source)).await.map_err(silent)??;
         *crc = crc32c(&data);
-        Ok(self.serve(write, data, None).await)
+        Ok(self.serve(write, data, Refinements { mask: None, versioning }).await)
     }
 
     /// All bytes of the range, with zeros for holes.
@@ -122,7 +127,7 @@ impl Driver {
         let (primary, pg_num) = located.ok_or_else(|| unavailable("its group has no primary".to_owned()))?;
         let read = read_of(source, chunk, pg_num);
         let answer = match primary == self.me.server {
-            true => self.serve(read, Bytes::new(), None).await,
+            true => self.serve(read, Bytes::new(), Refinements::default()).await,
             false => self.peers.call(primary, &read).await.map_err(unavailable)?,
         };
         match answer {

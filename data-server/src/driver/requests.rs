@@ -7,12 +7,13 @@ use protocol::crc32c::crc32c;
 use protocol::data::{
     DataError, DataReply, DataRequest, DataResponse, IO_MAX, LIST_MAX, ListedObject, ObjectContext, SPAN_MAX,
 };
+use protocol::data_call::{DataCall, Versioning};
 use protocol::identity::PeerIdentity;
 use protocol::map::CHUNK_SIZE_MAX;
 use protocol::mask::WriteMask;
 use protocol::replication::Position;
 use protocol::split::Extent;
-use protocol::{InodeId, PgId};
+use protocol::{InodeId, PgId, channel_kind};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +21,13 @@ use std::time::Duration;
 const MAP_PATIENCE: Duration = Duration::from_secs(2);
 /// How often the map is asked for meanwhile.
 const MAP_AGAIN: Duration = Duration::from_millis(250);
+
+/// What comes with a request.
+#[derive(Default)]
+pub(super) struct Refinements {
+    pub(super) mask: Option<WriteMask>,
+    pub(super) versioning: Option<Versioning>,
+}
 
 impl Driver {
     /// Answers one request.
@@ -29,18 +37,26 @@ impl Driver {
         request: DataRequest,
         payload: Bytes,
     ) -> (DataResponse, Bytes) {
-        self.admit_and_serve(peer, request, payload, None).await
+        self.admit_and_serve(peer, request, payload, Refinements::default()).await
     }
 
-    /// Answers one [masked write](protocol::mask).
-    pub(crate) async fn answer_masked(
+    /// Answers one request of any channel.
+    pub(crate) async fn answer_call(
         self: Rc<Self>,
         peer: &PeerIdentity,
-        request: DataRequest,
+        DataCall { request, form, versioning, .. }: DataCall,
         payload: Bytes,
     ) -> (DataResponse, Bytes) {
-        match unmask(&request, payload) {
-            Ok((data, mask)) => self.admit_and_serve(peer, request, data, Some(mask)).await,
+        let parts = match form {
+            channel_kind::DATA => Ok((payload, None)),
+            channel_kind::MASKED_DATA => unmask(&request, payload).map(|(data, mask)| (data, Some(mask))),
+            channel_kind::RANGES => return self.answer_ranges(peer, (request, versioning), payload).await,
+            _ => Err(DataError::Malformed(format!("a call of the form {form}"))),
+        };
+        match parts {
+            Ok((data, mask)) => {
+                self.admit_and_serve(peer, request, data, Refinements { mask, versioning }).await
+            }
             Err(error) => {
                 self.admission.note(peer, &error);
                 (Err(error), Bytes::new())
@@ -53,14 +69,14 @@ impl Driver {
         peer: &PeerIdentity,
         request: DataRequest,
         payload: Bytes,
-        mask: Option<WriteMask>,
+        refinements: Refinements,
     ) -> (DataResponse, Bytes) {
-        if let Err(error) = self.admission.admit(peer, &request) {
+        if let Err(error) = self.admission.admit_versioned(peer, &request, refinements.versioning.as_ref()) {
             return (Err(error), Bytes::new());
         }
         // Who asks another member than the primary knows that.
         let is_for_primary = !matches!(request, DataRequest::Read { floor: Some(_), .. });
-        let (response, bytes) = self.serve(request, payload, mask).await;
+        let (response, bytes) = self.serve(request, payload, refinements).await;
         if is_for_primary && matches!(response, Err(DataError::NotPrimary { .. })) {
             self.outdated.set(self.outdated.get() + 1);
         }
@@ -71,18 +87,18 @@ impl Driver {
         self: &Rc<Self>,
         request: DataRequest,
         payload: Bytes,
-        mask: Option<WriteMask>,
+        refinements: Refinements,
     ) -> (DataResponse, Bytes) {
         if let Err(error) = check(&request, &payload) {
             return (Err(error), Bytes::new());
         }
         if let DataRequest::Sync { pgs, written } = request {
-            return (self.sync(pgs, &written).await, Bytes::new());
+            return (self.sync(pgs, &written, refinements.versioning).await, Bytes::new());
         }
         if let DataRequest::Scrub { pgs, deep } = request {
             return (self.start_scrubs(&pgs, deep), Bytes::new());
         }
-        if let DataRequest::List { pg, pg_num, after, limit } = request {
+        if let (&DataRequest::List { pg, pg_num, after, limit }, None) = (&request, &refinements.versioning) {
             return match self.list(Extent { pg, pg_num }, after, limit) {
                 Ok((reply, objects)) => (Ok(reply), objects),
                 Err(error) => (Err(error), Bytes::new()),
@@ -100,7 +116,7 @@ impl Driver {
             DataRequest::Read { context, offset, length, near: false, .. } => {
                 self.warm_up(pg, context, *offset, *length).await;
             }
-            DataRequest::Write { context, offset, .. } if mask.is_some() => {
+            DataRequest::Write { context, offset, .. } if refinements.mask.is_some() => {
                 self.warm_up(pg, context, *offset, payload.len() as u32).await;
             }
             _ => {}
@@ -109,7 +125,7 @@ impl Driver {
         if !self.write_room.take(pg, bytes) {
             return (Err(DataError::Overloaded), Bytes::new());
         }
-        let answer = self.submit_masked(pg, request, payload, mask).await;
+        let answer = self.submit_refined(pg, request, payload, refinements).await;
         self.write_room.give_back(pg, bytes);
         answer.unwrap_or_else(|_| (Err(self.not_primary(pg)), Bytes::new()))
     }
@@ -149,7 +165,12 @@ impl Driver {
         })
     }
 
-    async fn sync(self: &Rc<Self>, pgs: Vec<Extent>, written: &[Vec<Position>]) -> DataResponse {
+    async fn sync(
+        self: &Rc<Self>,
+        pgs: Vec<Extent>,
+        written: &[Vec<Position>],
+        versioning: Option<Versioning>,
+    ) -> DataResponse {
         // All of them are asked before the first is waited for: one sync of the journal covers all.
         let asked: Vec<_> = pgs
             .into_iter()
@@ -157,7 +178,8 @@ impl Driver {
             .map(|(index, extent)| {
                 let written = written.get(index).cloned().into_iter().collect();
                 let sync = DataRequest::Sync { pgs: vec![extent], written };
-                (extent.pg, self.submit(extent.pg, sync, Bytes::new()))
+                let refinements = Refinements { mask: None, versioning: versioning.clone() };
+                (extent.pg, self.submit_refined(extent.pg, sync, Bytes::new(), refinements))
             })
             .collect();
         for (pg, answered) in asked {

@@ -262,23 +262,11 @@ impl Replica {
         body: DataRequest,
         payload: Bytes,
     ) {
-        self.handle_masked_request(cx, token, body, payload, None);
+        self.handle_versioned_request(cx, token, (body, None), payload, None);
     }
 
-    /// As [`Self::handle_request`]; a write changes only the bytes that `mask` selects.
-    pub(crate) fn handle_masked_request(
-        &mut self,
-        cx: &mut Context<'_>,
-        token: RequestToken,
-        body: DataRequest,
-        payload: Bytes,
-        mask: Option<WriteMask>,
-    ) {
-        self.handle_versioned_request(cx, token, (body, None), payload, mask);
-    }
-
-    /// As [`Self::handle_masked_request`], also for a file with snapshots.
-    pub(crate) fn handle_versioned_request(
+    /// As [`Self::handle_request`], also with a mask, and for a file with snapshots.
+    pub fn handle_versioned_request(
         &mut self,
         cx: &mut Context<'_>,
         token: RequestToken,

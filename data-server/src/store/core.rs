@@ -32,7 +32,7 @@ const TRANSACTION_BYTES_MAX: usize = 128 << 20;
 
 /// Free bytes that a store which cannot grow keeps for operations that its groups have ordered, a quarter of it at most: more than
 /// the writes that one primary serves at once.
-const ORDERED_BYTES: u64 = 160 << 20;
+pub(super) const ORDERED_BYTES: u64 = 160 << 20;
 
 /// Bad sectors are repaired from other copies. A disk that refuses so many reads, and none between them, has failed.
 pub(super) const REFUSED_READS_MAX: u32 = 1024;

@@ -19,7 +19,7 @@ use super::{
     extents::locked,
     index,
     recover::{self, Opened},
-    superblock::SuperblockFile,
+    superblock::{SuperblockFile, VERSIONS_FROM},
     types::{
         Digest, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket,
         Transaction,
@@ -128,6 +128,10 @@ impl Store {
     /// `Full`, `Invalid`, `BadChecksum`: it cannot be done. `Corrupt`: a block to be changed in part does not match its
     /// checksum. `Failed`: the store accepts nothing any more.
     pub fn submit(&self, transaction: &Transaction) -> Result<Submitted, StoreError> {
+        if transaction.ops.iter().any(|op| matches!(op, Op::Write { key, .. } if key.inode >= VERSIONS_FROM))
+        {
+            locked(&self.superblock).raise_format()?;
+        }
         self.core.submit(transaction, self.owns_threads)
     }
 

@@ -16,8 +16,12 @@ use super::{
 
 const FILE_NAME: &str = "superblock";
 const MAGIC: [u8; 8] = *b"zabstore";
-/// Version of everything the store writes; a newer one is refused.
-pub(super) const FORMAT: u32 = 1;
+/// Version of everything the store writes; a newer one is refused. 2: there may be versions of chunks, which a program that
+/// knows only 1 would not heed. A store has version 1 until it gets the first.
+pub(super) const FORMAT: u32 = 2;
+const FORMAT_FIRST: u32 = 1;
+/// Objects with inode numbers from here on are such versions, or list them.
+pub(super) const VERSIONS_FROM: u64 = 1 << 63;
 const SLOT_BYTES: usize = 4096;
 const RECORD_BYTES: usize = 76;
 const FLAG_CLEAN: u32 = 1;
@@ -26,6 +30,7 @@ const FLAG_FAILED: u32 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Superblock {
+    pub(super) format: u32,
     pub(super) uuid: [u8; 16],
     /// Number of this version; its parity chooses the slot.
     pub(super) generation: u64,
@@ -80,6 +85,7 @@ impl SuperblockFile {
     pub(super) fn create(disk: &dyn Disk, config: &StoreConfig) -> Result<Self, StoreError> {
         let failed = |error: io::Error| StoreError::io("create the superblock", &error);
         let current = Superblock {
+            format: FORMAT_FIRST,
             uuid: disk.random().map_err(failed)?,
             generation: 0,
             incarnation: 0,
@@ -99,6 +105,15 @@ impl SuperblockFile {
         this.update(|_| {})?;
         disk.sync_directory().map_err(failed)?;
         Ok(this)
+    }
+
+    /// Raises the format in both slots, so that damage to one does not lower it again.
+    pub(super) fn raise_format(&mut self) -> Result<(), StoreError> {
+        if self.current.format < FORMAT {
+            self.update(|superblock| superblock.format = FORMAT)?;
+            self.update(|_| {})?;
+        }
+        Ok(())
     }
 
     /// Changes the superblock; durable when this returns. The previous version stays readable until then.
@@ -128,7 +143,7 @@ fn encode(superblock: &Superblock) -> [u8; RECORD_BYTES] {
     }
     let mut bytes = [0; RECORD_BYTES];
     bytes[0..8].copy_from_slice(&MAGIC);
-    bytes[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+    bytes[8..12].copy_from_slice(&superblock.format.to_le_bytes());
     bytes[12..16].copy_from_slice(&flags.to_le_bytes());
     bytes[16..32].copy_from_slice(&superblock.uuid);
     bytes[32..40].copy_from_slice(&superblock.generation.to_le_bytes());
@@ -156,6 +171,7 @@ fn decode(bytes: &[u8; RECORD_BYTES]) -> Result<Option<Superblock>, StoreError> 
     let mut uuid = [0; 16];
     uuid.copy_from_slice(&bytes[16..32]);
     Ok(Some(Superblock {
+        format,
         uuid,
         generation: le_u64(bytes, 32),
         incarnation: le_u64(bytes, 40),
@@ -213,6 +229,17 @@ mod tests {
                 SuperblockFile::load(&disk).expect("loads").expect("is there").current;
             assert_eq!((clean, failed, incarnation), (false, true, 8), "byte {byte}");
         }
+    }
+
+    #[test]
+    fn the_format_is_raised_in_both_slots_and_only_when_asked() {
+        let disk = SimDisk::new(1);
+        let mut file = SuperblockFile::create(&disk, &StoreConfig::default()).expect("is made");
+        let format = || SuperblockFile::load(&disk).expect("loads").expect("is there").current.format;
+        assert_eq!(format(), 1);
+        file.raise_format().expect("writes");
+        disk.flip(FILE_NAME, (file.current.generation % 2) as usize * SLOT_BYTES, 2);
+        assert_eq!(format(), 2);
     }
 
     #[test]

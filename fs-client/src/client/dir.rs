@@ -148,6 +148,14 @@ impl Dir {
         .await
     }
 
+    /// `mknodat`, for a FIFO, a socket or a device. `mode` has the bits of `S_IFMT`, and `device` is what `makedev` gives.
+    pub async fn create_special(&self, path: impl AsRef<Path>, mode: u32, device: u32) -> Result<()> {
+        self.on(("create", CHANGES), path.as_ref(), async move |call, path| {
+            call.create_special(path, mode, device).await
+        })
+        .await
+    }
+
     /// Creates a directory and its missing parents. Those that exist are no error.
     pub async fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let mut missing: Vec<&Path> = vec![path.as_ref()];
@@ -183,9 +191,20 @@ impl Dir {
 
     /// Gives the file `from` the further name `to`. It does not follow a symbolic link.
     pub async fn hard_link(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
-        let (old, new, directory) = (bytes_of(from.as_ref()), bytes_of(to.as_ref()), self.0.directory);
+        self.hard_link_to(from, self, to).await
+    }
+
+    /// `linkat`: as [`hard_link`](Self::hard_link), with `to` relative to `target`.
+    pub async fn hard_link_to(
+        &self,
+        from: impl AsRef<Path>,
+        target: &Self,
+        to: impl AsRef<Path>,
+    ) -> Result<()> {
+        let (old, new, directory) =
+            (bytes_of(from.as_ref()), bytes_of(to.as_ref()), target.inode_for(&self.0));
         let link = async move |call: Call<'_>| {
-            call.link(Subject::Path(&old, LastLink::Keep), (directory, &new)).await
+            call.link(Subject::Path(&old, LastLink::Keep), (directory?, &new)).await
         };
         self.0.call(CHANGES, 0, link).await.between("link", from.as_ref(), to.as_ref())
     }

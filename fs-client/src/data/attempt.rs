@@ -7,6 +7,7 @@ use crate::backoff::Backoff;
 use crate::watch;
 use bytes::Bytes;
 use protocol::data::{DataError, DataReply, DataRequest, DataResponse};
+use protocol::data_call::{DataCall, Versioning};
 use protocol::map::ClusterMap;
 use protocol::split::Extent;
 use protocol::transport::rpc::RpcError;
@@ -139,11 +140,20 @@ impl DataClient {
     ) -> Result<(Verdict, Bytes), String> {
         let trying = async {
             let link = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
-            let answer = link.channel(payload.channel).call(request, payload.bytes).await;
+            let is_live = !matches!(payload.versioning, Some(Versioning::At(_)));
+            let answer = match payload.versioning {
+                None => link.channel(payload.channel).call(request, payload.bytes).await,
+                versioning => {
+                    let call = DataCall::new(request.clone(), payload.channel, versioning);
+                    Box::pin(link.calls().call(&call, payload.bytes)).await
+                }
+            };
             if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
                 self.servers.discard(route.key).await;
             }
-            if let (Ok((Ok(reply), _)), Some((pg, fence))) = (&answer, group_of(request, route.pg_num)) {
+            if let (Ok((Ok(reply), _)), Some((pg, fence))) =
+                (&answer, group_of(request, route.pg_num).filter(|_| is_live))
+            {
                 self.ends.borrow_mut().note(pg, fence, reply);
             }
             match answer {

@@ -19,6 +19,7 @@ pub mod policy;
 mod ranges;
 mod reading;
 mod servers;
+mod snapshot;
 mod window;
 mod write_data;
 
@@ -83,6 +84,7 @@ pub struct DataClient {
     read_counts: Cell<ReadCounts>,
     ahead: RefCell<ReadAhead>,
     near: NearReads,
+    stamps: RefCell<snapshot::Stamps>,
     /// The newest map epoch that the metadata leader spoke of.
     heard: Cell<MapEpoch>,
     /// Name of this machine.
@@ -168,6 +170,7 @@ impl DataClient {
             read_counts: Cell::default(),
             ahead: RefCell::default(),
             near: NearReads::default(),
+            stamps: RefCell::default(),
             heard: Cell::default(),
             host: os::host_name(),
             started: Instant::now(),
@@ -319,6 +322,7 @@ impl DataClient {
         let number = self.begin(basis.generation, piece.object).await?;
         let request = request(number.request, self.context(basis, piece.object));
         let target = attempt::Target::Object(piece.object);
+        let data = Payload { versioning: self.stamp_of(basis.generation, piece.object.inode), ..data };
         let answer = self.execute(basis.generation, target, &request, data).await;
         let written = match &answer {
             Ok((DataReply::Written { written, .. }, _)) => *written,

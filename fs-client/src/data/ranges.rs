@@ -17,6 +17,7 @@ impl DataClient {
         Payload {
             bytes: FileRange::new(view, bytes, self.meta.fence()).encode(),
             channel: channel_kind::RANGES,
+            versioning: None,
         }
     }
 

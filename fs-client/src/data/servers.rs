@@ -4,9 +4,10 @@ use crate::net::{Network, Rpc};
 use protocol::DataServerId;
 use protocol::channel_kind;
 use protocol::data::{DataRequest, DataResponse};
+use protocol::data_call::DataCall;
 use protocol::identity::Role;
 use protocol::transport::{Expect, TransportError};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -53,6 +54,7 @@ pub(super) struct Link {
     plain: DataRpc,
     /// Channels of other kinds, opened for their first request.
     others: RefCell<BTreeMap<u8, DataRpc>>,
+    calls: OnceCell<Rpc<DataCall, DataResponse>>,
     /// Since the last check for idleness.
     was_used: Cell<bool>,
 }
@@ -66,6 +68,12 @@ impl Link {
         }
         let mut others = self.others.borrow_mut();
         others.entry(kind).or_insert_with(|| DataRpc::new(&self.plain.connection(), kind)).clone()
+    }
+
+    /// The channel of the extensible protocol.
+    pub(super) fn calls(&self) -> &Rpc<DataCall, DataResponse> {
+        self.was_used.set(true);
+        self.calls.get_or_init(|| Rpc::new(&self.plain.connection(), channel_kind::DATA_CALLS))
     }
 
     fn is_open_to(&self, key: ServerKey) -> bool {
@@ -136,7 +144,13 @@ impl Servers {
             tracing::info!("data server {} is reachable again", key.id);
         }
         let plain = DataRpc::new(&connection, channel_kind::DATA);
-        let link = Rc::new(Link { key, plain, others: RefCell::default(), was_used: Cell::new(true) });
+        let link = Rc::new(Link {
+            key,
+            plain,
+            others: RefCell::default(),
+            calls: OnceCell::new(),
+            was_used: Cell::new(true),
+        });
         spawn_local(close_when_idle(Rc::downgrade(&slot), Rc::downgrade(&link), self.idle_timeout.get()));
         *held = Some(link.clone());
         Ok(link)

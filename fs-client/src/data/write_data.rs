@@ -1,6 +1,7 @@
 //! The bytes of a write, and which of them count. Pure.
 
 use bytes::Bytes;
+use protocol::data_call::Versioning;
 use protocol::mask::WriteMask;
 use protocol::{FileView, channel_kind};
 use std::cell::Cell;
@@ -81,18 +82,21 @@ pub(super) struct Payload {
     pub(super) bytes: Bytes,
     /// The [kind of channel](channel_kind), which says what the bytes mean.
     pub(super) channel: u8,
+    pub(super) versioning: Option<Versioning>,
 }
 
 impl From<Bytes> for Payload {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, channel: channel_kind::DATA }
+        Self { bytes, channel: channel_kind::DATA, versioning: None }
     }
 }
 
 impl From<WriteData> for Payload {
     fn from(data: WriteData) -> Self {
         match data.mask() {
-            Some(mask) => Self { bytes: mask.encode(&data.bytes), channel: channel_kind::MASKED_DATA },
+            Some(mask) => {
+                Self { bytes: mask.encode(&data.bytes), channel: channel_kind::MASKED_DATA, versioning: None }
+            }
             None => data.bytes.into(),
         }
     }

@@ -5,6 +5,7 @@
 //! | [`Files`] | open files, write leases, buffers, syncs, late errors | |
 //! | [`Contents`] | read, write, commit, truncate, punch, seek, copy | `Files` |
 //! | [`Namespace`] | names, listings, attributes, extended attributes | `Files`, `Contents` |
+//! | [`Snapshots`] | `.snap`, and everything below it | |
 //! | [`Locks`] | acquire, release, delegation | |
 //!
 //! A front end does what a kernel does for a local file system. It resolves paths and checks permissions. It runs one append,
@@ -16,6 +17,7 @@ mod files;
 mod locks;
 mod namespace;
 mod observer;
+mod snapshots;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -24,6 +26,7 @@ pub(crate) use files::{Files, Lost, OpenFile, OpenMode};
 pub(crate) use locks::{LockClass, Locks, RELEASE_TIMEOUT, Release};
 pub(crate) use namespace::{Listing, Namespace, NewInode, Rename};
 pub(crate) use observer::Observer;
+pub(crate) use snapshots::{Snapshots, check_live, is_alias};
 
 use crate::backoff::Backoff;
 use crate::core::behind::Dropped;
@@ -124,6 +127,10 @@ impl Engine {
         }
     }
 
+    pub(crate) fn snapshots(&self) -> &Snapshots {
+        &self.contents.snapshots
+    }
+
     pub(crate) fn check_writable(&self) -> Result<(), Errno> {
         if self.read_only { Err(Errno::EROFS) } else { Ok(()) }
     }
@@ -141,8 +148,14 @@ impl Engine {
         mode: OpenMode,
         truncation: Option<(Change<'_>, bool)>,
     ) -> Result<Rc<OpenFile>, Errno> {
+        if mode.writes || truncation.is_some() {
+            check_live(inode)?;
+        }
         if mode.writes {
             self.check_writable()?;
+        }
+        if is_alias(inode) {
+            return Ok(self.files.register(self.files.next_number(), inode, false, None));
         }
         after_exits(async || {
             // The kernel refuses to empty a program that runs here through a read-only open, but only afterwards.

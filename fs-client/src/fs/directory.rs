@@ -7,6 +7,7 @@
 use super::handles::Handle;
 use super::{Answer, ZabFs};
 use crate::core::cache::Listed;
+use crate::engine::is_alias;
 use crate::fuse::{Directory, DirectoryEntry, Reply};
 use protocol::{Errno, FileKind, InodeId};
 
@@ -27,7 +28,9 @@ impl ZabFs {
             // Old attributes would pass for new ones, and the kernel would cut what was written into mapped files that grew
             // meanwhile.
             namespace
-                .list(&open.listing, cursor, (limit, plus), |entry| self.list(inode, entry, plus, &mut reply))
+                .list(&open.listing, cursor, (limit, plus && !is_alias(inode)), |entry| {
+                    self.list(inode, entry, plus, &mut reply)
+                })
                 .await?;
         }
         Ok(Reply::Directory(reply))
@@ -44,10 +47,11 @@ impl ZabFs {
         if !listing.fits_plus(&shown) {
             return false;
         }
-        listing.push_plus(
-            &shown,
-            entry.attr.map(|attr| self.entry(attr, Some((directory, &entry.name)))).as_ref(),
-        )
+        let shown_entry = |attr| match is_alias(directory) {
+            true => self.snapshot_entry(directory, attr),
+            false => self.entry(attr, Some((directory, &entry.name))),
+        };
+        listing.push_plus(&shown, entry.attr.map(shown_entry).as_ref())
     }
 }
 

@@ -136,6 +136,10 @@ impl ZabFs {
             let _ = self.kernel.invalidate_entry(parent, &name).await;
         }
         let inside = |entry: Entry| {
+            // A snapshot needs no gate.
+            if crate::engine::is_alias(entry.attr.inode) {
+                return entry;
+            }
             self.forget(entry.node, 1);
             self.view_entry(view, entry.node, entry.attr)
         };

@@ -129,7 +129,7 @@ fn request(wanted: &KernelRequest) -> LockRequest {
     LockRequest { owner: wanted.owner, exclusive: kind == LockKind::Write, start, end, pid }
 }
 
-fn shown(conflict: Option<LockEntry>, asked: FileLock) -> FileLock {
+pub(super) fn shown(conflict: Option<LockEntry>, asked: FileLock) -> FileLock {
     let Some(LockEntry { request, .. }) = conflict else {
         return FileLock { kind: LockKind::Unlock, ..asked };
     };

@@ -10,6 +10,7 @@
 //! | [`locking`] | GETLK, SETLK, SETLKW |
 //! | `flags`, `atime` | IOCTL for chattr(1); `relatime` |
 //! | `fenced` | the tree seen through a lock |
+//! | `snapshots` | everything below a `.snap` |
 //! | `kernel` | keeping the kernel's caches and the machine's processes in line with the engine |
 //! | [`special`](crate::special) | everything below `.zabfs` |
 //!
@@ -31,6 +32,7 @@ mod kernel;
 mod locking;
 mod names;
 mod open;
+mod snapshots;
 mod syncfs;
 mod xattrs;
 
@@ -255,6 +257,9 @@ impl ZabFs {
     ) -> Answer {
         if let Operation::Ioctl { handle, command: HANDLE_IOCTL, .. } = operation {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
+        }
+        if crate::engine::is_alias(InodeId(request.node)) {
+            return Box::pin(self.snapshot_operation(request, operation)).await;
         }
         if InodeId::LOCAL_BASE <= request.node {
             return Box::pin(self.special_operation(request, operation, interrupt)).await;

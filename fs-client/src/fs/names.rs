@@ -22,6 +22,9 @@ impl ZabFs {
         }
         let arrived = self.meta.earliest_request();
         let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
+        if crate::engine::is_alias(attr.inode) {
+            return Ok(Reply::Entry(self.snapshot_entry(self.inode(request.node), attr)));
+        }
         let (name, known_parent) = (EntryName::new(name).ok(), self.names.moves.parent(attr.inode));
         if let Some(name) = &name
             && let Some(twin) =

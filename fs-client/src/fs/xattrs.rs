@@ -87,7 +87,7 @@ impl ZabFs {
     }
 }
 
-fn sized(value: Vec<u8>, size: u32) -> Answer {
+pub(super) fn sized(value: Vec<u8>, size: u32) -> Answer {
     if size == 0 {
         Ok(Reply::XattrSize(value.len() as u32))
     } else if value.len() > size as usize {

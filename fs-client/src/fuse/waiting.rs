@@ -412,7 +412,9 @@ fn patience(node: u64, operation: &Operation) -> Patience {
     match operation {
         // Queues and watches are read for hours. Without O_DIRECT the kernel sends an INTERRUPT.
         Operation::Read { flags, .. }
-            if node >= InodeId::LOCAL_BASE && *flags as i32 & libc::O_DIRECT == 0 =>
+            if node >= InodeId::LOCAL_BASE
+                && !crate::engine::is_alias(InodeId(node))
+                && *flags as i32 & libc::O_DIRECT == 0 =>
         {
             Patience::UntilKilled
         }

@@ -95,6 +95,11 @@ impl MetaClient {
         self.cache.borrow_mut().lend_name(now, parent, name, inode)
     }
 
+    /// For how long what needs no lease may be kept.
+    pub(crate) fn until_horizon(&self) -> Duration {
+        self.cache.borrow().until_horizon(os::boottime())
+    }
+
     /// Timeouts that were given for `inodes` at `given` have reached the kernel only now.
     pub(crate) fn lent_late(&self, given: Duration, inodes: &[InodeId]) {
         let stale = self.cache.borrow_mut().delay(given, os::boottime().saturating_sub(given), Some(inodes));
@@ -155,19 +160,29 @@ impl MetaClient {
             _ if !self.writes_behind() => {}
             Ok(Reply::Batched(batched)) => return self.batch_committed(batched, None),
             Ok(Reply::BatchedWithTerms(batched, terms)) => return self.batch_committed(batched, Some(terms)),
-            Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
+            Ok(
+                Reply::Changed(_, Some(update))
+                | Reply::Leased(_, Some(update))
+                | Reply::LeasedWithStamp(_, Some(update), _),
+            ) => {
                 self.behind.change(|core| core.follow(os::boottime(), self.attachments(), targets, update));
             }
             Ok(Reply::Queued(_)) | Err(_) => {}
             Ok(_) => self.behind.change(|core| core.doubt(self.attachments(), targets)),
         }
         let mut cache = self.cache.borrow_mut();
-        if let (Ok(Reply::Leased(grant, _)), Some(inode)) = (response, targets.subject()) {
+        if let (Ok(Reply::Leased(grant, _) | Reply::LeasedWithStamp(grant, ..)), Some(inode)) =
+            (response, targets.subject())
+        {
             self.note_fence(grant.fence);
             cache.set_written(inode, grant.mode != WriteMode::None);
         }
         let lent = match response {
-            Ok(Reply::Changed(_, Some(update)) | Reply::Leased(_, Some(update))) => {
+            Ok(
+                Reply::Changed(_, Some(update))
+                | Reply::Leased(_, Some(update))
+                | Reply::LeasedWithStamp(_, Some(update), _),
+            ) => {
                 self.note_fence(update.stamp.fence);
                 cache.follow(os::boottime(), targets, update)
             }

@@ -48,6 +48,7 @@ mod references;
 #[doc(hidden)]
 pub mod search;
 mod settings;
+mod snapshot;
 pub mod status;
 mod waits;
 mod xattrs;
@@ -430,12 +431,16 @@ impl MetaClient {
         generation: u64,
         (change, written_at): (LeaseChange, Option<Timestamp>),
         ticket: Option<QueueTicket>,
-    ) -> Result<Attempt<WriteGrant>, MetaFailure> {
+    ) -> Result<Attempt<(WriteGrant, u64)>, MetaFailure> {
         let call = |sequence, low_water| {
             Call::new(Request::ChangeLease { sequence, low_water, change }, ticket)
                 .qualified(written_at.map(protocol::qualifier::Qualifier::Written))
         };
-        let done = |reply| if let Reply::Leased(grant, _) = reply { Some(grant) } else { None };
+        let done = |reply| match reply {
+            Reply::Leased(grant, _) => Some((grant, 0)),
+            Reply::LeasedWithStamp(grant, _, stamp) => Some((grant, stamp)),
+            _ => None,
+        };
         self.attempt(Some(generation), Targets::inode(change.inode), call, done).await
     }
 

@@ -115,6 +115,17 @@ impl Monitor {
         }
     }
 
+    /// The snapshots. There are none if the leader is too old to have any.
+    pub async fn snapshots(&mut self, limit: Duration) -> Result<protocol::monitor::Snapshots, String> {
+        if self.leader.as_ref().is_some_and(|link| link.version() < version::SNAPSHOTS) {
+            return Ok(Default::default());
+        }
+        match self.ask_leader_since(version::SNAPSHOTS, Request::Snapshots, limit).await? {
+            Reply::Snapshots(snapshots) => Ok(snapshots),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
         match self.ask_leader_since(version::UPGRADES, request, limit).await? {
             Reply::Versions(versions) => Ok(versions),

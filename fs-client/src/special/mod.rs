@@ -110,6 +110,7 @@ impl Special {
         match self.node(id) {
             Some(Node::Fenced(..)) => Errno::EXDEV,
             Some(Node::Twin(_)) => Errno::ESTALE,
+            _ if crate::engine::is_alias(InodeId(id)) => Errno::EXDEV,
             _ => Errno::EPERM,
         }
     }

@@ -13,7 +13,7 @@ const RELEASES_MAX: usize = 16;
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Goes on with the round of chores, or begins one that is due. Not leading any more is no failure: the next leader does it.
     pub(super) fn do_chores(&mut self) {
-        let chores: [fn(&mut Self); 15] = [
+        let chores: [fn(&mut Self); 16] = [
             |turn| _ = turn.form_cluster(),
             Self::expire,
             |turn| _ = turn.watch_space(),
@@ -26,6 +26,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Self::tend_change_log,
             Self::tend_totals,
             Self::tend_trash,
+            Self::tend_snapshots,
             Self::audit,
             Self::grow,
             Self::take_out,

@@ -11,6 +11,7 @@ use crate::state::prep::lease::write_mode;
 use crate::state::prep::znode::inline_limit;
 use crate::state::prep::{data, load};
 use crate::state::record::Inode;
+use crate::state::snapshot::coverage::data_stamp;
 use protocol::call::{Call, Reply, Request};
 use protocol::lease::{SESSION_LEASES_MAX, WriteGrant, WriteMode};
 use protocol::meta::{MetaError, MetaReply, MetaRequest};
@@ -98,6 +99,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Monitor(request) => self.monitor(client, request),
             Request::Quota(request) => self.quota(client, request),
             Request::Trash(request) => self.trash(client, request, ticket),
+            Request::Snapshot(request) => self.snapshot(client, request),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {
@@ -124,7 +126,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if !self.is_in_scope(client, |guard| guard.check(inode, READ))? {
             (grant.view, grant.inline_limit) = (None, None);
         }
-        Ok(Next::Answer(Reply::Leased(grant, update)))
+        let stamp = data_stamp(&self.core.machine.committed(), inode);
+        Ok(Next::Answer(match self.core.stored(stamp)? {
+            stamp @ 1.. if grant.mode != WriteMode::None && self.core.knows_stamps(client) => {
+                Reply::LeasedWithStamp(grant, update, stamp)
+            }
+            _ => Reply::Leased(grant, update),
+        }))
     }
 
     fn write_grant(&self, session: SessionId, id: InodeId) -> Result<WriteGrant, StoreError> {

@@ -165,17 +165,25 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.check_steps(session, steps)?;
         }
         let Change::Lease(change, ticket, _) = change else {
-            return Ok(Allowed { upgrade: false, write, reserve: false });
+            return Ok(Allowed { upgrade: false, write, reserve: false, stamps: false });
         };
         let state = self.core.machine.proposed();
         let held = load::<Inode>(&state, &key::inode(change.inode))
             .and_then(|inode| inode.map(|inode| write_mode(&state, &inode, session)).transpose());
         drop(state);
-        if self.core.stored(held)?.is_some_and(|held| held < change.mode) {
+        if let Some(held) = self.core.stored(held)?.filter(|held| *held < change.mode) {
+            if held == WriteMode::None {
+                self.check_writers_go_on(change.inode)?;
+            }
             self.check_turn(session, change.inode, ticket)?;
         }
         let reserve = change.reserve && self.may_reserve(change.inode)?;
-        Ok(Allowed { upgrade: self.may_upgrade(change.inode, ticket), write, reserve })
+        Ok(Allowed {
+            upgrade: self.may_upgrade(change.inode, ticket),
+            write,
+            reserve,
+            stamps: self.core.knows_stamps(client),
+        })
     }
 
     fn execute(

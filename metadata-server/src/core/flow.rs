@@ -111,6 +111,7 @@ pub(super) enum Step {
     ShowExport,
     ShowSettings,
     ReadQuota(protocol::quota::Request),
+    ReadSnapshot(protocol::snapshot::Request),
     /// For this user, at and below this path, after this entry.
     ListTrash {
         user: crate::state::trash::Viewer,
@@ -231,7 +232,7 @@ impl<D: Disk, T> Core<D, T> {
         }
         let views: Vec<&mut FileView> = match &mut reply {
             Reply::Meta(reply) | Reply::Changed(reply, _) => reply.view_mut().into_iter().collect(),
-            Reply::Leased(grant, _) => grant.view.iter_mut().collect(),
+            Reply::Leased(grant, _) | Reply::LeasedWithStamp(grant, ..) => grant.view.iter_mut().collect(),
             Reply::Fetched(fetched) => {
                 fetched.items.iter_mut().filter_map(|item| item.view.as_deref_mut()).collect()
             }
@@ -404,6 +405,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ShowExport => self.show_export(),
             Step::ShowSettings => self.show_settings(),
             Step::ReadQuota(request) => self.read_quota(client, &request),
+            Step::ReadSnapshot(request) => self.read_snapshot(client, &request),
             Step::ListTrash { user, path, after, is_survey } => {
                 self.list_trash(client, &user, &path, (after, is_survey))
             }

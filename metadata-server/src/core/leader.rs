@@ -83,6 +83,7 @@ pub struct LeaderMemory {
     pub clocks: BTreeMap<SessionId, Clock>,
     /// What data servers last reported.
     pub reports: BTreeMap<DataServerId, DataServerReport>,
+    pub(super) snapshots: super::snapshot::Snapshots,
     /// How fast data servers copy.
     rates: BTreeMap<DataServerId, Rate>,
     /// Positions of groups as data servers registered.

@@ -37,6 +37,7 @@
 //! | `autoscale` | more placement groups for more data servers |
 //! | `upgrade` | the versions of all processes, and the cluster's |
 //! | `purge` | which objects are to be cut next |
+//! | `snapshot` | taking, reading, scheduling and reclaiming snapshots |
 //! | `room`, `scarcity` | what may still be made when the disk is nearly full; and deferred, when a pool is |
 //! | `stale` | silent mounts that keep their sessions, and stopped ones |
 //! | `audit` | rows of totals, quotas and the trash that do not decode |
@@ -86,6 +87,7 @@ mod scope;
 mod session;
 mod settings;
 mod setup;
+mod snapshot;
 mod stale;
 mod status;
 mod trash;
@@ -96,7 +98,7 @@ mod znode;
 pub(crate) use broadcast::refusals;
 pub use broadcast::{AtPeer, Broadcast};
 pub use lease::LEASES_MAX_DEFAULT;
-pub use purge::{Trim, TrimFailed, UNDER_WAY_MAX};
+pub use purge::{DataCalls, Trim, TrimFailed, UNDER_WAY_MAX};
 pub use turns::TURN_ROWS_DEFAULT;
 pub use znode::Overrun;
 
@@ -230,6 +232,8 @@ pub enum Action<T> {
         /// The answer.
         response: Response,
     },
+    /// As [`Output::Trim`], with calls that have to do with snapshots.
+    AskDataServers(DataCalls),
 }
 
 /// A connection of a client, data server or administrator.
@@ -352,11 +356,14 @@ impl<D: Disk, T> Core<D, T> {
         self.outputs.pop_front()
     }
 
-    /// The next thing to do, for a driver that never calls [`handle_call`](Self::handle_call).
+    /// The next thing to do, for a driver that never calls [`handle_call`](Self::handle_call), and so has no snapshots.
     pub fn poll_output(&mut self) -> Option<Output<T>> {
         std::iter::from_fn(|| self.poll_action()).find_map(|action| match action {
             Action::Output(output) => Some(output),
-            Action::Answer { .. } | Action::Notice { .. } | Action::Admit { .. } => None,
+            Action::Answer { .. }
+            | Action::Notice { .. }
+            | Action::Admit { .. }
+            | Action::AskDataServers(_) => None,
         })
     }
 

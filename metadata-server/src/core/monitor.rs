@@ -90,6 +90,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::StaleSessions => answer(Reply::StaleSessions(self.stale_sessions()?)),
             Request::ZooKeeper => answer(Reply::ZooKeeper(self.zookeeper_overview()?)),
+            Request::Snapshots => answer(Reply::Snapshots(self.snapshot_overview()?)),
             Request::Versions => self.show_versions(client),
             Request::FinishUpgrade => self.settle(Step::FinishUpgrade),
             _ => Err(MetaError::Refused("this server does not know the request".into())),

@@ -7,17 +7,19 @@
 
 use super::flow::Asker;
 use super::placement::START_SMALL_AFTER_MS;
-use super::{Output, Turn};
+use super::{Action, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::data::chunk_size;
 use crate::state::prep::{Prep, load};
 use crate::state::record::{Inode, Purge};
+use crate::state::snapshot::Coverage;
 use protocol::data::{DataReply, DataRequest, ObjectContext};
+use protocol::data_call::{DataCall, Versioning};
 use protocol::map::{ClusterMap, Member};
 use protocol::split::Extent;
 use protocol::ticket::Ticket;
-use protocol::{DataServerId, InodeId, MapEpoch, ObjectId, PgId};
+use protocol::{DataServerId, InodeId, MapEpoch, ObjectId, PgId, PoolId, channel_kind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
@@ -44,6 +46,30 @@ pub struct Trim {
     pub number: u64,
     /// Whom to ask what. The answers are handed back in the same order.
     pub requests: Requests,
+}
+
+/// As [`Requests`], of the extensible protocol.
+pub(super) type Calls = Vec<(DataServerId, SocketAddr, DataCall)>;
+
+/// As a [`Trim`], of the extensible protocol.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct DataCalls {
+    /// To be handed back.
+    pub number: u64,
+    /// Whom to ask what. The answers are handed back in the same order.
+    pub calls: Vec<(DataServerId, SocketAddr, DataCall)>,
+}
+
+impl From<Trim> for DataCalls {
+    fn from(Trim { number, requests }: Trim) -> Self {
+        Self { number, calls: refined(requests, None) }
+    }
+}
+
+fn refined(requests: Requests, versioning: Option<&Versioning>) -> Calls {
+    let call = |request| DataCall::new(request, channel_kind::DATA, versioning.cloned());
+    requests.into_iter().map(|(server, address, request)| (server, address, call(request))).collect()
 }
 
 /// A data server did not do what it was asked.
@@ -161,8 +187,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Item::Cut(inode, purge) => self.trim_requests(*inode, purge),
                 Item::Measure(inode) => self.measure_requests(*inode),
             };
-            match requests {
-                Ok(requests) => {
+            match requests.and_then(|requests| Ok((requests, self.stamp_of(&item)?))) {
+                Ok((requests, Some(stamp))) => {
+                    let number = self.ask_data_servers(refined(requests, Some(&Versioning::Stamp(stamp))));
+                    self.core.purger.under_way.insert(number, item);
+                }
+                Ok((requests, None)) => {
                     let purger = &mut self.core.purger;
                     purger.next_number += 1;
                     let number = purger.next_number;
@@ -188,6 +218,28 @@ impl<D: Disk, T> Turn<'_, D, T> {
             (false, true) => 0,
             (false, false) => self.now.ms + INTERVAL_MS,
         };
+    }
+
+    /// Returns the number that their result will have.
+    pub(super) fn ask_data_servers(&mut self, calls: Calls) -> u64 {
+        self.core.purger.next_number += 1;
+        let number = self.core.purger.next_number;
+        self.core.outputs.push_back(Action::AskDataServers(DataCalls { number, calls }));
+        number
+    }
+
+    /// The newest snapshot that shows bytes which are to be cut.
+    fn stamp_of(&self, item: &Item) -> Result<Option<u64>, String> {
+        let Item::Cut(inode, purge) = item else { return Ok(None) };
+        let (state, newest) = (self.core.machine.committed(), purge.truncations.last().map_or(0, |t| t.seq));
+        let covering = Coverage::new(&state)
+            .and_then(|coverage| coverage.snapshots(*inode))
+            .map_err(|error| error.to_string())?;
+        Ok(covering
+            .range(..newest)
+            .next_back()
+            .map(|(snapshot, _)| *snapshot)
+            .filter(|_| !zab::mutant!("trims-save-nothing")))
     }
 
     fn next_item(&mut self) -> Option<Item> {
@@ -243,11 +295,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 DataRequest::TrimInode { pg, pg_num, inode, chunk_size, truncations, floor },
             ))
         };
-        groups(map, inode, purge).into_iter().filter(|extent| !self.is_lost(extent.pg)).map(request).collect()
+        groups(map, inode, (purge.pool, purge.chunks_high, purge.strays))
+            .into_iter()
+            .filter(|extent| !self.is_lost(extent.pg))
+            .map(request)
+            .collect()
     }
 
     /// Whether the group is lost for good, and all that it held: nobody will ever answer for it.
-    fn is_lost(&self, pg: PgId) -> bool {
+    pub(super) fn is_lost(&self, pg: PgId) -> bool {
         let (state, map) = (self.core.machine.committed(), self.core.machine.map());
         let is_given_up =
             |m: &Member| state.get(&key::map_removed(m.server, m.store)).is_ok_and(|row| row.is_some());
@@ -306,7 +362,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if !self.core.is_leader() {
             return;
         }
-        let Some(item) = self.core.purger.under_way.remove(&number) else { return };
+        let Some(item) = self.core.purger.under_way.remove(&number) else {
+            return self.snapshot_calls_ended(number, result.map(drop));
+        };
         let result = result.and_then(|replies| match &item {
             Item::Cut(..) => Ok(0),
             Item::Measure(inode) => self.end_in(*inode, &replies),
@@ -351,12 +409,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
 /// The groups that may hold objects of the inode. One that was split when it is asked refuses, so that a sweep counts
 /// only for what was there when it began: a split keeps what was cut, and hands the floor on.
-fn groups(map: &ClusterMap, inode: InodeId, purge: &Purge) -> BTreeSet<Extent> {
-    let Some(pool) = map.pools.get(&purge.pool) else { return BTreeSet::new() };
-    if purge.strays || purge.chunks_high >= pool.pg_num.saturating_mul(8) {
-        return map.extents(purge.pool).collect();
+pub(super) fn groups(
+    map: &ClusterMap,
+    inode: InodeId,
+    (id, chunks_high, strays): (PoolId, u32, bool),
+) -> BTreeSet<Extent> {
+    let Some(pool) = map.pools.get(&id) else { return BTreeSet::new() };
+    if strays || chunks_high >= pool.pg_num.saturating_mul(8) {
+        return map.extents(id).collect();
     }
-    let object = |chunk| ObjectId { pool: purge.pool, inode, chunk };
-    let held = (0..purge.chunks_high).filter_map(|chunk| map.locate(object(chunk)));
+    let object = |chunk| ObjectId { pool: id, inode, chunk };
+    let held = (0..chunks_high).filter_map(|chunk| map.locate(object(chunk)));
     held.map(|(pg, config)| Extent { pg, pg_num: config.pg_num }).collect()
 }

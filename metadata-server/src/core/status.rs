@@ -97,6 +97,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.quorum_warnings(),
                 self.disk_warnings(),
                 self.recall_warnings(),
+                self.snapshot_warnings(),
                 core.leader.audit.warnings.clone(),
             ]
             .concat(),

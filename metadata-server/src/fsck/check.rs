@@ -127,7 +127,7 @@ impl Checker {
 
     /// Whether a row's value has to be handed in, rather than its length alone.
     pub fn needs_value(key: &[u8]) -> bool {
-        !matches!(key.first(), Some(&key::XATTR | &key::INLINE | &key::PIN | &key::SESSION))
+        !matches!(key.first(), Some(&key::XATTR | &key::INLINE | &key::PIN | &key::SESSION | &key::HISTORY))
     }
 
     /// Whether a row matters at all.
@@ -135,6 +135,7 @@ impl Checker {
         match key.first() {
             Some(&(key::INODE..=key::SESSION | key::PURGE | key::SYSTEM | key::ENDING)) => true,
             Some(&(key::TOTALS..=key::QUOTA | key::TRASHED)) => true,
+            Some(&key::HISTORY) => key.get(1) == Some(&key::INODE),
             Some(&key::MAP) => key.get(1) == Some(&key::MAP_POOL),
             _ => false,
         }
@@ -183,6 +184,11 @@ impl Checker {
             }
             Some(&key::TRASHED) => {
                 if let Some(facts) = self.of(id) {
+                    facts.pins += 1;
+                }
+            }
+            Some(&key::HISTORY) if row.get(1) == Some(&key::INODE) => {
+                if let Some(facts) = self.of(key::number_at(row, 2).unwrap_or_default()) {
                     facts.pins += 1;
                 }
             }

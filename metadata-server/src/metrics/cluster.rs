@@ -1,5 +1,6 @@
 //! The leader's status as metrics.
 
+use crate::state::snapshot::Ledger;
 use protocol::DataServerId;
 use protocol::meta::{ClusterStatus, DataServerStatus, FullRatios, PoolStatus, RecoveryStatus};
 use protocol::metrics::Metrics;
@@ -51,6 +52,20 @@ pub(crate) fn add_cluster(metrics: &mut Metrics, status: &ClusterStatus, in_main
     }
     status.pools.iter().for_each(|pool| add_pool(metrics, pool));
     add_recovery(metrics, &status.recovery);
+}
+
+pub(crate) fn add_snapshots(metrics: &mut Metrics, (ledger, missed): (Ledger, usize)) {
+    let mut counts = metrics.gauge("zabfs_cluster_snapshots", "Snapshots in a state.");
+    let ready = ledger.count - ledger.pending - ledger.deleting;
+    for (state, count) in [("pending", ledger.pending), ("ready", ready), ("deleting", ledger.deleting)] {
+        counts.add(&[("state", state)], count);
+    }
+    metrics
+        .gauge("zabfs_cluster_snapshot_schedules", "Directories with a schedule of snapshots.")
+        .set(ledger.schedules);
+    metrics
+        .gauge("zabfs_cluster_snapshot_schedules_missed", "Schedules whose last slot has no snapshot.")
+        .set(missed as u64);
 }
 
 fn add_data_server(metrics: &mut Metrics, server: &DataServerStatus, in_maintenance: bool) {

@@ -18,6 +18,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Announce(_) => "session",
         Request::ChangeZnodes { .. } | Request::ReadZnode(_) | Request::ZnodeEvents(_) => "znode",
         Request::Coordinate { .. } | Request::ReadCoordination(_) => "coordination",
+        Request::Snapshot(_) => "snapshot",
         Request::Monitor(_) => "monitor",
         _ => "other",
     }

@@ -239,7 +239,8 @@ impl Examination<'_> {
     fn nameless(&mut self, inode: &Inode, entries: u64) -> Result<()> {
         let prefix = key::prefix1(key::PIN, self.id.0);
         let is_pinned = !self.view.scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty()
-            || self.view.get(&key::trashed(self.id))?.is_some();
+            || self.view.get(&key::trashed(self.id))?.is_some()
+            || super::snapshot::history::exists(self.view, self.id)?;
         match (is_pinned, inode.attr.nlink) {
             (true, 0) => {}
             (true, found) => self.say(FsckProblem::LinkCount { found, counted: 0 }),

@@ -64,6 +64,14 @@
 //! | 44 | the trash | id | `Trashed` |
 //! | 45 | inodes that the trash keeps | inode | number of entries |
 //! | 46 | when entries of the trash expire | seconds, id | – |
+//! | 50 | snapshots | id | `Record` |
+//! | 51 | pending and ready snapshots of a directory | directory | ids |
+//! | 52 | their names | directory, name | id |
+//! | 53 | pending and deleted snapshots | state, directory, id | – |
+//! | 54 | history | key, 0, stamp | the value before, if any |
+//! | 55 | coverage | inode | `Cover` |
+//! | 56 | inodes that changed after a snapshot | id, inode | where reclaim goes on |
+//! | 57 | schedules | directory | `Scheduled` |
 //! | 70 | transient: events | index | events |
 //! | 71 | transient: revisions are skipped | – | the revision before |
 //!
@@ -202,6 +210,22 @@ tables! {
     TRASHED = 0x45,
     /// seconds, id
     TRASH_DUE = 0x46,
+    /// id → Record
+    SNAPSHOT = 0x50,
+    /// directory → ids
+    SNAPSHOTS_OF = 0x51,
+    /// directory, name → id
+    SNAPSHOT_NAME = 0x52,
+    /// state, directory, id
+    SNAPSHOT_WORK = 0x53,
+    /// key, 0, stamp → the value before, if any
+    HISTORY = 0x54,
+    /// inode → Cover
+    COVER = 0x55,
+    /// id, inode → where reclaim goes on
+    CHANGED = 0x56,
+    /// directory → Scheduled
+    SCHEDULE = 0x57,
     /// index → events
     NEW_EVENTS = 0x70,
     /// → the revision before

@@ -25,6 +25,7 @@ pub mod read;
 pub mod record;
 mod row_cache;
 pub(crate) mod rows;
+pub(crate) mod snapshot;
 pub(crate) mod trash;
 pub mod txn;
 pub(crate) mod usage;

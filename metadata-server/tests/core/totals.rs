@@ -48,7 +48,7 @@ impl Volume {
     }
 
     /// Proposals that are not committed are lost.
-    fn fail_over(&mut self) {
+    pub(super) fn fail_over(&mut self) {
         self.rig.lead();
         self.rig.quorum.has_lease = true;
         let connection = self.rig.connect_as(Certificate::Admin);

@@ -12,7 +12,7 @@ use crate::identity::Role;
 use crate::lease::WriteMode;
 use crate::meta::{LockResource, MetaRequest, WriteOp};
 use crate::znode::export;
-use crate::{monitor, quota, trash};
+use crate::{monitor, quota, snapshot, trash};
 use Effect::{Reads, Writes};
 use Reach::{Cluster, Guarded, Superuser, Unrestricted};
 use Senders::{Administrators, Anyone, Clients, DataServers};
@@ -130,6 +130,7 @@ impl Rights {
                 trash::Action::List { .. } | trash::Action::Survey { .. } => row(Clients, Reads, Guarded),
                 trash::Action::Restore { .. } | trash::Action::Purge(_) => row(Clients, Writes, Guarded),
             },
+            Request::Snapshot(request) => Self::of_snapshots(request),
             Request::RenewPrimaryLease => {
                 data_servers("only data servers have primary leases on placement groups")
             }
@@ -137,6 +138,29 @@ impl Rights {
                 data_servers("this report is not for this certificate's role")
             }
             Request::Report(Report::Writing(_)) => row(Clients, Reads, Unrestricted),
+        }
+    }
+
+    fn of_snapshots(request: &snapshot::Request) -> Self {
+        use snapshot::Request;
+        match request {
+            Request::Create { .. }
+            | Request::Delete { .. }
+            | Request::Hold { .. }
+            | Request::Schedule { .. } => {
+                administrators("only administrators take, schedule and delete snapshots")
+            }
+            Request::Confirm(_) => row(Clients, Reads, Unrestricted),
+            Request::List { .. }
+            | Request::Schedules { .. }
+            | Request::Covering { .. }
+            | Request::Find { .. }
+            | Request::Read { .. }
+            | Request::Entries { .. } => row(Clients, Reads, Guarded),
+            Request::Changes { .. }
+            | Request::ChangedEntries { .. }
+            | Request::Describe { .. }
+            | Request::Usage { .. } => row(Clients, Reads, Superuser),
         }
     }
 
@@ -223,9 +247,10 @@ impl Rights {
             monitor::Request::Clock => row(Anyone, Reads, Unrestricted),
             monitor::Request::Report(_) => row(Clients, Reads, Unrestricted),
             monitor::Request::Versions => row(Clients, Reads, Guarded),
-            monitor::Request::Overview(_) | monitor::Request::StaleSessions | monitor::Request::ZooKeeper => {
-                row(Clients, Reads, Cluster)
-            }
+            monitor::Request::Overview(_)
+            | monitor::Request::StaleSessions
+            | monitor::Request::ZooKeeper
+            | monitor::Request::Snapshots => row(Clients, Reads, Cluster),
             monitor::Request::Maintain { .. } => {
                 administrators("only administrators start and end maintenance")
             }

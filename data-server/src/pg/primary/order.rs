@@ -76,10 +76,10 @@ impl Primary {
     }
 
     fn attempt(&mut self, g: &mut Group, cx: &mut Context<'_>, mut request: Request) -> Attempt {
-        let head = g.copy.head();
+        let before = (g.copy.head(), request.next_chunk);
         match self.judge(g, cx, &mut request) {
             Ok(()) => Attempt::Done,
-            Err(Verdict::Wait) if g.copy.head() != head => Attempt::Begun(request),
+            Err(Verdict::Wait) if (g.copy.head(), request.next_chunk) != before => Attempt::Begun(request),
             Err(Verdict::Wait) => Attempt::Later(request),
             Err(Verdict::Refuse(error)) => {
                 refuse(g, request.token, error);
@@ -119,7 +119,11 @@ impl Primary {
                 self.catch_up(g, *fence).map(|()| None)?
             }
             (Some(Versioning::Prune(pruning)), DataRequest::Sync { .. }) => {
+                self.catch_up(g, pruning.fence)?;
                 self.prune(g, cx, pruning, &mut request.next_chunk).map(|()| None)?
+            }
+            (Some(Versioning::Survey(survey)), DataRequest::List { .. }) => {
+                return self.survey_at(g, cx, token, survey);
             }
             (Some(other), _) => {
                 return Err(DataError::Malformed(format!("{other:?} does not go with this request")).into());

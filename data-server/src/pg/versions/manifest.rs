@@ -115,6 +115,11 @@ impl Manifest {
         sources.find(|(_, name)| name.is_none()).map(|(part, _)| part)
     }
 
+    /// The bytes that were saved from one revision up to another.
+    pub(in crate::pg) fn saved_between(&self, revisions: Range<u64>) -> RangeSet<u32> {
+        self.0.range(revisions).flat_map(|(_, version)| version.saved.iter().cloned()).collect()
+    }
+
     /// Without what no snapshot reads.
     pub(in crate::pg) fn pruned(&self, Pruning { snapshots, revision, .. }: &Pruning) -> Self {
         let (mut kept, mut wanted, mut before) = (Self::default(), RangeSet::new(), 0);
@@ -164,7 +169,7 @@ mod tests {
     }
 
     fn pruning(snapshots: &[u64], revision: u64) -> Pruning {
-        Pruning { inode: InodeId(1), snapshots: snapshots.to_vec(), revision }
+        Pruning::new(InodeId(1), snapshots.to_vec(), revision, Default::default())
     }
 
     #[test]

@@ -14,39 +14,11 @@ pub(super) use manifest::{Manifest, Record};
 pub(crate) use names::{group_of, is_hidden};
 pub(super) use names::{manifest_of, manifests_of, saved_object, tail_overtakes};
 
-use protocol::{InodeId, MapEpoch};
+pub(crate) use protocol::data_call::{Pruning, Versioning};
 use std::ops::Range;
 
 /// Bytes are saved in units of this size. A smaller chunk has eight units.
 const UNIT_BYTES: u32 = 64 << 10;
-
-/// What a request has to do with snapshots.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(
-    not(test),
-    expect(dead_code, reason = "no channel carries these requests; the simulation makes them")
-)]
-pub(crate) enum Versioning {
-    /// A write, a zeroing or a trim saves what it changes under this stamp, which is not 0.
-    Stamp(u64),
-    /// A read shows the snapshot of this revision, whose truncations it carries. Its sender must confirm afterwards that the
-    /// snapshot still exists.
-    At(u64),
-    /// A sync first waits for the map of this epoch. Then no fenced session changes what a snapshot shows.
-    Barrier(MapEpoch),
-    /// A sync first frees what no snapshot reads.
-    Prune(Pruning),
-}
-
-/// The snapshots that a file has.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pruning {
-    pub(crate) inode: InodeId,
-    /// Their revisions, pending ones too.
-    pub(crate) snapshots: Vec<u64>,
-    /// The list is complete up to here. Later versions stay.
-    pub(crate) revision: u64,
-}
 
 /// The units that some bytes of a chunk lie in.
 pub(super) fn units_around(bytes: Range<u32>, chunk_size: u32) -> Range<u32> {

@@ -69,7 +69,7 @@ fn ordered_operations_find_room_whenever_others_fill_the_file_system() {
         let disk = SimDisk::new(objects);
         let store = open(&disk, small_config()).unwrap();
         let object = |inode| vec![write(key(7, inode, 0), 0, &pattern(60_000, inode), 1)];
-        (0..objects).for_each(|inode| drop(submit(&store, object(inode)).unwrap()));
+        (0..objects).for_each(|inode| _ = submit(&store, object(inode)).unwrap());
         disk.set_free_bytes(0);
         for inode in 100..103 {
             let ordered = store.submit(&Transaction { ops: object(inode), use_reserve: true });

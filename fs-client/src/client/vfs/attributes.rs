@@ -3,7 +3,7 @@
 use super::{Call, Subject};
 use crate::client::permissions::{READ, WRITE, XattrRule};
 use crate::core::removers::Act;
-use crate::engine::OpenFile;
+use crate::engine::{OpenFile, check_live};
 use protocol::meta::{SetAttr, XattrMode};
 use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
 use protocol::quota::Capacity;
@@ -50,6 +50,7 @@ impl Call<'_> {
     ) -> Result<(), Errno> {
         subject.file().map_or(Ok(()), OpenFile::check_change)?;
         self.with(subject, async |attr| {
+            check_live(attr.inode)?;
             let (change, mut wanted) = (self.change()?, wanted.clone());
             if attr.kind == FileKind::Symlink && wanted.mode.is_some() {
                 return Err(Errno::EOPNOTSUPP);
@@ -83,6 +84,9 @@ impl Call<'_> {
             self.note(Act::Writes);
         }
         self.with(subject, async |attr| {
+            if access.changes() {
+                check_live(attr.inode)?;
+            }
             match &access {
                 _ if name != DEFAULT_XATTR || attr.kind == FileKind::Directory => {}
                 XattrCall::Get => return Err(Errno::ENODATA),

@@ -15,6 +15,7 @@ impl Call<'_> {
         wish: LockRequest,
         waits: bool,
     ) -> Result<(LockRequest, u64), Errno> {
+        crate::engine::check_live(file.inode())?;
         let (locks, request) =
             (&self.vfs.engine.locks, LockRequest { owner: self.vfs.engine.files.next_number(), ..wish });
         let taken = async {

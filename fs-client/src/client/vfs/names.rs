@@ -6,7 +6,7 @@ use crate::client::path::{Last, LastLink, Parent};
 use crate::client::permissions::{READ, SEARCH, WRITE};
 use crate::core::cache::Name;
 use crate::core::removers::Act;
-use crate::engine::{NewInode, Rename};
+use crate::engine::{NewInode, Rename, check_live};
 use crate::os;
 use protocol::meta::{RenameMode, SYMLINK_MAX};
 use protocol::trash::{Motive, Removal};
@@ -44,6 +44,7 @@ impl Call<'_> {
 
     /// Checks a new entry of a directory.
     pub(super) async fn may_create(self, directory: &Node, name: &EntryName) -> Result<(), Errno> {
+        check_live(directory.inode)?;
         if directory.inode == self.vfs.root && name.as_bytes() == RESERVED {
             return Err(Errno::EPERM);
         }
@@ -52,6 +53,7 @@ impl Call<'_> {
 
     /// Checks the removal of an entry by a call that expects a directory, or expects none.
     async fn may_delete(self, directory: &Node, entry: &Attr, expects_directory: bool) -> Result<(), Errno> {
+        check_live(entry.inode)?;
         if !self.from.who.is_root() {
             let directory = self.attr_of(directory).await?;
             self.check(&directory, WRITE | SEARCH).await?;
@@ -103,6 +105,22 @@ impl Call<'_> {
         self.make(path, self.new_inode(FileKind::Directory, mode & 0o1777)).await
     }
 
+    pub(in crate::client) async fn create_special(
+        self,
+        path: &[u8],
+        mode: u32,
+        rdev: u32,
+    ) -> Result<(), Errno> {
+        let kinds = [FileKind::Fifo, FileKind::Socket, FileKind::CharDevice, FileKind::BlockDevice];
+        let kind =
+            kinds.into_iter().find(|kind| kind.mode_bits() == mode & libc::S_IFMT).ok_or(Errno::EINVAL)?;
+        let (new, is_device) = (self.new_inode(kind, mode & 0o1777), kinds[2..].contains(&kind));
+        if is_device && new.owner.0 != 0 {
+            return Err(Errno::EPERM);
+        }
+        self.make(path, NewInode { rdev: if is_device { rdev } else { 0 }, ..new }).await
+    }
+
     pub(in crate::client) async fn create_symlink(self, path: &[u8], target: Vec<u8>) -> Result<(), Errno> {
         match target.len() {
             0 => Err(Errno::ENOENT),
@@ -130,6 +148,7 @@ impl Call<'_> {
     ) -> Result<(), Errno> {
         self.note(Act::Writes);
         let link = async |source: Attr, gone: fn(Errno) -> Errno| {
+            check_live(source.inode).map_err(|_| Errno::EXDEV)?;
             let check = async || match self.vfs.policy.check_link(&self.from.who, &source)? {
                 true => self
                     .check(&source, READ | WRITE)

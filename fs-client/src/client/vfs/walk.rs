@@ -2,8 +2,8 @@
 
 use super::Call;
 use crate::client::path::{self, Ancestry, LastLink, Parent, Target, Tree};
-use crate::client::permissions::SEARCH;
-use crate::engine::OpenFile;
+use crate::client::permissions::{SEARCH, WRITE};
+use crate::engine::{OpenFile, check_live};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 
 /// A call fails with ESTALE after other clients have replaced its file so often between the lookup and the use.
@@ -118,8 +118,11 @@ impl Call<'_> {
     /// EACCES unless the user has all of the permissions `wanted`.
     pub(super) async fn check(self, attr: &Attr, wanted: u32) -> Result<(), Errno> {
         let who = &self.from.who;
+        if wanted & WRITE != 0 {
+            check_live(attr.inode)?;
+        }
         let acl = if who.needs_acl(attr) {
-            self.vfs.meta.access_acl(attr.inode).await.map_err(|failure| replaced(failure.into()))?
+            self.vfs.engine.namespace.access_acl(attr.inode).await.map_err(replaced)?
         } else {
             None
         };

@@ -182,6 +182,10 @@ impl Cache {
         self.horizon - now
     }
 
+    pub(crate) fn until_horizon(&self, now: Duration) -> Duration {
+        self.horizon.saturating_sub(now)
+    }
+
     /// The attributes could not be dropped, as they are still on their way to the kernel. Returns when they time out.
     pub(crate) fn keep_lent(&mut self, inode: InodeId) -> Duration {
         let until = self.horizon + CONSUMED_WITHIN;

@@ -79,6 +79,9 @@ impl Contents {
     }
 
     async fn copy_all(self: &Rc<Self>, source: &OpenFile, copy: &mut Copying<'_>) -> Result<(), Errno> {
+        if crate::engine::is_alias(source.inode()) {
+            return Box::pin(self.copy_from_snapshot(source, copy)).await;
+        }
         let mut backoff = Backoff::short();
         for _ in 0..ROUNDS_MAX {
             let contents = self.contents(&source.node).await?;
@@ -89,6 +92,33 @@ impl Contents {
             backoff.wait().await;
         }
         Err(Errno::EIO)
+    }
+
+    /// The bytes of a snapshot pass through the client.
+    async fn copy_from_snapshot(
+        self: &Rc<Self>,
+        source: &OpenFile,
+        copy: &mut Copying<'_>,
+    ) -> Result<(), Errno> {
+        let end = copy.bytes.end.min(self.snapshots.attr(source.inode()).await?.size);
+        while copy.position < end && !copy.must_stop() {
+            let data = match self.seek(source, copy.position, true).await {
+                Err(Errno::ENXIO) => end,
+                found => found?.min(end),
+            };
+            if data > copy.position {
+                self.copy_hole(copy, data).await?;
+                continue;
+            }
+            let CopyRange { target, kill_privileges, may_buffer, .. } = copy.asked;
+            for data in self.read(source, data, (end - data).min(WRITE_BYTES) as u32).await? {
+                let (position, length) = (Position::At(copy.destination(end).start), data.len() as u64);
+                self.write(copy.change, target, Write { position, data, kill_privileges, may_buffer })
+                    .await?;
+                copy.position += length;
+            }
+        }
+        Ok(())
     }
 
     async fn copy_contents(

@@ -6,6 +6,7 @@ use super::{Contents, ROUNDS_MAX};
 use crate::backoff::Backoff;
 use crate::data::DataFailure;
 use crate::engine::files::{Node, OpenFile};
+use crate::engine::is_alias;
 use bytes::Bytes;
 use protocol::ranges::Stored;
 use protocol::{Errno, FileView, Layout};
@@ -13,7 +14,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 /// A search asks about one chunk first, and then about this many times more in each round.
-const GROWTH: u64 = 16;
+pub(in crate::engine) const GROWTH: u64 = 16;
 
 /// A file's bytes as of one moment.
 pub(super) enum FileBytes {
@@ -37,10 +38,22 @@ fn filled(bytes: Range<u64>, end: u64) -> Stored {
     Stored::new(span.into_iter().collect(), bytes.end)
 }
 
+/// The first byte that is data, or that is not, in what a survey from `offset` on has found.
+pub(in crate::engine) fn first_in(stored: &Stored, offset: u64, wants_data: bool) -> Option<u64> {
+    match stored.spans.first() {
+        first if wants_data => first.map(|span| span.start),
+        Some(span) if span.start == offset => Some(span.end).filter(|end| *end < stored.until),
+        _ => Some(offset),
+    }
+}
+
 impl Contents {
     /// The first byte from `offset` on that is data, or that is in a hole. ENXIO if there is none.
     pub(crate) async fn seek(&self, file: &OpenFile, offset: u64, wants_data: bool) -> Result<u64, Errno> {
         file.check_read()?;
+        if is_alias(file.inode()) {
+            return Box::pin(self.snapshots.seek(file.inode(), offset, wants_data)).await;
+        }
         let mut backoff = Backoff::short();
         for _ in 0..ROUNDS_MAX {
             let contents = self.contents(&file.node).await?;
@@ -67,16 +80,11 @@ impl Contents {
         let mut reach =
             if let FileBytes::Chunks(view) = contents { view.chunk_size.max(1).into() } else { size };
         while offset < size {
-            let Stored { spans, until, .. } =
-                self.stored(contents, offset..size.min(offset.saturating_add(reach))).await?;
-            match spans.first() {
-                Some(span) if wants_data => return Ok(span.start),
-                None if wants_data => {}
-                Some(span) if span.start == offset && span.end == until => {}
-                Some(span) if span.start == offset => return Ok(span.end),
-                _ => return Ok(offset),
+            let stored = self.stored(contents, offset..size.min(offset.saturating_add(reach))).await?;
+            if let Some(found) = first_in(&stored, offset, wants_data) {
+                return Ok(found);
             }
-            (offset, reach) = (until, reach.saturating_mul(GROWTH));
+            (offset, reach) = (stored.until, reach.saturating_mul(GROWTH));
         }
         Ok(size)
     }

@@ -22,8 +22,10 @@ mod write_plan;
 pub(crate) use allocate::Allocation;
 pub(crate) use copy::CopyRange;
 
-use super::Change;
+pub(super) use holes::{GROWTH, first_in};
+
 use super::files::{Files, Node, OpenFile, RoundWriter};
+use super::{Change, Snapshots};
 use crate::core::behind::Staged;
 use crate::core::write_buffers::Runs;
 use crate::data::{DataClient, WriteData};
@@ -76,11 +78,18 @@ pub(crate) struct Contents {
     data: Rc<DataClient>,
     files: Rc<Files>,
     commits: InodeTable<Commits>,
+    pub(super) snapshots: Rc<Snapshots>,
 }
 
 impl Contents {
     pub(super) fn new(meta: Rc<MetaClient>, data: Rc<DataClient>, files: Rc<Files>) -> Self {
-        Self { meta, data, files, commits: InodeTable::default() }
+        Self {
+            snapshots: Rc::new(Snapshots::new(data.clone())),
+            meta,
+            data,
+            files,
+            commits: InodeTable::default(),
+        }
     }
 
     pub(super) fn files(&self) -> &Rc<Files> {

@@ -52,6 +52,9 @@ impl Contents {
         size: u32,
     ) -> Result<Vec<Bytes>, Errno> {
         file.check_read()?;
+        if crate::engine::is_alias(file.inode()) {
+            return Box::pin(self.snapshots.read(file.inode(), offset, size)).await;
+        }
         let run = file.note_read(offset, size);
         if run > 0 {
             self.read_ahead(&file.node, (offset.saturating_add(size.into()), size), run).await;

@@ -289,7 +289,8 @@ impl Files {
                 return None;
             }
             let refused = match attempt {
-                Ok(Attempt::Done(grant)) => {
+                Ok(Attempt::Done((grant, stamp))) => {
+                    self.data.set_stamp(generation, node.inode, stamp);
                     *backoff = Backoff::short();
                     node.inline_limit.set(grant.inline_limit);
                     grant.view.into_iter().for_each(|view| _ = node.note_view(view));

@@ -163,6 +163,9 @@ impl Files {
     /// Returns the write lease after the last writer, and tells the leader. The file's buffer is drained by now.
     pub(super) async fn finish_close(&self, file: &OpenFile) {
         let node = &file.node;
+        if super::is_alias(node.inode) {
+            return;
+        }
         if node.writers.get() == 0 && node.lease.owns_size() {
             // Returning the write lease would cut the batch short, once for every large file that `tar` extracts.
             self.meta.outlast_deferred(node.inode).await;

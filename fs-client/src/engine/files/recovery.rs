@@ -39,7 +39,7 @@ impl Files {
     /// Opens the files in the new session, so that they outlive their last name again.
     pub(in crate::engine) async fn reopen(self: Rc<Self>, generation: u64) {
         let mut reopening = JoinSet::new();
-        for file in self.open_files(|_| true) {
+        for file in self.open_files(|file| !crate::engine::is_alias(file.inode())) {
             while reopening.len() >= REOPENING_MAX {
                 reopening.join_next().await;
             }

@@ -53,6 +53,9 @@ impl SyncHabit {
 impl Files {
     /// Returns when the file is on stable storage, with every earlier change of this session.
     pub(crate) async fn sync(self: &Rc<Self>, file: &OpenFile) -> Result<(), Errno> {
+        if crate::engine::is_alias(file.inode()) {
+            return Ok(());
+        }
         file.node.sync_habit.note_sync();
         self.sync_in(self.meta.generation(), file).await
     }

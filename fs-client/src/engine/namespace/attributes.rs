@@ -65,6 +65,7 @@ impl Namespace {
     /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:
     /// then too. Only a client that never knew waits.
     pub(crate) async fn capacity(&self, at: InodeId) -> Result<Capacity, Errno> {
+        let at = if crate::engine::is_alias(at) { InodeId::ROOT } else { at };
         let known = self.capacities.borrow().get(&at).copied();
         let asking = self.meta.capacity(at);
         let asked = match known {

@@ -7,6 +7,7 @@
 use super::Namespace;
 use crate::core::cache::Listed;
 use crate::engine::files::DirectoryErrors;
+use crate::engine::is_alias;
 use crate::meta::MetaFailure;
 use protocol::{Errno, InodeId, Timestamp};
 use std::cell::RefCell;
@@ -62,6 +63,9 @@ impl Namespace {
         if let Some((_, left)) = left.into_iter().find(|(at, _)| after == Some(*at)) {
             return Cursor { parent: inode, cookie, counted_at, left };
         }
+        if is_alias(inode) {
+            return Cursor { parent: inode, cookie, counted_at, left: u64::MAX };
+        }
         match self.meta.attr_and_parent(inode).await {
             Ok((attr, parent)) => Cursor { parent, cookie, counted_at: attr.ctime, left: attr.size },
             // Fetching the entries meets the same error.
@@ -111,6 +115,9 @@ impl Namespace {
         cookie: u64,
         limit: u32,
     ) -> Result<VecDeque<Listed>, Errno> {
+        if is_alias(inode) {
+            return Box::pin(self.contents.snapshots.entries(inode, cookie)).await;
+        }
         match self.meta.page(inode, cookie, limit.clamp(BATCH_MIN, BATCH_MAX)).await {
             // Removed while it was open: it is empty.
             Err(MetaFailure::Errno(Errno::ENOENT | Errno::ESTALE)) => Ok(VecDeque::new()),

@@ -15,7 +15,7 @@ mod xattrs;
 pub(crate) use listing::Listing;
 pub(crate) use names::{NewInode, Rename};
 
-use super::{Contents, Files};
+use super::{Contents, Files, is_alias};
 use crate::meta::{MetaClient, MetaFailure};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::quota::Capacity;
@@ -39,7 +39,16 @@ impl Namespace {
     }
 
     pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {
-        let attr = self.meta.lookup(parent, name).await?;
+        if is_alias(parent) {
+            return Box::pin(self.contents.snapshots.lookup(parent, name)).await;
+        }
+        let shows_snapshots = name.as_bytes() == protocol::snapshot::DIRECTORY_NAME;
+        let attr = match self.meta.lookup(parent, name).await {
+            Err(MetaFailure::Errno(Errno::ENOENT)) if shows_snapshots => {
+                return Box::pin(self.contents.snapshots.of(parent)).await;
+            }
+            found => found?,
+        };
         if !self.files.settle_inode(attr.inode).await {
             return Ok(attr);
         }
@@ -51,16 +60,29 @@ impl Namespace {
     }
 
     pub(crate) async fn attr(&self, inode: InodeId) -> Result<Attr, Errno> {
+        if is_alias(inode) {
+            return Box::pin(self.contents.snapshots.attr(inode)).await;
+        }
         self.files.settle_inode(inode).await;
         Ok(self.meta.attr(inode).await?)
     }
 
     pub(crate) async fn parent(&self, directory: InodeId) -> Result<InodeId, Errno> {
+        if is_alias(directory) {
+            return Box::pin(self.contents.snapshots.parent(directory)).await;
+        }
         Ok(self.meta.attr_and_parent(directory).await?.1)
     }
 
     pub(crate) async fn read_link(&self, inode: InodeId) -> Result<Vec<u8>, Errno> {
-        match self.meta.read(ReadOp::Readlink(inode)).await? {
+        let reply = match is_alias(inode) {
+            true => {
+                Box::pin(self.contents.snapshots.metadata(inode, ReadOp::Readlink, Err(Errno::EINVAL)))
+                    .await?
+            }
+            false => self.meta.read(ReadOp::Readlink(inode)).await?,
+        };
+        match reply {
             MetaReply::Bytes(target) => Ok(target),
             _ => Err(MetaFailure::Unexpected("a readlink").into()),
         }

@@ -1,12 +1,12 @@
 //! Extended attributes, and the flags of chattr(1), which are stored as one.
 
 use super::Namespace;
-use crate::engine::Change;
+use crate::engine::{Change, is_alias};
 use crate::meta::Qualified;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
-use protocol::meta::{WriteOp, XATTR_VALUE_MAX, XattrMode};
+use protocol::meta::{MetaReply, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
-use protocol::posix_acl::is_acl;
+use protocol::posix_acl::{ACCESS_XATTR, Acl, is_acl};
 use protocol::qualifier::Qualifier;
 use protocol::quota::Totals;
 use protocol::{Errno, FileKind, InodeId};
@@ -40,6 +40,18 @@ impl Namespace {
 
     pub(crate) async fn xattr(&self, inode: InodeId, name: Vec<u8>) -> Result<Vec<u8>, Errno> {
         check_name(&name)?;
+        if is_alias(inode) {
+            let reading = self.contents.snapshots.metadata(
+                inode,
+                |inode| ReadOp::Getxattr { inode, name },
+                Err(Errno::ENODATA),
+            );
+            return if let MetaReply::Bytes(value) = Box::pin(reading).await? {
+                Ok(value)
+            } else {
+                Err(Errno::EIO)
+            };
+        }
         if is_acl(&name) {
             return self.meta.protecting_xattr(inode, &name).await?.ok_or(Errno::ENODATA);
         }
@@ -53,9 +65,19 @@ impl Namespace {
         self.meta.xattr(inode, &name).await?.ok_or(Errno::ENODATA)
     }
 
+    pub(crate) async fn access_acl(&self, inode: InodeId) -> Result<Option<Acl>, Errno> {
+        if !is_alias(inode) {
+            return Ok(self.meta.access_acl(inode).await?);
+        }
+        match self.xattr(inode, ACCESS_XATTR.to_vec()).await {
+            Err(Errno::ENODATA) => Ok(None),
+            value => Acl::decode(&value?).map(Some),
+        }
+    }
+
     /// Whether the name is that of a recursive total. ENODATA if so, and the inode is no directory.
     pub(crate) async fn is_total(&self, inode: InodeId, name: &[u8]) -> Result<bool, Errno> {
-        match Totals::default().xattr(name) {
+        match Totals::default().xattr(name).filter(|_| !is_alias(inode)) {
             Some(_) if self.meta.attr(inode).await?.kind != FileKind::Directory => Err(Errno::ENODATA),
             total => Ok(total.is_some()),
         }
@@ -67,7 +89,19 @@ impl Namespace {
         inode: InodeId,
         sees_trusted: impl FnOnce() -> bool,
     ) -> Result<Vec<Vec<u8>>, Errno> {
-        let mut names = self.meta.list_xattrs(inode).await?;
+        let mut names = match is_alias(inode) {
+            true => match Box::pin(self.contents.snapshots.metadata(
+                inode,
+                ReadOp::Listxattr,
+                Ok(MetaReply::Done),
+            ))
+            .await?
+            {
+                MetaReply::Names(names) => names,
+                _ => Vec::new(),
+            },
+            false => self.meta.list_xattrs(inode).await?,
+        };
         let is_trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
         if names.iter().any(is_trusted) && !sees_trusted() {
             names.retain(|name| !is_trusted(name));

@@ -12,6 +12,7 @@ use crate::state::prep::lease::writers;
 use crate::state::prep::load;
 use crate::state::protection::{default_acl, flags};
 use crate::state::record::{Dentry, Inode};
+use crate::state::snapshot::Coverage;
 use crate::state::znode::{Tree, export};
 use protocol::batch::{Batch, Batched, GRANTS_MAX, Grant};
 use protocol::call::Reply;
@@ -131,10 +132,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && !self.core.machine.open.is_running_elsewhere(session, id)
             && flags(state, id)? == Flags::NONE
             && !is_exported(state, &inode)?
+            && !self.could_not_write(state, session, &inode)?
             && !self.is_passed_through(state, session, &inode)?
             && !self.is_restricted(state, &inode, !has_terms)?
             && !has_watcher(state, &inode, self.core.machine.time(self.now.wall))?;
         Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
+    }
+
+    /// Whether the session's client is too old to write to this file, which has snapshots. It must not buffer writes then.
+    fn could_not_write(&self, state: &dyn View, session: SessionId, inode: &Inode) -> Result<bool> {
+        let is_old = self.core.attached.get(&session).is_some_and(|client| !self.core.knows_stamps(*client));
+        Ok(is_old && inode.attr.kind == FileKind::File && Coverage::new(state)?.stamp(inode.attr.inode)? > 0)
     }
 
     /// Whether another session uses a directory below this one. If the holder died, every path through it would wait.

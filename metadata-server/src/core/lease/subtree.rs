@@ -76,6 +76,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Err(MetaError::Busy)
     }
 
+    /// Grants no write-behind lease at or below `top` for a moment.
+    pub(crate) fn pause_write_behind(&mut self, top: InodeId) {
+        self.core.leader.leases.paused.add(self.now.ms, top);
+    }
+
+    pub(crate) fn resume_write_behind(&mut self, top: InodeId) {
+        self.core.leader.leases.paused.0.remove(&top);
+    }
+
     /// Recalls the allowances among `recalls`, which name the directory of a quota, and returns the others.
     pub(crate) fn recall_allowances(
         &mut self,

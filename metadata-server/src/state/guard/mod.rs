@@ -5,6 +5,7 @@
 //! Nothing is remembered between requests, so a rename takes effect at once.
 
 mod requests;
+mod snapshot;
 mod trash;
 
 use super::key;
@@ -24,7 +25,7 @@ const LINKS_MAX: usize = 1024;
 
 pub(crate) const READ: u32 = 4;
 pub(crate) const WRITE: u32 = 2;
-const SEARCH: u32 = 1;
+pub(crate) const SEARCH: u32 = 1;
 const SETGID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
 

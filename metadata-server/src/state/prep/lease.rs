@@ -28,6 +28,8 @@ pub(crate) struct Allowed {
     pub(crate) write: bool,
     /// A new or longer append reservation.
     pub(crate) reserve: bool,
+    /// Writing to a file with snapshots: the client stamps its writes.
+    pub(crate) stamps: bool,
 }
 
 impl Prep<'_> {
@@ -64,6 +66,12 @@ impl Prep<'_> {
             // Writes that were buffered under a write-behind lease have been acknowledged.
             if allowed.write && holder(&self.draft, id)? != Some(session) {
                 self.check_write(session, id, true)?;
+            }
+            if allowed.write && !allowed.stamps {
+                self.check_unstamped(id)?;
+            }
+            if held == WriteMode::None {
+                self.check_stamp(&inode)?;
             }
             self.acquire(session, &inode, held, mode)?;
         }

@@ -124,6 +124,7 @@ impl Prep<'_> {
             };
             *(if held > nothing { &mut report.from_copies } else { &mut report.emptied }) += 1;
             config.interrupt(held.at);
+            self.doubt_snapshots()?;
             config.learners.retain(|learner| learner.server != member.server);
             (config.in_sync, config.primary, config.activated) = (vec![member], Some(member.server), false);
             self.put_group(pg, config);

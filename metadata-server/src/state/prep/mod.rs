@@ -27,6 +27,7 @@ mod restore;
 mod session;
 pub(crate) mod settings;
 mod slice;
+pub(crate) mod snapshot;
 pub(crate) mod staging;
 pub(crate) mod stale;
 mod system;
@@ -173,6 +174,9 @@ impl<'a> Prep<'a> {
     /// Executes a change without regard to znodes.
     fn execute_plain(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
         self.check_protection(session, op)?;
+        if let WriteOp::Hold(inode) | WriteOp::Seal(inode) | WriteOp::Defer(inode) = op {
+            self.check_unstamped(*inode)?;
+        }
         match op {
             WriteOp::Create { parent, name, node, handle } => {
                 self.create(*parent, name, node, handle.is_some())
@@ -247,6 +251,7 @@ impl<'a> Prep<'a> {
         self.log_events()?;
         self.finish_coordination()?;
         self.account()?;
+        self.save_for_snapshots()?;
         self.finish_format()?;
         let touches_map = |k: &key::Key| matches!(k.first(), Some(&key::MAP | &key::PG));
         if self.draft.writes().keys().any(touches_map) {

@@ -450,6 +450,9 @@ impl Prep<'_> {
     }
 
     pub(super) fn destroy(&mut self, inode: Inode) -> Result<()> {
+        if self.keep_for_snapshots(&inode)? {
+            return Ok(());
+        }
         let id = inode.attr.inode;
         let prefix = key::prefix1(key::XATTR, id.0);
         for (name, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {

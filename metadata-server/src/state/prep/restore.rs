@@ -46,6 +46,7 @@ impl Prep<'_> {
         // The map changes in any case, as its generation does: no session that ended with the old one has this number.
         self.draft.delete(key::map_blocked(SessionId(0)));
         self.draft.put(key::system("fence"), encode(&MapEpoch(epoch.0 + 1)));
+        self.doubt_snapshots()?;
         self.doubt_servers(lost)?;
         self.doubt_groups(lost)?;
         Ok(generation)

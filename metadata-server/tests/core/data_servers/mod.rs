@@ -3,6 +3,7 @@
 mod autoscale;
 mod failover;
 mod illness;
+mod snapshots;
 mod upgrade;
 
 use super::*;
@@ -17,6 +18,20 @@ struct Farm {
     admin: Owner,
     /// The connection of each data server that runs.
     servers: BTreeMap<u32, u64>,
+}
+
+fn registration(id: u32, incarnation: u64) -> DataServerRegistration {
+    DataServerRegistration {
+        store: StoreUuid(id.into()),
+        incarnation,
+        clean: true,
+        starts: Vec::new(),
+        address: SocketAddr::from(([127, 0, 0, 1], 9000 + id as u16)),
+        host: format!("host{id}"),
+        capacity: 1 << 40,
+        timeout_ms: 10_000,
+        positions: Vec::new(),
+    }
 }
 
 impl Farm {
@@ -54,17 +69,7 @@ impl Farm {
     }
 
     fn register(&mut self, id: u32, (connection, incarnation): (u64, u64)) -> Result<(), MetaError> {
-        let said = DataServerRegistration {
-            store: StoreUuid(id.into()),
-            incarnation,
-            clean: true,
-            starts: Vec::new(),
-            address: SocketAddr::from(([127, 0, 0, 1], 9000 + id as u16)),
-            host: format!("host{id}"),
-            capacity: 1 << 40,
-            timeout_ms: 10_000,
-            positions: Vec::new(),
-        };
+        let said = registration(id, incarnation);
         self.rig.answer(connection, MetaRequest::RegisterDataServer(said))?;
         self.servers.insert(id, connection);
         Ok(())

@@ -11,6 +11,7 @@
 mod prune;
 mod read;
 mod save;
+mod survey;
 
 pub(super) use save::Change;
 
@@ -38,6 +39,8 @@ const RECORD_BYTES_MAX: usize = 40;
 const SLACK_BYTES: usize = 16;
 /// Objects that are listed at once.
 const LISTED_MAX: usize = 64;
+/// Listings that a request goes through before it lets others go first.
+const LISTINGS_MAX: usize = 4;
 
 /// A chunk's manifest as the store has it.
 struct Stored {
@@ -97,6 +100,20 @@ impl Primary {
             return Err(DataError::Corrupt(why).into());
         };
         Ok(Stored { object, manifest, length: bytes.len(), changed: info.version })
+    }
+
+    /// The size and the truncation sequence of a chunk's object as a snapshot has it.
+    fn shape_at(
+        &self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        (chunk, manifest): (GroupObject, &Manifest),
+        snapshot: u64,
+    ) -> Judged<(u32, u64)> {
+        Ok(match manifest.first_from(snapshot) {
+            Some((_, version)) => (version.size, version.truncate_seq),
+            None => self.info_of(g, cx, chunk)?.map_or((0, 0), |live| (live.size as u32, live.truncate_seq)),
+        })
     }
 
     /// Succeeds when a record can be appended after so many operations with so many bytes. It compacts the manifest if that is due.

@@ -8,7 +8,7 @@ use std::ops::Range;
 use protocol::replication::{GroupObject, LogOp, Unit};
 use protocol::{InodeId, Truncation};
 
-use super::{Space, objects_from};
+use super::{LISTINGS_MAX, Space, objects_from};
 use crate::pg::copy::OpBytes;
 use crate::pg::group::Group;
 use crate::pg::primary::Primary;
@@ -27,10 +27,13 @@ impl Primary {
         next_chunk: &mut u64,
     ) -> Judged<()> {
         let manifests = manifests_of(pruning.inode);
-        loop {
+        for listing in 0.. {
             let listed = objects_from(g, cx, manifests, *next_chunk)?;
             if listed.is_empty() {
                 break;
+            }
+            if listing == LISTINGS_MAX {
+                return Err(Verdict::Wait);
             }
             for (GroupObject { chunk, .. }, _) in listed {
                 self.prune_chunk(g, cx, GroupObject { inode: pruning.inode, chunk }, pruning)?;

@@ -28,10 +28,7 @@ impl Primary {
         };
         let chunk = read::object(context);
         let manifest = self.load_manifest(g, cx, chunk)?.manifest;
-        let (size, truncate_seq) = match manifest.first_from(revision) {
-            Some((_, version)) => (version.size, version.truncate_seq),
-            None => self.info_of(g, cx, chunk)?.map_or((0, 0), |live| (live.size as u32, live.truncate_seq)),
-        };
+        let (size, truncate_seq) = self.shape_at(g, cx, (chunk, &manifest), revision)?;
         let cut = truncation::cut(&context.truncations, truncate_seq, chunk.chunk, context.chunk_size);
         let mut bytes = Vec::new();
         for (part, name) in manifest.sources(revision, offset..end.min(size).min(cut.unwrap_or(u32::MAX))) {

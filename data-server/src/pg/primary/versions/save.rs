@@ -6,10 +6,10 @@ use protocol::data::IO_MAX;
 use protocol::replication::GroupObject;
 use protocol::{InodeId, Truncation};
 
-use super::{Space, Stored, objects_from};
+use super::{LISTINGS_MAX, Space, Stored, objects_from};
 use crate::pg::group::Group;
 use crate::pg::primary::Primary;
-use crate::pg::primary::order::{Judged, Trim, trouble};
+use crate::pg::primary::order::{Judged, Trim, Verdict, trouble};
 use crate::pg::truncation;
 use crate::pg::types::Context;
 use crate::pg::versions::{Record, saved_object, units_around};
@@ -97,7 +97,7 @@ impl Primary {
         (stamp, next_chunk): (u64, &mut u64),
         &Trim { inode, chunk_size, truncations, .. }: &Trim<'_>,
     ) -> Judged<()> {
-        loop {
+        for _ in 0..LISTINGS_MAX {
             let objects = objects_from(g, cx, inode, *next_chunk)?;
             if objects.is_empty() {
                 return Ok(());
@@ -118,6 +118,7 @@ impl Primary {
                 *next_chunk = u64::from(chunk.chunk) + 1;
             }
         }
+        Err(Verdict::Wait)
     }
 
     /// From now on requests that do not know these truncations are refused. They would take freed bytes for a hole.

@@ -1,0 +1,206 @@
+//! `.snap`, and the read-only trees below it. Their inodes have [aliases], which the other parts of the engine pass on to here.
+
+mod aliases;
+
+pub(crate) use aliases::is_alias;
+
+use crate::core::cache::Listed;
+use crate::data::DataClient;
+use crate::meta::{MetaClient, MetaFailure};
+use crate::os;
+use crate::snapshot::{SnapshotReader, UNEXPECTED};
+use aliases::{Aliases, Place};
+use bytes::Bytes;
+use protocol::data_call::Question;
+use protocol::meta::{MetaReply, ReadOp};
+use protocol::snapshot::{Reply, Request};
+use protocol::{Attr, EntryName, Errno, FileView, InodeId};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Views that are kept of the files read last. Each may have 64 KiB of inline bytes.
+const VIEWS_MAX: usize = 32;
+/// Most attributes that are kept.
+const ATTRS_MAX: usize = 2048;
+
+/// EROFS for what lies in a snapshot.
+pub(crate) fn check_live(inode: InodeId) -> Result<(), Errno> {
+    if is_alias(inode) { Err(Errno::EROFS) } else { Ok(()) }
+}
+
+/// Reads snapshots by alias.
+pub(crate) struct Snapshots {
+    meta: Rc<MetaClient>,
+    pub(crate) reader: SnapshotReader,
+    aliases: RefCell<Aliases>,
+    views: RefCell<VecDeque<(InodeId, Rc<FileView>)>>,
+    /// Each until the horizon at which it came: for so long a deleted snapshot may still show them.
+    attrs: RefCell<BTreeMap<InodeId, (Attr, Duration)>>,
+}
+
+impl Snapshots {
+    pub(super) fn new(data: Rc<DataClient>) -> Self {
+        Self {
+            meta: data.meta().clone(),
+            reader: SnapshotReader::new(data),
+            aliases: RefCell::default(),
+            views: RefCell::default(),
+            attrs: RefCell::default(),
+        }
+    }
+
+    fn alias(&self, within: Option<(u64, InodeId)>, inode: InodeId) -> InodeId {
+        let seed = self.meta.session().map_or(0, |session| session.id.0);
+        self.aliases.borrow_mut().alias(Place { within, inode }, seed)
+    }
+
+    fn shown(&self, within: (u64, InodeId), attr: Attr) -> Attr {
+        let (attr, mut attrs) =
+            (Attr { inode: self.alias(Some(within), attr.inode), ..attr }, self.attrs.borrow_mut());
+        if attrs.len() >= ATTRS_MAX {
+            attrs.clear();
+        }
+        attrs.insert(attr.inode, (attr, os::boottime() + self.meta.until_horizon()));
+        attr
+    }
+
+    fn place(&self, alias: InodeId) -> Result<Place, Errno> {
+        self.aliases.borrow().place(alias).ok_or(Errno::ESTALE)
+    }
+
+    async fn find(&self, directory: InodeId, name: Option<EntryName>) -> Result<(u64, Attr), Errno> {
+        match self.reader.ask(Request::Find { directory, name }).await {
+            Ok(Reply::Found(snapshot, attr)) => Ok((snapshot, attr)),
+            Ok(_) => Err(UNEXPECTED.into()),
+            // An older leader.
+            Err(MetaFailure::Refused(_)) => Err(Errno::ENOENT),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// The `.snap` of a live directory. ENOENT while that is in no snapshot.
+    pub(super) async fn of(&self, directory: InodeId) -> Result<Attr, Errno> {
+        let (_, newest) = self.find(directory, None).await?;
+        // With one link, programs do not count on the number of its subdirectories.
+        Ok(Attr { inode: self.alias(None, directory), mode: 0o555, nlink: 1, size: 0, ..newest })
+    }
+
+    async fn attr_by(&self, within: (u64, InodeId), op: ReadOp) -> Result<Attr, Errno> {
+        Ok(self.shown(
+            within,
+            super::expect_attr(self.reader.metadata(within.0, op).await?, "a read of a snapshot")?,
+        ))
+    }
+
+    pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {
+        let Place { within, inode } = self.place(parent)?;
+        match within {
+            Some(within) => self.attr_by(within, ReadOp::Lookup { parent: inode, name }).await,
+            None => {
+                self.find(inode, Some(name)).await.map(|(snapshot, attr)| self.shown((snapshot, inode), attr))
+            }
+        }
+    }
+
+    pub(crate) async fn attr(&self, alias: InodeId) -> Result<Attr, Errno> {
+        if let Some((attr, _)) = self.attrs.borrow().get(&alias).filter(|(_, until)| os::boottime() < *until)
+        {
+            return Ok(*attr);
+        }
+        match self.place(alias)? {
+            Place { within: Some(within), inode } => self.attr_by(within, ReadOp::Getattr(inode)).await,
+            Place { inode, .. } => self
+                .of(inode)
+                .await
+                .map_err(|errno| if errno == Errno::ENOENT { Errno::ESTALE } else { errno }),
+        }
+    }
+
+    pub(crate) async fn parent(&self, directory: InodeId) -> Result<InodeId, Errno> {
+        match self.place(directory)? {
+            Place { within: None, inode } => Ok(inode),
+            Place { within: Some((_, entry)), inode } if inode == entry => Ok(self.alias(None, entry)),
+            Place { within: Some(within), inode } => {
+                Ok(self.attr_by(within, ReadOp::Parent(inode)).await?.inode)
+            }
+        }
+    }
+
+    /// A read that only the inodes of snapshots have an answer to. A `.snap` gives `otherwise`.
+    pub(super) async fn metadata(
+        &self,
+        alias: InodeId,
+        op: impl FnOnce(InodeId) -> ReadOp,
+        otherwise: Result<MetaReply, Errno>,
+    ) -> Result<MetaReply, Errno> {
+        match self.place(alias)? {
+            Place { within: Some((snapshot, _)), inode } => {
+                Ok(self.reader.metadata(snapshot, op(inode)).await?)
+            }
+            Place { .. } => otherwise,
+        }
+    }
+
+    /// The next entries; none at the end.
+    pub(crate) async fn entries(&self, alias: InodeId, mut after: u64) -> Result<VecDeque<Listed>, Errno> {
+        let Place { within, inode: directory } = self.place(alias)?;
+        loop {
+            let request = within.map_or(Request::Covering { directory, after }, |(snapshot, _)| {
+                Request::Entries { snapshot, directory, after }
+            });
+            let Reply::Entries(page) = self.reader.ask(request).await? else { return Err(UNEXPECTED.into()) };
+            if let Some(next) = page.next.filter(|_| page.items.is_empty()) {
+                after = next;
+                continue;
+            }
+            let listed = page.items.into_iter().map(|entry| {
+                let attr = self.shown(within.unwrap_or((entry.cookie, directory)), entry.attr);
+                Listed { name: entry.name, target: (attr.inode, attr.kind, entry.cookie), attr: Some(attr) }
+            });
+            return Ok(listed.collect());
+        }
+    }
+
+    /// Whether the names in a directory stay as they are. Those of a `.snap` do not.
+    pub(crate) fn is_frozen(&self, directory: InodeId) -> bool {
+        self.place(directory).is_ok_and(|place| place.within.is_some())
+    }
+
+    async fn view(&self, file: InodeId) -> Result<(u64, Rc<FileView>), Errno> {
+        let Place { within: Some((snapshot, _)), inode } = self.place(file)? else {
+            return Err(Errno::EISDIR);
+        };
+        if let Some((_, view)) = self.views.borrow().iter().find(|(known, _)| *known == file) {
+            return Ok((snapshot, view.clone()));
+        }
+        let view = self.reader.view(snapshot, inode).await?;
+        let mut views = self.views.borrow_mut();
+        views.truncate(VIEWS_MAX - 1);
+        views.push_front((file, view.clone()));
+        Ok((snapshot, view))
+    }
+
+    pub(crate) async fn read(&self, file: InodeId, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
+        let (snapshot, view) = self.view(file).await?;
+        let read = self.reader.read(snapshot, &view, offset..offset.saturating_add(size.into())).await;
+        Ok(read.inspect_err(|_| self.views.borrow_mut().retain(|(known, _)| *known != file))?)
+    }
+
+    /// The first byte from `offset` on that is data, or that is in a hole. ENXIO if there is none.
+    pub(crate) async fn seek(&self, file: InodeId, mut offset: u64, wants_data: bool) -> Result<u64, Errno> {
+        let (snapshot, view) = self.view(file).await?;
+        let (size, mut reach) = (view.attr.size, u64::from(view.chunk_size.max(1)));
+        let at_end = if wants_data || offset >= size { Err(Errno::ENXIO) } else { Ok(size) };
+        while offset < size {
+            let bytes = offset..size.min(offset.saturating_add(reach));
+            let stored = self.reader.survey(snapshot, &view, bytes, &Question::Data).await?.stored;
+            if let Some(found) = super::contents::first_in(&stored, offset, wants_data) {
+                return Ok(found);
+            }
+            (offset, reach) = (stored.until, reach.saturating_mul(super::contents::GROWTH));
+        }
+        at_end
+    }
+}

@@ -1,0 +1,18 @@
+//! Calls about [snapshots](protocol::snapshot). They wait while there is no leader.
+
+use super::{MetaClient, MetaFailure};
+use protocol::snapshot::{Reply, Request};
+use protocol::{InodeId, call, version};
+
+impl MetaClient {
+    /// Makes one request about snapshots.
+    pub async fn snapshot(&self, request: Request) -> Result<Reply, MetaFailure> {
+        if self.leader_version().await < version::SNAPSHOTS {
+            return Err(MetaFailure::Refused("the metadata leader runs a release without snapshots".into()));
+        }
+        match self.call(call::Request::Snapshot(request), InodeId(0)).await?.1 {
+            call::Reply::Snapshot(reply) => Ok(reply),
+            _ => Err(MetaFailure::Unexpected("a request about snapshots")),
+        }
+    }
+}

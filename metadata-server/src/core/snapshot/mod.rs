@@ -1,0 +1,119 @@
+//! The leader serves the calls about [snapshots](crate::state::snapshot), and does their background work.
+//!
+//! | module | job |
+//! |---|---|
+//! | `take` | getting a tree to stand still, and the barrier that makes a snapshot ready |
+//! | `schedule` | snapshots that are due, and those that were missed |
+//! | `reclaim` | giving back the space of deleted snapshots |
+//! | `read` | answers, within the client's scope |
+
+mod read;
+mod reclaim;
+mod schedule;
+mod take;
+
+use super::flow::{Flow, Next, Step};
+use super::purge::{Calls, TrimFailed};
+use super::{ClientId, Core, Turn};
+use crate::state::layers::Disk;
+use crate::state::prep::snapshot::Wanted;
+use crate::state::snapshot::Ledger;
+use protocol::data::DataRequest;
+use protocol::data_call::{DataCall, Versioning};
+use protocol::snapshot::{Reply, Request};
+use protocol::split::Extent;
+use protocol::{call, channel_kind, version};
+use std::collections::BTreeMap;
+
+/// Leader memory about snapshots. A new leader finds its work in the state.
+#[derive(Debug, Default)]
+pub(super) struct Snapshots {
+    taking: take::Taking,
+    schedules: schedule::Schedules,
+    reclaim: reclaim::Reclaim,
+}
+
+fn answer(reply: Reply) -> Step {
+    Step::Answer(call::Reply::Snapshot(reply))
+}
+
+impl<D: Disk, T> Core<D, T> {
+    /// Whether a connection's client stamps its writes.
+    pub(super) fn knows_stamps(&self, client: ClientId) -> bool {
+        let announced = self.clients.get(&client).and_then(|client| client.version.as_ref());
+        announced.is_none_or(|announced| announced.newest >= version::SNAPSHOTS)
+    }
+
+    /// The counts of snapshots, and of the schedules that have missed one.
+    pub(crate) fn snapshot_counts(&self) -> (Ledger, usize) {
+        (
+            Ledger::load(&self.machine.committed()).unwrap_or_default(),
+            self.leader.snapshots.schedules.missed.len(),
+        )
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn snapshot(&mut self, client: ClientId, request: Request) -> Flow {
+        self.session(client)?;
+        let done = |()| answer(Reply::Done);
+        match request {
+            Request::Create { directory, name, nonce, is_held } => {
+                self.create_snapshot(&Wanted { root: directory, name, nonce, period: None, is_held })
+            }
+            Request::Delete { snapshot, force } => {
+                self.change(|prep| prep.delete_snapshot(snapshot, force), done)
+            }
+            Request::Hold { snapshot, is_held } => {
+                self.change(|prep| prep.hold_snapshot(snapshot, is_held), done)
+            }
+            Request::Schedule { directory, keep } => {
+                self.change(|prep| prep.schedule_snapshots(directory, &keep), done)
+            }
+            read => self.confirm_read(client, Step::ReadSnapshot(read)),
+        }
+    }
+
+    /// What fails is tried at the next tick.
+    pub(super) fn tend_snapshots(&mut self) {
+        let ledger = Ledger::load(&self.core.machine.committed());
+        let Ok(ledger) = self.core.stored(ledger) else { return };
+        self.core.leader.snapshots.taking.forget_old(self.now.ms);
+        _ = self.send_barrier();
+        _ = self.tend_schedules(ledger);
+        if ledger.deleting > 0 {
+            _ = self.reclaim();
+        }
+    }
+
+    /// Data servers have answered calls, which may be a barrier or a pruning.
+    pub(super) fn snapshot_calls_ended(&mut self, number: u64, result: Result<(), TrimFailed>) {
+        self.barrier_ended(number, &result);
+        self.pruning_ended(number, &result);
+    }
+
+    /// One sync for each primary of these groups. Groups that are lost for good are left out.
+    fn syncs(
+        &self,
+        groups: impl IntoIterator<Item = Extent>,
+        versioning: &Versioning,
+    ) -> Result<Calls, String> {
+        let mut by_primary = BTreeMap::<_, Vec<Extent>>::new();
+        for extent in groups.into_iter().filter(|extent| !self.is_lost(extent.pg)) {
+            let primary = self.core.machine.map().primary_address(extent.pg);
+            by_primary
+                .entry(primary.ok_or_else(|| format!("placement group {} has no primary", extent.pg))?)
+                .or_default()
+                .push(extent);
+        }
+        let call = |((server, address), pgs): (_, Vec<Extent>)| {
+            let sync = DataRequest::Sync { written: vec![Vec::new(); pgs.len()], pgs };
+            (server, address, DataCall::new(sync, channel_kind::DATA, Some(versioning.clone())))
+        };
+        Ok(by_primary.into_iter().map(call).collect())
+    }
+
+    fn say(&self, reply: Reply) -> Flow {
+        Ok(Next::Answer(call::Reply::Snapshot(reply)))
+    }
+}

@@ -1,0 +1,162 @@
+//! Answers about snapshots, within the client's scope.
+
+use crate::core::flow::Flow;
+use crate::core::scope::Basis;
+use crate::core::{ClientId, Turn};
+use crate::state::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
+use crate::state::layers::{Disk, View};
+use crate::state::read::{ReadError, directory, inode};
+use crate::state::snapshot::read::{self, Shown};
+use crate::state::snapshot::{At, compare};
+use protocol::meta::{DirEntry, MetaError};
+use protocol::snapshot::{DESCRIBED_MAX, Page, Reply, Request};
+use protocol::{Errno, InodeId};
+
+/// Snapshots that one answer about a `.snap` looks at.
+const SHOWN_MAX: usize = 64;
+
+/// A directory as a snapshot has it. `None` unless that is ready, and the client may see it.
+fn enter<'a>(
+    state: &'a dyn View,
+    guard: Option<&Guard<'_>>,
+    snapshot: u64,
+    directory: InodeId,
+) -> Result<Option<(At<'a>, protocol::Attr)>, ReadError> {
+    let Some(at) = At::new(state, snapshot)? else { return Ok(None) };
+    if let Some(guard) = guard
+        && !is_allowed(guard.in_snapshot(&at, |guard| guard.check(directory, 0)))?
+    {
+        return Ok(None);
+    }
+    let attr = inode(&at, directory)?.attr;
+    Ok(Some((at, attr)))
+}
+
+/// Answers a request whose rights are checked. `guard` hides what a client with a scope must not see listed.
+fn reply(
+    state: &dyn View,
+    guard: Option<&Guard<'_>>,
+    request: &Request,
+    now: i64,
+) -> Result<Reply, ReadError> {
+    let is_inside =
+        |directory| guard.map_or(Ok(true), |guard| is_allowed(guard.check(directory, 0))).unwrap_or(false);
+    Ok(match request {
+        Request::List { after } => {
+            let mut page = read::list(state, *after)?;
+            page.items.retain(|snapshot| is_inside(snapshot.directory));
+            Reply::Snapshots(page)
+        }
+        Request::Schedules { after } => {
+            let mut page = read::schedules(state, *after, now)?;
+            page.items.retain(|schedule| is_inside(schedule.directory));
+            Reply::Schedules(page)
+        }
+        Request::Covering { directory, after } => {
+            let (shown, mut items) = (Shown::new(state, *directory)?, Vec::new());
+            let ids: Vec<_> =
+                shown.snapshots.keys().filter(|id| *id > after).take(SHOWN_MAX).copied().collect();
+            for id in &ids {
+                if let Some((at, attr)) = enter(state, guard, *id, *directory)? {
+                    items.push(DirEntry { name: shown.name_of(&at)?, cookie: *id, attr });
+                }
+            }
+            Reply::Entries(Page::new(items, ids.get(SHOWN_MAX - 1).copied()))
+        }
+        Request::Find { directory: id, name } => {
+            directory(state, *id)?;
+            let shown = Shown::new(state, *id)?;
+            let ids: Vec<_> = match name {
+                Some(name) => shown.find(name)?.into_iter().collect(),
+                None => shown.snapshots.keys().rev().take(SHOWN_MAX).copied().collect(),
+            };
+            let first = ids.into_iter().find_map(|snapshot| enter(state, guard, snapshot, *id).transpose());
+            first.ok_or(Errno::ENOENT)?.map(|(at, attr)| Reply::Found(at.id, attr))?
+        }
+        Request::Confirm(snapshot) => read::at(state, *snapshot).map(|_| Reply::Done)?,
+        Request::Read { snapshot, op } => Reply::Read(Box::new(read::one(&read::at(state, *snapshot)?, op)?)),
+        Request::Entries { snapshot, directory, after } => {
+            Reply::Entries(read::entries(&read::at(state, *snapshot)?, *directory, *after)?)
+        }
+        Request::Changes { between, after } => Reply::Inodes(compare::changes(state, *between, *after)?),
+        Request::ChangedEntries { between, directory, after } => {
+            Reply::ChangedEntries(compare::changed_entries(state, *between, *directory, after.as_ref())?)
+        }
+        Request::Describe { snapshot, inodes } if inodes.len() <= DESCRIBED_MAX => {
+            let at = read::at(state, *snapshot)?;
+            Reply::Described(inodes.iter().map(|id| read::describe(&at, *id)).collect::<Result<_, _>>()?)
+        }
+        Request::Usage { between, after } => Reply::Usage(compare::usage(state, *between, *after)?),
+        _ => return Err(Errno::EINVAL.into()),
+    })
+}
+
+fn check(state: &dyn View, guard: &Guard<'_>, request: &Request) -> Verdict {
+    // One that is gone is refused by the read itself.
+    let within = |snapshot, check: &dyn Fn(&Guard<'_>) -> Verdict| {
+        At::new(state, snapshot)?.map_or(Ok(()), |at| guard.in_snapshot(&at, check))
+    };
+    match request {
+        Request::Covering { directory, .. } | Request::Find { directory, .. } => {
+            guard.check(*directory, SEARCH)
+        }
+        Request::Read { snapshot, op } if read::is_about_one(op) => {
+            within(*snapshot, &|guard| guard.read(op))
+        }
+        Request::Entries { snapshot, directory, .. } => {
+            within(*snapshot, &|guard| guard.check(*directory, READ | SEARCH))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    /// Once a read of committed state is linearizable.
+    pub(in crate::core) fn read_snapshot(&mut self, client: ClientId, request: &Request) -> Flow {
+        let now = self.core.machine.time(self.now.wall).seconds;
+        let guarded = self.guard(client, Basis::Committed, |guard| {
+            check(guard.state(), guard, request).map(|()| reply(guard.state(), Some(guard), request, now))
+        })?;
+        let mut reply =
+            match guarded.unwrap_or_else(|| reply(&self.core.machine.committed(), None, request, now)) {
+                Ok(reply) => reply,
+                Err(error) => return Err(self.refuse_read(error)),
+            };
+        self.add_tickets(client, request, &mut reply)?;
+        self.say(reply)
+    }
+
+    pub(in crate::core) fn snapshot_overview(&mut self) -> Result<protocol::monitor::Snapshots, MetaError> {
+        let found =
+            read::overview(&self.core.machine.committed(), self.core.machine.time(self.now.wall).seconds);
+        found.map_err(|error| self.refuse_read(error))
+    }
+
+    /// Whoever is shown where a snapshot has a file's bytes may ask data servers for them.
+    fn add_tickets(
+        &mut self,
+        client: ClientId,
+        request: &Request,
+        reply: &mut Reply,
+    ) -> Result<(), MetaError> {
+        let views: Vec<_> = match (request, reply) {
+            (Request::Read { snapshot, .. }, Reply::Read(read)) => {
+                read.view_mut().map(|view| (*snapshot, view)).into_iter().collect()
+            }
+            (_, Reply::Usage(page)) => page
+                .items
+                .iter_mut()
+                .filter_map(|freed| freed.saved.as_mut())
+                .map(|(snapshot, view, _)| (*snapshot, view))
+                .collect(),
+            _ => return Ok(()),
+        };
+        let holder = self.core.clients.get(&client).ok_or(MetaError::NotAttached)?.peer.fingerprint;
+        if let Some(key) = self.core.ticket_key()? {
+            views.into_iter().for_each(|(snapshot, view)| {
+                view.ticket = key.snapshot_ticket(&holder, view.attr.inode, snapshot)
+            });
+        }
+        Ok(())
+    }
+}

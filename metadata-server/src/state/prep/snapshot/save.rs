@@ -1,0 +1,169 @@
+//! What a transaction saves for snapshots. It is derived from its keys, so no kind of request can bypass it.
+
+use crate::state::key::{self, Key};
+use crate::state::layers::View;
+use crate::state::prep::lease::writers;
+use crate::state::prep::{Prep, Result};
+use crate::state::record::{Inode, encode};
+use crate::state::snapshot::coverage::{data_stamp, parents};
+use crate::state::snapshot::{Cover, Coverage, Ledger, history, rows};
+use crate::state::usage::row;
+use protocol::meta::{MetaError, Push};
+use protocol::{Errno, InodeId, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+use zab::mutant;
+
+/// What a transaction does to one inode.
+#[derive(Default)]
+struct Touch {
+    /// Its rows that have history, and whether each is deleted.
+    rows: Vec<(Key, bool)>,
+    is_relinked: bool,
+    /// The directories in which it gets a name.
+    entered: BTreeSet<InodeId>,
+    is_leased: bool,
+    is_trimmed: bool,
+}
+
+impl Prep<'_> {
+    /// The last step of every transaction. Without snapshots it costs one lookup.
+    pub(in crate::state::prep) fn save_for_snapshots(&mut self) -> Result<()> {
+        let ledger = Ledger::load(self.draft.base())?;
+        if ledger.pending > 0 && !mutant!("pending-snapshots-outlive-interruptions") {
+            self.heed_interruptions()?;
+        }
+        if ledger.count == 0 {
+            return Ok(());
+        }
+        let coverage = Coverage::new(self.draft.base())?;
+        let touches = self.touches();
+        if mutant!("saving-has-a-limit") && touches.len() > 2 {
+            return Err(Errno::ENOSPC.into());
+        }
+        touches.into_iter().try_for_each(|(id, touch)| self.save(&coverage, id, touch))
+    }
+
+    fn touches(&self) -> BTreeMap<InodeId, Touch> {
+        let mut touches = BTreeMap::<InodeId, Touch>::new();
+        for (row, value) in self.draft.writes().iter().take_while(|(row, _)| row[0] <= key::WRITER) {
+            let has_history = history::TABLES.contains(&row[0]);
+            let changes_chunks = matches!(row[0], key::HOLD | key::WRITER | key::PURGE) && value.is_some();
+            let Some(id) = key::number_at(row, 1).filter(|_| has_history || changes_chunks) else { continue };
+            let touch = touches.entry(InodeId(id)).or_default();
+            match row[0] {
+                key::PURGE => touch.is_trimmed = true,
+                key::HOLD | key::WRITER => touch.is_leased = true,
+                _ => touch.rows.push((row.clone(), value.is_none())),
+            }
+            if row[0] == key::LINK {
+                touch.is_relinked = true;
+                touch.entered.extend(value.as_ref().and(key::number_at(row, 9)).map(InodeId));
+            }
+        }
+        touches
+    }
+
+    fn save(&mut self, coverage: &Coverage<'_>, id: InodeId, mut touch: Touch) -> Result<()> {
+        let base = self.draft.base();
+        let old = if self.created.contains(&id) { None } else { row::<Inode>(base, &key::inode(id))? };
+        let (stamp, before) =
+            if old.is_some() { (coverage.stamp(id)?, Cover::load(base, id)?) } else { Default::default() };
+        let (mut cover, mut listed) = (before.clone(), BTreeSet::new());
+        if stamp > 0 || (old.is_some() && mutant!("uncovered-inodes-are-saved")) {
+            listed.extend(coverage.newest_by_root(id)?.into_values());
+            touch.rows.push((key::inode(id), false));
+            touch.rows.iter().try_for_each(|(row, is_deleted)| self.save_row(row, *is_deleted, stamp))?;
+            cover.has_versions |= touch.is_leased || touch.is_trimmed;
+        }
+        match row::<Inode>(&self.draft, &key::inode(id))? {
+            None if stamp == 0 => cover = Cover::default(),
+            None => {}
+            Some(new) => {
+                if old.as_ref().map_or(self.revision, |old| old.created) != new.created {
+                    (touch.is_relinked, touch.entered) = (true, parents(&self.draft, &new)?);
+                }
+                // Snapshots of its new directories that it must not be taken to be in.
+                let (since, mut foreign) = (cover.since.unwrap_or(new.created), BTreeSet::new());
+                for directory in touch.entered.iter().filter(|_| since < self.revision) {
+                    foreign.extend(
+                        coverage
+                            .newest_by_root(*directory)?
+                            .into_values()
+                            .filter(|snapshot| *snapshot > since),
+                    );
+                }
+                if touch.is_relinked
+                    && (stamp > 0 || !foreign.is_empty())
+                    && !mutant!("coverage-follows-moves")
+                {
+                    (cover.since, cover.earlier) = (Some(self.revision), coverage.spans(id)?.to_vec());
+                    listed.extend(foreign);
+                }
+            }
+        }
+        if let Some(old) = old.filter(|_| touch.is_leased && cover.data_stamp != stamp)
+            && writers(base, &old)?.is_empty()
+        {
+            cover.data_stamp = stamp;
+        }
+        for snapshot in listed {
+            if self.draft.get(&rows::changed_key(snapshot, id))?.is_none() {
+                self.draft.put(rows::changed_key(snapshot, id), bytes::Bytes::new());
+            }
+        }
+        if cover != before {
+            self.put_cover(id, &cover);
+        }
+        Ok(())
+    }
+
+    pub(super) fn put_cover(&mut self, id: InodeId, cover: &Cover) {
+        match *cover == Cover::default() {
+            true => self.draft.delete(Cover::key(id)),
+            false => self.draft.put(Cover::key(id), encode(cover)),
+        }
+    }
+
+    fn save_row(&mut self, row: &[u8], is_deleted: bool, stamp: u64) -> Result<()> {
+        let base = self.draft.base();
+        match history::from(base, row, stamp, if is_deleted { usize::MAX } else { 1 })?.last() {
+            // Snapshots find it absent again without the row. Otherwise temporary files would pile up.
+            Some(newest) if is_deleted && newest.value.is_none() => {
+                self.draft.delete(history::key_of(row, newest.stamp))
+            }
+            Some(_) => {}
+            None => {
+                if let Some(value) = Some(base.get(row)?).filter(|value| value.is_some() || !is_deleted) {
+                    self.draft.put(history::key_of(row, stamp), history::encode(value.as_ref()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a file with snapshots to a session that would not stamp its writes.
+    pub(in crate::state::prep) fn check_unstamped(&self, id: InodeId) -> Result<()> {
+        if Coverage::new(self.draft.base())?.stamp(id)? > 0 { Err(Errno::EROFS.into()) } else { Ok(()) }
+    }
+
+    /// The write leases of a file have one stamp. When its snapshot is deleted they all end before another begins, so that reclaim
+    /// gets its turn.
+    pub(in crate::state::prep) fn check_stamp(&mut self, inode: &Inode) -> Result<()> {
+        let holders = outdated_writers(self.draft.base(), inode)?;
+        self.pushes.extend(holders.iter().map(|holder| (*holder, Push::RecallHold(inode.attr.inode))));
+        if holders.is_empty() { Ok(()) } else { Err(MetaError::Busy.into()) }
+    }
+}
+
+/// The sessions that stamp their writes to a file with a snapshot that is deleted.
+pub(crate) fn outdated_writers(
+    state: &dyn View,
+    inode: &Inode,
+) -> std::result::Result<Vec<SessionId>, crate::state::layers::StoreError> {
+    let stamp = data_stamp(state, inode.attr.inode)?;
+    if stamp == 0 || stamp == Coverage::new(state)?.stamp(inode.attr.inode)? {
+        Ok(Vec::new())
+    } else {
+        writers(state, inode)
+    }
+}

@@ -1,0 +1,189 @@
+//! Snapshots beside copies of their trees, which were read when each was taken.
+
+use super::scope::{node, remove};
+use super::totals::{ROOT, Volume, link, resize, rmdir};
+use super::*;
+use protocol::call::{Reply, Request};
+use protocol::meta::{RenameMode, XattrMode};
+use protocol::snapshot::{self, Request as Ask};
+use protocol::{Attr, Layout};
+use rand_chacha::ChaCha8Rng;
+use rand_core::{RngCore, SeedableRng};
+use std::collections::BTreeSet;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// Each inode with its attributes, its entries, and its bytes and extended attributes.
+type Tree = BTreeMap<InodeId, (Attr, Vec<Option<InodeId>>, [Vec<u8>; 2])>;
+
+impl Volume {
+    fn snapshots(&mut self, request: Ask) -> Result<snapshot::Reply, MetaError> {
+        match self.rig.call(self.admin, Request::Snapshot(request), None)? {
+            Reply::Snapshot(reply) => Ok(reply),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn tick_with_data_servers(&mut self) {
+        self.tick();
+        for number in std::mem::take(&mut self.rig.data_calls) {
+            let now = self.rig.now();
+            self.rig.core.handle_trimmed(number, Ok(Vec::new()), &mut self.rig.quorum, now);
+        }
+        self.rig.poll();
+        self.rig.settle();
+    }
+
+    fn take(&mut self, directory: InodeId, number: u64) -> u64 {
+        let request = Ask::Create {
+            directory,
+            name: name(&format!("s{number}")),
+            nonce: number.into(),
+            is_held: false,
+        };
+        for _ in 0..100 {
+            if let snapshot::Reply::Created(snapshot, _) =
+                self.snapshots(request.clone()).expect("it is taken")
+            {
+                return snapshot.id;
+            }
+            self.tick_with_data_servers();
+        }
+        panic!("it does not become ready")
+    }
+
+    fn read_in(&mut self, snapshot: Option<u64>, op: ReadOp) -> Option<MetaReply> {
+        match snapshot.map(|snapshot| self.snapshots(Ask::Read { snapshot, op: op.clone() })) {
+            Some(Ok(snapshot::Reply::Read(reply))) => Some(*reply),
+            Some(_) => None,
+            None => self.rig.answer(self.admin.connection, MetaRequest::Read(op)).ok(),
+        }
+    }
+
+    fn tree(&mut self, snapshot: Option<u64>, top: InodeId) -> Tree {
+        let (mut tree, mut pending) = (Tree::new(), vec![top]);
+        while let Some(inode) = pending.pop() {
+            let Some(MetaReply::Attr(attr)) = self.read_in(snapshot, ReadOp::Getattr(inode)) else {
+                panic!("{snapshot:?} lacks {inode}")
+            };
+            let entries = NAMES.map(|text| {
+                match self.read_in(snapshot, ReadOp::Lookup { parent: inode, name: name(text) }) {
+                    Some(MetaReply::Entry(attr)) => Some(attr.inode),
+                    _ => None,
+                }
+            });
+            let bytes =
+                [ReadOp::View { inode, known: 0 }, ReadOp::Getxattr { inode, name: b"user.x".to_vec() }];
+            let bytes = bytes.map(|op| match self.read_in(snapshot, op) {
+                Some(
+                    MetaReply::View(protocol::FileView { layout: Layout::Inline(bytes), .. })
+                    | MetaReply::Bytes(bytes),
+                ) => bytes,
+                _ => Vec::new(),
+            });
+            pending.extend(entries.iter().flatten());
+            tree.insert(inode, (attr, entries.into(), bytes));
+        }
+        tree
+    }
+
+    /// The snapshot has exactly the copy's inodes, and its changes since another include all that differ.
+    fn compare(
+        &mut self,
+        (id, top, copy): &(u64, InodeId, Tree),
+        all: &[(u64, InodeId, Tree)],
+        ever: &BTreeSet<InodeId>,
+    ) {
+        assert_eq!(self.tree(Some(*id), *top), *copy, "snapshot {id}");
+        let inodes = ever.iter().copied().collect();
+        let Ok(snapshot::Reply::Described(found)) = self.snapshots(Ask::Describe { snapshot: *id, inodes })
+        else {
+            panic!("no description")
+        };
+        assert!(found.iter().flatten().map(|found| &found.attr.inode).eq(copy.keys()), "coverage of {id}");
+        for (other, _, before) in all.iter().filter(|(other, root, _)| root == top && other < id) {
+            let Ok(snapshot::Reply::Inodes(changed)) =
+                self.snapshots(Ask::Changes { between: [*other, *id], after: InodeId(0) })
+            else {
+                panic!("no changes")
+            };
+            let mut differing =
+                copy.iter().filter(|(inode, now)| before.get(inode).is_some_and(|before| before != *now));
+            assert!(
+                differing.all(|(inode, _)| changed.items.contains(inode)),
+                "changes from {other} to {id}"
+            );
+        }
+    }
+}
+
+fn random_change(live: &Tree, rng: &mut ChaCha8Rng) -> WriteOp {
+    let mut below = |end: usize| rng.next_u32() as usize % end;
+    let (all, is_directory) = (live.keys().copied().collect::<Vec<_>>(), |inode: &InodeId| {
+        live[inode].0.kind == FileKind::Directory
+    });
+    let directories: Vec<_> = all.iter().copied().filter(is_directory).collect();
+    let [(parent, text), (new_parent, new)] =
+        [(); 2].map(|()| (directories[below(directories.len())], NAMES[below(3)]));
+    let (inode, byte) = (all[below(all.len())], below(256) as u8);
+    let rename = |mode| WriteOp::Rename { parent, name: name(text), new_parent, new_name: name(new), mode };
+    match below(12) {
+        0 | 1 => node(parent, text, FileKind::Directory, 1, 0o755),
+        2 | 3 => node(parent, text, FileKind::File, 1, 0o644),
+        4 => link(inode, parent, text),
+        5 => rename(RenameMode::Replace),
+        6 => rename(RenameMode::Exchange),
+        7 => remove(parent, text),
+        8 => rmdir(parent, text),
+        9 => WriteOp::WriteInline { inode, offset: None, data: vec![byte], kill_privileges: false },
+        10 => resize(inode, (byte % 4).into()),
+        _ => {
+            WriteOp::Setxattr { inode, name: b"user.x".to_vec(), value: vec![byte], mode: XattrMode::Either }
+        }
+    }
+}
+
+#[test]
+fn snapshots_equal_copies_and_leave_nothing_behind() {
+    for seed in 0..12 {
+        let (mut volume, mut rng) = (Volume::new(), ChaCha8Rng::seed_from_u64(seed));
+        let (mut copies, mut ever) = (Vec::<(u64, InodeId, Tree)>::new(), BTreeSet::new());
+        for step in 0..400 {
+            let live = volume.tree(None, ROOT);
+            ever.extend(live.keys());
+            let choice = rng.next_u32() as usize;
+            match rng.next_u32() % 100 {
+                0..6 => {
+                    let again =
+                        copies.get(choice % 8).map(|(_, top, _)| *top).filter(|top| live.contains_key(top));
+                    let mut directories =
+                        live.iter().filter(|(_, (attr, ..))| attr.kind == FileKind::Directory).cycle();
+                    let top = again
+                        .or(directories.nth(choice % 50).map(|(inode, _)| *inode))
+                        .expect("the root is one");
+                    copies.push((volume.take(top, step), top, volume.tree(None, top)));
+                }
+                6..10 if !copies.is_empty() => {
+                    let (snapshot, ..) = copies.remove(choice % copies.len());
+                    volume.snapshots(Ask::Delete { snapshot, force: false }).expect("it is deleted");
+                }
+                10 => volume.fail_over(),
+                11..20 => volume.tick_with_data_servers(),
+                20..30 if !copies.is_empty() => {
+                    volume.compare(&copies[choice % copies.len()], &copies, &ever)
+                }
+                _ => _ = volume.run(random_change(&live, &mut rng)),
+            }
+        }
+        volume.assert_clean();
+        ever.extend(volume.tree(None, ROOT).keys());
+        while let Some(copy) = copies.pop() {
+            volume.compare(&copy, &copies, &ever);
+            volume.snapshots(Ask::Delete { snapshot: copy.0, force: false }).expect("it is deleted");
+        }
+        (0..300).for_each(|_| volume.tick_with_data_servers());
+        assert!((key::SNAPSHOT..=key::CHANGED).all(|table| volume.rig.rows(table) == 0), "seed {seed}");
+        assert_eq!(volume.rig.rows(key::INODE), volume.tree(None, ROOT).len(), "seed {seed}");
+        volume.assert_clean();
+    }
+}
