@@ -17,8 +17,15 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
     ("metadata-server", &["zab", "protocol", "checked-file", "crush", "zookeeper"]),
     ("data-server", &["protocol", "checked-file", "crush"]),
     ("fs-client", &["protocol", "crush"]),
-    ("cli", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
-    ("tests", &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client"]),
+    ("backup", &["protocol", "fs-client"]),
+    (
+        "cli",
+        &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client", "backup"],
+    ),
+    (
+        "tests",
+        &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client", "backup"],
+    ),
     ("bench/zkload", &[]),
 ];
 

@@ -1,0 +1,28 @@
+//! Copies of snapshots: what differs between two, the steps that turn one into the other, and a directory that takes them.
+//!
+//! | module | job |
+//! |---|---|
+//! | `source` | typed questions about snapshots |
+//! | `diff` | what differs, at the cost of what has changed |
+//! | `changes` | a diff as people read it |
+//! | `plan` | the order in which names can be changed (pure) |
+//! | `send` | a plan as steps, with the contents of files |
+//! | [`step`], [`stream`] | the steps, and their stored form |
+//! | `receive` | steps applied to a local directory, which can be interrupted |
+//! | `verify` | steps compared with a local directory |
+
+mod changes;
+mod diff;
+mod local;
+mod plan;
+mod receive;
+mod send;
+mod source;
+pub mod step;
+pub mod stream;
+mod verify;
+
+pub use changes::Change;
+pub use diff::{Diff, Work};
+pub use receive::{Holding, Losses, Receiver};
+pub use verify::Verifier;

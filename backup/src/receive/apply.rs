@@ -1,0 +1,210 @@
+//! Single steps on a local tree. Each can be repeated while the next phase has not begun.
+
+use crate::local::{Handle, INCOMPLETE, Tree, device, is_local_xattr};
+use crate::step::{Attributes, Node, Step, TreePath};
+use anyhow::{Context as _, Result, bail, ensure};
+use protocol::Timestamp;
+use rustix::fs::{
+    self, AtFlags, FallocateFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags,
+};
+use rustix::io::Errno;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+/// Some file systems keep times in units of so many seconds.
+const TIME_UNIT: u64 = 2;
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+/// What a target could not be given, because of its file system or because the receiver is not root.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Losses {
+    /// Files that belong to the receiver instead. They are not setuid or setgid.
+    pub owners: u64,
+    /// Extended attributes, which include ACLs.
+    pub xattrs: u64,
+    /// Devices, in whose place there is an empty file.
+    pub devices: u64,
+}
+
+pub(super) struct Applier {
+    pub(super) tree: Tree,
+    pub(super) losses: Losses,
+    /// That of the current item.
+    file: Option<File>,
+}
+
+fn is_missing(error: &anyhow::Error) -> bool {
+    error.downcast_ref() == Some(&Errno::NOENT)
+}
+
+impl Applier {
+    pub(super) fn new(tree: Tree) -> Self {
+        Self { tree, losses: Losses::default(), file: None }
+    }
+
+    /// The next steps are about another path.
+    pub(super) fn close(&mut self) {
+        self.file = None;
+    }
+
+    pub(super) fn apply(&mut self, path: &TreePath, step: Step) -> Result<()> {
+        match step {
+            Step::Expect { size, mtime, links } => {
+                let found = self.tree.get(path)?.stat()?;
+                ensure!(found.st_size as u64 == size, "it has {} bytes instead of {size}", found.st_size);
+                // File systems clamp what they cannot keep.
+                let is_common = (0..=i32::MAX.into()).contains(&mtime.seconds);
+                ensure!(
+                    !is_common || mtime.seconds.abs_diff(found.st_mtime) < TIME_UNIT,
+                    "it has another modification time"
+                );
+                ensure!(found.st_nlink <= links.into(), "it has hard links that the snapshot lacks");
+            }
+            Step::Keep(number) => {
+                let ((parent, name), staging) = (self.tree.parent(path)?, self.tree.top.child(INCOMPLETE)?);
+                link((&parent, name), (&staging, number.to_string().as_bytes()))?;
+            }
+            Step::Stage(number) => {
+                let staging = self.tree.top.child(INCOMPLETE)?;
+                if staging.find(number.to_string().as_bytes())?.is_none() {
+                    let (parent, name) = self.tree.parent(path)?;
+                    parent.child(name)?.unlock()?;
+                    fs::renameat(&parent.unlock()?.0, name, &staging.0, number.to_string())?;
+                }
+            }
+            Step::Remove => match self.tree.parent(path) {
+                Err(error) if is_missing(&error) => {}
+                found => found.and_then(|(parent, name)| parent.remove(name))?,
+            },
+            Step::Make(node) => self.make(path, node)?,
+            Step::Unstage(number) => {
+                let ((parent, name), staging) = (self.tree.parent(path)?, self.tree.top.child(INCOMPLETE)?);
+                if staging.find(number.to_string().as_bytes())?.is_some() || parent.find(name)?.is_none() {
+                    fs::renameat(&staging.0, number.to_string(), &parent.unlock()?.0, name)?;
+                }
+            }
+            Step::LinkKept(number) => {
+                let ((parent, name), staging) = (self.tree.parent(path)?, self.tree.top.child(INCOMPLETE)?);
+                link((&staging, number.to_string().as_bytes()), (&parent, name))?;
+            }
+            Step::Link(first) => {
+                let (from, to) = (self.tree.parent(&first)?, self.tree.parent(path)?);
+                link((&from.0, from.1), (&to.0, to.1))?;
+            }
+            Step::Resize(size) => self.file(path)?.set_len(size)?,
+            Step::Write { offset, bytes } => self.file(path)?.write_all_at(&bytes, offset)?,
+            Step::Hole { offset, length } => punch(self.file(path)?, offset, length)?,
+            Step::Attributes(attributes) => {
+                self.close();
+                let file = self.tree.get(path)?;
+                self.set_attributes(&file, path, attributes)?;
+            }
+            Step::Item(..) => bail!("it is no operation"),
+        }
+        Ok(())
+    }
+
+    fn file(&mut self, path: &TreePath) -> Result<&File> {
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => self.tree.get(path)?.unlock()?.open(OFlags::WRONLY)?,
+        };
+        Ok(self.file.insert(file))
+    }
+
+    /// Replaces what has the name, unless both are directories.
+    fn make(&mut self, path: &TreePath, node: Node) -> Result<()> {
+        let ((parent, name), private) = (self.tree.parent(path)?, Mode::RUSR | Mode::WUSR);
+        self.close();
+        if let Some(found) = parent.find(name)? {
+            if node == Node::Directory && found.kind()? == FileType::Directory {
+                return Ok(());
+            }
+            parent.remove(name)?;
+        }
+        let directory = &parent.unlock()?.0;
+        let create = || {
+            fs::openat(
+                directory,
+                name,
+                OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC,
+                private,
+            )
+        };
+        match node {
+            Node::File => self.file = Some(create()?.into()),
+            Node::Directory => fs::mkdirat(directory, name, Mode::RWXU)?,
+            Node::Symlink(target) => fs::symlinkat(&target[..], directory, name)?,
+            Node::Special { format, device: number } => {
+                match fs::mknodat(directory, name, FileType::from_raw_mode(format), private, device(number)) {
+                    Err(Errno::PERM) => self.losses.devices += create().map(|_| 1)?,
+                    made => made?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// In this order, since a change of the owner drops capabilities and setuid, and an ACL changes the mode.
+    fn set_attributes(&mut self, file: &Handle, path: &TreePath, mut wanted: Attributes) -> Result<()> {
+        let (found, kind) = (file.unlock()?.stat()?, file.kind()?);
+        ensure!(wanted.uid != u32::MAX && wanted.gid != u32::MAX, "its owner is -1");
+        if (found.st_uid, found.st_gid) != (wanted.uid, wanted.gid) {
+            let (uid, gid) = (Uid::from_raw(wanted.uid), Gid::from_raw(wanted.gid));
+            match fs::chownat(&file.0, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH) {
+                Err(Errno::PERM | Errno::INVAL) => {
+                    (self.losses.owners, wanted.mode) = (self.losses.owners + 1, wanted.mode & !0o6000)
+                }
+                changed => changed.context("cannot set its owner")?,
+            }
+        }
+        for name in file.xattr_names()?.iter().filter(|name| !is_local_xattr(name, path)) {
+            if wanted.xattrs.iter().all(|(wanted, _)| wanted != name) {
+                fs::removexattr(file.path(), &name[..]).context("cannot remove an extended attribute")?;
+            }
+        }
+        for (name, value) in
+            wanted.xattrs.iter().filter(|(name, _)| !path.0.is_empty() || name != crate::local::MARK_XATTR)
+        {
+            match fs::setxattr(file.path(), &name[..], value, XattrFlags::empty()) {
+                Err(
+                    Errno::NOTSUP | Errno::PERM | Errno::ACCESS | Errno::TOOBIG | Errno::RANGE | Errno::INVAL,
+                ) => self.losses.xattrs += 1,
+                // ext4 says so when a file's attributes exceed one block.
+                Err(Errno::NOSPC) if fs::fstatvfs(&self.tree.top.0)?.f_bavail > 1024 => {
+                    self.losses.xattrs += 1
+                }
+                set => set.context("cannot set an extended attribute")?,
+            }
+        }
+        // A receiver other than root has to get through its directories again.
+        let open =
+            if kind == FileType::Directory && !rustix::process::geteuid().is_root() { 0o500 } else { 0 };
+        if kind != FileType::Symlink {
+            fs::chmod(file.path(), Mode::from_raw_mode(wanted.mode | open)).context("cannot set its mode")?;
+        }
+        let time = |time: Timestamp| Timespec {
+            tv_sec: time.seconds,
+            tv_nsec: time.nanoseconds.min(999_999_999).into(),
+        };
+        let times = Timestamps { last_access: time(wanted.atime), last_modification: time(wanted.mtime) };
+        fs::utimensat(fs::CWD, file.path(), &times, AtFlags::empty()).context("cannot set its times")
+    }
+}
+
+/// Replaces what has the new name.
+fn link((from, old): (&Handle, &[u8]), (to, new): (&Handle, &[u8])) -> Result<()> {
+    to.remove(new)?;
+    Ok(fs::linkat(&from.0, old, &to.unlock()?.0, new, AtFlags::empty())?)
+}
+
+fn punch(file: &File, offset: u64, length: u64) -> Result<()> {
+    match fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
+        Err(Errno::NOTSUP) => {}
+        punched => return Ok(punched?),
+    }
+    let end = offset.saturating_add(length).min(file.metadata()?.len());
+    let zero = |at: u64| file.write_all_at(&ZEROS[..(end - at).min(ZEROS.len() as u64) as usize], at);
+    Ok((offset..end).step_by(ZEROS.len()).try_for_each(zero)?)
+}

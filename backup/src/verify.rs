@@ -1,0 +1,158 @@
+//! Comparing a local directory with all of a snapshot, which comes as the steps from nothing.
+
+use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, device, is_local_xattr};
+use crate::step::{Attributes, Node, Step, TreePath};
+use anyhow::{Result, bail, ensure};
+use protocol::text::escape;
+use rustix::fs::{self, FileType, OFlags, SeekFrom};
+use rustix::io::Errno;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+const READ_BYTES: u64 = 1 << 20;
+
+/// See the module. It changes nothing.
+pub struct Verifier {
+    tree: Tree,
+    path: TreePath,
+    has_failed: bool,
+    /// The current file, and how far it is compared.
+    file: Option<(File, u64)>,
+    /// The snapshot's names in the directories whose attributes have not come yet.
+    names: BTreeMap<TreePath, BTreeSet<Vec<u8>>>,
+}
+
+impl Verifier {
+    /// Opens the directory.
+    pub fn open(path: &Path) -> Result<Self> {
+        Ok(Self {
+            tree: Tree::open(path)?,
+            path: TreePath::default(),
+            has_failed: false,
+            file: None,
+            names: BTreeMap::new(),
+        })
+    }
+
+    /// Takes the next step. Returns the first difference of each path, for people.
+    pub fn check(&mut self, step: Step) -> Option<String> {
+        if let Step::Item(position, path) = step {
+            if position.offset == 0 {
+                (self.path, self.has_failed, self.file) = (path, false, None);
+            }
+            return None;
+        }
+        if let (Step::Make(_) | Step::Link(_), Some((name, above))) = (&step, self.path.0.split_last()) {
+            self.names.entry(TreePath(above.to_vec())).or_default().insert(name.as_bytes().to_vec());
+        }
+        let difference = (!self.has_failed).then(|| self.compare(step).err())??;
+        self.has_failed = true;
+        Some(format!("{}: {difference:#}", self.path))
+    }
+
+    fn compare(&mut self, step: Step) -> Result<()> {
+        match (step, &mut self.file) {
+            (Step::Make(node), _) => {
+                let found = self.tree.get(&self.path)?;
+                let is_same = match (&node, found.kind()?) {
+                    (Node::File, FileType::RegularFile) | (Node::Directory, FileType::Directory) => true,
+                    (Node::Symlink(target), FileType::Symlink) => {
+                        fs::readlinkat(&found.0, "", Vec::new())?.as_bytes() == target
+                    }
+                    (Node::Special { format, device: number }, kind) => {
+                        kind.as_raw_mode() == *format && found.stat()?.st_rdev == device(*number)
+                    }
+                    _ => false,
+                };
+                ensure!(is_same, "it is another kind of file, or leads elsewhere");
+                self.file = (node == Node::File)
+                    .then(|| found.open(OFlags::RDONLY))
+                    .transpose()?
+                    .map(|file| (file, u64::MAX));
+            }
+            (Step::Link(first), _) => {
+                let (one, other) = (self.tree.get(&first)?.stat()?, self.tree.get(&self.path)?.stat()?);
+                ensure!(
+                    (one.st_dev, one.st_ino) == (other.st_dev, other.st_ino),
+                    "it is no hard link of {first}"
+                );
+            }
+            (Step::Resize(size), Some((file, compared))) => {
+                let found = file.metadata()?.len();
+                ensure!(found == size, "it has {found} bytes instead of {size}");
+                *compared = 0;
+            }
+            (Step::Write { offset, bytes }, Some((file, compared))) => {
+                check_zeros(file, *compared, offset)?;
+                let mut found = vec![0; bytes.len()];
+                file.read_exact_at(&mut found, offset)?;
+                ensure!(found == bytes, "its contents differ after byte {offset}");
+                *compared = offset + bytes.len() as u64;
+            }
+            (Step::Attributes(wanted), file) => {
+                if let Some((file, compared)) = file.take() {
+                    let size = file.metadata()?.len();
+                    ensure!(compared < u64::MAX || size == 0, "it has {size} bytes instead of 0");
+                    check_zeros(&file, compared, size)?;
+                }
+                let found = self.tree.get(&self.path)?;
+                self.compare_entries(&found)?;
+                self.compare_attributes(&found, &wanted)?;
+            }
+            _ => bail!("the steps are not those of a whole snapshot"),
+        }
+        Ok(())
+    }
+
+    fn compare_entries(&mut self, found: &Handle) -> Result<()> {
+        let wanted = self.names.remove(&self.path).unwrap_or_default();
+        if found.kind()? == FileType::Directory {
+            let is_own =
+                |name: &[u8]| self.path.0.is_empty() && (name == LOST_AND_FOUND || RESERVED.contains(&name));
+            if let Some(name) = found.names()?.iter().find(|name| !wanted.contains(*name) && !is_own(name)) {
+                bail!("it has {}, which the snapshot lacks", escape(name));
+            }
+        }
+        Ok(())
+    }
+
+    /// What only root can set is compared only for root.
+    fn compare_attributes(&self, file: &Handle, wanted: &Attributes) -> Result<()> {
+        let (found, kind, is_root) = (file.stat()?, file.kind()?, rustix::process::geteuid().is_root());
+        let ignored = match kind {
+            FileType::Symlink => 0o7777,
+            _ if is_root => 0,
+            FileType::Directory => 0o6500,
+            _ => 0o6000,
+        };
+        let mode = found.st_mode & 0o7777;
+        ensure!(mode | ignored == wanted.mode | ignored, "its mode is {mode:o} instead of {:o}", wanted.mode);
+        ensure!(!is_root || (found.st_uid, found.st_gid) == (wanted.uid, wanted.gid), "it has another owner");
+        ensure!(found.st_mtime == wanted.mtime.seconds, "it has another modification time");
+        let counts =
+            |name: &[u8]| !is_local_xattr(name, &self.path) && (is_root || name.starts_with(b"user."));
+        let mut names: BTreeSet<_> = file.xattr_names()?.into_iter().collect();
+        names.extend(wanted.xattrs.iter().map(|(name, _)| name.to_vec()));
+        for name in names.iter().filter(|name| counts(name)) {
+            let value = wanted.xattrs.iter().find(|(wanted, _)| wanted == name).map(|(_, value)| &value[..]);
+            ensure!(file.xattr(name)?.as_deref() == value, "its extended attribute {} differs", escape(name));
+        }
+        Ok(())
+    }
+}
+
+fn check_zeros(file: &File, mut offset: u64, end: u64) -> Result<()> {
+    while offset < end {
+        offset = match fs::seek(file, SeekFrom::Data(offset)) {
+            Err(Errno::NXIO) => end,
+            found => found?.min(end),
+        };
+        let mut found = vec![0; (end - offset).min(READ_BYTES) as usize];
+        file.read_exact_at(&mut found, offset)?;
+        ensure!(found.iter().all(|byte| *byte == 0), "its contents differ after byte {offset}");
+        offset += found.len() as u64;
+    }
+    Ok(())
+}
