@@ -12,7 +12,7 @@ pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| version(env!("ZAB
 /// Every command, by task.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Set up", &["dev", "bootstrap", "join", "init"]),
-    ("Use files", &["mount", "umount", "resume", "fs", "quota", "trash"]),
+    ("Use files", &["mount", "umount", "resume", "fs", "quota", "trash", "snapshot"]),
     ("Coordinate", &["lock", "locks", "elect", "queue", "watch", "inotify", "txn", "znode", "zookeeper"]),
     ("Monitor", &["status", "doctor", "top", "dashboard", "bench"]),
     ("Control access", &["token", "cert", "session"]),

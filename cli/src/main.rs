@@ -45,6 +45,7 @@ mod recovery_command;
 mod runtime;
 mod sampler;
 mod scrub_command;
+mod snapshot_command;
 mod status_command;
 mod status_probe;
 mod top_command;
@@ -160,6 +161,9 @@ enum Command {
     /// Cluster settings: list, get, set, reset
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Snapshots and backups: create, list, delete, schedule, diff, usage, restore, send, receive, mirror
+    #[command(subcommand)]
+    Snapshot(snapshot_command::SnapshotCommand),
     /// Hard limits on the bytes and inodes of a directory tree: set, get, list, remove
     ///
     /// PATH is a directory on a mount of this machine, or a path from the root of the file system.
@@ -252,8 +256,8 @@ fn main() -> ExitCode {
         return umount_helper::run();
     }
     let cli = Cli::parse();
-    // `zabfs fs` closes its session first.
-    if !cli.command.serves() && !matches!(cli.command, Command::Fs(_)) {
+    // These close their sessions first.
+    if !cli.command.serves() && !matches!(cli.command, Command::Fs(_) | Command::Snapshot(_)) {
         end_quietly_when_nobody_reads();
     }
     cli.logging.install();
@@ -287,6 +291,7 @@ fn main() -> ExitCode {
         Command::Maintenance(command) => command.run(),
         Command::Upgrade(command) => command.run(),
         Command::Config(command) => command.run(),
+        Command::Snapshot(command) => command.run(),
         Command::Quota(command) => command.run(),
         Command::Trash(command) => command.run(),
         Command::Fsck(command) => command.run(),

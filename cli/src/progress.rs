@@ -13,6 +13,7 @@ pub(crate) struct Progress {
     /// The most that was ever to be done.
     total: u64,
     last: Option<(Instant, String)>,
+    is_on_stderr: bool,
 }
 
 impl Progress {
@@ -23,7 +24,12 @@ impl Progress {
                 .unwrap_or_else(|_| ProgressStyle::default_bar());
             ProgressBar::new(1).with_style(style)
         });
-        Self { bar, total: 0, last: None }
+        Self { bar, total: 0, last: None, is_on_stderr: false }
+    }
+
+    /// For a command whose standard output is its result. What is over soon prints no line.
+    pub(crate) fn on_stderr() -> Self {
+        Self { last: Some((Instant::now(), String::new())), is_on_stderr: true, ..Self::new() }
     }
 
     /// So much is left; `message` says it for people.
@@ -42,7 +48,11 @@ impl Progress {
         }
         let due = self.last.as_ref().is_none_or(|(at, text)| text != message && at.elapsed() >= LINE_EVERY);
         if due {
-            println!("{message}");
+            if self.is_on_stderr {
+                eprintln!("{message}")
+            } else {
+                println!("{message}")
+            }
             self.last = Some((Instant::now(), message.to_owned()));
         }
     }
@@ -55,11 +65,16 @@ impl Progress {
         }
     }
 
-    /// It ended; the bar goes, `message` stays.
-    pub(crate) fn end(self, message: &str) {
+    /// It ended; the bar goes.
+    pub(crate) fn clear(self) {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();
         }
+    }
+
+    /// It ended; the bar goes, `message` stays.
+    pub(crate) fn end(self, message: &str) {
+        self.clear();
         println!("{message}");
     }
 }

@@ -122,6 +122,14 @@ groups:
           summary: "{{ $value }} objects have no replica that is known to be right."
           description: Start missing servers and run 'zabfs scrub start --deep'.
 
+      - alert: ZabfsSnapshotMissed
+        expr: max by (job) (zabfs_cluster_snapshot_schedules_missed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A schedule has missed a snapshot.
+          description: >-
+            'zabfs status' names the directory and the cause.
+
       - alert: ZabfsMountDisconnected
         expr: zabfs_mount_connected == 0
         for: 1m

@@ -86,12 +86,13 @@ async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
         if let Some(overview) = sample.as_ref().ok().and_then(|sample| sample.overview.as_ref().ok()) {
             history.push(now, &overview.operations);
         }
-        let zookeeper = match sample.as_ref().is_ok_and(|sample| sample.overview.is_ok()) {
-            true => sampler.monitor.zookeeper(SAMPLE_TIMEOUT).await.ok().flatten(),
-            false => None,
-        };
         let mut shown = state::build(now, &sample, &sampler.map, &history);
-        shown["zookeeper"] = zookeeper.as_ref().map(state::zookeeper).into();
+        if sample.as_ref().is_ok_and(|sample| sample.overview.is_ok()) {
+            let zookeeper = sampler.monitor.zookeeper(SAMPLE_TIMEOUT).await.ok().flatten();
+            shown["zookeeper"] = zookeeper.as_ref().map(state::zookeeper).into();
+            let snapshots = sampler.monitor.snapshots(SAMPLE_TIMEOUT).await.ok();
+            shown["snapshots"] = snapshots.as_ref().map(state::snapshots).into();
+        }
         state.replace(shown.to_string());
     }
 }

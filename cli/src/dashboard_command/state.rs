@@ -60,6 +60,20 @@ pub(super) fn zookeeper(clients: &protocol::monitor::ZooKeeper) -> Value {
     json!({"sessions": clients.sessions, "servers": clients.servers.iter().map(server).collect::<Value>()})
 }
 
+pub(super) fn snapshots(all: &protocol::monitor::Snapshots) -> Value {
+    let directories = all.directories.iter().map(|(schedule, count, newest)| {
+        json!({
+            "path": escape(newest.as_ref().map_or(&schedule.path, |newest| &newest.path)).to_string(),
+            "is_removed": newest.as_ref().is_some_and(|newest| newest.is_orphan),
+            "keep": schedule.keep.to_string(),
+            "missed": schedule.missed,
+            "count": count,
+            "newest": newest.as_ref().map(|newest| json!({"name": escape(newest.name.as_bytes()).to_string(), "time": newest.time.seconds})),
+        })
+    });
+    json!({"count": all.count, "deleting": all.deleting, "directories": directories.collect::<Value>()})
+}
+
 fn lock(lock: &Lock, now: Timestamp) -> Value {
     let path = |inode| lock.path.as_ref().map_or(format!("inode {inode}"), |path| escape(path).to_string());
     let (kind, name) = match &lock.resource {

@@ -1,6 +1,6 @@
 //! Commands that name a place in the tree by its path: `zabfs quota` and `zabfs trash`.
 
-mod path;
+pub(crate) mod path;
 mod quota;
 mod removal;
 mod restore;

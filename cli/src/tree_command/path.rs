@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 /// The normalized path from the root of the file system. It need not exist.
-pub(super) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<Vec<u8>> {
+pub(crate) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<Vec<u8>> {
     let path = match on_mount(given) {
         Some((directory, rest)) => {
             let above = mounted_path(meta, &directory).await;
@@ -31,6 +31,12 @@ pub(super) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<V
             escape_path(given)
         )
     })
+}
+
+/// Where a local path is in the file system, if it is on a mount of this cluster.
+pub(crate) async fn on_this_cluster(meta: &MetaClient, local: &Path) -> Option<Vec<u8>> {
+    on_mount(local)?;
+    in_tree(meta, local).await.ok()
 }
 
 /// The deepest existing directory of a local path if that is on a zabfs mount, and the rest of the path.
@@ -70,13 +76,13 @@ async fn mounted_path(meta: &MetaClient, local: &Metadata) -> anyhow::Result<Vec
 }
 
 /// The directory and last name of a normalized path; `None` for the root.
-pub(super) fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
     let slash = path.iter().rposition(|byte| *byte == b'/').filter(|_| path != b"/")?;
     Some((&path[..slash.max(1)], &path[slash + 1..]))
 }
 
 /// The directory at a normalized path. Symbolic links are not followed.
-pub(super) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> {
+pub(crate) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> {
     let lookup = async |parent: &InodeId, name: &EntryName| {
         let op = ReadOp::Lookup { parent: *parent, name: name.clone() };
         match meta.read(op).await? {
@@ -89,7 +95,7 @@ pub(super) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<Inode
 }
 
 /// The directory that a user names, with its path from the root of the file system.
-pub(super) async fn directory(meta: &MetaClient, given: &Path) -> anyhow::Result<(Vec<u8>, InodeId)> {
+pub(crate) async fn directory(meta: &MetaClient, given: &Path) -> anyhow::Result<(Vec<u8>, InodeId)> {
     let path = in_tree(meta, given).await?;
     let found = directory_at(meta, &path).await;
     let directory = found.with_context(|| format!("the file system has no directory {}", escape(&path)))?;

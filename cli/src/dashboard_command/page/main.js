@@ -36,7 +36,7 @@ function draw(state) {
   show("cluster", `cluster ${state.status.cluster.slice(0, 8)}`);
   show("updated", `updated ${clock(state.time)}`);
   plots.forEach((drawPlot) => drawPlot(state.history, state.time));
-  [panels.figures, panels.quorum, panels.recovery, panels.tree, groups, panels.zookeeper, panels.sessions, panels.locks].forEach((panel) => panel(state));
+  [panels.figures, panels.quorum, panels.recovery, panels.tree, groups, panels.zookeeper, panels.snapshots, panels.sessions, panels.locks].forEach((panel) => panel(state));
 }
 
 async function fetchState() {

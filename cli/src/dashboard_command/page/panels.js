@@ -143,6 +143,25 @@ export function zookeeper({ zookeeper: clients, stale }) {
   );
 }
 
+export function snapshots({ snapshots: all, stale, time }) {
+  if (stale || !all) return show("snapshots", muted(NO_LEADER));
+  document.getElementById("snapshots-panel").hidden = all.directories.length + all.deleting === 0;
+  const row = ({ path, is_removed: isRemoved, keep, missed, count: number, newest }) => [
+    el("span", name(path), isRemoved && [" ", pill("idle", "removed")]),
+    el("span", keep === "none" ? muted("–") : keep, ...missed.map((period) => [" ", pill("warning", `${period} missed`)])),
+    newest ? name(newest.name) : muted("–"),
+    newest ? duration(Math.max(0, Math.round(time - newest.time))) : muted("–"),
+    count(number),
+  ];
+  const unlisted = all.count - sum(all.directories, (directory) => directory.count);
+  show(
+    "snapshots",
+    all.directories.length > 0 && table(["Directory", "Schedule", "Newest", "Age", "Snapshots"], 3, all.directories.map(row)),
+    unlisted > 0 && el("p.muted.note", `${count(unlisted)} more; 'zabfs snapshot list' shows all.`),
+    all.deleting > 0 && el("p.muted.note", `The space of ${plural(all.deleting, "deleted snapshot")} is being given back.`),
+  );
+}
+
 export function locks({ locks: all, has_more_locks: hasMore, stale }) {
   if (all.length === 0) return show("locks", muted(stale ? NO_LEADER : "No lock is held."));
   const contender = (label, { host, command, pid, session, exclusive, seconds }) =>
