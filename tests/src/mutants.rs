@@ -1,10 +1,11 @@
 //! The known bugs that `scripts/mutants` brings back, and which suite has to notice each.
 //!
 //! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources, or in a patch of
-//! `tests/mutants`, has a row here, in `data` or in `leases`, and every row a switch (a test compares).
+//! `tests/mutants`, has a row here, in `data`, `leases` or `snapshots`, and every row a switch (a test compares).
 
 mod data;
 mod leases;
+mod snapshots;
 
 /// Something that may notice a bug. Each is a bounded run with fixed seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,6 +14,8 @@ pub enum Suite {
     Sim,
     /// The same with data servers that hold contents.
     Contents,
+    /// The same with snapshots.
+    Snapshots,
     /// The same without contents, and with a client of the library beside the mounts.
     Library,
     /// The same as `Sim`, with mounts that often lose deferred work.
@@ -35,6 +38,8 @@ pub enum Suite {
     Chunks,
     /// The client library, beside small servers.
     Client,
+    /// Streams and their receiver.
+    Backup,
     /// ZooKeeper's protocol, beside a toy tree.
     Port,
 }
@@ -72,7 +77,7 @@ const fn mutant(
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static Mutant> {
-    MUTANTS.iter().chain(data::MUTANTS).chain(leases::MUTANTS)
+    MUTANTS.iter().chain(data::MUTANTS).chain(leases::MUTANTS).chain(snapshots::MUTANTS)
 }
 
 /// Those of zab, of the metadata and of mounts.

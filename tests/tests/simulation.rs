@@ -24,6 +24,15 @@ const NEED_LOSSES: [&str; 6] = [
     "LossesAreReported",
 ];
 
+const NEED_SNAPSHOTS: [&str; 6] = [
+    "SnapshotsShowOneInstant",
+    "SnapshotsNeverChange",
+    "CoverageIsReachability",
+    "MirrorsEqualSnapshots",
+    "DeletedSnapshotsAreRightOrStale",
+    "SnapshotsLeaveNothing",
+];
+
 type Run = fn(u64, u64, Variant, TraceMode) -> Result<Report, Box<Failure>>;
 
 /// A kind of simulation run.
@@ -33,23 +42,23 @@ struct Kind {
     flag: &'static str,
     simulated_ms: u64,
     has_library: bool,
+    has_snapshots: bool,
 }
 
-const PLAIN: Kind = Kind { run: sim::run, flag: "", simulated_ms: WORLD_MS, has_library: false };
-const LOSSES: Kind =
-    Kind { run: sim::run_with_losses, flag: " --losses", simulated_ms: WORLD_MS, has_library: false };
-const ZOOKEEPER: Kind =
-    Kind { run: sim::run_with_zookeeper, flag: " --zookeeper", simulated_ms: WORLD_MS, has_library: false };
+const PLAIN: Kind =
+    Kind { run: sim::run, flag: "", simulated_ms: WORLD_MS, has_library: false, has_snapshots: false };
+const LOSSES: Kind = Kind { run: sim::run_with_losses, flag: " --losses", ..PLAIN };
+const ZOOKEEPER: Kind = Kind { run: sim::run_with_zookeeper, flag: " --zookeeper", ..PLAIN };
 /// As long as `sim`'s default.
-const CONTENTS: Kind =
-    Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000, has_library: false };
+const CONTENTS: Kind = Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000, ..PLAIN };
+const SNAPSHOTS: Kind = Kind { flag: " --data --snapshots", has_snapshots: true, ..CONTENTS };
 
 impl Kind {
     fn live(&self, seed: u64) -> Report {
         (self.run)(
             seed,
             self.simulated_ms,
-            Variant { caching: None, has_library: self.has_library },
+            Variant { caching: None, has_library: self.has_library, has_snapshots: self.has_snapshots },
             TraceMode::Off,
         )
         .unwrap_or_else(|failure| {
@@ -117,7 +126,9 @@ fn worlds_keep_every_promise_and_recover() {
         mounts.cached_reads > 0 && mounts.lowered > 0 && mounts.raised > 0 && mounts.audits > 0,
         "{mounts:?}"
     );
-    assert_exercised(&total, |name| !NEED_CONTENTS.contains(&name) && !NEED_LOSSES.contains(&name));
+    assert_exercised(&total, |name| {
+        ![&NEED_CONTENTS[..], &NEED_LOSSES, &NEED_SNAPSHOTS].concat().contains(&name)
+    });
 }
 
 #[test]
@@ -139,6 +150,12 @@ fn worlds_with_contents_lose_nothing_and_become_whole() {
     assert!(total.mounts.staged > 0, "no file was staged: {:?}", total.mounts);
     assert!(total.power_losses > 0 && total.lost_disks > 0 && total.trims > 0, "{total:?}");
     assert_exercised(&total, |name| NEED_CONTENTS.contains(&name));
+}
+
+#[test]
+fn snapshots_show_one_instant_for_good_and_leave_nothing_behind() {
+    let (total, _) = SNAPSHOTS.total(0..size(4, 20));
+    assert_exercised(&total, |name| NEED_SNAPSHOTS.contains(&name));
 }
 
 #[test]

@@ -44,7 +44,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 14] = [
+const SUITES: [Suite; 16] = [
     Suite::Paper,
     Suite::Core,
     Suite::Port,
@@ -59,6 +59,8 @@ const SUITES: [Suite; 14] = [
     Suite::Chunks,
     Suite::Groups,
     Suite::Contents,
+    Suite::Snapshots,
+    Suite::Backup,
 ];
 /// Worlds of a placement group, for its main test.
 const GROUP_SEEDS: &str = "1200";
@@ -89,7 +91,9 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         bail!("no mutant has such a name; --list prints them");
     }
     let suites = |mutant: &Mutant| if cli.every_suite { SUITES.to_vec() } else { mutant.suites.to_vec() };
-    let is_simulated = |suite| matches!(suite, Suite::Sim | Suite::Contents | Suite::Library | Suite::Losses);
+    let is_simulated = |suite| {
+        matches!(suite, Suite::Sim | Suite::Contents | Suite::Snapshots | Suite::Library | Suite::Losses)
+    };
     let programs = build(!chosen.iter().flat_map(|mutant| suites(mutant)).all(is_simulated))?;
     let mut sound = BTreeSet::new();
     let mut survivors = Vec::new();
@@ -170,6 +174,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
     let (package, target, arguments): (_, _, &[&str]) = match suite {
         Suite::Sim => ("tests", "bin sim", &["--seeds", SIM_SEEDS]),
         Suite::Contents => ("tests", "bin sim", &["--data", "--seeds", CONTENTS_SEEDS]),
+        Suite::Snapshots => ("tests", "bin sim", &["--data", "--snapshots", "--seeds", CONTENTS_SEEDS]),
         Suite::Library => ("tests", "bin sim", &["--library", "--seeds", SIM_SEEDS]),
         Suite::Losses => ("tests", "bin sim", &["--losses", "--seeds", SIM_SEEDS]),
         Suite::ZabSim => ("zab", "test integration", &["sim::seeds"]),
@@ -181,6 +186,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Groups => ("data-server", "test data_server", &["pg::"]),
         Suite::Chunks => ("data-server", "test data_server", &["store::"]),
         Suite::Port => ("zookeeper", "test server", &[]),
+        Suite::Backup => ("backup", "test backup", &[]),
         Suite::Client => ("fs-client", "test fs_client", &[]),
     };
     let key = (package.to_owned(), target.to_owned());

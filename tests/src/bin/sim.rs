@@ -49,6 +49,9 @@ struct Cli {
     /// With a client of the library, which drops some of its futures, beside two mounts
     #[arg(long)]
     library: bool,
+    /// With snapshots that are taken, read, mirrored and deleted
+    #[arg(long, requires = "data")]
+    snapshots: bool,
     /// Go on with the next world after a failure
     #[arg(long)]
     keep_going: bool,
@@ -94,6 +97,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let cache = cli.cache.and_then(|cache| cache.to_possible_value());
     let flag = cache.map_or(flag.to_owned(), |cache| format!("{flag} --cache {}", cache.get_name()));
     let flag = if cli.library { format!("{flag} --library") } else { flag };
+    let flag = if cli.snapshots { format!("{flag} --snapshots") } else { flag };
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
@@ -101,7 +105,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         match live(
             seed,
             (cli.hours * 3_600_000.0) as u64,
-            sim::Variant { caching: cli.cache, has_library: cli.library },
+            sim::Variant { caching: cli.cache, has_library: cli.library, has_snapshots: cli.snapshots },
             mode,
         ) {
             Ok(report) => {

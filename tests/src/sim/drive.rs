@@ -436,6 +436,7 @@ impl World {
                 }
                 self.send_to_mount(client, Inbound::push(channel_kind::NOTICES, &notice));
             }
+            Action::AskDataServers(calls) => return self.trim(id, calls),
             _ => return Err(format!("{id} asks for an action that the simulation does not know")),
         }
         Ok(())
@@ -460,7 +461,7 @@ impl World {
                 self.send_to_actor(client, Happening::Pushed { connection: client, push });
             }
             CoreOutput::Close { client, .. } => self.break_connection(client),
-            CoreOutput::Trim(trim) => self.trim(id, &trim),
+            CoreOutput::Trim(trim) => return self.trim(id, trim.into()),
             CoreOutput::Backup { .. } | CoreOutput::BackupNext { .. } => {
                 return Err("nobody makes backups here".to_owned());
             }

@@ -31,6 +31,7 @@ impl World {
         loop {
             self.choose_trash()?;
             self.prepare_mounts()?;
+            self.open_album();
             self.gather_crowds(&[300, 100])?;
             self.is_chaos = true;
             self.schedule_in(1, Happening::Fault);
@@ -41,9 +42,11 @@ impl World {
             self.run_until(end)?;
             self.heal();
             self.close_trash()?;
+            self.close_album()?;
             if self.shape.losses.is_some() {
                 self.demand_whole_groups()?;
             }
+            self.demand_reclaimed_snapshots()?;
             self.demand_liveness()?;
             self.demand_prompt_commits()?;
             self.demand_bounded_waits()?;

@@ -14,6 +14,8 @@ pub struct Variant {
     pub caching: Option<Caching>,
     /// A client of the library works beside two mounts.
     pub has_library: bool,
+    /// Snapshots are taken, read, mirrored and deleted. It needs contents.
+    pub has_snapshots: bool,
 }
 
 /// What kind of world a seed stands for.
@@ -29,6 +31,7 @@ pub(crate) struct Shape {
     pub(crate) caching: Caching,
     /// One of the mounts is a client of the library instead.
     pub(crate) has_library: bool,
+    pub(crate) has_snapshots: bool,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -58,9 +61,9 @@ impl Shape {
         10_000_000 / self.turn_rows.max(1_000)
     }
 
-    pub(crate) fn with(self, Variant { caching, has_library }: Variant) -> Self {
+    pub(crate) fn with(self, Variant { caching, has_library, has_snapshots }: Variant) -> Self {
         let mounts = if has_library { 3 } else { self.mounts };
-        Self { caching: caching.unwrap_or(self.caching), has_library, mounts, ..self }
+        Self { caching: caching.unwrap_or(self.caching), has_library, has_snapshots, mounts, ..self }
     }
 }
 
@@ -123,6 +126,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         zookeeper_clients: 0,
         strikes_per_mille: 40,
         has_library: false,
+        has_snapshots: false,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
         turn_rows: rng.pick(&[150, 1_000, metadata_server::core::TURN_ROWS_DEFAULT]),
     }

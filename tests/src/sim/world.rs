@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata_server::core::{Trim, TrimFailed};
+use metadata_server::core::{DataCalls, TrimFailed};
 use metadata_server::state::layers::Writes;
 use protocol::MetadataServerId;
 use protocol::call::Call;
@@ -554,7 +554,10 @@ impl World {
         if !matches!(request, Asked::Plain(MetaRequest::Heartbeat { .. } | MetaRequest::DataHeartbeat(_))) {
             self.log(|| format!("actor {actor} over {connection} asks {server}, call {call}: {request:?}"));
         }
-        let identity = identity(actor);
+        let mut identity = identity(actor);
+        if self.shape.has_snapshots && mounts::is_mount(actor) {
+            identity.role = CertificateRole::Admin;
+        }
         let token: Token = (connection, call);
         self.step(server, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
@@ -606,19 +609,20 @@ impl World {
         })
     }
 
-    pub(crate) fn trim(&mut self, server: PeerId, trim: &Trim) {
+    pub(crate) fn trim(&mut self, server: PeerId, trim: DataCalls) -> Result<(), String> {
         let (incarnation, number) = (self.server(server).incarnation, trim.number);
         self.counts.trims += 1;
         if self.shape.losses.is_some() {
             return self.sweep(server, incarnation, trim);
         }
         let (after, is_done) = (self.rng.between(1, 500), self.rng.chance(800));
-        let measured = trim.requests.iter().filter_map(|(_, _, request)| match request {
+        let measured = trim.calls.iter().filter_map(|(_, _, call)| match call.request {
             DataRequest::Measure { .. } => Some(DataReply::Measured { length: 0 }),
             _ => None,
         });
         let swept = if is_done { Swept::Answered(measured.collect()) } else { Swept::Failed };
         self.schedule_in(after, Happening::Trimmed { server, incarnation, number, swept });
+        Ok(())
     }
 }
 

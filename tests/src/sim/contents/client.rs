@@ -128,7 +128,7 @@ impl BlockClient {
                 DataRequest::Sync { pgs: vec![Extent { pg, pg_num }], written: vec![vec![written]] }
             }
         };
-        let parcel = Box::new(Parcel::Request { call: sequence, pg, request });
+        let parcel = Box::new(Parcel::Request { call: sequence, pg, request, versioning: None });
         Some(Wish::Post(DATA_SERVERS + server?.0, parcel, payload))
     }
 

@@ -109,7 +109,7 @@ impl World {
         }
     }
 
-    pub(super) fn cut_power(&mut self, mut servers: RangeInclusive<u32>) -> Result<(), String> {
+    pub(crate) fn cut_power(&mut self, mut servers: RangeInclusive<u32>) -> Result<(), String> {
         self.oracle.ledger.trusts_only_syncs = true;
         servers.try_for_each(|id| self.end_data_server(id, End::PowerLost))
     }
@@ -317,6 +317,17 @@ impl World {
             return Err(format!("the copies of {block:?} of {object:?} in group {pg} differ"));
         }
         Ok(Ok(copies.swap_remove(0).map(|(bytes, _)| bytes)))
+    }
+
+    /// A manifest or a version that a member of its group has.
+    pub(crate) fn saved_object(&self) -> Option<String> {
+        const FIRST: u64 = 1 << 63;
+        self.leaders_map()?.pgs.iter().find_map(|(pg, config)| {
+            let mut members = config.in_sync.iter().filter_map(|member| self.groups_of(member.server));
+            let first =
+                |groups: &Groups| groups.store.list(pg.to_u64(), Some((FIRST - 1, u32::MAX)), 1).ok()?.pop();
+            members.find_map(first).map(|(key, _)| format!("group {pg} has {key:x?}"))
+        })
     }
 
     pub(super) fn leaders_map(&self) -> Option<&ClusterMap> {

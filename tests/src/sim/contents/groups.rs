@@ -111,10 +111,12 @@ impl Groups {
                 let from = DataServerId(from - DATA_SERVERS);
                 self.step(pg, |replica, cx| replica.handle_message(cx, from, message, payload))
             }
-            Parcel::Request { call, pg, request } => {
+            Parcel::Request { call, pg, request, versioning } => {
                 let token = RequestToken(u64::from(from) << CALL_BITS | call);
                 if self.replicas.contains_key(&pg) {
-                    return self.step(pg, |replica, cx| replica.handle_request(cx, token, request, payload));
+                    return self.step(pg, |replica, cx| {
+                        replica.handle_versioned_request(cx, token, (request, versioning), payload, None)
+                    });
                 }
                 let response = Err(DataError::NotPrimary { version: 0 });
                 self.carry_out(pg, Output::Reply { token, response, payload: Bytes::new() })

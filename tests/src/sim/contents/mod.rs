@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use protocol::PgId;
 use protocol::data::{DataError, DataRequest, DataResponse};
+use protocol::data_call::Versioning;
 use protocol::replication::PeerMessage;
 
 use super::actor::Actor;
@@ -57,7 +58,7 @@ pub(crate) enum Losses {
 #[derive(Debug)]
 pub(crate) enum Parcel {
     Peer { pg: PgId, message: PeerMessage },
-    Request { call: u64, pg: PgId, request: DataRequest },
+    Request { call: u64, pg: PgId, request: DataRequest, versioning: Option<Versioning> },
     Reply { call: u64, response: DataResponse },
 }
 
@@ -76,6 +77,24 @@ pub(crate) fn actors(servers: u32, think_ms: u64, rng: &mut Rng) -> Vec<(u32, Ac
     let server = |id| (DATA_SERVERS + id, Actor::Chunks(Box::new(ChunkServer::new(id, rng))));
     let client = |id| (CLIENTS + id, Actor::Blocks(Box::new(BlockClient::new(id, think_ms))));
     (1..=servers).map(server).chain((0..ledger::WRITERS).map(client)).collect()
+}
+
+/// What a data server's driver makes of a request.
+pub(crate) fn by_group(request: DataRequest) -> Result<Vec<(PgId, DataRequest)>, String> {
+    match &request {
+        DataRequest::Read { context, .. }
+        | DataRequest::Write { context, .. }
+        | DataRequest::Zero { context, .. }
+        | DataRequest::Measure { context } => Ok(vec![(context.object.pg(context.pg_num), request)]),
+        DataRequest::TrimInode { pg, .. } | DataRequest::List { pg, .. } => Ok(vec![(*pg, request)]),
+        DataRequest::Sync { pgs, written } => {
+            let parts = pgs.iter().zip(written).map(|(extent, written)| {
+                (extent.pg, DataRequest::Sync { pgs: vec![*extent], written: vec![written.clone()] })
+            });
+            Ok(parts.collect())
+        }
+        other => Err(format!("a data server is asked for {other:?}")),
+    }
 }
 
 /// Whether a client asks again after this.

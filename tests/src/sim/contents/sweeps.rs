@@ -1,13 +1,13 @@
-//! A metadata leader has data servers cut and measure objects: the counterpart of `metadata_server::trims`.
+//! A metadata leader has data servers cut, measure, sync and prune objects: the counterpart of `metadata_server::trims`.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use metadata_server::core::Trim;
-use protocol::data::{DataReply, DataRequest, DataResponse};
+use metadata_server::core::DataCalls;
+use protocol::data::{DataReply, DataResponse};
 use zab::PeerId;
 
-use super::{Losses, Parcel};
+use super::{Losses, Parcel, by_group};
 use crate::sim::world::{DATA_SERVERS, Happening, Swept, World};
 
 /// Whom data servers answer, whichever leader asked.
@@ -46,30 +46,29 @@ impl Sweeps {
 
 impl World {
     /// Asks the data servers.
-    pub(crate) fn sweep(&mut self, server: PeerId, incarnation: u64, trim: &Trim) {
-        let aim = |request: &DataRequest| match request {
-            DataRequest::TrimInode { inode, pg, .. } => Some((*inode, *pg)),
-            DataRequest::Measure { context } => {
-                Some((context.object.inode, context.object.pg(context.pg_num)))
-            }
-            _ => None,
-        };
-        let (sweeps, number, ends_at) = (&mut self.ways.sweeps, trim.number, self.time + TIMEOUT_MS);
-        let (first_call, replies) = (sweeps.next_call, vec![None; trim.requests.len()]);
-        sweeps.next_call += trim.requests.len() as u64;
+    pub(crate) fn sweep(&mut self, server: PeerId, incarnation: u64, asked: DataCalls) -> Result<(), String> {
+        let mut parts = Vec::new();
+        for (to, _, call) in asked.calls {
+            parts.extend(by_group(call.request)?.into_iter().map(|part| (to, part, call.versioning.clone())));
+        }
+        let (sweeps, number, ends_at) = (&mut self.ways.sweeps, asked.number, self.time + TIMEOUT_MS);
+        let (first_call, replies) = (sweeps.next_call, vec![None; parts.len()]);
+        sweeps.next_call += parts.len() as u64;
         sweeps.under_way.retain(|_, sweep| sweep.ends_at > self.time);
         sweeps.under_way.insert(first_call, Sweep { server, incarnation, number, ends_at, replies });
-        for (call, (to, _, request)) in (first_call..).zip(trim.requests.iter().cloned()) {
-            let Some((_, pg)) = aim(&request) else { continue };
-            self.post(
-                SWEEPER,
-                DATA_SERVERS + to.0,
-                Box::new(Parcel::Request { call, pg, request }),
-                Bytes::new(),
+        if parts.is_empty() {
+            self.schedule_in(
+                1,
+                Happening::Trimmed { server, incarnation, number, swept: Swept::Answered(Vec::new()) },
             );
+        }
+        for (call, (to, (pg, request), versioning)) in (first_call..).zip(parts) {
+            let parcel = Box::new(Parcel::Request { call, pg, request, versioning });
+            self.post(SWEEPER, DATA_SERVERS + to.0, parcel, Bytes::new());
         }
         // The core takes the first result.
         self.schedule(ends_at, Happening::Trimmed { server, incarnation, number, swept: Swept::Failed });
+        Ok(())
     }
 
     pub(super) fn sweep_answered(&mut self, call: u64, response: DataResponse) -> Result<(), String> {

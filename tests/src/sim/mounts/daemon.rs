@@ -185,6 +185,7 @@ impl Daemon {
         self.tasks.spawn_local(async move {
             match message {
                 Message::Forget { node, lookups } => fs.forget(node, lookups),
+                Message::Command(command) => command(simulation::snapshot_reader(&fs)).await,
                 Message::Request { header, operation, opcode, reply } => {
                     let _ = reply.send(simulation::serve(fs, header, operation, opcode).await);
                 }

@@ -1,12 +1,13 @@
 //! What all machines of a world share: time, randomness, the trace, and the record of what their processes saw.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::history::{History, Object};
 use super::invariant::{Exercised, Invariant};
 use super::journal::Journal;
+use super::snapshots::Album;
 use super::workloads::{Phase, Tree};
 use crate::simulation::rng::Rng;
 
@@ -96,6 +97,10 @@ pub(super) struct Env {
     pub(super) journals: RefCell<BTreeMap<u32, Rc<RefCell<Journal>>>>,
     /// The files in the directory with a quota whose creation has returned, and whose removal has not begun.
     pub(super) below_quota: RefCell<BTreeMap<String, super::workloads::quota::Charge>>,
+    /// In a world with snapshots.
+    pub(super) album: OnceCell<Rc<Album>>,
+    /// How often data servers have lost their power, where that can cost writes.
+    pub(super) power_losses: Cell<u64>,
     /// The objects of the changes that have returned in this step.
     pub(super) changed: RefCell<Vec<Object>>,
     pub(super) counts: RefCell<MountCounts>,
@@ -120,6 +125,8 @@ impl Env {
             tree: Cell::new(None),
             history: RefCell::default(),
             journals: RefCell::default(),
+            album: OnceCell::new(),
+            power_losses: Cell::new(0),
             changed: RefCell::default(),
             below_quota: RefCell::default(),
             counts: RefCell::default(),

@@ -21,7 +21,7 @@ pub(super) struct Grants {
 impl Grants {
     /// The leader's answer has reached the mount.
     pub(super) fn answered(&mut self, response: &Response) {
-        if let Ok(Reply::Leased(grant, _)) = response
+        if let Ok(Reply::Leased(grant, _) | Reply::LeasedWithStamp(grant, ..)) = response
             && let Some(view) = grant.view.as_ref().filter(|_| grant.mode != WriteMode::None)
         {
             self.leases.entry(view.attr.inode).or_insert(grant.fence);

@@ -16,6 +16,7 @@ use super::library::Library;
 use super::link::Endpoint;
 use super::losses::Cause;
 use super::process::{Process, Status};
+use super::snapshots;
 use super::workloads::durability::{self, Owned};
 use super::workloads::{fenced, files, locks, names, private, quota};
 
@@ -125,6 +126,14 @@ impl Host {
         }
         if let Some(journal) = self.env.journals.borrow().get(&mount) {
             self.spawn(|process| private::run(process, journal.clone()));
+        }
+        if let Some(album) = self.env.album.get() {
+            self.spawn(|process| snapshots::write(process, album.clone()));
+            self.spawn(|process| snapshots::read(process, album.clone()));
+            if !self.is_library {
+                self.spawn(|process| snapshots::keep(process, album.clone()));
+                self.spawn(|process| snapshots::mirror(process, album.clone()));
+            }
         }
         if self.env.has_contents {
             self.spawn(|process| durability::run(process, self.owned.clone()));

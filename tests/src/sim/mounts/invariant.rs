@@ -56,6 +56,18 @@ pub(super) enum Invariant {
     ChunkWritesHaveALease,
     /// Such a write shows the data server the fence that came with the grant, or a newer one.
     ChunkWritesShowTheFence,
+    /// A snapshot equals the tree at one instant of its `create`, unless that names a silent mount.
+    SnapshotsShowOneInstant,
+    /// It shows the same ever after, on every mount.
+    SnapshotsNeverChange,
+    /// It has exactly the inodes that were below its directory at that instant.
+    CoverageIsReachability,
+    /// A directory that receives the changes between snapshots equals the last one, also after interruptions.
+    MirrorsEqualSnapshots,
+    /// A read that races a snapshot's deletion gives the right bytes, or fails.
+    DeletedSnapshotsAreRightOrStale,
+    /// Files that no snapshot covers save nothing, and nothing that was saved outlives the last snapshot.
+    SnapshotsLeaveNothing,
     /// No kernel timeout ends after the session's horizon.
     TimeoutsEndByTheHorizon,
     /// Soon after a suspension, the kernel has no attributes from before it.

@@ -13,6 +13,7 @@ use fs_client::fuse::abi::{ROOT_NODE, opcode};
 use fs_client::fuse::notify::Known;
 use fs_client::fuse::{Operation, Reply, RequestHeader};
 use fs_client::simulation::{self, LocalFuture};
+use fs_client::snapshot::SnapshotReader;
 use protocol::{Attr, Errno, Timestamp};
 use tokio::sync::{Mutex, RwLock, oneshot};
 
@@ -30,8 +31,18 @@ const CONSUMPTION_MS_MAX: u64 = 80;
 
 /// What the daemon reads from the device.
 pub(super) enum Message {
-    Request { header: RequestHeader, operation: Operation, opcode: u32, reply: oneshot::Sender<Reply> },
-    Forget { node: u64, lookups: u64 },
+    Request {
+        header: RequestHeader,
+        operation: Operation,
+        opcode: u32,
+        reply: oneshot::Sender<Reply>,
+    },
+    Forget {
+        node: u64,
+        lookups: u64,
+    },
+    /// A command that runs in the daemon's session.
+    Command(Box<dyn FnOnce(SnapshotReader) -> LocalFuture<()>>),
 }
 
 type Queue = Rc<RefCell<VecDeque<Message>>>;

@@ -153,6 +153,10 @@ impl LibraryCall<'_> {
         self.change("ftruncate", file.set_len(size), file.metadata()).await
     }
 
+    pub(super) async fn punch(self, file: &File, offset: u64, length: u64) -> Result<(), Errno> {
+        self.run("punch", self.file(file).punch_hole(offset, length)).await
+    }
+
     pub(super) async fn fsetxattr(self, file: &File, name: &str, value: Bytes) -> Result<(), Errno> {
         let file = self.file(file);
         self.change("fsetxattr", file.set_xattr(name, value, SetXattr::Either), file.metadata()).await

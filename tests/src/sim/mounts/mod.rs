@@ -8,6 +8,7 @@
 //! | `library` | the same calls on a machine that has the client library in place of a mount |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
+//! | `snapshots` | processes that change a tree, and take, read, mirror and delete its snapshots |
 //! | `invariant` | what must hold |
 //! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims`, `resizes` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
@@ -34,6 +35,7 @@ mod process;
 mod resizes;
 mod routing;
 mod silence;
+mod snapshots;
 mod syscalls;
 mod waits;
 mod workloads;
@@ -113,6 +115,9 @@ pub(crate) struct Mounts {
 impl Mounts {
     pub(crate) fn new(seed: u64, shape: &Shape, is_traced: bool) -> Self {
         let env = Rc::new(Env::new(seed, shape.mount_think_ms, shape.losses.is_some(), is_traced));
+        if shape.has_snapshots {
+            env.album.get_or_init(|| Rc::new(snapshots::Album::new(env.chance(500))));
+        }
         let servers = Rc::default();
         let is_full = |id: u32| match shape.caching {
             Caching::Mixed => u64::from(id) % 2 == seed % 2,
@@ -215,6 +220,7 @@ impl World {
             Event::Patrol => {
                 self.patrol();
                 self.check_quota()?;
+                self.check_uncovered_files()?;
                 self.evict_some()
             }
             Event::Strike(id) => {
@@ -248,6 +254,9 @@ impl World {
         env.phase.set(self.mounts.forced_phase.unwrap_or(phase));
         env.is_chaos.set(self.is_chaos);
         env.trusts_only_syncs.set(self.oracle.ledger.trusts_only_syncs);
+        if self.shape.losses == Some(Losses::PowerEverywhere) {
+            env.power_losses.set(self.counts.power_losses + self.counts.lost_disks);
+        }
         let host = self.host(id);
         let before = host.session();
         let endpoint = host.step();
@@ -264,6 +273,7 @@ impl World {
         env.failure.take().map_or(Ok(()), Err)?;
         promise.map_or(Ok(()), |(session, until)| self.oracle.confirmed(session, until))?;
         endpoint.map_or(Ok(()), |endpoint| self.send_outbound(&endpoint))?;
+        self.strike_new_snapshot()?;
         for object in env.changed.take() {
             for other in self.mount_ids().into_iter().filter(|other| *other != id) {
                 self.host(other).spawn(|process| workloads::follow(process, object));

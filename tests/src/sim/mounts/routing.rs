@@ -9,18 +9,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::call;
-use protocol::data::{DataError, DataRequest, DataResponse};
+use protocol::channel_kind;
+use protocol::data::{DataError, DataResponse};
+use protocol::data_call::DataCall;
 use protocol::frame::decode_header;
 use protocol::lease::HORIZON_MS;
 use protocol::meta::WriteOp;
-use protocol::{PgId, channel_kind};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::link::{Endpoint, Link, Outbound, Peer, Request};
 use super::{Event, MOUNTS};
 use crate::sim::admin::server_at;
-use crate::sim::contents::{Parcel, data_server_at};
+use crate::sim::contents::{Parcel, by_group, data_server_at};
 use crate::sim::network::Stream;
 use crate::sim::world::{Asked, Happening, World};
 
@@ -259,14 +260,18 @@ impl World {
 
     fn ask_data_server(&mut self, link: &Link, request: Request) -> Result<(), String> {
         let Peer::Data { actor, start } = link.peer else { return Ok(()) };
-        if request.kind != channel_kind::DATA {
+        let asked = match request.kind {
+            channel_kind::DATA_CALLS => decode_header(&request.header),
+            form => decode_header(&request.header).map(|request| DataCall::new(request, form, None)),
+        };
+        let DataCall { request: asked, form, versioning, .. } =
+            asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
+        if form != channel_kind::DATA {
             return Err("nobody writes through a mapping here".to_owned());
         }
         if !self.passes(link) {
             return Ok(());
         }
-        let asked = decode_header(&request.header)
-            .map_err(|error| format!("a mount's request does not decode: {error}"))?;
         link.endpoint.grants.borrow().check(
             link.endpoint.mount,
             &asked,
@@ -281,7 +286,12 @@ impl World {
             let routes = &mut self.mounts.routes;
             routes.last_number += 1;
             routes.parts.insert(routes.last_number, (link.id, request.call));
-            let parcel = Box::new(Parcel::Request { call: routes.last_number, pg, request: part });
+            let parcel = Box::new(Parcel::Request {
+                call: routes.last_number,
+                pg,
+                request: part,
+                versioning: versioning.clone(),
+            });
             let (from, payload) = (link.endpoint.mount, request.payload.clone());
             self.schedule_in(
                 after,
@@ -314,21 +324,4 @@ impl World {
 /// Whether an actor's number is that of a mount.
 pub(crate) fn is_mount(actor: u32) -> bool {
     MOUNTS.contains(&actor)
-}
-
-/// What a data server's driver makes of a request.
-fn by_group(request: DataRequest) -> Result<Vec<(PgId, DataRequest)>, String> {
-    match &request {
-        DataRequest::Read { context, .. }
-        | DataRequest::Write { context, .. }
-        | DataRequest::Zero { context, .. }
-        | DataRequest::Measure { context } => Ok(vec![(context.object.pg(context.pg_num), request)]),
-        DataRequest::Sync { pgs, written } => {
-            let parts = pgs.iter().zip(written).map(|(extent, written)| {
-                (extent.pg, DataRequest::Sync { pgs: vec![*extent], written: vec![written.clone()] })
-            });
-            Ok(parts.collect())
-        }
-        other => Err(format!("a mount asks a data server for {other:?}")),
-    }
 }

@@ -284,6 +284,28 @@ impl Kernel {
         self.setattr(caller, &file.dentry.inode, change).await
     }
 
+    /// `fallocate` with `FALLOC_FL_PUNCH_HOLE`.
+    pub(super) async fn punch(
+        &self,
+        caller: Caller,
+        file: &File,
+        offset: u64,
+        length: u64,
+    ) -> Result<(), Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.punch(file, offset, length).await;
+        }
+        let (inode, mode) =
+            (&file.dentry.inode, (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32);
+        let _lock = inode.lock.write().await;
+        let punched = self
+            .request(caller, inode.node, Operation::Fallocate { handle: file.handle, offset, length, mode })
+            .await;
+        inode.drop_pages(0..u64::MAX).await;
+        inode.expire();
+        punched.map(drop)
+    }
+
     pub(super) async fn fsetxattr(
         &self,
         caller: Caller,
