@@ -15,6 +15,8 @@ mod allocation;
 mod files;
 #[path = "input/mutator.rs"]
 mod mutator;
+#[path = "input/stream.rs"]
+mod stream;
 #[path = "input/targets.rs"]
 mod targets;
 #[path = "input/zookeeper_port.rs"]

@@ -1,7 +1,7 @@
 //! What is decoded, and valid inputs of it.
 
 use super::mutator::Mutator;
-use super::{files, zookeeper_port};
+use super::{files, stream, zookeeper_port};
 use bytes::Bytes;
 use crush::CrushMap;
 use metadata_server::state::txn::Txn;
@@ -40,6 +40,8 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
         message::<protocol::call::Notice>("Notice", 3, mutator),
         message::<ClusterMap>("ClusterMap", 1, mutator),
         message::<DataRequest>("DataRequest", 8, mutator),
+        message::<protocol::data_call::DataCall>("DataCall", 4, mutator),
+        message::<protocol::snapshot::Request>("snapshot::Request", 10, mutator),
         message::<DataResponse>("DataResponse", 2, mutator),
         message::<PeerFrame>("PeerFrame", 1, mutator),
         message::<LogEntry>("LogEntry", 1, mutator),
@@ -57,6 +59,7 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
         zookeeper_port::target(),
     ];
     targets.extend(files::targets());
+    targets.extend(stream::targets());
     targets
 }
 

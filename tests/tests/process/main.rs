@@ -44,6 +44,7 @@ mod scenarios;
 mod scene;
 mod security;
 mod shutdown;
+mod snapshots;
 mod space;
 mod suites;
 mod supervisor;
@@ -150,6 +151,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         released::first::TESTS,
         released::second::TESTS,
         released::interface::TESTS,
+        snapshots::TESTS,
         fsck::TESTS,
         space::TESTS,
         failover::TESTS,

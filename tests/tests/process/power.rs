@@ -25,7 +25,7 @@ pub(crate) const TESTS: &[Row] = &[
 ];
 
 /// Size of the disk under the six servers. Sparse: it takes what is written.
-const DISK_BYTES: u64 = 6 << 30;
+pub(crate) const DISK_BYTES: u64 = 6 << 30;
 
 /// A cluster, not started, whose servers have their files on the disk.
 fn cluster_on(disk: &CutDisk, scene: &Scene) -> anyhow::Result<Cluster> {
