@@ -239,7 +239,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .range(..newest)
             .next_back()
             .map(|(snapshot, _)| *snapshot)
-            .filter(|_| !zab::mutant!("trims-save-nothing")))
+            .filter(|_| !zab::mutant!("trims-have-no-stamp")))
     }
 
     fn next_item(&mut self) -> Option<Item> {

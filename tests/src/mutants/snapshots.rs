@@ -31,7 +31,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         WORLDS,
         "a removed file is destroyed although a snapshot has it",
     ),
-    mutant("trims-save-nothing", "instant", WORLDS, "a truncation drops bytes that a snapshot shows"),
+    mutant("trims-have-no-stamp", "instant", WORLDS, "a truncation drops bytes that a snapshot shows"),
     mutant("writes-have-no-stamp", "instant", WORLDS, "a write overwrites bytes that a snapshot shows"),
     mutant("coverage-follows-moves", "coverage", WORLDS, "what moves between trees changes its snapshots"),
     mutant(

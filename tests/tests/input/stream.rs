@@ -12,7 +12,7 @@ use protocol::{EntryName, InodeId, Timestamp};
 /// The signature and the version.
 const HEAD_BYTES: usize = 16;
 
-fn sample() -> Vec<u8> {
+fn sample(base: Option<u64>) -> Vec<u8> {
     let (name, time) = (
         EntryName::new("name").expect("the sample is valid"),
         Timestamp { seconds: 1_700_000_000, nanoseconds: 5 },
@@ -23,7 +23,7 @@ fn sample() -> Vec<u8> {
     let attributes: Attributes =
         postcard::from_bytes(&[1, 2, 0xa4, 3, 2, 0, 4, 0, 1, 1, b'k', 1, b'v']).expect("the sample is valid");
     let mut writer =
-        Writer::begin(Vec::new(), Transfer::new(Some(label(3)), label(4))).expect("the sample is valid");
+        Writer::begin(Vec::new(), Transfer::new(base.map(label), label(4))).expect("the sample is valid");
     for step in [
         Step::Item(Position::new(Phase::Add, 9), path.clone()),
         Step::Expect { size: 300, mtime: time, links: 1 },
@@ -80,14 +80,14 @@ pub(crate) fn targets() -> [Target; 2] {
     [
         Target {
             name: "snapshot stream",
-            seeds: vec![sample()],
+            seeds: [None, Some(3)].map(sample).into(),
             decode: Box::new(decode),
             cost: 10,
             is_checksummed: true,
         },
         Target {
             name: "steps of a stream",
-            seeds: vec![sample()],
+            seeds: [None, Some(3)].map(sample).into(),
             decode: resealed,
             cost: 4,
             is_checksummed: false,
@@ -98,6 +98,6 @@ pub(crate) fn targets() -> [Target; 2] {
 /// Stored streams open in every later release.
 #[test]
 fn the_first_format_of_streams_stays_as_it_is() {
-    let stream = sample();
-    assert_eq!((stream.len(), &stream[stream.len() - 4..]), (0, &[0, 0, 0, 0][..]));
+    let stream = sample(Some(3));
+    assert_eq!((stream.len(), &stream[stream.len() - 4..]), (309, &[110, 133, 217, 124][..]));
 }

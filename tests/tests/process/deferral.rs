@@ -103,8 +103,8 @@ fn ordered_writes(scene: &Scene) -> anyhow::Result<()> {
     const LATER: usize = 50_000;
     let cluster = scene.cluster()?;
     let path = scene.mount_with(&cluster, "mnt", "cache=full")?.join("f");
-    std::fs::write(&path, [0; 100_000])?;
-    let file = std::fs::File::options().read(true).write(true).open(path)?;
+    fs::write(&path, [0; 100_000])?;
+    let file = fs::File::options().read(true).write(true).open(path)?;
     let read = || {
         let mut bytes = vec![0; LATER + 8];
         for _ in 0..scene.size(1_000, 20_000) {

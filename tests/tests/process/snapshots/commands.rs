@@ -55,7 +55,7 @@ pub(super) fn in_both_modes(scene: &Scene) -> anyhow::Result<()> {
         fails quota zabfs snapshot restore $p two big --to $p/second
         is "$(ls -A $p | xargs)" 'a b big c'
 
-        zabfs quota set $p/a --inodes 50; zabfs snapshot create $p three; cp -a $p/a $d.three
+        zabfs quota remove $p; zabfs quota set $p/a --inodes 50; zabfs snapshot create $p three; cp -a $p/a $d.three
         mv $p/a/b/small $p/a/b/moved; mkdir $p/a/new; mv $p/a/b $p/a/new/
         zabfs snapshot restore $p three; same $p/a $d.three
         zabfs snapshot restore $p three a; same $p/a $d.three; zabfs quota get $p/a | grep -q ' 50 '
