@@ -10,7 +10,7 @@ use fs_client::meta::{MetaClient, MetaFailure};
 use fs_client::snapshot::SnapshotReader;
 use protocol::identity::ClusterId;
 use protocol::snapshot::{Reply, Request, Schedule, Snapshot, State};
-use protocol::text::escape;
+use protocol::text::{escape, escape_path};
 use protocol::transport::Endpoint;
 use protocol::{EntryName, Errno, InodeId};
 use std::ffi::OsStr;
@@ -24,7 +24,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// It asks again after a millisecond, and then ever less often, down to this.
 const ASK_EVERY: Duration = Duration::from_millis(20);
-const WITHDRAW_WITHIN: Duration = Duration::from_secs(2);
+/// For the calls after that.
+const GRACE: Duration = Duration::from_secs(2);
+const NO_LEADER: &str = "no metadata leader answers";
 
 pub(super) struct Catalog {
     pub(super) meta: Rc<MetaClient>,
@@ -112,17 +114,32 @@ impl Catalog {
     pub(super) async fn take(&self, given: &Path, name: &[u8], is_held: bool) -> Result<Snapshot> {
         let name =
             EntryName::new(name).with_context(|| format!("'{}' cannot name a snapshot", escape(name)))?;
-        let (path, directory) = path::directory(&self.meta, given).await?;
-        let taken = self.take_of(directory, name, is_held).await;
+        let deadline = Instant::now() + PATIENCE;
+        // A lookup waits for a mount that has deferred changes of its directory.
+        let Ok(found) = timeout_at(deadline, path::directory(&self.meta, given)).await else {
+            let status = self.meta.cluster_status(GRACE).await;
+            let cause = status.map_or(NO_LEADER.to_owned(), |status| status.warnings.join("; "));
+            bail!(
+                "cannot take a snapshot of {}: after {} s it is not looked up yet: {cause}",
+                escape_path(given),
+                PATIENCE.as_secs()
+            );
+        };
+        let (path, directory) = found?;
+        let taken = self.take_of((directory, name), is_held, deadline).await;
         taken.with_context(|| format!("cannot take a snapshot of {}", escape(&path)))
     }
 
-    async fn take_of(&self, directory: InodeId, name: EntryName, is_held: bool) -> Result<Snapshot> {
+    async fn take_of(
+        &self,
+        (directory, name): (InodeId, EntryName),
+        is_held: bool,
+        deadline: Instant,
+    ) -> Result<Snapshot> {
         let random = || u128::from(RandomState::new().hash_one(&name));
         let request =
             Request::Create { directory, name: name.clone(), nonce: (random() << 64) | random(), is_held };
-        let (deadline, mut pause) = (Instant::now() + PATIENCE, Duration::from_millis(1));
-        let mut obstacle = "no metadata leader answers".to_owned();
+        let (mut obstacle, mut pause) = (NO_LEADER.to_owned(), Duration::from_millis(1));
         while Instant::now() < deadline
             && let Ok(reply) = timeout_at(deadline, self.meta.snapshot(request.clone())).await
         {
@@ -154,7 +171,7 @@ impl Catalog {
                 None => Ok(()),
             }
         };
-        let is_withdrawn = timeout(WITHDRAW_WITHIN, withdraw).await.is_ok_and(|withdrawn| withdrawn.is_ok());
+        let is_withdrawn = timeout(GRACE, withdraw).await.is_ok_and(|withdrawn| withdrawn.is_ok());
         bail!(
             "after {} s, {obstacle}{}",
             PATIENCE.as_secs(),
