@@ -481,6 +481,7 @@ mod tests {
             "data-server/src",
             "fs-client/src",
             "zookeeper/src",
+            "backup/src",
         ];
         for sources in crates.into_iter().chain(["tests/mutants"]) {
             switches(&root.join(sources), &mut found);

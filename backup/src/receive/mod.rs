@@ -56,6 +56,10 @@ impl Receiver {
         ensure!(!is_locked, "another process is receiving into {}", escape_path(path));
         let holding =
             state::read(&tree.top).with_context(|| format!("cannot receive into {}", escape_path(path)))?;
+        if !matches!(holding, Holding::Incomplete(..)) {
+            // A receiver was killed while it cleaned up. What it had staged would count as hard links.
+            tree.top.remove(INCOMPLETE)?;
+        }
         Ok(Self { applier: Applier::new(tree), holding, running: None })
     }
 

@@ -100,6 +100,15 @@ fn a_transfer_resumes_after_any_step() {
 }
 
 #[test]
+fn what_a_finished_transfer_has_left_staged_is_removed() {
+    let target = tempfile::tempdir().unwrap();
+    receive(target.path(), first()).unwrap();
+    std::fs::create_dir(target.path().join(".zabfs-incomplete")).unwrap();
+    std::fs::hard_link(target.path().join("a/g"), target.path().join(".zabfs-incomplete/6")).unwrap();
+    assert_eq!(receive(target.path(), second()), Ok(()));
+}
+
+#[test]
 fn a_stream_that_does_not_fit_changes_nothing() {
     let target = tempfile::tempdir().unwrap();
     let refusal = |stream| receive(target.path(), stream).unwrap_err();

@@ -33,6 +33,8 @@ pub(super) fn in_both_modes(scene: &Scene) -> anyhow::Result<()> {
 
         dd if=/dev/urandom of=$p/big bs=1k seek=100 count=10 conv=notrunc status=none; fallocate -p -o 2M -l 1M $p/big
         mv $p/a/b $p/b; mv $p/a $p/b/a; mv $p/c $p.outside/; mv $p.outside/f $p/; echo two > $p/b/small
+        python3 -c 'import mmap, os, sys; f = os.open(sys.argv[1], os.O_RDWR); m = mmap.mmap(f, 0); m[9:10] = b"x"; m.flush()
+os.copy_file_range(f, f, 1000, 0, 4500000)' $p/big
         same $s/one $d.copy
         is "$(ls -a $p | xargs) $(ls $p/b/.snap) $(cat $p/b/.snap/one/small) $(ls $p.outside/c/.snap/one)" '. .. b big f one one fifo'
         is "$(stat -c %i $s/one/big)" "$(stat -c %i $s/one/a/link)"; [ ! $p/big -ef $p/.snap/one/big ]
@@ -43,7 +45,7 @@ pub(super) fn in_both_modes(scene: &Scene) -> anyhow::Result<()> {
         zabfs snapshot create $p two; zabfs snapshot create $p/b one
         is "$(ls $p/b/.snap | xargs)" "one one@$(stat -c %i $p) two"
         is "$(zabfs snapshot diff $p one two | sort | xargs)" '+ f - c/ - c/fifo M ./ M b/ M b/a/ M b/small M big R a/ b/a/ R a/b/ b/'
-        zabfs snapshot usage $p one --json | grep -q '"bytes": 11141'
+        zabfs snapshot usage $p one --json | grep -q '"bytes": 12451'
 
         zabfs snapshot restore $p one; same $other/$d $d.copy
         is "$(cat $s/before-restore-*/f)" out

@@ -92,7 +92,12 @@ async fn change_some(process: &Process, run: &Run) -> Result<(), Errno> {
         run.states.borrow_mut().push(model.clone());
         run.is_changing.set(true);
         run.has_returned.set(false);
-        make(process, run, &model, &change).await?;
+        let result = make(process, run, &model, &change).await;
+        let is_naming = matches!(change, Change::Link(..) | Change::Rename(..) | Change::Remove(_));
+        if is_naming && process.status.refuses_name(result) {
+            return Ok(());
+        }
+        result?;
         run.is_changing.set(false);
         process.sleep(env.below(env.pick(&[2, 30, 200]))).await;
     }
