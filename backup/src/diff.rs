@@ -5,7 +5,7 @@ use crate::source::{PARALLEL, Source, Walk};
 use anyhow::{Context as _, Result};
 use fs_client::snapshot::SnapshotReader;
 use futures_util::{StreamExt as _, stream};
-use protocol::{Attr, FileKind, InodeId, mutant};
+use protocol::{Attr, FileKind, InodeId};
 use std::collections::BTreeSet;
 
 /// How much a transfer has to do.
@@ -119,7 +119,7 @@ impl Diff {
         other: Option<u64>,
         attrs: impl Iterator<Item = &Attr>,
     ) -> Result<()> {
-        let Some(other) = other.filter(|_| !mutant!("links-in-new-trees-are-new-files")) else {
+        let Some(other) = other else {
             return Ok(());
         };
         let linked: Vec<_> = attrs

@@ -130,8 +130,8 @@ struct Rig {
     notices: Vec<(u64, Notice)>,
     /// What the transactions so far meant for ZooKeeper's clients.
     commits: Vec<zookeeper::Commit>,
-    /// The numbers of the calls to data servers that nobody has answered.
-    data_calls: Vec<u64>,
+    /// The calls to data servers that nobody has answered.
+    data_calls: Vec<metadata_server::core::DataCalls>,
 }
 
 /// A client that is attached.
@@ -234,7 +234,7 @@ impl Rig {
                 }
                 Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),
                 Action::Notice { client, notice } => self.notices.push((client, notice)),
-                Action::AskDataServers(calls) => self.data_calls.push(calls.number),
+                Action::AskDataServers(calls) => self.data_calls.push(calls),
                 Action::Output(Output::Fatal(why)) => panic!("it stops: {why}"),
                 _ => {}
             }

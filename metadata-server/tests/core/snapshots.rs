@@ -26,9 +26,9 @@ impl Volume {
 
     fn tick_with_data_servers(&mut self) {
         self.tick();
-        for number in std::mem::take(&mut self.rig.data_calls) {
+        for calls in std::mem::take(&mut self.rig.data_calls) {
             let now = self.rig.now();
-            self.rig.core.handle_trimmed(number, Ok(Vec::new()), &mut self.rig.quorum, now);
+            self.rig.core.handle_trimmed(calls.number, Ok(Vec::new()), &mut self.rig.quorum, now);
         }
         self.rig.poll();
         self.rig.settle();

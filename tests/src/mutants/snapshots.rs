@@ -22,7 +22,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "snapshots-need-no-barrier",
         "instant",
-        WORLDS,
+        &[Suite::Core],
         "a snapshot is ready before its bytes are durable",
     ),
     mutant(
@@ -46,12 +46,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "diff",
         COPIES,
         "a stream leaves out truncations that data servers have not seen",
-    ),
-    mutant(
-        "links-in-new-trees-are-new-files",
-        "diff",
-        WORLDS,
-        "a stream copies a file whose other name was there before",
     ),
     mutant("phases-are-not-journaled", "diff", COPIES, "a receiver resumes at the first phase"),
     mutant(

@@ -32,6 +32,11 @@ fn a_pending_snapshot_is_dropped_when_groups_may_have_lost_writes() {
     });
     farm.pass(500, &[]);
     assert_eq!((farm.pending(), farm.rig.data_calls.len()), (1, 1));
+    let asked = farm.rig.data_calls[0].calls.iter().map(|(_, _, call)| match &call.request {
+        protocol::data::DataRequest::Sync { pgs, .. } => pgs.len(),
+        _ => 0,
+    });
+    assert_eq!(asked.sum::<usize>(), farm.map().pgs.len(), "the barrier reaches every group");
     for id in 1..=3 {
         farm.rig.core.handle_disconnected(farm.servers[&id]);
         let connection = farm.rig.connect_server(Certificate::Data, id);

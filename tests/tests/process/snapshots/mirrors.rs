@@ -134,6 +134,8 @@ pub(super) fn chain(scene: &Scene) -> anyhow::Result<()> {
         );
     }
     let script = r#"[ $(du -s mirror | cut -f1) -le $(($(du -s copy | cut -f1) * 2)) ]
+        mkdir mnt/top/out/arrives; echo 1 > mnt/top/in/shared; ln mnt/top/in/shared mnt/top/out/arrives/
+        zabfs snapshot mirror /top/in mirror; mv mnt/top/out/arrives mnt/top/in/
         echo intact > mnt/top/in/last; zabfs snapshot mirror /top/in mirror --verify
         fails --force zabfs snapshot delete /top/in "$(basename mnt/top/in/.snap/mirror-*)"
         printf x | dd of=mirror/last conv=notrunc status=none; touch -r mnt/top/in/last mirror/last

@@ -36,11 +36,10 @@ impl Prep<'_> {
             return Ok(());
         }
         let coverage = Coverage::new(self.draft.base())?;
-        let touches = self.touches();
-        if mutant!("saving-has-a-limit") && touches.len() > 2 {
+        if mutant!("saving-has-a-limit") && self.created.len() > 1 {
             return Err(Errno::ENOSPC.into());
         }
-        touches.into_iter().try_for_each(|(id, touch)| self.save(&coverage, id, touch))
+        self.touches().into_iter().try_for_each(|(id, touch)| self.save(&coverage, id, touch))
     }
 
     fn touches(&self) -> BTreeMap<InodeId, Touch> {
@@ -69,7 +68,10 @@ impl Prep<'_> {
         let (stamp, before) =
             if old.is_some() { (coverage.stamp(id)?, Cover::load(base, id)?) } else { Default::default() };
         let (mut cover, mut listed) = (before.clone(), BTreeSet::new());
-        if stamp > 0 || (old.is_some() && mutant!("uncovered-inodes-are-saved")) {
+        if old.is_some() && mutant!("uncovered-inodes-are-saved") {
+            self.save_row(&key::inode(id), false, Ledger::load(base)?.newest)?;
+        }
+        if stamp > 0 {
             listed.extend(coverage.newest_by_root(id)?.into_values());
             touch.rows.push((key::inode(id), false));
             touch.rows.iter().try_for_each(|(row, is_deleted)| self.save_row(row, *is_deleted, stamp))?;

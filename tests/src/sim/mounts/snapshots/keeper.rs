@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use backup::step::{Label, Transfer, TreePath};
 use backup::{Diff, Holding, Receiver};
+use bytes::Bytes;
 use fs_client::snapshot::SnapshotReader;
 use protocol::identity::ClusterId;
 use protocol::snapshot::{Reply, Request};
-use protocol::{EntryName, InodeId};
+use protocol::{EntryName, Errno, InodeId};
 use tokio::sync::oneshot;
 
 use super::model::{Contents, FIXED, Model, OFFSETS, View, is_file};
@@ -140,6 +141,53 @@ async fn check_coverage(
         process.fail(Invariant::CoverageIsReachability, &format!("snapshot {snapshot} of {top} has {found:?} of {numbers:?}, and the tree was one of {states:?}"));
     }
     Some(())
+}
+
+/// Reads an overwritten word of a snapshot that is reclaimed since its file was opened. Random reads are rarely that late.
+pub(super) async fn read_too_late(process: &Process) -> Result<(), Errno> {
+    let Process { env, kernel, caller, .. } = process;
+    let (number, [first, second]) = (env.fresh_value(), [OFFSETS[2], OFFSETS[4]]);
+    let (top, word) = (format!("late-{number}"), |value: u64| Bytes::from(value.to_le_bytes().to_vec()));
+    kernel.mkdir(*caller, &top).await?;
+    let directory = InodeId(kernel.stat(*caller, &Path::new(&top)).await?.inode);
+    let live = kernel.create(*caller, &Path::new(&format!("{top}/f")), 0o600).await?;
+    let late = async {
+        kernel.write(*caller, &live, Some(second), word(1)).await?;
+        let create =
+            Request::Create { directory, name: EntryName::new("s")?, nonce: number.into(), is_held: false };
+        let snapshot = loop {
+            match ask(process, create.clone()).await.ok_or(Errno::EIO)? {
+                Reply::Created(snapshot, _) => break snapshot.id,
+                _ => process.sleep(20).await,
+            }
+        };
+        let old = kernel.open(*caller, &Path::new(&format!("{top}/.snap/s/f")), libc::O_RDONLY).await?;
+        let read = async {
+            kernel.pread(*caller, &old, first, 8).await?;
+            kernel.write(*caller, &live, Some(second), word(2)).await?;
+            kernel.fsync(*caller, &live).await?;
+            ask(process, Request::Delete { snapshot, force: false }).await.ok_or(Errno::EIO)?;
+            let is_listed = |reply| matches!(reply, Some(Reply::Snapshots(page)) if page.items.first().is_some_and(|first| first.id == snapshot));
+            while is_listed(ask(process, Request::List { after: snapshot - 1 }).await) {
+                process.sleep(100).await;
+            }
+            kernel.pread(*caller, &old, second, 8).await
+        };
+        let read = read.await;
+        kernel.close(*caller, old).await;
+        env.exercise(Invariant::DeletedSnapshotsAreRightOrStale, read == Err(Errno::ESTALE));
+        match read {
+            Ok(found) if found != word(1) => {
+                process.fail(Invariant::DeletedSnapshotsAreRightOrStale, &format!("{top} shows {found:?}"))
+            }
+            Ok(_) | Err(Errno::ESTALE) => {}
+            Err(errno) => return Err(errno),
+        }
+        Ok(())
+    };
+    let result = late.await;
+    kernel.close(*caller, live).await;
+    result
 }
 
 fn label(shot: &Shot) -> Label {

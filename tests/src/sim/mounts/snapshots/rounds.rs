@@ -6,7 +6,7 @@ use metadata_server::state::layers::View;
 use protocol::snapshot::{self, State};
 use protocol::{InodeId, call};
 
-use super::reader;
+use super::{keeper, reader};
 use crate::sim::contents::Losses;
 use crate::sim::mounts::invariant::Invariant;
 use crate::sim::rounds::HEALING_MS;
@@ -59,6 +59,11 @@ impl World {
             let mount = self.rng.pick(&self.mount_ids());
             self.run_program(mount, async move |process| reader::check(process, &shot).await)?;
         }
+        let mount = self.rng.pick(&self.mount_ids());
+        self.run_program(mount, async |process| match process.kernel.library.get() {
+            Some(_) => Ok(()),
+            None => keeper::read_too_late(process).await,
+        })?;
         self.delete_snapshots(|_| true)?;
         let end = self.time + HEALING_MS;
         loop {
