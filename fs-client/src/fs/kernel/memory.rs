@@ -5,6 +5,7 @@
 
 use super::cache::Given;
 use crate::fs::ZabFs;
+use crate::os;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -19,6 +20,11 @@ const KNOWN_BYTES: usize = size_of::<Given>() + 32;
 const DIRECTORY_BYTES: usize = 360;
 const OPEN_BYTES: usize = 1600;
 
+/// The bytes for the cache and the tables. They make up for the program's code where that takes more than a quarter of the whole.
+fn share(half: usize, code: usize) -> usize {
+    half.saturating_sub(code.saturating_sub(half / 2)).max(half / 4)
+}
+
 impl ZabFs {
     /// What the kernel can free by forgetting inodes.
     fn known_bytes(&self) -> usize {
@@ -27,7 +33,10 @@ impl ZabFs {
     }
 
     /// Never ends.
-    pub(crate) async fn keep_within(self: Rc<Self>, budget: usize) {
+    pub(crate) async fn keep_within(self: Rc<Self>, half: usize) {
+        let code = os::status_field(std::process::id(), "RssFile:");
+        let code_kib = code.and_then(|text| text.trim_end_matches(" kB").parse::<usize>().ok());
+        let budget = share(half, code_kib.unwrap_or(0) << 10);
         let (mut next, mut can_prune) = (0, true);
         loop {
             sleep(CHECK_EVERY).await;
