@@ -40,6 +40,8 @@ mod deferral;
 mod leases;
 #[path = "core/locks.rs"]
 mod locks;
+#[path = "core/objects.rs"]
+mod objects;
 #[path = "core/posix.rs"]
 mod posix;
 #[path = "core/quotas.rs"]

@@ -8,6 +8,7 @@ use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
 use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
+use crate::object;
 use crate::qualifier::Qualifier;
 use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
@@ -165,6 +166,22 @@ pub enum Request {
     PreferMapChanges,
     /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshot`]
     Snapshot(crate::snapshot::Request),
+    /// A change of objects, exactly once. Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::ObjectsChanged`] or
+    /// [`Reply::Queued`]
+    ChangeObjects {
+        /// As in [`MetaRequest::Write`], and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// Where, and for whom.
+        context: object::Context,
+        /// The change.
+        op: object::Op,
+    },
+    /// Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::ObjectsRead`] or [`Reply::Queued`]
+    ReadObjects(object::Context, object::Read),
+    /// Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::AccessKeys`]
+    AccessKeys(object::KeyRequest),
 }
 
 /// A successful answer to a [`Call`].
@@ -218,6 +235,12 @@ pub enum Reply {
     /// [`Self::Leased`] for a file with snapshots. Every change of its chunks under the lease must carry this
     /// [stamp](crate::data_call::Versioning::Stamp).
     LeasedWithStamp(WriteGrant, Option<Update>, u64),
+    /// What a change of objects did.
+    ObjectsChanged(Result<object::Outcome, object::Refusal>),
+    /// What was read of objects.
+    ObjectsRead(Result<object::Reading, object::Refusal>),
+    /// The access keys that were asked for.
+    AccessKeys(Vec<object::AccessKey>),
 }
 
 /// What travels back.

@@ -62,6 +62,7 @@ pub mod monitor;
 // The file is a symbolic link, which `cargo package` follows.
 pub mod mutant;
 pub mod name;
+pub mod object;
 pub mod posix_acl;
 pub mod presence;
 pub mod qualifier;

@@ -46,6 +46,9 @@ pub const ABSENT_MEMBERS: u16 = 24;
 /// From this version on a connection carries the requests of [`snapshot`](crate::snapshot) and
 /// [`data_call`](crate::data_call), a client stamps its writes, and a cluster may have snapshots.
 pub const SNAPSHOTS: u16 = 24;
+/// From this version on a connection carries the requests of [`object`](crate::object), and a cluster has their records and
+/// access keys.
+pub const OBJECTS: u16 = 24;
 
 /// From this version on a connection carries pages of a znode's children, the operations on zxids and
 /// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes

@@ -3,6 +3,7 @@
 use super::change::Change;
 use super::flow::{Flow, Next, Step};
 use super::lease::{Effects, Fetching};
+use super::object::ObjectRead;
 use super::{ClientId, Turn};
 use crate::state::guard::{READ, is_allowed};
 use crate::state::key;
@@ -100,6 +101,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Quota(request) => self.quota(client, request),
             Request::Trash(request) => self.trash(client, request, ticket),
             Request::Snapshot(request) => self.snapshot(client, request),
+            Request::ChangeObjects { sequence, low_water, context, op } => {
+                self.write(client, (sequence, low_water), Change::Objects(&context, &op, ticket))
+            }
+            Request::ReadObjects(context, read) => {
+                self.confirm_read(client, Step::ReadObjects(Box::new(ObjectRead { context, read, ticket })))
+            }
+            Request::AccessKeys(request) => self.access_keys(client, request),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

@@ -22,6 +22,7 @@ use protocol::locks::LockTable;
 use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
+use protocol::object;
 use protocol::qualifier::Qualifier;
 use protocol::terms::Extras;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
@@ -45,13 +46,19 @@ pub(super) enum Change<'a> {
     /// Likewise.
     Batch(&'a Batch, Option<QueueTicket>, Option<&'a Extras>),
     Coordination(&'a coordination::Op, Option<QueueTicket>),
+    /// Its stored reply is [`MetaReply::Bytes`] of its outcome.
+    Objects(&'a object::Context, &'a object::Op, Option<QueueTicket>),
 }
 
 impl<'a> Change<'a> {
     fn op(self) -> Option<&'a WriteOp> {
         match self {
             Self::Plain(op) | Self::Called(op, ..) => Some(op),
-            Self::Lease(..) | Self::Znodes(..) | Self::Batch(..) | Self::Coordination(..) => None,
+            Self::Lease(..)
+            | Self::Znodes(..)
+            | Self::Batch(..)
+            | Self::Coordination(..)
+            | Self::Objects(..) => None,
         }
     }
 
@@ -69,6 +76,9 @@ impl<'a> Change<'a> {
             (Self::Plain(_) | Self::Coordination(..), _) => return Step::Say(Ok(reply)),
             (Self::Znodes(..), reply) => {
                 return with_outcome(reply, |outcomes| Step::Answer(Reply::ZnodesChanged(outcomes)));
+            }
+            (Self::Objects(..), reply) => {
+                return with_outcome(reply, |outcome| Step::Answer(Reply::ObjectsChanged(outcome)));
             }
             (Self::Batch(.., extras), reply) => {
                 let wanted = extras.map(|extras| extras.staging.clone().map_or(0..0, |(_, numbers)| numbers));
@@ -113,6 +123,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         | Change::Lease(_, ticket, _)
         | Change::Znodes(_, ticket)
         | Change::Batch(_, ticket, _)
+        | Change::Objects(.., ticket)
         | Change::Coordination(_, ticket) = change
             && let Some(queued) = self.queue_or_leave(session, ticket, result.as_ref().err())
         {
@@ -164,6 +175,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if let Change::Coordination(coordination::Op::Transact(steps), _) = change {
             self.check_steps(session, steps)?;
         }
+        if let Change::Objects(context, op, _) = change {
+            self.admit_objects(session, context, op)?;
+        }
         let Change::Lease(change, ticket, _) = change else {
             return Ok(Allowed { upgrade: false, write, reserve: false, stamps: false });
         };
@@ -197,8 +211,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let most = change.op().and_then(|op| self.core.room.most(op));
         let growth_max = self.core.room.growth_max();
         // No update tells a session what its change of znodes did, so its own leases are recalled too.
-        let asking =
-            Some(session).filter(|_| !matches!(change, Change::Znodes(..) | Change::Coordination(..)));
+        let asking = Some(session).filter(|_| {
+            !matches!(change, Change::Znodes(..) | Change::Coordination(..) | Change::Objects(..))
+        });
         let (mut offer, mut is_watched) = (Offer::default(), false);
         let client = self.core.attached.get(&session).copied().unwrap_or_default();
         if let Change::Batch(batch, _, extras) = change {
@@ -235,6 +250,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Change::Batch(batch, _, extras) => {
                     let outcome = prep.execute_batch(session, (batch, extras), offer)?;
                     is_watched = prep.has_followed_steps()?;
+                    MetaReply::Bytes(encode(&outcome).into())
+                }
+                Change::Objects(context, op, _) => {
+                    let outcome = prep.change_objects(session, context, op)?;
+                    let grows = super::object::needs_space(op) || prep.has_filled_trash;
+                    growth_max.filter(|_| grows).map_or(Ok(()), |most| prep.check_room(most))?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }
                 Change::Coordination(op, _) => {

@@ -112,6 +112,8 @@ pub(super) enum Step {
     ShowSettings,
     ReadQuota(protocol::quota::Request),
     ReadSnapshot(protocol::snapshot::Request),
+    ReadObjects(Box<super::object::ObjectRead>),
+    ReadAccessKeys(protocol::object::KeyRequest),
     /// For this user, at and below this path, after this entry.
     ListTrash {
         user: crate::state::trash::Viewer,
@@ -406,6 +408,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::ShowSettings => self.show_settings(),
             Step::ReadQuota(request) => self.read_quota(client, &request),
             Step::ReadSnapshot(request) => self.read_snapshot(client, &request),
+            Step::ReadObjects(asked) => self.read_objects(client, &asked),
+            Step::ReadAccessKeys(request) => self.read_access_keys(&request),
             Step::ListTrash { user, path, after, is_survey } => {
                 self.list_trash(client, &user, &path, (after, is_survey))
             }

@@ -74,6 +74,7 @@ pub mod leader;
 mod lease;
 mod membership;
 mod monitor;
+mod object;
 mod placement;
 mod proposal;
 mod purge;

@@ -120,7 +120,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Change::Lease(change, ..) => return guard.lease(change),
                 Change::Plain(op) | Change::Called(op, _, None) => guard.change(op)?,
                 Change::Called(op, _, Some(qualifier)) => guard.qualified_change(op, qualifier)?,
-                Change::Znodes(..) => guard.superuser()?,
+                Change::Znodes(..) | Change::Objects(..) => guard.superuser()?,
                 Change::Batch(batch, ..) => guard.batch(batch)?,
                 Change::Coordination(op, _) => guard.coordinate(op)?,
             }

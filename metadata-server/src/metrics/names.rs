@@ -19,6 +19,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::ChangeZnodes { .. } | Request::ReadZnode(_) | Request::ZnodeEvents(_) => "znode",
         Request::Coordinate { .. } | Request::ReadCoordination(_) => "coordination",
         Request::Snapshot(_) => "snapshot",
+        Request::ChangeObjects { .. } | Request::ReadObjects(..) | Request::AccessKeys(_) => "object",
         Request::Monitor(_) => "monitor",
         _ => "other",
     }

@@ -72,6 +72,7 @@
 //! | 55 | coverage | inode | `Cover` |
 //! | 56 | inodes that changed after a snapshot | id, inode | where reclaim goes on |
 //! | 57 | schedules | directory | `Scheduled` |
+//! | 60 | access keys of S3 clients | id | `AccessKey` |
 //! | 70 | transient: events | index | events |
 //! | 71 | transient: revisions are skipped | – | the revision before |
 //!
@@ -226,6 +227,8 @@ tables! {
     CHANGED = 0x56,
     /// directory → Scheduled
     SCHEDULE = 0x57,
+    /// id → AccessKey
+    ACCESS_KEY = 0x60,
     /// index → events
     NEW_EVENTS = 0x70,
     /// → the revision before
@@ -319,6 +322,11 @@ pub(crate) fn reserved(session: SessionId) -> Key {
 /// Key that says that a session may become stale.
 pub(crate) fn grace(session: SessionId) -> Key {
     table1(GRACE, session.0)
+}
+
+/// Key of an S3 client's access key.
+pub(crate) fn access_key(id: &str) -> Key {
+    [&[ACCESS_KEY], id.as_bytes()].concat()
 }
 
 /// Key of the size of the trash.

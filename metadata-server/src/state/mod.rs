@@ -16,6 +16,7 @@ pub mod key;
 pub mod layers;
 pub(crate) mod location;
 pub mod machine;
+pub(crate) mod object;
 pub mod open;
 pub(crate) mod parts;
 pub mod planner;

@@ -12,7 +12,8 @@ use zab::mutant;
 /// settings and write-behind leases. 7: there may be rows of coordination. 8: there may be rows of access control.
 /// 9: there are recursive totals, and there may be quotas, a trash, POSIX ACLs and inode flags. 10: the cluster's
 /// protocol version is recorded. 11: there may be stale sessions, the trash has a size and origins, and
-/// znodes have long names, former ACLs and an event log in blocks. There may be snapshots.
+/// znodes have long names, former ACLs and an event log in blocks. There may be snapshots, records of objects, and
+/// access keys.
 pub const FORMAT_VERSION: u32 = 11;
 /// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
 /// that needs it.

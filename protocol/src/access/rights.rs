@@ -11,6 +11,7 @@ use crate::health::Report;
 use crate::identity::Role;
 use crate::lease::WriteMode;
 use crate::meta::{LockResource, MetaRequest, WriteOp};
+use crate::object::KeyRequest;
 use crate::znode::export;
 use crate::{monitor, quota, snapshot, trash};
 use Effect::{Reads, Writes};
@@ -131,6 +132,14 @@ impl Rights {
                 trash::Action::Restore { .. } | trash::Action::Purge(_) => row(Clients, Writes, Guarded),
             },
             Request::Snapshot(request) => Self::of_snapshots(request),
+            Request::ReadObjects(..) => row(Clients, Reads, Superuser),
+            // Whoever knows a secret can write through a gateway.
+            Request::ChangeObjects { .. } | Request::AccessKeys(KeyRequest::Find(_)) => {
+                row(Clients, Writes, Superuser)
+            }
+            Request::AccessKeys(KeyRequest::Add(_) | KeyRequest::Delete(_) | KeyRequest::List(_)) => {
+                administrators("only administrators create, list and delete access keys")
+            }
             Request::RenewPrimaryLease => {
                 data_servers("only data servers have primary leases on placement groups")
             }

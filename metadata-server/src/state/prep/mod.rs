@@ -19,6 +19,7 @@ mod map;
 pub mod mend;
 mod name;
 mod node;
+mod object;
 mod placement;
 pub(crate) mod pool;
 mod protect;
@@ -102,6 +103,10 @@ pub struct Prep<'a> {
     is_deferred: bool,
     /// The number that the next new inode gets, if not the counter's.
     reserved_number: Option<InodeId>,
+    /// The position that the next new directory entry gets, if not a new one.
+    reserved_cookie: Option<u64>,
+    /// What is removed now does not go into the trash.
+    bypasses_trash: bool,
     /// Of the change that is being executed.
     pub(crate) qualifier: Option<Qualifier>,
     /// The new inodes, which need not be looked for in the state below the draft.
@@ -138,6 +143,8 @@ impl<'a> Prep<'a> {
             events: znode::Events::default(),
             is_deferred: false,
             reserved_number: None,
+            reserved_cookie: None,
+            bypasses_trash: false,
             qualifier: None,
             created: BTreeSet::new(),
             has_filled_trash: false,
@@ -326,6 +333,9 @@ impl<'a> Prep<'a> {
     /// A directory position that no entry ever had. A revision has seven; a transaction that needs more takes those of
     /// later ones, and records how far it went.
     fn next_cookie(&mut self) -> Result<u64> {
+        if let Some(cookie) = self.reserved_cookie.take() {
+            return Ok(cookie);
+        }
         if self.cookies == 0 {
             self.last_cookie =
                 self.load(&key::system("last_cookie"))?.unwrap_or(0u64).max(self.revision << 3);

@@ -25,7 +25,7 @@ impl Prep<'_> {
     /// A name is about to be removed. If the trash is on, it gets an entry, which keeps the inode.
     pub(super) fn keep_in_trash(&mut self, parent: InodeId, name: &EntryName, id: InodeId) -> Result<()> {
         let Some(seconds) = settings::trash_seconds(&self.draft)? else { return Ok(()) };
-        if self.is_exported(parent)? {
+        if self.bypasses_trash || self.is_exported(parent)? {
             return Ok(());
         }
         let unknown = || Location { path: format!("/#{parent}").into_bytes(), directories: Vec::new() };

@@ -1,0 +1,40 @@
+//! Adding and deleting access keys.
+
+use crate::state::key;
+use crate::state::layers::View;
+use crate::state::prep::{Prep, Result};
+use crate::state::record::encode;
+use protocol::meta::MetaError;
+use protocol::object::{ACCESS_KEYS_MAX, AccessKey};
+use protocol::text::escape;
+
+impl Prep<'_> {
+    /// Adding the same key again does nothing.
+    pub(crate) fn add_access_key(&mut self, new: &AccessKey) -> Result<()> {
+        new.check().map_err(MetaError::Refused)?;
+        let rows = self.draft.scan(&[key::ACCESS_KEY], &[key::ACCESS_KEY + 1], ACCESS_KEYS_MAX)?;
+        // A row begins with the name and the id.
+        let is_taken = |(name, id): (&str, &str)| name == new.name || id == new.id;
+        let (value, clash) =
+            (encode(new), rows.iter().find(|(_, row)| postcard::from_bytes(row).is_ok_and(is_taken)));
+        let why = match clash {
+            Some((_, row)) if *row == value => return Ok(()),
+            Some(_) => format!("an access key named '{}' exists", escape(&new.name)),
+            None if rows.len() >= ACCESS_KEYS_MAX => {
+                format!("a cluster has at most {ACCESS_KEYS_MAX} access keys")
+            }
+            None => {
+                self.draft.put(key::access_key(&new.id), value);
+                return Ok(());
+            }
+        };
+        Err(MetaError::Refused(why).into())
+    }
+
+    pub(crate) fn delete_access_key(&mut self, id: &str) -> Result<()> {
+        if self.draft.get(&key::access_key(id))?.is_some() {
+            self.draft.delete(key::access_key(id));
+        }
+        Ok(())
+    }
+}
