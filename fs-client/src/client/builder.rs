@@ -42,6 +42,7 @@ pub struct Builder {
     credentials: Option<Credentials>,
     cache: CacheMode,
     session_timeout: Duration,
+    outlasts_silence: bool,
     name: String,
 }
 
@@ -55,6 +56,7 @@ impl Builder {
             credentials: None,
             cache: CacheMode::Strict,
             session_timeout: SESSION_TIMEOUT_DEFAULT,
+            outlasts_silence: true,
             name: "library".to_owned(),
         }
     }
@@ -88,6 +90,12 @@ impl Builder {
     /// How long the client may be silent before others can take its locks and leases. The default is 10 s.
     pub fn session_timeout(self, session_timeout: Duration) -> Self {
         Self { session_timeout, ..self }
+    }
+
+    /// With `false`, the session ends when its timeout has passed, and frees its files without names. By default it stays
+    /// until it is in another client's way, for a day at most.
+    pub fn outlast_silence(self, outlasts_silence: bool) -> Self {
+        Self { outlasts_silence, ..self }
     }
 
     /// The name under which `zabfs status` lists the session, in parentheses. It has at most 128 bytes.
@@ -138,7 +146,7 @@ impl Builder {
         let Connection { root, read_only, .. } = connection;
         let vfs = Vfs::new(
             connection.data.clone(),
-            Settings { root, read_only, name, cache: self.cache },
+            Settings { root, read_only, name, cache: self.cache, outlasts_silence: self.outlasts_silence },
             Policy::of_machine(),
         );
         vfs.enable_rescues();

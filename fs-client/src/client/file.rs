@@ -262,6 +262,18 @@ impl File {
         self.on(("truncate", Use::Write), 0, async move |call, file| call.set_len(file, size).await).await
     }
 
+    /// Extends the file to `size` unless it is as long already, whoever else extends it meanwhile.
+    pub async fn grow(&self, size: u64) -> Result<()> {
+        self.on(("extend", Use::Write), 0, async move |call, file| call.grow(file, size).await).await
+    }
+
+    /// Syncs the file and returns its write lease, so that it can become an object.
+    #[doc(hidden)]
+    pub async fn settle(&self) -> Result<InodeId> {
+        self.on(("sync", Use::Inspect), 0, async |call, file| call.settle(file).await.map(|()| file.inode()))
+            .await
+    }
+
     /// Makes a range zero and frees its space. The size stays.
     pub async fn punch_hole(&self, offset: u64, length: u64) -> Result<()> {
         let punch = Allocation { zero: true, extend: false };

@@ -84,6 +84,14 @@ impl Lock {
         self.handle.caller.call(order, 0, async move |call| Ok(call.is_live(generation))).await == Ok(true)
     }
 
+    /// Whether the lock is known to have ended with its session. That is final.
+    pub async fn is_lost(&self) -> bool {
+        // Like a close, it waits for no other call.
+        let (generation, order) = (self.generation, Order::Close(self.handle.inode));
+        self.handle.caller.call(order, 0, async move |call| Ok(call.meta().generation() != generation)).await
+            != Ok(false)
+    }
+
     /// Releases the lock, after the client's earlier changes. Any client can take it when this returns.
     ///
     /// # Errors

@@ -26,6 +26,8 @@ mod file;
 mod lock;
 mod metadata;
 #[doc(hidden)]
+pub mod objects;
+#[doc(hidden)]
 pub mod path;
 mod permissions;
 mod read_dir;
@@ -68,8 +70,13 @@ impl Client {
     /// A client for root whose engine runs in this thread's `LocalSet`, for the simulation.
     pub(crate) fn start_here(data: Rc<DataClient>, cache: CacheMode) -> Self {
         let (link, queue) = Link::new();
-        let settings =
-            vfs::Settings { root: protocol::InodeId::ROOT, read_only: false, name: String::new(), cache };
+        let settings = vfs::Settings {
+            root: protocol::InodeId::ROOT,
+            read_only: false,
+            name: String::new(),
+            cache,
+            outlasts_silence: true,
+        };
         tokio::task::spawn_local(queue.serve(Vfs::new(data, settings, permissions::Policy::default())));
         Self { root: Dir::new(link, protocol::InodeId::ROOT, Credentials::new(0, 0).umask(0)) }
     }

@@ -292,6 +292,13 @@ impl DataClient {
         self.unsynced.borrow().len()
     }
 
+    /// Those of `groups` that this mount wrote to since they were last synced.
+    pub(crate) fn unsynced_among(&self, groups: &BTreeSet<Extent>) -> BTreeSet<Extent> {
+        self.follow_splits();
+        let wanted: BTreeSet<_> = groups.iter().map(|extent| extent.pg).collect();
+        self.unsynced.borrow().keys().filter(|extent| wanted.contains(&extent.pg)).copied().collect()
+    }
+
     /// The groups that these bytes of a file can have chunks in.
     pub fn groups_of(&self, file: &ChunkedFile, bytes: Range<u64>) -> BTreeSet<Extent> {
         let map = self.map.current();

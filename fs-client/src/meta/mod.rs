@@ -36,6 +36,7 @@ mod link;
 mod locks;
 pub mod monitor;
 mod notices;
+mod object;
 mod ordered;
 mod presence;
 mod progress;

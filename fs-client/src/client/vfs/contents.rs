@@ -21,7 +21,7 @@ impl<'a> Call<'a> {
         work.await
     }
 
-    fn change_of(self, file: &OpenFile) -> Result<Change<'a>, Errno> {
+    pub(super) fn change_of(self, file: &OpenFile) -> Result<Change<'a>, Errno> {
         file.check_change()?;
         self.note(Act::Writes);
         self.change()

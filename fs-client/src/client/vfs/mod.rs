@@ -6,11 +6,13 @@
 //! | `walk` | paths, with search permissions, inside the root |
 //! | `names`, `open`, `attributes` | the checks of each system call, in Linux's order |
 //! | `contents`, `locks` | calls on open files |
+//! | `objects` | files by their inode, for the S3 gateway |
 
 mod attributes;
 mod contents;
 mod locks;
 mod names;
+mod objects;
 mod open;
 mod order;
 mod walk;
@@ -49,6 +51,7 @@ pub(super) struct Settings {
     pub(super) read_only: bool,
     pub(super) name: String,
     pub(super) cache: CacheMode,
+    pub(super) outlasts_silence: bool,
 }
 
 /// One client's state on the engine's thread.
@@ -74,12 +77,12 @@ pub(super) struct Vfs {
 impl Vfs {
     pub(super) fn new(
         data: Rc<DataClient>,
-        Settings { root, read_only, name, cache }: Settings,
+        Settings { root, read_only, name, cache, outlasts_silence }: Settings,
         policy: Policy,
     ) -> Rc<Self> {
         let meta = data.meta().clone();
         let engine =
-            Engine::start(meta.clone(), data, EngineConfig { read_only, name, outlasts_silence: true }, None);
+            Engine::start(meta.clone(), data, EngineConfig { read_only, name, outlasts_silence }, None);
         engine.set_cache_options(&CacheOptions { mode: Some(cache), ..CacheOptions::default() });
         Rc::new(Self {
             engine,

@@ -21,7 +21,7 @@ impl Call<'_> {
         self.vfs.files.borrow().get(&number).cloned().ok_or(Errno::EBADF)
     }
 
-    fn register(self, file: Rc<OpenFile>) -> Rc<OpenFile> {
+    pub(super) fn register(self, file: Rc<OpenFile>) -> Rc<OpenFile> {
         self.vfs.files.borrow_mut().insert(file.number(), file.clone());
         file
     }

@@ -96,6 +96,21 @@ impl Contents {
         Ok(())
     }
 
+    /// Raises the size to `size` at least, without regard to free space.
+    pub(crate) async fn grow(
+        self: &Rc<Self>,
+        change: Change<'_>,
+        file: &OpenFile,
+        size: u64,
+    ) -> Result<(), Errno> {
+        if size > i64::MAX as u64 {
+            return Err(Errno::EFBIG);
+        }
+        self.files.drain(file.inode()).await;
+        self.check_change(file, false).await?;
+        self.extend(&file.node, size, change.generation).await
+    }
+
     /// Whether `bytes` more would surely not fit.
     async fn check_space(&self, inode: InodeId, bytes: u64) -> Result<(), Errno> {
         let asked = tokio::time::timeout(SPACE_TIMEOUT, self.meta.read(ReadOp::StatfsAt(inode))).await;

@@ -171,10 +171,15 @@ impl Files {
             self.meta.outlast_deferred(node.inode).await;
         }
         if node.writers.get() == 0 {
-            node.lease.change(|lease, _| lease.close());
-            node.lease.left().await;
+            self.return_lease(file).await;
         }
         self.meta.close_file(node.inode, file.number(), false).await;
+    }
+
+    /// Returns the file's write lease, unless it is in use again.
+    pub(crate) async fn return_lease(&self, file: &OpenFile) {
+        file.node.lease.change(|lease, _| lease.close());
+        file.node.lease.left().await;
     }
 
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {

@@ -67,6 +67,8 @@ pub(in crate::engine) struct Node {
     pub(in crate::engine) privileges: Privileges,
     /// When programs sync it.
     pub(super) sync_habit: SyncHabit,
+    /// The tenure of the exclusive lease in which a sync of all its groups last began and succeeded.
+    pub(super) synced_in: Cell<Option<u64>>,
     /// Rung when a round of its buffered writes has ended.
     pub(super) round_ended: Notify,
     /// Synchronous changes of the size that are under way. The end of the file is not known meanwhile, so no write is buffered.
@@ -93,6 +95,7 @@ impl Node {
             opened: Cell::new(0),
             privileges: Privileges::default(),
             sync_habit: SyncHabit::default(),
+            synced_in: Cell::new(None),
             round_ended: Notify::new(),
             resizes: Cell::new(0),
             reads: RefCell::default(),

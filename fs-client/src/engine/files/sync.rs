@@ -2,7 +2,8 @@
 //!
 //! Metadata is on disks of a majority when it is committed, and the bytes of inline files with it. Chunk bytes are
 //! on every in-sync replica, but not on stable storage: that is asked of the primaries of all groups that the file
-//! can have chunks in, because another client may have written to any of them.
+//! can have chunks in, because another client may have written to any of them. While the exclusive lease lasts none has, so
+//! later syncs ask only the groups that this session has written to.
 //!
 //! What is [deferred](super::leasing) is not waited for, so `fdatasync` is the same. The exclusive lease is durable: whatever
 //! dies, the leader asks the data servers for the size and takes that moment for the times, as it would after a commit.
@@ -190,13 +191,18 @@ impl Files {
             return Ok(());
         }
         let file = self.data.chunked(&view).await;
-        let groups = self.data.groups_of(&file, 0..view.attr.size);
+        let mut groups = self.data.groups_of(&file, 0..view.attr.size);
+        let tenure = node.lease.get().exclusive_tenure().filter(|_| self.is_surely_held(node, &view));
+        if tenure.is_some() && (node.synced_in.get() == tenure || mutant!("first-sync-trusts-the-lease")) {
+            groups = self.data.unsynced_among(&groups);
+        }
         // Before it: what is written meanwhile is not covered.
         let was_unsynced = self.ledger.borrow_mut().begin_sync(node.inode);
         let synced = self.data.sync(generation, groups).await;
         if synced.is_err() && was_unsynced {
             self.note_unsynced(node.inode);
         }
+        node.synced_in.set(tenure.filter(|_| synced.is_ok()));
         Ok(synced?)
     }
 

@@ -1,0 +1,46 @@
+//! What objects need of the engine beside the calls on paths.
+
+use super::Call;
+use super::walk::replaced;
+use crate::engine::{NewInode, OpenFile, OpenMode};
+use crate::meta::MetaClient;
+use protocol::handle::Purpose;
+use protocol::{Errno, FileKind, InodeId};
+use std::rc::Rc;
+
+impl<'a> Call<'a> {
+    pub(in crate::client) fn meta(self) -> &'a Rc<MetaClient> {
+        &self.vfs.meta
+    }
+
+    pub(in crate::client) async fn open_inode(
+        self,
+        inode: InodeId,
+        writes: bool,
+    ) -> Result<Rc<OpenFile>, Errno> {
+        let mode = OpenMode { writes, appends: false, purpose: Purpose::Access };
+        Ok(self.register(self.vfs.engine.open(inode, mode, None).await?))
+    }
+
+    pub(in crate::client) async fn create_unnamed_in(
+        self,
+        directory: InodeId,
+        owner: (u32, u32),
+    ) -> Result<Rc<OpenFile>, Errno> {
+        let new = NewInode::new(FileKind::File, (0o666, 0o022), owner);
+        Ok(self.register(
+            self.vfs.engine.namespace.create_unnamed(self.change()?, directory, new, true).await?.1,
+        ))
+    }
+
+    pub(in crate::client) async fn grow(self, file: &OpenFile, size: u64) -> Result<(), Errno> {
+        let grow = self.vfs.engine.contents.grow(self.change_of(file)?, file, size);
+        self.alone(file.inode(), grow).await.map_err(replaced)
+    }
+
+    pub(in crate::client) async fn settle(self, file: &OpenFile) -> Result<(), Errno> {
+        self.sync(file).await?;
+        self.vfs.engine.files.return_lease(file).await;
+        Ok(())
+    }
+}
