@@ -2,6 +2,7 @@
 
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
+use crate::gateway_command::DevGateway;
 use crate::init_command::InitCommand;
 use crate::metrics_flags::MetricsFlags;
 use crate::znode_session::with_session;
@@ -53,6 +54,9 @@ pub(crate) struct DevCommand {
     /// Serve ZooKeeper clients on 127.0.0.1, at this TCP port and the next two; they see the mount's directory zk
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     zookeeper_port: Option<u16>,
+    /// Serve S3 clients on 127.0.0.1, at this TCP port; they see the mount's directory buckets
+    #[arg(long, value_name = "PORT")]
+    s3_port: Option<u16>,
     #[command(flatten)]
     metrics: MetricsFlags,
 }
@@ -90,6 +94,7 @@ impl DevCommand {
         let mount = || {
             set_cache(&dir, self.cache)?;
             take_root_directory(&dir)?;
+            let _gateway = self.s3_port.map(|port| DevGateway::start(&client_of(&dir), port)).transpose()?;
             serve(config, &options, &dir, started)
         };
         if lock.is_none() {

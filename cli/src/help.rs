@@ -13,6 +13,7 @@ pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| version(env!("ZAB
 const GROUPS: &[(&str, &[&str])] = &[
     ("Set up", &["dev", "bootstrap", "join", "init"]),
     ("Use files", &["mount", "umount", "resume", "fs", "quota", "trash", "snapshot"]),
+    ("Serve objects and disks", &["s3", "nbd"]),
     ("Coordinate", &["lock", "locks", "elect", "queue", "watch", "inotify", "txn", "znode", "zookeeper"]),
     ("Monitor", &["status", "doctor", "top", "dashboard", "bench"]),
     ("Control access", &["token", "cert", "session"]),

@@ -12,17 +12,19 @@ use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
 const DEFAULT_FILTER: &str = "info";
 /// The crates that log. A bare word in a filter is a level, or a prefix of a module path in one of these.
-const TARGETS: [&str; 13] = [
+const TARGETS: [&str; 15] = [
     "checked_file",
     "crush",
     "data_server",
     "fs_client",
     "metadata_server",
+    "nbd_gateway",
     "protocol",
     "quinn",
     "quinn_proto",
     "quinn_udp",
     "rustls",
+    "s3_gateway",
     "zab",
     "zabfs",
     "zookeeper_client",
@@ -55,6 +57,8 @@ impl Options {
         if !self.log.contains("zookeeper_client") {
             filter = filter.add_directive("zookeeper_client=off".parse().expect("a valid directive"));
         }
+        // The S3 library logs every 404 as an error, and whole requests with their signatures.
+        filter = filter.add_directive("s3s=off".parse().expect("a valid directive"));
         // The parent of a background process has printed them already.
         if !crate::daemon::is_child() {
             for warning in warnings {

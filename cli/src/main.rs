@@ -20,6 +20,7 @@ mod file_system;
 mod flag_values;
 mod fs_command;
 mod fsck_command;
+mod gateway_command;
 mod help;
 mod http;
 mod init_command;
@@ -144,6 +145,10 @@ enum Command {
     /// These need neither FUSE nor root. Paths in the cluster begin at its root, and calls are made as this process's user.
     #[command(subcommand)]
     Fs(fs_command::FsCommand),
+    /// Serve directories as S3 buckets, until SIGTERM or SIGINT; manage access keys
+    S3(gateway_command::S3Command),
+    /// Serve files as network block devices, until SIGTERM or SIGINT
+    Nbd(gateway_command::NbdCommand),
     /// Show servers, roles, revision, placement groups and space
     Status(StatusCommand),
     /// Serve a read-only web page that shows the cluster
@@ -236,8 +241,12 @@ impl Command {
             Command::MetadataServer(_) | Command::DataServer(_) | Command::Dev(_) | Command::Mount(_)
         ) || matches!(
             self,
-            Command::Bootstrap(_) | Command::Join(_) | Command::Serve(_) | Command::Dashboard(_)
-        )
+            Command::Bootstrap(_)
+                | Command::Join(_)
+                | Command::Serve(_)
+                | Command::Dashboard(_)
+                | Command::Nbd(_)
+        ) || matches!(self, Command::S3(command) if command.serves())
     }
 }
 
@@ -283,6 +292,8 @@ fn main() -> ExitCode {
         Command::Umount(command) => command.run(),
         Command::Resume(command) => command.run(),
         Command::Fs(command) => command.run(),
+        Command::S3(command) => command.run(),
+        Command::Nbd(command) => command.run(),
         Command::Queue(command) => command.run(),
         Command::Status(command) => command.run(),
         Command::Dashboard(command) => command.run(),

@@ -33,6 +33,10 @@ impl MetricsFlags {
         Ok(Self { metrics_listen: self.metrics_listen.or(address) })
     }
 
+    pub(crate) fn address(self) -> Option<SocketAddr> {
+        self.metrics_listen
+    }
+
     /// Opens the port, if one was asked for, and serves it on a thread of its own until the process ends.
     pub(crate) fn serve(self) -> anyhow::Result<()> {
         let Some(address) = self.metrics_listen else { return Ok(()) };

@@ -45,6 +45,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
+#[doc(hidden)]
+pub use crate::gateway::tls_acceptor;
 pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions};
 
 /// Pushes that wait for a slow client at most; then it is disconnected.

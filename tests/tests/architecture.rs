@@ -18,13 +18,37 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
     ("data-server", &["protocol", "checked-file", "crush"]),
     ("fs-client", &["protocol", "crush"]),
     ("backup", &["protocol", "fs-client"]),
+    ("s3-gateway", &["protocol", "fs-client"]),
+    ("nbd-gateway", &["protocol", "fs-client"]),
     (
         "cli",
-        &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client", "backup"],
+        &[
+            "crush",
+            "zab",
+            "protocol",
+            "zookeeper",
+            "metadata-server",
+            "data-server",
+            "fs-client",
+            "backup",
+            "s3-gateway",
+            "nbd-gateway",
+        ],
     ),
     (
         "tests",
-        &["crush", "zab", "protocol", "zookeeper", "metadata-server", "data-server", "fs-client", "backup"],
+        &[
+            "crush",
+            "zab",
+            "protocol",
+            "zookeeper",
+            "metadata-server",
+            "data-server",
+            "fs-client",
+            "backup",
+            "s3-gateway",
+            "nbd-gateway",
+        ],
     ),
     ("bench/zkload", &[]),
 ];
@@ -38,6 +62,7 @@ const CORES: &[&str] = &[
     "metadata-server/src/state",
     "data-server/src/pg",
     "fs-client/src/core",
+    "nbd-gateway/src/wire",
 ];
 
 /// What a pure core never names, and why.

@@ -35,14 +35,14 @@ impl ScopeFlags {
 #[derive(Debug, Args)]
 pub(crate) struct Listing {
     #[command(flatten)]
-    client: ClientArguments,
+    pub(crate) client: ClientArguments,
     /// As JSON
     #[arg(long)]
     json: bool,
 }
 
 impl Listing {
-    fn print<T: Serialize, const N: usize>(
+    pub(crate) fn print<T: Serialize, const N: usize>(
         &self,
         items: &[T],
         header: [&str; N],

@@ -1,16 +1,12 @@
 //! What a machine gets outside its own directories: a systemd unit, and the helpers of mount(8) and umount(8).
 
+use super::systemd::{quote, systemctl};
 use super::{DEFAULT_DIR, Machine};
 use crate::{mount_helper, umount_helper};
 use anyhow::{Context as _, ensure};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 const UNIT: &str = "/etc/systemd/system/zabfs.service";
-
-pub(crate) fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
 
 /// Writes, enables and starts the unit.
 pub(super) fn service(machine: &Machine) -> anyhow::Result<()> {
@@ -24,11 +20,7 @@ pub(super) fn service(machine: &Machine) -> anyhow::Result<()> {
     }
     std::fs::write(UNIT, unit)
         .with_context(|| format!("cannot write {UNIT}; run as root, or give --foreground"))?;
-    for arguments in [&["daemon-reload"][..], &["enable", "--now", "zabfs.service"]] {
-        let status = Command::new("systemctl").args(arguments).status().context("cannot run systemctl")?;
-        ensure!(status.success(), "'systemctl {}' has failed ({status})", arguments.join(" "));
-    }
-    Ok(())
+    systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["enable", "--now", "zabfs.service"]))
 }
 
 fn unit(program: &Path, machine: &Machine) -> anyhow::Result<String> {
@@ -56,15 +48,6 @@ fn unit(program: &Path, machine: &Machine) -> anyhow::Result<String> {
         quote(program)?,
         quote(&machine.dir)?,
     ))
-}
-
-/// A path as one word of a unit file.
-fn quote(path: &Path) -> anyhow::Result<String> {
-    let is_plain = |text: &&str| !text.contains(|c: char| c.is_control() || "\"\\$".contains(c));
-    let text = path.to_str().filter(is_plain).with_context(|| {
-        format!("a systemd unit cannot name {}; choose a plainer path, or give --foreground", path.display())
-    })?;
-    Ok(format!("\"{}\"", text.replace('%', "%%")))
 }
 
 /// Makes `mount -t zabfs` work, which reads the default directory, and `umount` wait. A package's helpers are left alone.

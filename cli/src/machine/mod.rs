@@ -14,12 +14,13 @@ mod install;
 mod join;
 mod replace;
 mod serve;
+pub(crate) mod systemd;
 pub(crate) mod upkeep;
 
 pub(crate) use bootstrap::BootstrapCommand;
-pub(crate) use install::has_systemd;
 pub(crate) use join::JoinCommand;
 pub(crate) use serve::ServeCommand;
+pub(crate) use systemd::has_systemd;
 
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::{ClusterFile, ServerEntry, save_json};

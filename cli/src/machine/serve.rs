@@ -45,7 +45,7 @@ pub(super) fn start(
     setup: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     install::mount_helper(machine);
-    if !foreground && install::has_systemd() {
+    if !foreground && super::has_systemd() {
         install::service(machine)?;
         setup().context("'journalctl -u zabfs' has the servers' log")?;
         return Ok(ExitCode::SUCCESS);

@@ -39,10 +39,18 @@ pub(crate) async fn on_this_cluster(meta: &MetaClient, local: &Path) -> Option<V
     in_tree(meta, local).await.ok()
 }
 
+pub(crate) fn is_on_mount(local: &Path) -> bool {
+    on_mount(local).is_some()
+}
+
 /// The deepest existing directory of a local path if that is on a zabfs mount, and the rest of the path.
 fn on_mount(given: &Path) -> Option<(Metadata, PathBuf)> {
     let path = std::path::absolute(given).ok()?;
     let (above, directory) = path.ancestors().enumerate().find_map(|(index, above)| {
+        // The directories of a snapshot have numbers that only their mount knows.
+        if above.iter().any(|name| name == ".snap") {
+            return None;
+        }
         // A symbolic link at the end is meant itself.
         let found = if index == 0 { above.symlink_metadata() } else { above.metadata() };
         Some((above, found.ok().filter(Metadata::is_dir)?))

@@ -19,6 +19,7 @@ mod verifier;
 pub(crate) use link::receive_batches;
 pub use options::{ZooKeeperOptions, ZooKeeperTlsOptions};
 pub(crate) use ports::Ports;
+pub use tls::acceptor as tls_acceptor;
 
 use crate::node::Node;
 use crate::quorum::Quorum;

@@ -44,8 +44,11 @@ impl Ports {
             Ok::<_, String>(bound.port())
         };
         config.port = options.listen.map(|address| bind(address, None)).transpose()?;
-        config.tls_port =
-            options.tls.as_ref().map(|port| bind(port.listen, Some(tls::acceptor(port)?))).transpose()?;
+        config.tls_port = options
+            .tls
+            .as_ref()
+            .map(|port| bind(port.listen, Some(tls::acceptor(port, "the ZooKeeper TLS port")?)))
+            .transpose()?;
         config.connections_max = reserve_files(config.connections_max);
         let seed = random_bytes().map_err(|error| error.to_string())?;
         let mut server = Server::new(config, seed);

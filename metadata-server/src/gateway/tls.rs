@@ -9,13 +9,23 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 
+/// The file at fault, and why.
+type Unusable = (PathBuf, String);
+
+/// `purpose` names the port in an error. The gateways' ports take the same files.
+///
 /// # Errors
 /// A message that names the file at fault.
-pub(super) fn acceptor(options: &ZooKeeperTlsOptions) -> Result<TlsAcceptor, String> {
+#[doc(hidden)]
+pub fn acceptor(options: &ZooKeeperTlsOptions, purpose: &str) -> Result<TlsAcceptor, String> {
+    load(options).map_err(|(path, why)| format!("cannot use {} for {purpose}: {why}", escape_path(&path)))
+}
+
+fn load(options: &ZooKeeperTlsOptions) -> Result<TlsAcceptor, Unusable> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let identity = identity(options, &provider)?;
     let builder = ServerConfig::builder_with_provider(provider.clone())
@@ -32,7 +42,7 @@ pub(super) fn acceptor(options: &ZooKeeperTlsOptions) -> Result<TlsAcceptor, Str
     Ok(Arc::new(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))).into())
 }
 
-fn identity(options: &ZooKeeperTlsOptions, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
+fn identity(options: &ZooKeeperTlsOptions, provider: &CryptoProvider) -> Result<CertifiedKey, Unusable> {
     let chain = certificates(&options.certificate)?;
     let key = PrivateKeyDer::from_pem_slice(read(&options.key)?.as_bytes())
         .map_err(|_| unusable(&options.key, "it holds no unencrypted private key in PEM format"))?;
@@ -49,7 +59,7 @@ fn identity(options: &ZooKeeperTlsOptions, provider: &CryptoProvider) -> Result<
 }
 
 /// At least one.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(path)?.as_bytes()).collect();
     found
         .ok()
@@ -57,12 +67,12 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         .ok_or_else(|| unusable(path, "it holds no certificate in PEM format"))
 }
 
-fn read(path: &Path) -> Result<String, String> {
+fn read(path: &Path) -> Result<String, Unusable> {
     let bytes = std::fs::read(path).map_err(|why| unusable(path, why))?;
     text::decode(&bytes)
         .map_err(|_| unusable(path, "it is not in PEM format; convert a JKS, PKCS #12 or DER file first"))
 }
 
-fn unusable(path: &Path, why: impl Display) -> String {
-    format!("cannot use {} for the ZooKeeper TLS port: {why}", escape_path(path))
+fn unusable(path: &Path, why: impl Display) -> Unusable {
+    (path.to_owned(), why.to_string())
 }

@@ -1,0 +1,155 @@
+//! An NBD server: a file of the cluster, or each regular file of a directory, is a block device (`docs/NBD.md`).
+//!
+//! | module | job |
+//! |---|---|
+//! | [`wire`] | the protocol as a pure state machine |
+//! | `exports` | open images, and the lock that makes this server their only writer |
+//! | `image` | what each command does to a file |
+//! | `negotiation`, `transmission` | the two phases of a connection |
+
+mod exports;
+mod image;
+mod negotiation;
+mod stats;
+mod transmission;
+#[doc(hidden)]
+pub mod wire;
+
+use exports::Exports;
+use fs_client::client::{Client, Error};
+use stats::Stats;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+/// Further connections are closed at once.
+const CONNECTIONS_MAX: usize = 256;
+/// Bytes of the requests in progress on all connections. Further requests wait in their sockets.
+const BYTES_MAX: usize = 512 << 20;
+/// A peer that has vanished is disconnected after about this long, which frees its image's lock.
+const PEER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long requests in progress may take after a stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a failed accept, such as for lack of descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The settings of a server.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// With it, clients must begin with STARTTLS.
+    pub tls: Option<TlsAcceptor>,
+    /// No export can be written, and no lock is taken.
+    pub read_only: bool,
+}
+
+/// Where clients connect.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Listener {
+    /// A TCP port.
+    Tcp(TcpListener),
+    /// A Unix socket.
+    Unix(UnixListener),
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
+
+impl Listener {
+    async fn accept(&self) -> io::Result<Box<dyn Socket>> {
+        use rustix::net::sockopt;
+        match self {
+            Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Self::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                sockopt::set_socket_keepalive(&stream, true)?;
+                sockopt::set_tcp_keepidle(&stream, PEER_TIMEOUT / 2)?;
+                sockopt::set_tcp_keepintvl(&stream, PEER_TIMEOUT / 12)?;
+                sockopt::set_tcp_keepcnt(&stream, 6)?;
+                Ok(Box::new(stream))
+            }
+        }
+    }
+}
+
+/// What all connections share.
+struct Shared {
+    exports: Exports,
+    tls: Option<TlsAcceptor>,
+    bytes: Arc<Semaphore>,
+    stats: Stats,
+    is_stopping: watch::Sender<bool>,
+}
+
+/// A server for one file or directory.
+pub struct Server(Arc<Shared>);
+
+impl Server {
+    /// `path` is a regular file or a directory of `client`, whose cache mode should be strict.
+    ///
+    /// # Errors
+    /// It is neither, or the client's user may not read it.
+    pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
+        Ok(Self(Arc::new(Shared {
+            exports: Exports::new(client, path.into(), options.read_only).await?,
+            tls: options.tls,
+            bytes: Arc::new(Semaphore::new(BYTES_MAX)),
+            stats: Stats::default(),
+            is_stopping: watch::Sender::new(false),
+        })))
+    }
+
+    /// Serves until `stop`. Then it answers the requests in progress, and closes the connections.
+    pub async fn serve(self, listener: Listener, stop: impl Future<Output = ()>) {
+        let mut connections = JoinSet::new();
+        tokio::select! {
+            () = stop => {}
+            () = self.accept(listener, &mut connections) => {}
+            () = protocol::metrics::offer(|| self.0.stats.metrics()) => {}
+        }
+        self.0.is_stopping.send_replace(true);
+        let _ = tokio::time::timeout(STOP_TIMEOUT, connections.join_all()).await;
+    }
+
+    async fn accept(&self, listener: Listener, connections: &mut JoinSet<()>) {
+        loop {
+            let Ok(socket) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            while connections.try_join_next().is_some() {}
+            if connections.len() >= CONNECTIONS_MAX {
+                self.0.stats.counts().refused_connections += 1;
+                continue;
+            }
+            let shared = self.0.clone();
+            connections.spawn(async move {
+                shared.stats.counts().connections += 1;
+                if let Err(error) = converse(&shared, socket).await {
+                    tracing::debug!("a connection has ended: {error}");
+                }
+                shared.stats.counts().connections -= 1;
+            });
+        }
+    }
+}
+
+async fn converse(shared: &Arc<Shared>, socket: Box<dyn Socket>) -> io::Result<()> {
+    let mut stopping = shared.is_stopping.subscribe();
+    let agreed = tokio::select! {
+        agreed = negotiation::negotiate(shared, socket) => agreed?,
+        _ = stopping.wait_for(|is_stopping| *is_stopping) => None,
+    };
+    match agreed {
+        Some(agreed) => transmission::transmit(shared, agreed).await,
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,40 @@
+//! Limits on the bytes in flight.
+
+use bytes::Bytes;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Bytes that buffers of one kind may have together.
+#[derive(Clone)]
+pub(crate) struct Budget(Arc<Semaphore>);
+
+/// A part of a budget, until it is dropped.
+pub(crate) struct Share(#[expect(dead_code, reason = "it is held for its drop")] OwnedSemaphorePermit);
+
+impl Budget {
+    pub(crate) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes)))
+    }
+
+    /// Waits, in the order of arrival. `bytes` is less than the whole budget.
+    pub(crate) async fn take(&self, bytes: usize) -> Share {
+        Share(self.0.clone().acquire_many_owned(bytes as u32).await.expect("this semaphore is never closed"))
+    }
+
+    pub(crate) fn try_take(&self, bytes: usize) -> Option<Share> {
+        self.0.clone().try_acquire_many_owned(bytes as u32).ok().map(Share)
+    }
+}
+
+impl Share {
+    /// The same bytes, which hold the share until their last clone is dropped.
+    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
+        struct Charged(Bytes, #[expect(dead_code, reason = "it is held for its drop")] Share);
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(Charged(bytes, self))
+    }
+}
