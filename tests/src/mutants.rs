@@ -1,10 +1,11 @@
 //! The known bugs that `scripts/mutants` brings back, and which suite has to notice each.
 //!
 //! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources, or in a patch of
-//! `tests/mutants`, has a row here, in `data`, `leases` or `snapshots`, and every row a switch (a test compares).
+//! `tests/mutants`, has a row here, in `data`, `leases`, `snapshots` or `objects`, and every row a switch (a test compares).
 
 mod data;
 mod leases;
+mod objects;
 mod snapshots;
 
 /// Something that may notice a bug. Each is a bounded run with fixed seeds.
@@ -77,7 +78,12 @@ const fn mutant(
 
 /// All of them.
 pub fn all() -> impl Iterator<Item = &'static Mutant> {
-    MUTANTS.iter().chain(data::MUTANTS).chain(leases::MUTANTS).chain(snapshots::MUTANTS)
+    MUTANTS
+        .iter()
+        .chain(data::MUTANTS)
+        .chain(leases::MUTANTS)
+        .chain(snapshots::MUTANTS)
+        .chain(objects::MUTANTS)
 }
 
 /// Those of zab, of the metadata and of mounts.

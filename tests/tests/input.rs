@@ -13,6 +13,8 @@
 mod allocation;
 #[path = "input/files.rs"]
 mod files;
+#[path = "input/gateways.rs"]
+mod gateways;
 #[path = "input/mutator.rs"]
 mod mutator;
 #[path = "input/stream.rs"]

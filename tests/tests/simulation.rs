@@ -33,6 +33,8 @@ const NEED_SNAPSHOTS: [&str; 6] = [
     "SnapshotsLeaveNothing",
 ];
 
+const NEED_LIBRARY: [&str; 2] = ["ObjectsChangeAtomically", "ObjectsAreFiles"];
+
 type Run = fn(u64, u64, Variant, TraceMode) -> Result<Report, Box<Failure>>;
 
 /// A kind of simulation run.
@@ -127,7 +129,7 @@ fn worlds_keep_every_promise_and_recover() {
         "{mounts:?}"
     );
     assert_exercised(&total, |name| {
-        ![&NEED_CONTENTS[..], &NEED_LOSSES, &NEED_SNAPSHOTS].concat().contains(&name)
+        ![&NEED_CONTENTS[..], &NEED_LOSSES, &NEED_SNAPSHOTS, &NEED_LIBRARY].concat().contains(&name)
     });
 }
 
@@ -165,6 +167,7 @@ fn a_library_client_keeps_the_promises_of_a_mount_although_it_drops_futures() {
         total.add(&Kind { has_library: true, ..kind }.total(0..worlds).0);
     }
     assert!(total.mounts.library_calls > 3_000 && total.mounts.dropped_futures > 50, "{:?}", total.mounts);
+    assert_exercised(&total, |name| NEED_LIBRARY.contains(&name));
     let kind = Kind { has_library: true, ..PLAIN };
     assert_eq!(kind.live(3), kind.live(3));
 }

@@ -67,7 +67,12 @@ impl CutDisk {
 
     /// The power fails: of every block that was not flushed a coin decides whether it had reached the platter.
     pub fn cut(&self, seed: u64) -> anyhow::Result<()> {
-        fs::write(self.serve.join("control"), format!("cut {seed}\n")).context("cut the power")
+        fs::write(self.switch(), format!("cut {seed}\n")).context("cut the power")
+    }
+
+    /// The file into which another program writes `cut SEED`.
+    pub fn switch(&self) -> PathBuf {
+        self.serve.join("control")
     }
 
     /// Serves and mounts it; its file system recovers its journal.

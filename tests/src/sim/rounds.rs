@@ -52,6 +52,7 @@ impl World {
             self.demand_bounded_waits()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_single_claims()?;
+            self.demand_shared_objects()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
                 self.demand_synced_commits()?;

@@ -1,7 +1,7 @@
 //! What is decoded, and valid inputs of it.
 
 use super::mutator::Mutator;
-use super::{files, stream, zookeeper_port};
+use super::{files, gateways, stream, zookeeper_port};
 use bytes::Bytes;
 use crush::CrushMap;
 use metadata_server::state::txn::Txn;
@@ -42,6 +42,8 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
         message::<DataRequest>("DataRequest", 8, mutator),
         message::<protocol::data_call::DataCall>("DataCall", 4, mutator),
         message::<protocol::snapshot::Request>("snapshot::Request", 10, mutator),
+        message::<protocol::object::Op>("object::Op", 4, mutator),
+        message::<protocol::object::Read>("object::Read", 4, mutator),
         message::<DataResponse>("DataResponse", 2, mutator),
         message::<PeerFrame>("PeerFrame", 1, mutator),
         message::<LogEntry>("LogEntry", 1, mutator),
@@ -60,6 +62,7 @@ pub(crate) fn all(mutator: &mut Mutator) -> Vec<Target> {
     ];
     targets.extend(files::targets());
     targets.extend(stream::targets());
+    targets.extend(gateways::targets());
     targets
 }
 

@@ -17,6 +17,7 @@ mod disks;
 mod failover;
 mod first_day;
 mod fsck;
+mod gateways;
 mod growth;
 mod hosts;
 mod illness;
@@ -152,6 +153,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         released::second::TESTS,
         released::interface::TESTS,
         snapshots::TESTS,
+        gateways::TESTS,
         fsck::TESTS,
         space::TESTS,
         failover::TESTS,

@@ -117,12 +117,17 @@ pub(crate) fn cluster(scene: &Scene) -> anyhow::Result<TestCluster> {
 
 /// pytest, with the environment that `tests/zookeeper/conftest.py` describes.
 pub(crate) fn pytest(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
+    pytest_in("kazoo", scene, cluster)
+}
+
+/// The same from another virtual environment of `scripts/install-tools`.
+pub(crate) fn pytest_in(venv: &str, scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
     let mut hosts = Vec::new();
     for server in cluster.servers()? {
         hosts.extend(cluster.zookeeper_address(server)?.map(|address| address.to_string()));
     }
     let scripts = programs::workspace().join("tests/zookeeper");
-    let mut command = Command::new(programs::target_directory().join("tools/kazoo/bin/python"));
+    let mut command = Command::new(programs::target_directory().join(format!("tools/{venv}/bin/python")));
     command.args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "ignore", "--tb=short"]);
     command.args(["--show-capture=no", "--basetemp"]).arg(scene.dir().join("pytest"));
     command.current_dir(&scripts).env("PYTHONPATH", &scripts);

@@ -18,7 +18,7 @@ use super::losses::Cause;
 use super::process::{Process, Status};
 use super::snapshots;
 use super::workloads::durability::{self, Owned};
-use super::workloads::{fenced, files, locks, names, private, quota};
+use super::workloads::{fenced, files, locks, names, objects, private, quota};
 
 /// The daemon's timers fire at most so late: with requests in flight, and without.
 const TICK_MS: [u64; 2] = [10, 50];
@@ -40,13 +40,14 @@ impl Drop for Mounted {
 pub(super) struct Host {
     id: u32,
     /// It has no mount, and its processes use the client library.
-    is_library: bool,
+    pub(super) is_library: bool,
     env: Rc<Env>,
     servers: Rc<RefCell<Vec<SocketAddr>>>,
     pub(super) clock: Rc<Clock>,
     pub(super) session_timeout_ms: u64,
     pub(super) status: Rc<Status>,
     pub(super) owned: Rc<Owned>,
+    counter: Rc<objects::Counter>,
     mounted: Option<Mounted>,
     /// Until then the daemon does not run.
     frozen_until: u64,
@@ -74,6 +75,7 @@ impl Host {
             session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
             status: Rc::new(Status::new(is_full, env.chance(300) && !is_library)),
             owned: Rc::default(),
+            counter: Rc::default(),
             mounted: None,
             frozen_until: 0,
             off_until: 0,
@@ -118,6 +120,9 @@ impl Host {
         }
         self.spawn(|process| locks::run(process.impatient()));
         self.spawn(quota::run);
+        for _ in 0..if self.is_library { 2 } else { 0 } {
+            self.spawn(|process| objects::count(process, self.counter.clone()));
+        }
         if !self.is_library {
             self.spawn(fenced::run);
         }

@@ -68,6 +68,10 @@ pub(super) enum Invariant {
     DeletedSnapshotsAreRightOrStale,
     /// Files that no snapshot covers save nothing, and nothing that was saved outlives the last snapshot.
     SnapshotsLeaveNothing,
+    /// Of conditional PUTs from one state of an object at most one succeeds, and a GET has the last one's ETag and bytes.
+    ObjectsChangeAtomically,
+    /// A gateway sees a file that a mount has closed, and the mount sees the object that has replaced it.
+    ObjectsAreFiles,
     /// No kernel timeout ends after the session's horizon.
     TimeoutsEndByTheHorizon,
     /// Soon after a suspension, the kernel has no attributes from before it.

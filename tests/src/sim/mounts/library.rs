@@ -20,7 +20,7 @@ use super::syscalls::{File, Path};
 pub(super) const DROPPED: Errno = Errno(libc::ECANCELED);
 
 pub(super) struct Library {
-    client: Client,
+    pub(super) client: Client,
     files: RefCell<BTreeMap<u64, Rc<client::File>>>,
     locks: RefCell<BTreeMap<u64, Lock>>,
     /// The processes that drop futures.

@@ -7,6 +7,7 @@
 //! | `locks` | take turns with `flock` |
 //! | `fenced` | take turns with a named lock, and append to a log through its view |
 //! | `quota` | fill and empty a directory that has a quota |
+//! | `objects` | count with conditional PUTs through the library; share a bucket with mounts |
 //! | `private` | change a tree of their own in bursts, and check it after a lost session; look into other mounts' trees |
 //! | `durability` | write, sync, truncate and remove a file of their own, while data servers lose power |
 
@@ -15,6 +16,7 @@ pub(super) mod fenced;
 pub(super) mod files;
 pub(super) mod locks;
 pub(super) mod names;
+pub(super) mod objects;
 pub(super) mod private;
 pub(super) mod quota;
 
