@@ -203,7 +203,7 @@ fn an_etag_ends_with_its_bytes_and_a_read_waits_for_writers() {
 fn nothing_is_derived_from_a_directory_that_a_mount_has_leased() {
     let ((mut volume, bucket), whole) = (Volume::with_bucket(), List { limit: 10, ..List::default() });
     let (directory, mount) = (volume.mkdir(bucket, "d"), volume.rig.mount(1));
-    volume.rig.renew_for(2_000, &[mount, volume.admin]);
+    volume.rig.renew_for(2_000, &[mount]);
     assert_eq!(volume.rig.leased(mount, directory, 0), [(directory, true)]);
     queued(volume.try_read(Read::Head("d/deferred".into())), mount);
     assert_eq!(volume.try_read(Read::List(whole)), Err(MetaError::Busy));
