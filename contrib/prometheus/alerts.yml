@@ -130,6 +130,22 @@ groups:
           description: >-
             'zabfs status' names the directory and the cause.
 
+      - alert: ZabfsBackupLate
+        expr: max by (job) (zabfs_cluster_backup_late) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata has not been backed up for two intervals.
+          description: >-
+            'journalctl -u zabfs' on a machine with a metadata server says why.
+
+      - alert: ZabfsCertificateExpiring
+        expr: max by (job) (zabfs_cluster_expiring_certificates) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} certificates expire soon, and have not been renewed."
+          description: >-
+            'zabfs status' names them. Start the servers or a mount on their machines, or run 'zabfs machine remove'.
+
       - alert: ZabfsMountDisconnected
         expr: zabfs_mount_connected == 0
         for: 1m

@@ -4,13 +4,16 @@ use crate::node::Node;
 use crate::state::access;
 use crate::state::layers::View;
 use bytes::Bytes;
-use protocol::access::{JoinRequest, JoinResponse, Joined, Reply, Request, revoked_message};
+use protocol::access::{
+    JoinRequest, JoinResponse, Joined, Reply, Request, check_machine_name, revoked_message,
+};
 use protocol::call::{self, Response};
 use protocol::channel_kind;
-use protocol::identity::{Authority, check_public_key};
+use protocol::fleet::{self, Certificate};
+use protocol::identity::{Authority, PeerIdentity, check_public_key};
 use protocol::meta::{MetaError, MetadataServers};
 use protocol::transport::rpc::Responder;
-use protocol::transport::{Connection, Endpoint};
+use protocol::transport::{Connection, Endpoint, JoinCall};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -53,18 +56,33 @@ pub(crate) async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
             _ = poll.tick() => {
                 refresh(&node, &endpoint);
             }
-            Some(call) = joins.recv() => match call.request.keys.iter().try_for_each(|key| check_public_key(key)) {
-                Ok(()) => node.borrow_mut().join(call),
-                Err(error) => drop(call.reply.send(Err(refused(error)))),
+            Some(call) = joins.recv() => match screen(&call) {
+                Ok(certificates) => node.borrow_mut().join(call, certificates),
+                Err(error) => drop(call.reply.send(Err(error))),
             },
         }
     }
+}
+
+/// Checks the keys of a new machine, and reads the certificates of one that rejoins.
+fn screen(call: &JoinCall) -> Result<Vec<Certificate>, MetaError> {
+    if call.certificates.is_empty() {
+        call.request.keys.iter().try_for_each(|key| check_public_key(key)).map_err(refused)?;
+    }
+    check_machine_name(&call.request.machine).map_err(refused)?;
+    let read = |der: &Vec<u8>| {
+        Certificate::from_der(der)
+            .map_err(refused)?
+            .ok_or_else(|| refused("only certificates from 'zabfs join' are renewed"))
+    };
+    call.certificates.iter().map(read).collect()
 }
 
 /// Signs the certificates of a machine that the core has admitted.
 pub(crate) fn certify(
     state: &dyn View,
     request: &JoinRequest,
+    expired: &[Vec<u8>],
     admitted: Response,
     servers: MetadataServers,
 ) -> JoinResponse {
@@ -73,9 +91,13 @@ pub(crate) fn certify(
     };
     let (authority, mut certificates) = (authority(state)?, Vec::new());
     for holder in holders {
-        let key = holder.role.map(|role| request.key(role)).unwrap_or_default();
-        let certificate = authority.certify(&holder, key).map_err(refused)?;
-        certificates.push((holder, certificate));
+        let is_its =
+            |der: &&Vec<u8>| PeerIdentity::from_certificate(der).is_ok_and(|peer| peer.name == holder.name);
+        let certificate = match expired.iter().find(is_its) {
+            Some(der) => authority.renew(der),
+            None => authority.certify(&holder, holder.role.map(|role| request.key(role)).unwrap_or_default()),
+        };
+        certificates.push((holder, certificate.map_err(refused)?));
     }
     Ok(Joined::new(certificates, servers))
 }
@@ -100,9 +122,25 @@ pub(crate) fn serve(
             Ok(_) => Err(refused("this is not the authority of this cluster")),
             Err(error) => Err(refused(error)),
         },
+        Request::Fleet(fleet::Request::CheckIn(_)) => {
+            let own = Certificate::from_der(&connection.certificate()).ok().flatten();
+            return node.borrow_mut().access(client, Request::Fleet(fleet::Request::CheckIn(own)), responder);
+        }
+        Request::Fleet(fleet::Request::Sign(key)) => sign(&node.borrow().committed(), connection, key),
+        Request::Fleet(fleet::Request::Reserve(_, key)) if check_public_key(key).is_err() => {
+            Err(refused("the public key does not parse"))
+        }
         _ => return node.borrow_mut().access(client, request, responder),
     };
     responder.send(&reply.map(call::Reply::Access), Bytes::new());
+}
+
+/// Signs the certificate that the sender's machine has reserved for this key. A server that lags leaves it to the others.
+fn sign(state: &dyn View, connection: &Connection, key: &[u8]) -> Result<Reply, MetaError> {
+    let reserved = crate::state::fleet::reserved(state, &connection.peer().name, key).map_err(refused)?;
+    let holder = reserved.ok_or(MetaError::NotLeader { leader: None })?;
+    let certificate = authority(state)?.certify(&holder, key).map_err(refused)?;
+    Ok(Reply::Fleet(fleet::Reply::Certified(holder, certificate)))
 }
 
 /// Any server may renew: a revocation is by name, so it also covers what a lagging server has signed.

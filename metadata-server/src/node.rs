@@ -260,6 +260,7 @@ impl Node {
             all.gauge("zabfs_cluster_stopped_mounts", "Mounts that lost deferred work and refuse changes.")
                 .set(stopped as u64);
             metrics::add_snapshots(&mut all, self.core.snapshot_counts());
+            metrics::add_fleet(&mut all, self.core.fleet_figures(now.wall.seconds));
             let trash = self.core.trash_size().unwrap_or_default();
             all.gauge("zabfs_cluster_trash_entries", "Names in the trash.").set(trash.entries);
             all.gauge("zabfs_cluster_trash_bytes", "Space of the files in the trash.").set(trash.bytes);
@@ -315,19 +316,21 @@ impl Node {
         self.carry_out();
     }
 
-    pub(crate) fn join(&mut self, call: JoinCall) {
+    pub(crate) fn join(&mut self, call: JoinCall, certificates: Vec<protocol::fleet::Certificate>) {
         let (now, request) = (self.now(), call.request.clone());
         self.last_join += 1;
         self.joins.insert(self.last_join, call);
-        self.core.handle_join(self.last_join, request, &mut self.quorum, now);
+        self.core.handle_rejoin(self.last_join, request, certificates, &mut self.quorum, now);
         self.carry_out();
     }
 
     fn admit(&mut self, number: u64, response: Response) {
-        let Some(JoinCall { request, address, reply, .. }) = self.joins.remove(&number) else { return };
+        let Some(JoinCall { request, certificates, address, reply, .. }) = self.joins.remove(&number) else {
+            return;
+        };
         let now = self.now();
         let servers = self.core.metadata_servers(&mut self.quorum, now);
-        let response = crate::access::certify(&self.committed(), &request, response, servers);
+        let response = crate::access::certify(&self.committed(), &request, &certificates, response, servers);
         match &response {
             Ok(_) => tracing::info!(
                 "{} at {address} joins with the token {}",

@@ -282,6 +282,7 @@ impl MetadataServer {
         core.set_leases_max(options.leases_max);
         core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
+        core.keep_journal();
         if let Some(Output::Fatal(why)) = core.poll_output() {
             return Err(ServerError::Storage(why));
         }

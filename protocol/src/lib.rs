@@ -44,6 +44,7 @@ pub mod data_call;
 pub mod ends;
 pub mod errno;
 pub mod failover;
+pub mod fleet;
 pub mod frame;
 pub mod handle;
 pub mod health;

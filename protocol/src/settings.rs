@@ -31,11 +31,51 @@ pub const RECALL_TIMEOUT: &str = "recall_timeout";
 /// The largest request of a ZooKeeper client, as ZooKeeper's `jute.maxbuffer`.
 pub const ZOOKEEPER_MAX_BUFFER: &str = "zookeeper_max_buffer";
 
+/// Where joined machines keep their scheduled backups of the metadata.
+pub const BACKUP_DIR: &str = "backup_dir";
+/// How often each joined machine with a metadata server makes one.
+pub const BACKUP_INTERVAL: &str = "backup_interval";
+/// How many each keeps.
+pub const BACKUP_KEEP: &str = "backup_keep";
+/// The first port on which the servers of a joined machine offer metrics.
+pub const METRICS_PORT: &str = "metrics_port";
+/// The port on which the metadata server of a joined machine serves ZooKeeper clients.
+pub const ZOOKEEPER_PORT: &str = "zookeeper_port";
+
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
 /// Every setting, by name.
 pub const SETTINGS: &[Setting] = &[
+    Setting {
+        name: BACKUP_DIR,
+        default: "state",
+        accepted: "state (beside the metadata server's directory), or an absolute path",
+        description: "where machines keep scheduled backups of the metadata",
+        since: version::FLEET,
+        parse: |text| {
+            let is_path = text.starts_with('/') && !text.contains(char::is_control);
+            one_of(&["state"], text).or_else(|| is_path.then(|| text.to_owned()))
+        },
+    },
+    Setting {
+        name: BACKUP_INTERVAL,
+        default: "off",
+        accepted: "off, or a duration with a unit from 1s to 3650d, such as 1h",
+        description: "how often each machine with a metadata server backs the metadata up",
+        since: version::FLEET,
+        parse: |text| {
+            canonical_retention(text).filter(|value| value == "off" || text.parse::<f64>().is_err())
+        },
+    },
+    Setting {
+        name: BACKUP_KEEP,
+        default: "24",
+        accepted: "a number from 1 to 1000",
+        description: "how many scheduled backups each machine keeps",
+        since: version::FLEET,
+        parse: |text| canonical_number(text, 1..=1000),
+    },
     Setting {
         name: CACHE,
         default: "strict",
@@ -59,6 +99,16 @@ pub const SETTINGS: &[Setting] = &[
         description: "whether new mounts have the type fuseblk, so that sync and umount wait for them",
         since: version::BLOCK_MOUNTS,
         parse: canonical_switch,
+    },
+    Setting {
+        name: METRICS_PORT,
+        default: "off",
+        accepted: "off, or a port up to 65000, such as 9701",
+        description: "where a machine's metadata server offers metrics; its data servers take the next ports",
+        since: version::FLEET,
+        parse: |text| {
+            one_of(&["off"], text).or_else(|| canonical_number(text.trim_start_matches(':'), 1..=65_000))
+        },
     },
     Setting {
         name: PG_AUTOSCALE,
@@ -110,6 +160,16 @@ pub const SETTINGS: &[Setting] = &[
         description: "the size that requests of ZooKeeper clients, and so znodes, stay below",
         since: version::FULL_ZOOKEEPER,
         parse: canonical_buffer,
+    },
+    Setting {
+        name: ZOOKEEPER_PORT,
+        default: "off",
+        accepted: "off, or a port such as 2181",
+        description: "where a machine's metadata server serves ZooKeeper clients",
+        since: version::FLEET,
+        parse: |text| {
+            one_of(&["off"], text).or_else(|| canonical_number(text.trim_start_matches(':'), 1..=65_535))
+        },
     },
 ];
 
@@ -183,6 +243,14 @@ impl Values {
     /// The value in effect.
     pub fn get(&self, setting: &Setting) -> &str {
         self.0.get(setting.name).map_or(setting.default, String::as_str)
+    }
+
+    /// The value in effect of the setting with one of this module's names.
+    ///
+    /// # Panics
+    /// There is no such setting.
+    pub fn of(&self, name: &str) -> &str {
+        self.get(Setting::named(name).expect("it is in the table"))
     }
 
     /// Whether a value was set, even if it equals the default.
@@ -260,6 +328,10 @@ fn canonical_size(bytes: u64) -> Option<String> {
     Some(format!("{}{suffix}", bytes >> shift))
 }
 
+fn canonical_number(text: &str, range: std::ops::RangeInclusive<u32>) -> Option<String> {
+    text.parse().ok().filter(|number| range.contains(number)).map(|number| number.to_string())
+}
+
 fn canonical_switch(text: &str) -> Option<String> {
     let on = one_of(&["on", "true", "yes", "1"], text).map(|_| "on");
     on.or(one_of(&["off", "false", "no", "0"], text).map(|_| "off")).map(str::to_owned)
@@ -309,6 +381,6 @@ mod tests {
         let autoscale = Setting::named("pg-autoscale").expect("a setting");
         assert_eq!(["True", "0"].map(|typed| autoscale.canonical(typed).unwrap()), ["on", "off"]);
         let error = Setting::named("cash").expect_err("no setting").to_string();
-        assert!(error.contains("'cash'") && error.contains("are: cache"), "{error}");
+        assert!(error.contains("'cash'") && error.contains(" cache, "), "{error}");
     }
 }

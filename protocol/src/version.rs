@@ -49,6 +49,9 @@ pub const SNAPSHOTS: u16 = 24;
 /// From this version on a connection carries the requests of [`object`](crate::object), and a cluster has their records and
 /// access keys.
 pub const OBJECTS: u16 = 24;
+/// From this version on a connection carries the requests of [`fleet`](crate::fleet), and a cluster records events, the dates
+/// of certificates and backups, and revocations of whole machines.
+pub const FLEET: u16 = 24;
 
 /// From this version on a connection carries pages of a znode's children, the operations on zxids and
 /// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes

@@ -42,3 +42,13 @@ tests:
       - expr: count by (data_server) (ALERTS{alertname="ZabfsDataServerNearlyFull",alertstate="firing"})
         eval_time: 6m
         exp_samples: [{labels: '{data_server="1"}', value: 1}]
+
+  - name: late backups and expiring certificates
+    interval: 1m
+    input_series:
+      - {series: 'zabfs_cluster_backup_late{job="zabfs"}', values: 0 1 1}
+      - {series: 'zabfs_cluster_expiring_certificates{job="zabfs"}', values: 0 0 2}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname=~"ZabfsBackupLate|ZabfsCertificateExpiring",alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{}', value: 2}]

@@ -5,12 +5,14 @@
 //! | `serve` | a server hands the rows of one checkpoint to an administrator, a little at a time |
 //! | [`format`] | the file: head, checksummed blocks of rows, trailer |
 //! | [`salvage`] | the same file from what one stopped server has |
+//! | [`inventory`] | the data servers and the authority that a file knows |
 //! | [`restore`] | directories of metadata servers made from a file |
 //!
 //! A backup is of exactly one revision: the rows of one immutable view of the state, which is at least as new as
 //! everything that was answered before the backup was asked for. `docs/FORMATS.md` draws the file.
 
 pub mod format;
+pub mod inventory;
 pub mod restore;
 pub mod salvage;
 mod serve;

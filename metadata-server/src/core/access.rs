@@ -1,13 +1,17 @@
 //! The leader serves access control: joins, tokens, revocation and eviction. Signing is the driver's job.
 
 use super::flow::{Asker, Flow, Next, Step};
+use super::journal::Kind;
 use super::{Broadcast, ClientId, Core, Now, Turn};
 use crate::state::access::{self, TokenFault, TokenRow, holder_key, token_key};
 use crate::state::layers::{Disk, StoreError};
 use crate::state::prep::access::Servers;
-use crate::state::prep::load;
+use crate::state::prep::{Prep, load};
 use crate::state::record::SessionKind;
-use protocol::access::{AccessRefusals, Holder, JoinRequest, Reply, Request, revoked_message};
+use protocol::access::{
+    AccessRefusals, Holder, JoinRequest, Reply, Request, machine_of, revoked_message, revoking_names,
+};
+use protocol::fleet::Certificate;
 use protocol::identity::{NAME_BYTES_MAX, Role};
 use protocol::meta::{MetaError, MetadataServers};
 use protocol::{SessionId, call};
@@ -38,11 +42,26 @@ impl<D: Disk, T> Core<D, T> {
 
     /// A machine without a certificate asks to join. [`Action::Admit`](super::Action::Admit) answers it exactly once.
     pub fn handle_join(&mut self, number: u64, request: JoinRequest, quorum: &mut impl Broadcast, now: Now) {
+        self.handle_rejoin(number, request, Vec::new(), quorum, now);
+    }
+
+    /// As [`handle_join`](Self::handle_join), for a machine that has these certificates. The driver has verified them.
+    pub fn handle_rejoin(
+        &mut self,
+        number: u64,
+        request: JoinRequest,
+        certificates: Vec<Certificate>,
+        quorum: &mut impl Broadcast,
+        now: Now,
+    ) {
         let is_failed = self.is_failed;
         let mut turn = self.turn(quorum, now);
         // A deposed leader must not call a new token unknown.
-        let next =
-            if is_failed { Err(turn.not_leader()) } else { turn.confirm(Step::Join(Box::new(request))) };
+        let next = if is_failed {
+            Err(turn.not_leader())
+        } else {
+            turn.confirm(Step::Join(Box::new(request), certificates))
+        };
         turn.go_on(Asker::Joiner(number), next);
     }
 
@@ -58,7 +77,9 @@ impl<D: Disk, T> Core<D, T> {
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin_access(&mut self, client: ClientId, request: Request) -> Flow {
-        if self.core.clients.get(&client).is_none_or(|client| client.peer.role != Role::Admin) {
+        let is_admin = self.core.clients.get(&client).is_some_and(|client| client.peer.role == Role::Admin);
+        if !is_admin && !matches!(&request, Request::Fleet(request) if super::fleet::is_for_machines(request))
+        {
             self.core.refused.set(self.core.refused.get() + 1);
             return Err(MetaError::Refused(
                 "only administrators manage tokens, certificates and sessions".into(),
@@ -69,6 +90,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         self.check_not_revoked(client)?;
         match request {
+            Request::Fleet(request) => self.begin_fleet(client, request),
             Request::Enable(enabling) => self.change(|prep| prep.enable_joining(&enabling), done),
             Request::CreateToken(hash, terms) => {
                 tracing::info!("an administrator creates the token {}: {terms:?}", hash.id());
@@ -78,7 +100,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.change(|prep| prep.delete_token(&id), done)
             }
             Request::Revoke { name, unlisted } => self.revoke(client, &name, unlisted),
-            Request::Unrevoke(name) => self.change(|prep| prep.unrevoke(&name), done),
+            Request::Unrevoke(name) => {
+                let text = format!("the certificate {name} is accepted again");
+                self.change_and_note(|prep| prep.unrevoke(&name), |()| (Kind::Access, text), done)
+            }
             Request::Evict(session) => {
                 let result = self.evict(session).map(done);
                 self.settle(result.unwrap_or_else(|error| Step::Say(Err(error))))
@@ -104,6 +129,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn read_access(&mut self, request: &Request) -> Flow {
+        if let Request::Fleet(request) = request {
+            return self.read_fleet(request);
+        }
         let read = || -> Result<Option<Reply>, StoreError> {
             let state = self.core.machine.committed();
             Ok(match request {
@@ -121,7 +149,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// After a quorum round.
-    pub(super) fn join(&mut self, request: &JoinRequest) -> Flow {
+    pub(super) fn join(&mut self, request: &JoinRequest, certificates: &[Certificate]) -> Flow {
         let token = load::<TokenRow>(&self.core.machine.proposed(), &token_key(&request.secret.hash()));
         let Some(token) = self.core.stored(token)? else { return self.refuse_token(TokenFault::Unknown) };
         match token.judge(&request.digest(), self.core.machine.time(self.now.wall).seconds) {
@@ -134,13 +162,26 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Ok(None) => {}
         }
+        let servers = self.servers();
+        let admit = |prep: &mut Prep<'_>| match certificates {
+            [] => prep.join(request, token, servers),
+            _ => prep.rejoin(request, token, certificates),
+        };
+        let event = |holders: &Vec<Holder>| {
+            let names: Vec<&str> = holders.iter().map(|holder| holder.name.as_str()).collect();
+            let verb = if certificates.is_empty() { "joined" } else { "rejoined" };
+            (Kind::Machine, format!("{} has {verb} as {}", request.machine, names.join(", ")))
+        };
+        self.change_and_note(admit, event, |holders| answer(Reply::Certificates(holders)))
+    }
+
+    pub(super) fn servers(&self) -> Servers {
         let members = self.metadata_members().members;
-        let servers = Servers {
+        Servers {
             metadata_count: members.len(),
             highest_metadata: members.last().map_or(0, |member| member.id.0),
             highest_data: self.core.machine.map().data_servers.keys().next_back().map_or(0, |id| id.0),
-        };
-        self.change(|prep| prep.join(request, token, servers), |holders| answer(Reply::Certificates(holders)))
+        }
     }
 
     fn refuse_token(&mut self, fault: TokenFault) -> Flow {
@@ -164,24 +205,31 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let mut member_names: BTreeSet<String> = connected.map(|peer| peer.name.clone()).collect();
         member_names.extend(members.iter().map(|id| format!("metadata-{id}")));
         let objection = |Holder { name, role, id, .. }: &Holder| {
-            if member_names.contains(name) || (*role == Some(Role::Metadata) && members.contains(id)) {
+            let covers = |other: &String| revoking_names(other).any(|other| other == *name);
+            if member_names.iter().any(covers) || (*role == Some(Role::Metadata) && members.contains(id)) {
                 return Some(format!(
                     "'{name}' is a member of the metadata quorum; run 'zabfs metadata remove' first"
                 ));
             }
-            (own.as_ref() == Some(name))
+            own.iter()
+                .any(covers)
                 .then(|| format!("'{name}' is the certificate of this request; use another one"))
         };
-        let has_session = self.core.leader.clocks.values().any(|clock| clock.session.certificate == name);
+        let known = access::holders_on(&self.core.machine.proposed(), name);
+        let is_unknown = self.core.stored(known)?.iter().all(|holder| holder.revoked);
+        let is_its =
+            |certificate: &str| certificate == name || (is_unknown && machine_of(certificate) == Some(name));
+        let has_session = self.core.leader.clocks.values().any(|clock| is_its(&clock.session.certificate));
         self.change(|prep| prep.revoke(name, unlisted || has_session, objection), Step::Revoked)
     }
 
     /// The revocation is committed. Sessions that cannot be ended now expire, as their connections are closed.
     pub(super) fn revoked(&mut self, names: Vec<String>) -> Flow {
         tracing::warn!("an administrator has revoked the certificates {}", names.join(", "));
+        self.note(Kind::Access, format!("revoked: {}", names.join(", ")));
         let clocks = self.core.leader.clocks.iter();
         let sessions: Vec<SessionId> = clocks
-            .filter(|(_, clock)| names.contains(&clock.session.certificate))
+            .filter(|(_, clock)| revoking_names(&clock.session.certificate).any(|name| names.contains(&name)))
             .map(|(id, _)| *id)
             .collect();
         for session in sessions {
@@ -199,8 +247,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             )));
         }
         tracing::warn!("an administrator evicts session {session}");
-        match self.propose_for(Some(session), |prep| prep.end_session(session, true)).1 {
-            Ok(_) | Err(MetaError::SessionExpired) => Ok(()),
+        match self.end_session_and_note(session, "an administrator has evicted it") {
+            Ok(()) | Err(MetaError::SessionExpired) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -13,7 +13,7 @@ const RELEASES_MAX: usize = 16;
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Goes on with the round of chores, or begins one that is due. Not leading any more is no failure: the next leader does it.
     pub(super) fn do_chores(&mut self) {
-        let chores: [fn(&mut Self); 16] = [
+        let chores: [fn(&mut Self); 17] = [
             |turn| _ = turn.form_cluster(),
             Self::expire,
             |turn| _ = turn.watch_space(),
@@ -30,6 +30,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Self::audit,
             Self::grow,
             Self::take_out,
+            Self::tend_journal,
         ];
         if self.now.ms < self.core.tick_at {
             return;
@@ -58,7 +59,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     return Ok(());
                 }
                 tracing::info!("session {session} was silent for its timeout and ends");
-                self.propose_for(Some(session), |prep| prep.end_session(session, true)).1.map(drop)
+                self.end_session_and_note(session, "it was silent for its timeout")
             });
             if let Err(error) = ended {
                 tracing::warn!("session {session} cannot be ended now: {error}; trying again");

@@ -2,6 +2,7 @@
 
 use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
+use super::journal::Kind;
 use super::lease::Subjects;
 use super::scope::Basis;
 use super::{ClientId, Turn};
@@ -145,13 +146,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::DeclareLost { nonce, server } => {
                 tracing::warn!("an administrator says that data server {server} will not come back");
                 let declared = |report| Step::Say(Ok(MetaReply::DeclaredLost(report)));
-                self.change(|prep| prep.declare_lost(nonce, server), declared)
+                let event =
+                    |_: &_| (Kind::Repair, format!("the store of data server {server} is declared lost"));
+                self.change_and_note(|prep| prep.declare_lost(nonce, server), event, declared)
             }
             MetaRequest::Salvage { nonce, or_empty } => {
                 tracing::warn!("an administrator has groups go on that lost all their members");
                 let reports = self.core.leader.reports.clone();
                 let salvaged = |report| Step::Say(Ok(MetaReply::Salvaged(report)));
-                self.change(|prep| prep.salvage(nonce, or_empty, &reports), salvaged)
+                let event =
+                    |_: &_| (Kind::Repair, "placement groups without members are salvaged".to_owned());
+                self.change_and_note(|prep| prep.salvage(nonce, or_empty, &reports), event, salvaged)
             }
             MetaRequest::Balance { nonce, order } => self.balance(nonce, order),
             MetaRequest::GetCrush => {

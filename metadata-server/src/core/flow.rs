@@ -123,7 +123,7 @@ pub(super) enum Step {
     },
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
-    Join(Box<protocol::access::JoinRequest>),
+    Join(Box<protocol::access::JoinRequest>, Vec<protocol::fleet::Certificate>),
     /// The revocation of these certificates is applied.
     Revoked(Vec<String>),
     /// The cluster is formed.
@@ -415,7 +415,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
             Step::ReadAccess(request) => self.read_access(&request),
-            Step::Join(request) => self.join(&request),
+            Step::Join(request, certificates) => self.join(&request, &certificates),
             Step::Revoked(names) => self.revoked(names),
             Step::Dispatch(request) => self.dispatch(client, *request),
             Step::Read(op) => self.read(client, &op),

@@ -2,6 +2,7 @@
 
 use super::Turn;
 use super::flow::{Flow, Next, Step};
+use super::journal::Kind;
 use crate::state::examine::{Found, examine, find};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
@@ -35,11 +36,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     }
                     Step::Mended(inode, names_again, Box::new(mended))
                 };
-                self.change(move |prep| prep.mend(inode, &names), mended)
+                let event = |_: &Mended| (Kind::Repair, format!("fsck has repaired inode {inode}"));
+                self.change_and_note(move |prep| prep.mend(inode, &names), event, mended)
             }
             FsckRequest::Objects { inode, file, mend } => {
                 tracing::warn!("objects of inode {inode} are repaired: {mend:?}");
-                self.change(move |prep| prep.mend_objects(inode, file, &mend), super::dispatch::done)
+                let event =
+                    |(): &()| (Kind::Repair, format!("fsck has repaired the objects of inode {inode}"));
+                self.change_and_note(
+                    move |prep| prep.mend_objects(inode, file, &mend),
+                    event,
+                    super::dispatch::done,
+                )
             }
             FsckRequest::Counts { revision, inodes, pools, next_inode } => {
                 tracing::warn!("counts are repaired: inodes by {inodes}, of pools by {pools:?}");

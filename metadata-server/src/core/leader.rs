@@ -107,6 +107,8 @@ pub struct LeaderMemory {
     pub(super) watchers: BTreeSet<super::ClientId>,
     /// When the cluster is next checked for [growth](super::growth).
     pub(super) grow_at: u64,
+    /// What the [journal](super::journal) has still to get.
+    pub(super) notes: super::journal::Notes,
     /// How far the round of [chores](super::background) has come.
     pub(super) next_chore: usize,
     pub(super) recalls: super::health::Recalls,

@@ -28,6 +28,7 @@
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `membership` | who the metadata servers are, and changes of that |
 //! | `monitor` | activity reports, overviews, hosts in maintenance |
+//! | `fleet`, `journal` | what machines ask about themselves; events for operators |
 //! | `read_at` | reads at a revision, which any server answers |
 //! | `turns` | the budget of work, and what waits for the next |
 //! | `background`, `placement` | what a leader does without being asked: its chores, and moving groups |
@@ -65,11 +66,13 @@ mod coordination;
 mod data_server;
 mod dispatch;
 mod failover;
+mod fleet;
 mod flow;
 mod fsck;
 mod growth;
 mod health;
 mod inquiries;
+mod journal;
 pub mod leader;
 mod lease;
 mod membership;
@@ -295,6 +298,8 @@ pub struct Core<D, T> {
     leases_max: usize,
     /// Of mounts that missed the deadline of a recall, since the start.
     evictions: u64,
+    /// See [`Self::keep_journal`].
+    keeps_journal: bool,
     outputs: VecDeque<Action<T>>,
 }
 
@@ -340,6 +345,7 @@ impl<D: Disk, T> Core<D, T> {
             read_failure: Cell::new(None),
             leases_max: LEASES_MAX_DEFAULT,
             evictions: 0,
+            keeps_journal: false,
             outputs: VecDeque::new(),
         })
     }

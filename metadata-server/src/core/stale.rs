@@ -286,8 +286,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             if self.core.is_turn_over() {
                 return;
             }
-            match self.propose_for(Some(session), |prep| prep.end_session(session, true)).1 {
-                Ok(_) => tracing::info!("the stale session {session} ends: it is in the way, or too old"),
+            match self.end_session_and_note(session, "it was stale, and in the way or too old") {
+                Ok(()) => tracing::info!("the stale session {session} ends: it is in the way, or too old"),
                 Err(MetaError::SessionExpired) => {}
                 Err(error) => tracing::debug!("the stale session {session} ends later: {error}"),
             }

@@ -98,6 +98,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.disk_warnings(),
                 self.recall_warnings(),
                 self.snapshot_warnings(),
+                self.fleet_warnings(),
                 core.leader.audit.warnings.clone(),
             ]
             .concat(),
@@ -153,7 +154,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let (used, room) = self.core.leader.shared_room(map, report.disk?);
                 return (used > 0 && used >= ratios.nearfull_at(room)).then(|| {
                     let percent = used as f64 * 100.0 / room as f64;
-                    format!("data server {id} is nearly full ({percent:.1} % of what its file system has room for); delete files or add data servers")
+                    let state = if used >= ratios.full_at(room) { "full" } else { "nearly full" };
+                    format!("data server {id} is {state} ({percent:.1} % of what its file system has room for); delete files or add data servers")
                 });
             }
             Some(if report.used >= ratios.full_at(report.capacity) {

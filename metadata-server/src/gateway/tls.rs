@@ -68,9 +68,12 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
 }
 
 fn read(path: &Path) -> Result<String, Unusable> {
-    let bytes = std::fs::read(path).map_err(|why| unusable(path, why))?;
-    text::decode(&bytes)
-        .map_err(|_| unusable(path, "it is not in PEM format; convert a JKS, PKCS #12 or DER file first"))
+    text::read(path).map_err(|why| match why.kind() {
+        std::io::ErrorKind::InvalidData => {
+            unusable(path, "it is not in PEM format; convert a JKS, PKCS #12 or DER file first")
+        }
+        _ => unusable(path, why),
+    })
 }
 
 fn unusable(path: &Path, why: impl Display) -> Unusable {

@@ -68,6 +68,21 @@ pub(crate) fn add_snapshots(metrics: &mut Metrics, (ledger, missed): (Ledger, us
         .set(missed as u64);
 }
 
+pub(crate) fn add_fleet(metrics: &mut Metrics, (last_backup, is_late, expiring): (Option<i64>, bool, usize)) {
+    metrics
+        .gauge(
+            "zabfs_cluster_last_backup_seconds",
+            "When the metadata was last backed up, since 1970; 0 for never.",
+        )
+        .set(last_backup.map_or(0, i64::unsigned_abs));
+    metrics
+        .gauge("zabfs_cluster_backup_late", "1 if scheduled backups have missed two intervals.")
+        .set(is_late);
+    metrics
+        .gauge("zabfs_cluster_expiring_certificates", "Certificates of joined machines that expire soon.")
+        .set(expiring as u64);
+}
+
 fn add_data_server(metrics: &mut Metrics, server: &DataServerStatus, in_maintenance: bool) {
     let id = server.id.to_string();
     let mut gauge =

@@ -95,7 +95,12 @@ pub(crate) fn authority(state: &dyn View) -> Result<Option<AuthorityRow>> {
 }
 
 pub(crate) fn is_revoked(state: &dyn View, name: &str) -> Result<bool> {
-    Ok(state.get(&revoked_key(name))?.is_some())
+    for name in protocol::access::revoking_names(name) {
+        if state.get(&revoked_key(&name))?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The revoked names, if they have changed after the version `known`.

@@ -57,6 +57,9 @@
 //! | 33 | revoked certificates | name | – |
 //! | 34 | scopes of sessions | session | `Scope` |
 //! | 35 | members that a takeover does not wait for | pool, seed | `Absent` |
+//! | 36 | dates of certificates | name | `Dates` |
+//! | 37 | certificates by their end | seconds, name | from when to warn |
+//! | 38 | events for operators | number | `Event` |
 //! | 40 | recursive totals | directory | `Usage` |
 //! | 41 | pending changes of totals | directory | `Usage` |
 //! | 42 | where a file counts, if not in its `parent` | inode | directory |
@@ -197,6 +200,12 @@ tables! {
     SCOPE = 0x34,
     /// pool, seed → Absent
     ABSENT = 0x35,
+    /// name → Dates
+    DATES = 0x36,
+    /// seconds, name → seconds
+    EXPIRY = 0x37,
+    /// number → Event
+    JOURNAL = 0x38,
     /// directory → Usage
     TOTALS = 0x40,
     /// directory → Usage

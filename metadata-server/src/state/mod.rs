@@ -11,6 +11,7 @@ pub(crate) mod access;
 pub mod balance;
 pub(crate) mod coordination;
 pub mod examine;
+pub(crate) mod fleet;
 pub(crate) mod guard;
 pub mod key;
 pub mod layers;

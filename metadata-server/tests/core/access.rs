@@ -1,5 +1,8 @@
 //! Tokens, revocation and eviction.
 
+#[path = "fleet.rs"]
+mod fleet;
+
 use super::*;
 use protocol::access::{Enabling, Holder, JoinRequest, Reply, Request, Secret, TokenTerms};
 use protocol::call;
@@ -27,11 +30,15 @@ fn revoke(name: &str) -> Request {
 
 impl Rig {
     fn access_as(&mut self, role: Certificate, request: Request) -> Result<Reply, String> {
+        self.access_by((role, "admin"), request)
+    }
+
+    fn access_by(&mut self, (role, name): (Certificate, &str), request: Request) -> Result<Reply, String> {
         self.asked += 2;
         let (connection, token, now) = (self.asked - 1, self.asked, self.now());
         let (cluster, fingerprint) = (ClusterId([7; 16]), Fingerprint([0; 32]));
         let peer =
-            PeerIdentity { cluster, role, name: "admin".into(), id: 1, limits: Limits::NONE, fingerprint };
+            PeerIdentity { cluster, role, name: name.into(), id: 1, limits: Limits::NONE, fingerprint };
         self.core.handle_connected(connection, Arc::new(peer), ([127, 0, 0, 1], 1).into());
         self.core.handle_access(connection, token, request, &mut self.quorum, now);
         self.poll();
@@ -127,7 +134,7 @@ fn a_machine_gets_only_roles_of_its_token_and_numbers_are_not_reused() {
     assert_eq!(rig.join(machine(2, &[Client])).unwrap(), ["node.client-2"]);
     assert!(rig.access(revoke("node")).unwrap_err().contains("several machines"));
     let mut rig = Rig::with_token(&[Metadata, Data], 1);
-    let names = ["node.metadata-1", "node.data-1", "node.admin-1"];
+    let names = ["node.metadata-1", "node.data-1", "node.client-1", "node.admin-1"];
     assert_eq!(rig.join(machine(1, &[])).unwrap(), names);
     assert!(matches!(rig.access(revoke("node")), Ok(Reply::Names(revoked)) if revoked.len() == names.len()));
 }

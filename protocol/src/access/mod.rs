@@ -59,6 +59,8 @@ pub enum Request {
     Renew,
     /// For anyone: the counters of the server that is asked → [`Reply::Refusals`]
     Refusals,
+    /// Each of these names who may send it → [`Reply::Fleet`]
+    Fleet(crate::fleet::Request),
 }
 
 /// The result of a [`Request`].
@@ -79,6 +81,8 @@ pub enum Reply {
     Certificate(String),
     /// Counters.
     Refusals(AccessRefusals),
+    /// The answer to [`Request::Fleet`].
+    Fleet(crate::fleet::Reply),
 }
 
 /// The certificates that servers refuse.
@@ -87,8 +91,32 @@ pub enum Reply {
 pub struct Revocations {
     /// The revision of the last change; 0 if there was none.
     pub version: u64,
-    /// Their names.
+    /// Their names, and [those that stand for a whole machine](whole_machine).
     pub names: BTreeSet<String>,
+}
+
+impl Revocations {
+    /// Whether the certificate of this name is refused.
+    pub fn covers(&self, name: &str) -> bool {
+        revoking_names(name).any(|name| self.names.contains(&name))
+    }
+}
+
+/// The machine in a certificate's name of the form `MACHINE.ROLE-ID`.
+pub fn machine_of(name: &str) -> Option<&str> {
+    let (machine, rest) = name.rsplit_once('.')?;
+    let (role, id) = rest.split_once('-')?;
+    (role.parse::<Role>().is_ok() && id.parse::<u32>().is_ok()).then_some(machine)
+}
+
+/// The name whose revocation covers every certificate of a machine, also those that the cluster has no record of.
+pub fn whole_machine(machine: &str) -> String {
+    format!("{machine}.*")
+}
+
+/// The names whose revocation covers a certificate.
+pub fn revoking_names(name: &str) -> impl Iterator<Item = String> {
+    std::iter::once(name.to_owned()).chain(machine_of(name).map(whole_machine))
 }
 
 /// The authority's certificate and private key.

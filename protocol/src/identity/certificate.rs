@@ -86,7 +86,7 @@ pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 /// When a certificate (DER) ends, in seconds since 1970.
-pub(super) fn expiry(der: &[u8]) -> Result<i64, IdentityError> {
+pub(crate) fn expiry(der: &[u8]) -> Result<i64, IdentityError> {
     Ok(parse(der)?.validity().not_after.timestamp())
 }
 

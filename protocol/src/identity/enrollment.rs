@@ -4,8 +4,11 @@ use std::path::Path;
 
 use rcgen::{KeyPair, PublicKeyData as _, SubjectPublicKeyInfo};
 
+use super::certificate::{claim_of, expiry, lifetime};
 use super::store::{Access, CERTIFICATE_FILE, create_directory, read_text, write_atomically};
 use super::{Identity, IdentityError, Issued};
+use crate::access::{Holder, machine_of};
+use crate::fleet::Certificate;
 
 /// A private key that waits for its certificate.
 pub struct PendingKey(KeyPair);
@@ -46,6 +49,24 @@ impl PendingKey {
 pub fn check_public_key(der: &[u8]) -> Result<(), IdentityError> {
     SubjectPublicKeyInfo::from_der(der)?;
     Ok(())
+}
+
+impl Certificate {
+    /// Reads a certificate (DER) without verifying it. `None` if it was issued offline.
+    ///
+    /// # Errors
+    /// It does not parse.
+    pub fn from_der(der: &[u8]) -> Result<Option<Self>, IdentityError> {
+        let (claim, terms) = claim_of(der)?;
+        let Some(machine) = machine_of(&claim.name).filter(|_| terms.is_renewable) else { return Ok(None) };
+        let holder = Holder {
+            lifetime_s: lifetime(der)?.try_into().unwrap_or(0),
+            read_only: claim.limits.read_only,
+            scope: terms.scope,
+            ..Holder::of_machine(machine, claim.role, claim.id)
+        };
+        Ok(Some(Self { holder, expires: expiry(der)? }))
+    }
 }
 
 impl Identity {

@@ -168,6 +168,11 @@ impl Identity {
         Current::new(certified)
     }
 
+    /// The certificate as DER.
+    pub fn certificate(&self) -> Vec<u8> {
+        self.current().certified.cert[0].to_vec()
+    }
+
     fn current(&self) -> MutexGuard<'_, Current> {
         self.current.lock().expect("nothing panics while the lock is held")
     }
@@ -219,7 +224,7 @@ pub(super) fn certificate_from_pem(pem: &[u8], what: &str) -> Result<Certificate
 }
 
 pub(super) fn read_text(path: &Path) -> Result<String, IdentityError> {
-    let text = std::fs::read(path).and_then(|bytes| text::decode(&bytes));
+    let text = text::read(path);
     text.map_err(|source| file_error("read", path, source))
 }
 

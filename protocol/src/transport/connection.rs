@@ -331,7 +331,7 @@ impl Closer {
 
 async fn watch_revocation(name: String, closer: Closer) {
     let mut revoked = closer.refusals.revoked.subscribe();
-    let is_revoked = revoked.wait_for(|list| list.names.contains(&name)).await.is_ok();
+    let is_revoked = revoked.wait_for(|list| list.covers(&name)).await.is_ok();
     if is_revoked && closer.quic.close_reason().is_none() {
         let why = closer.refusals.count_revoked(&name);
         closer.refusals.record_closed(&name, closer.quic.remote_address(), &why);

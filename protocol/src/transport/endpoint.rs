@@ -406,7 +406,7 @@ fn verified_peer(quic: &quinn::Connection, refusals: &Refusals) -> Result<(PeerI
         peer.map_err(|error| error.to_string())
     });
     let (code, why) = match read {
-        Ok((peer, _)) if refusals.revoked.borrow().names.contains(&peer.name) => {
+        Ok((peer, _)) if refusals.revoked.borrow().covers(&peer.name) => {
             (close_code::REVOKED, refusals.count_revoked(&peer.name))
         }
         Ok(verified) => return Ok(verified),

@@ -4,6 +4,8 @@
 //! 2. The machine verifies the certificate from the handshake: it must be a metadata server's, from that authority.
 //! 3. Only then does it send its [`JoinRequest`], which has the secret.
 //!
+//! A machine whose certificates have expired appends them to its request, and has them renewed.
+//!
 //! Each step of the machine is one stream with one postcard message in each direction.
 
 use std::net::SocketAddr;
@@ -14,6 +16,7 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,12 +26,14 @@ use super::refusals::Refusals;
 use super::verify::{Verifier, check_signature, schemes, sentence};
 use super::{Expect, TransportConfig, close_code, endpoint::peer_certificate};
 use crate::access::{JoinRequest, JoinResponse};
-use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, sha256};
+use crate::fleet::DISKS_MAX;
+use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, expiry, sha256};
+use crate::meta::MetaError;
 use crate::version::{NEWEST, OLDEST};
 
 pub(super) const ALPN: &[u8] = b"zabfs-join/1";
 /// Longest message in bytes.
-const MESSAGE_BYTES_MAX: usize = 32 << 10;
+const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// Joins that one server serves at once; further ones are refused.
 const JOINS_MAX: usize = 32;
 /// Most bytes that a joining machine may send. QUIC's flow control was set for peers with certificates, and would let a
@@ -51,6 +56,8 @@ type Greeting = Result<String, String>;
 pub struct JoinCall {
     /// The request.
     pub request: JoinRequest,
+    /// The certificates (DER) of a machine that rejoins. The cluster's authority has issued them.
+    pub certificates: Vec<Vec<u8>>,
     /// Where it comes from.
     pub address: SocketAddr,
     /// Takes the answer.
@@ -138,12 +145,35 @@ impl Desk {
             return write(stream, &Greeting::Err(why)).await;
         }
         write(stream, &Greeting::Ok(identity.authority_pem().to_owned())).await?;
-        let (stream, request) = quic.accept_bi().await.map_err(text)?;
+        let (stream, mut request) = quic.accept_bi().await.map_err(text)?;
         let (reply, answer) = oneshot::channel();
-        let call = JoinCall { request: read(request).await?, address, reply };
+        let bytes = request.read_to_end(MESSAGE_BYTES_MAX).await.map_err(text)?;
+        let (request, rest) = postcard::take_from_bytes(&bytes).map_err(text)?;
+        let certificates: Vec<Vec<u8>> =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).map_err(text)? };
+        if let Err(why) = check_issuer(identity, &certificates) {
+            refusals.record(address, &why);
+            return write(stream, &JoinResponse::Err(MetaError::Refused(why))).await;
+        }
+        let call = JoinCall { request, certificates, address, reply };
         self.calls.get().ok_or("joining is off")?.send(call).await.map_err(text)?;
         write(stream, &answer.await.map_err(text)?).await
     }
+}
+
+/// Verifies each certificate as of its last valid moment.
+fn check_issuer(identity: &Identity, certificates: &[Vec<u8>]) -> Result<(), String> {
+    if certificates.len() > DISKS_MAX + Role::ALL.len() {
+        return Err("no machine has so many certificates".into());
+    }
+    let verifier = WebPkiClientVerifier::builder_with_provider(identity.roots().clone(), PROVIDER.clone());
+    let verifier = verifier.build().map_err(text)?;
+    certificates.iter().try_for_each(|der| {
+        let end = Duration::from_secs(expiry(der).map_err(text)?.try_into().unwrap_or(0));
+        let verified =
+            verifier.verify_client_cert(&der.as_slice().into(), &[], UnixTime::since_unix_epoch(end));
+        verified.map(drop).map_err(|_| "this machine's certificates are not from this cluster".to_owned())
+    })
 }
 
 pub(super) fn is_join(quic: &quinn::Connection) -> bool {
@@ -159,6 +189,29 @@ pub async fn join(
     address: SocketAddr,
     authority: Fingerprint,
     request: &JoinRequest,
+) -> Result<(String, JoinResponse), JoinError> {
+    send(address, authority, request).await
+}
+
+/// As [`join`], for a machine that has joined before. The answer has renewals of its certificates (DER), which may have expired.
+///
+/// # Errors
+/// As there.
+pub async fn rejoin(
+    address: SocketAddr,
+    authority: Fingerprint,
+    request: &JoinRequest,
+    certificates: &[Vec<u8>],
+) -> Result<(String, JoinResponse), JoinError> {
+    // No token allows this role, so a server that does not read the certificates refuses the request.
+    send(address, authority, &(JoinRequest { roles: vec![Role::Admin], ..request.clone() }, certificates))
+        .await
+}
+
+async fn send(
+    address: SocketAddr,
+    authority: Fingerprint,
+    request: &impl Serialize,
 ) -> Result<(String, JoinResponse), JoinError> {
     let any: SocketAddr = if address.is_ipv6() { ([0_u16; 8], 0).into() } else { ([0_u8; 4], 0).into() };
     let endpoint = quinn::Endpoint::client(any).map_err(|error| JoinError::Unavailable(text(error)))?;

@@ -46,7 +46,7 @@ pub use awake::let_processors_sleep;
 pub use channel::{Channel, FrameReceiver, FrameSender};
 pub use connection::Connection;
 pub use endpoint::{Endpoint, EndpointStats, Expect};
-pub use join::{JoinCall, JoinError, join};
+pub use join::{JoinCall, JoinError, join, rejoin};
 pub use link::{route_mtu, socket_buffer_limits};
 pub use reachability::address_warnings;
 pub use resolver::Resolver;

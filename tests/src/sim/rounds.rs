@@ -114,6 +114,7 @@ impl World {
             self.wait(end, &format!("there is no rest ({what})"))?;
         }
         let rows = self.rows(self.leader().ok_or("there is no leader")?)?;
+        check_journal(&rows)?;
         for id in self.members() {
             if self.rows(id)? != rows {
                 return Err(format!("the state of {id} differs from the leader's, and both are at the end"));
@@ -293,4 +294,25 @@ impl World {
             other => Err(format!("a register cannot be read: {other:?}")),
         }
     }
+}
+
+/// Through all elections, events are numbered without a gap, and none of them reports an election twice or out of order.
+fn check_journal(rows: &[(Key, Bytes)]) -> Result<(), String> {
+    let (mut number, mut epoch) = (None, 0);
+    for (_, value) in rows.iter().filter(|(row, _)| row[0] == key::JOURNAL) {
+        let event: protocol::fleet::Event = postcard::from_bytes(value).map_err(|error| error.to_string())?;
+        let elected = event
+            .text
+            .rsplit(' ')
+            .next()
+            .and_then(|word| word.parse::<u64>().ok())
+            .filter(|_| event.kind == "election");
+        if number.is_some_and(|before| event.number != before + 1)
+            || elected.is_some_and(|elected| elected <= epoch)
+        {
+            return Err(format!("the journal is out of order at {event:?}"));
+        }
+        (number, epoch) = (Some(event.number), elected.unwrap_or(epoch));
+    }
+    Ok(())
 }

@@ -345,6 +345,7 @@ impl Server {
         }
         let mut core = Core::new(self.core.clone(), image).map_err(|e| BootError::Broken(e.to_string()))?;
         core.set_turn_rows(self.turn_rows);
+        core.keep_journal();
         // All parts of a transaction are in flight at once.
         core.set_entry_bytes(self.zab.txn_bytes_max / self.zab.inflight_entries_max);
         let recovered = Recovered { record, log: entries, applied };

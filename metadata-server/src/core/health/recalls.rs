@@ -157,7 +157,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         for holder in self.core.leader.recalls.condemned.keys().copied().collect::<Vec<_>>() {
             if !self.core.is_turn_over() && self.trusts_nothing(holder) {
-                _ = self.propose_for(Some(holder), |prep| prep.end_session(holder, true));
+                _ = self.end_session_and_note(holder, "it was evicted, as it kept others waiting");
             }
         }
     }

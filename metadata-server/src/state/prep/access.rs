@@ -7,10 +7,13 @@ use crate::state::access::{
     scope_key, token_key,
 };
 use crate::state::guard::Guard;
-use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::encode;
-use protocol::access::{Enabling, Holder, JoinRequest, Scope, TokenHash, TokenTerms, check_machine_name};
+use crate::state::{fleet, key};
+use protocol::access::{
+    Enabling, Holder, JoinRequest, Scope, TokenHash, TokenTerms, check_machine_name, machine_of,
+    whole_machine,
+};
 use protocol::identity::{NAME_BYTES_MAX, Role};
 use protocol::map::Pool;
 use protocol::text::escape;
@@ -49,7 +52,8 @@ fn granted_roles(terms: &TokenTerms, wanted: &[Role], servers: Servers) -> Resul
         _ => wanted.contains(&role),
     };
     let is_granted = |role: &Role| match role {
-        Role::Client => allows(Role::Client),
+        // A data server can read everything in any case.
+        Role::Client => allows(Role::Client) || is_wanted(Role::Data),
         // A metadata server stores the authority's key in any case.
         Role::Admin => is_wanted(Role::Metadata),
         _ => is_wanted(*role),
@@ -58,7 +62,7 @@ fn granted_roles(terms: &TokenTerms, wanted: &[Role], servers: Servers) -> Resul
 }
 
 impl Prep<'_> {
-    fn authority(&self) -> Result<AuthorityRow> {
+    pub(super) fn authority(&self) -> Result<AuthorityRow> {
         access::authority(&self.draft)?.map_or_else(
             || refused("joining is not switched on in this cluster; run 'zabfs token enable'".into()),
             Ok,
@@ -135,30 +139,41 @@ impl Prep<'_> {
     ) -> Result<Vec<Holder>> {
         assert!(token.joined.len() < token.terms.uses as usize, "the token is used up");
         check_machine_name(&request.machine).or_else(refused)?;
-        let (mut authority, mut holders) = (self.authority()?, Vec::new());
+        let all = whole_machine(&request.machine);
+        if access::is_revoked(&self.draft, &all)? {
+            return refused(format!(
+                "every certificate of a machine named {} is revoked; choose another --name, or run \"zabfs cert unrevoke '{all}'\"",
+                request.machine
+            ));
+        }
+        let mut holders = Vec::new();
         for role in granted_roles(&token.terms, &request.roles, servers)? {
-            let in_use = match role {
-                Role::Metadata => servers.highest_metadata,
-                Role::Data => servers.highest_data,
-                Role::Client | Role::Admin => 0,
-            };
-            let id = authority.next_ids[role as usize].max(in_use.saturating_add(1));
-            if id == u32::MAX || authority.issued >= ISSUED_MAX {
-                return refused(format!(
-                    "the cluster has no number left for another certificate of role {role}"
-                ));
-            }
-            (authority.next_ids[role as usize], authority.issued) = (id + 1, authority.issued + 1);
-            let mut holder = Holder::of_machine(&request.machine, role, id);
+            let mut holder = Holder::of_machine(&request.machine, role, self.take_number(role, servers)?);
             (holder.joined, holder.lifetime_s) = (self.revision, token.terms.lifetime_of(role));
             (holder.read_only, holder.scope) = (token.terms.read_only, token.terms.scope.clone());
-            self.draft.put(holder_key(&holder.name), encode(&holder));
+            self.record_issued(&holder, None)?;
             holders.push(holder);
         }
         token.joined.push((request.digest(), holders.iter().map(|holder| holder.name.clone()).collect()));
         self.draft.put(token_key(&request.secret.hash()), encode(&token));
-        self.draft.put(authority_key(), encode(&authority));
         Ok(holders)
+    }
+
+    /// The number of a new certificate.
+    pub(super) fn take_number(&mut self, role: Role, servers: Servers) -> Result<u32> {
+        let mut authority = self.authority()?;
+        let in_use = match role {
+            Role::Metadata => servers.highest_metadata,
+            Role::Data => servers.highest_data,
+            Role::Client | Role::Admin => 0,
+        };
+        let id = authority.next_ids[role as usize].max(in_use.saturating_add(1));
+        if id == u32::MAX || authority.issued >= ISSUED_MAX {
+            return refused(format!("the cluster has no number left for another certificate of role {role}"));
+        }
+        (authority.next_ids[role as usize], authority.issued) = (id + 1, authority.issued + 1);
+        self.draft.put(authority_key(), encode(&authority));
+        Ok(id)
     }
 
     /// Revokes the certificate or machine `name`, unless `objection` has an error message for one of the certificates.
@@ -169,14 +184,44 @@ impl Prep<'_> {
         objection: impl Fn(&Holder) -> Option<String>,
     ) -> Result<Vec<String>> {
         check_name(name)?;
-        let holders = self.holders_named(name, unlisted)?;
+        let unknown = self.unknown_certificates(name, unlisted)?;
+        let holders = [self.holders_named(name, unlisted)?, Vec::from_iter(unknown)].concat();
         if let Some(why) = holders.iter().find_map(objection) {
             return refused(why);
         }
         for holder in &holders {
+            if self.draft.get(&holder_key(&holder.name))?.is_none() {
+                self.draft.put(holder_key(&holder.name), encode(holder));
+            }
             self.set_revoked(&holder.name, true)?;
         }
         Ok(holders.into_iter().map(|holder| holder.name).collect())
+    }
+
+    /// A record that stands for all certificates of the machine `name`, if it may have got some that a restore has forgotten.
+    fn unknown_certificates(&mut self, name: &str, unlisted: bool) -> Result<Option<Holder>> {
+        let restored_at = fleet::restored_at(&self.draft)?;
+        let exact: Option<Holder> = self.load(&holder_key(name))?;
+        let is_certificate = machine_of(name).is_some() || exact.is_some_and(|holder| holder.role.is_some());
+        if restored_at == 0
+            || is_certificate
+            || check_machine_name(name).is_err()
+            || access::authority(&self.draft)?.is_none()
+        {
+            return Ok(None);
+        }
+        let known = access::holders_on(&self.draft, name)?;
+        let is_meant = match known.iter().find(|holder| !holder.revoked) {
+            Some(valid) => !unlisted && valid.joined <= restored_at,
+            None => unlisted || !known.is_empty(),
+        };
+        if !is_meant {
+            return Ok(None);
+        }
+        self.require_fleet()?;
+        let mut holder = Holder::default();
+        holder.name = whole_machine(name);
+        Ok(Some(holder))
     }
 
     fn holders_named(&mut self, name: &str, unlisted: bool) -> Result<Vec<Holder>> {
@@ -200,8 +245,8 @@ impl Prep<'_> {
             Some(_) => Ok(valid),
             None if !all.is_empty() => Ok(all),
             None => refused(format!(
-                "the cluster knows no certificate or machine '{}'; see 'zabfs cert list', or give --unlisted for one \
-                 from 'zabfs cert issue'",
+                "the cluster knows no certificate or machine '{}'; see 'zabfs cert list', or give --unlisted for a \
+                 certificate from 'zabfs cert issue', or for a machine that joined after a restored backup",
                 escape(name)
             )),
         }
@@ -215,11 +260,18 @@ impl Prep<'_> {
                 escape(name)
             ));
         }
-        self.set_revoked(name, false)
+        self.set_revoked(name, false)?;
+        match machine_of(name) {
+            Some(machine) if access::is_revoked(&self.draft, name)? => refused(format!(
+                "every certificate of its machine is revoked; run \"zabfs cert unrevoke '{}'\" first",
+                whole_machine(machine)
+            )),
+            _ => Ok(()),
+        }
     }
 
-    fn set_revoked(&mut self, name: &str, is_revoked: bool) -> Result<()> {
-        if access::is_revoked(&self.draft, name)? == is_revoked {
+    pub(super) fn set_revoked(&mut self, name: &str, is_revoked: bool) -> Result<()> {
+        if self.draft.get(&revoked_key(name))?.is_some() == is_revoked {
             return Ok(());
         }
         let head: RevocationHead = self.load(&head_key())?.unwrap_or_default();

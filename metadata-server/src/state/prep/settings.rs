@@ -75,6 +75,9 @@ impl Prep<'_> {
             Some(value) => {
                 self.draft.put(row(setting.name), encode(&setting.canonical(value).map_err(refused)?));
                 self.raise_format();
+                if setting.name == protocol::settings::BACKUP_INTERVAL {
+                    self.schedule_backups()?;
+                }
             }
             None => self.draft.delete(row(setting.name)),
         }

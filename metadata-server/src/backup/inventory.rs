@@ -1,0 +1,59 @@
+//! What a backup says about machines, for those who restore it.
+
+use super::BackupError;
+use super::format::BackupReader;
+use crate::state::access::{AuthorityRow, authority_key};
+use crate::state::key;
+use bytes::Buf as _;
+use protocol::DataServerId;
+use protocol::access::{AuthorityPem, machine_of};
+use protocol::identity::Role;
+use protocol::map::DataServerInfo;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// A summary of a backup.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Inventory {
+    /// The data servers and their hosts.
+    pub hosts: BTreeMap<DataServerId, String>,
+    /// The names of the machines that have joined or have data servers.
+    pub machines: BTreeSet<String>,
+    /// The authority, if machines can join.
+    pub authority: Option<AuthorityPem>,
+    /// The number that the next metadata server would have got.
+    pub next_metadata_id: u32,
+}
+
+impl Inventory {
+    /// Reads a whole backup.
+    ///
+    /// # Errors
+    /// It is none, or damaged.
+    pub fn of(file: &Path) -> Result<Self, BackupError> {
+        let (mut reader, mut found, authority) =
+            (BackupReader::open(file)?, Self::default(), authority_key());
+        while let Some(mut block) = reader.next_block()? {
+            while let (Ok(key_bytes), Ok(value_bytes)) = (block.try_get_u32_le(), block.try_get_u32_le()) {
+                let mut take = |count: u32| block.split_to(block.len().min(count as usize));
+                let (row, value) = (take(key_bytes), take(value_bytes));
+                let undecodable = |error: postcard::Error| BackupError::Rows(error.to_string());
+                if row.starts_with(&[key::MAP, key::MAP_SERVER]) {
+                    let info: DataServerInfo = postcard::from_bytes(&value).map_err(undecodable)?;
+                    found.machines.insert(info.host.clone());
+                    found
+                        .hosts
+                        .insert(DataServerId(key::number_at(&row, 2).unwrap_or_default() as u32), info.host);
+                } else if let [key::CERTIFICATE, name @ ..] = &row[..] {
+                    found.machines.extend(machine_of(&String::from_utf8_lossy(name)).map(str::to_owned));
+                } else if row == authority {
+                    let row: AuthorityRow = postcard::from_bytes(&value).map_err(undecodable)?;
+                    (found.authority, found.next_metadata_id) =
+                        (Some(row.pem), row.next_ids[Role::Metadata as usize]);
+                }
+            }
+        }
+        Ok(found)
+    }
+}

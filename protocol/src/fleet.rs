@@ -1,0 +1,139 @@
+//! What machines ask about themselves, and what operators ask about all of them: certificates, disks, backups and events.
+//!
+//! A [`Request`] travels as [`access::Request::Fleet`](crate::access::Request::Fleet), since
+//! [`FLEET`](crate::version::FLEET). It needs no session, and may be repeated.
+
+use crate::access::Holder;
+use crate::identity::Role;
+use crate::settings::Values;
+use crate::{DataServerId, MetadataServerId, quota, trash};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Most data servers of one machine.
+pub const DISKS_MAX: usize = 64;
+/// How many events a cluster keeps.
+pub const EVENTS_KEPT: u64 = 10_000;
+/// Most events of one reply.
+pub const EVENTS_PAGE_MAX: u32 = 1000;
+
+/// Identifies a public key.
+pub fn key_digest(key: &[u8]) -> [u8; 32] {
+    crate::identity::sha256(key)
+}
+
+/// A request to the leader. A *storage machine* is one that has joined with a server, and asks with any of its certificates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Request {
+    /// Records the sender's certificate, which a restored cluster may not know. The server fills it in from the connection →
+    /// [`Reply::Done`]
+    CheckIn(Option<Certificate>),
+    /// For anyone → [`Reply::Orders`]
+    Orders,
+    /// For anyone → [`Reply::Hosts`]
+    Hosts,
+    /// For a storage machine: records a certificate of the role data or client for this public key → [`Reply::Done`]
+    Reserve(Role, Vec<u8>),
+    /// The certificate that the sender's machine has reserved for this key, from any server → [`Reply::Certified`]
+    Sign(Vec<u8>),
+    /// For administrators and its own machine: marks a data server out → [`Reply::Done`]
+    TakeOut(DataServerId),
+    /// Likewise: forgets a data server that no placement group needs, and revokes its certificate → [`Reply::Done`]
+    Retire(DataServerId),
+    /// Revokes the certificates of the sender's machine, which has no servers any more → [`Reply::Done`]
+    Leave,
+    /// For administrators: the certificates after this name; empty at the end → [`Reply::Expiries`]
+    Expiries(Option<String>),
+    /// For administrators: a backup has been written and verified → [`Reply::Done`]
+    BackedUp,
+    /// For certificates without limits → [`Reply::Events`]
+    Events {
+        /// The first ones after this number; `None` for the last ones.
+        after: Option<u64>,
+        /// At most [`EVENTS_PAGE_MAX`].
+        limit: u32,
+    },
+    /// For certificates without limits → [`Reply::Usage`]
+    Usage,
+}
+
+/// A successful answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Reply {
+    /// It is committed.
+    Done,
+    /// See there.
+    Orders(Orders),
+    /// See there.
+    Hosts(Hosts),
+    /// Its record, and the certificate as PEM.
+    Certified(Holder, String),
+    /// Names, and when each expires in seconds since 1970.
+    Expiries(Vec<(String, i64)>),
+    /// Oldest first.
+    Events(Vec<Event>),
+    /// See there.
+    Usage(Usage),
+}
+
+/// What a certificate of a joined machine says.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Certificate {
+    /// Without the revision of the join.
+    pub holder: Holder,
+    /// Seconds since 1970.
+    pub expires: i64,
+}
+
+/// What machines follow.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Orders {
+    /// The cluster's settings.
+    pub settings: Values,
+    /// The revision of the last restore; 0 if there was none.
+    pub restored_at: u64,
+}
+
+/// The names of the machines that run servers, as far as they are known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Hosts {
+    /// Of metadata servers.
+    pub metadata: BTreeMap<MetadataServerId, String>,
+    /// Of data servers.
+    pub data: BTreeMap<DataServerId, String>,
+}
+
+/// Something that has happened.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Event {
+    /// They count from 1.
+    pub number: u64,
+    /// Seconds since 1970, by the leader's clock.
+    pub time: i64,
+    /// One word, such as `election`.
+    pub kind: String,
+    /// Whether it means trouble.
+    pub is_warning: bool,
+    /// For people.
+    pub text: String,
+}
+
+/// Quotas, the trash and backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The first quotas.
+    pub quotas: Vec<quota::Report>,
+    /// Whether there are further ones.
+    pub has_more_quotas: bool,
+    /// `None` while it is being counted.
+    pub trash: Option<trash::Size>,
+    /// When the metadata was last backed up, in seconds since 1970.
+    pub last_backup: Option<i64>,
+}
