@@ -23,6 +23,7 @@ pub mod client;
 mod connection;
 mod core;
 pub mod data;
+mod early_mount;
 mod engine;
 pub mod fs;
 pub mod fuse;

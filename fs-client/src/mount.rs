@@ -5,6 +5,7 @@
 //! is still on its way is committed and the session closed.
 
 use crate::connection::{self, Connection};
+use crate::early_mount::EarlyMount;
 use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
@@ -12,17 +13,24 @@ use crate::meta::MetaConfig;
 use crate::mount_flags::FlagChanges;
 use crate::mount_options::{CacheMode, CacheOptions, MountConfig};
 use crate::os;
+use protocol::Errno;
+use protocol::access::is_revoked_message;
 use protocol::identity::Identity;
-use protocol::settings::{CACHE, FUSEBLK, Setting};
+use protocol::settings::{CACHE, FUSEBLK};
 use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long users of a mount that is taken away have until their calls fail.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long an [early](RunOptions::early) mount waits for the cluster before it is made without.
+const EARLY_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a mount ended or did not start.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +106,8 @@ pub struct RunOptions {
     pub rescue_dir: Option<PathBuf>,
     /// Whether to mount with the type `fuseblk` if that is possible. `None` stands for the cluster's setting.
     pub fuseblk: Option<bool>,
+    /// Mounts although the cluster does not answer; calls wait for it then. The value stands for the cluster's setting `fuseblk`.
+    pub early: Option<bool>,
 }
 
 /// As [`run`], with further settings.
@@ -106,71 +116,137 @@ pub struct RunOptions {
 /// As there.
 pub async fn run_with_options(
     config: MountConfig,
-    RunOptions { resolver, mut cache, user_flags, rescue_dir, fuseblk }: RunOptions,
+    options: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    let name = config.mountpoint.display().to_string();
-    let session = MetaConfig {
-        session_timeout: config.session_timeout,
-        ..connection::config(config.metadata.clone(), &name)
+    let (waiting, timeout) = (Waiting::default(), config.options.request_timeout);
+    let mut starting = pin!(Session::start(&config, &options, &waiting));
+    let started = match options.early {
+        None => Some(starting.as_mut().await?),
+        Some(_) => tokio::time::timeout(EARLY_AFTER, starting.as_mut()).await.ok().transpose()?,
     };
-    let connection = Connection::open(&config.identity, resolver, session, &config.subtree).await?;
-    let meta = connection.data.meta().clone();
-    let settings = meta.settings().await;
-    let settings =
-        settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
-    let setting = |name| settings.get(Setting::named(name).expect("it is in the table"));
-    let as_block = fuseblk.unwrap_or(setting(FUSEBLK) == "on");
-    let (mode, chosen_by) = match cache.mode {
-        Some(mode) => (mode, "mount options"),
-        None => (default_cache_mode(setting(CACHE)).map_err(RunError::Cluster)?, "cluster setting"),
-    };
-    tracing::info!(chosen_by, "cache={mode}");
-    cache.mode = Some(mode);
-    let waiting = Waiting::default();
-    let mut options = config.options.clone();
-    options.read_only |= connection.read_only;
-    let fs_config = FsConfig {
-        root: connection.root,
-        // The kernel enforces `ro`, so that a remount can lift it.
-        read_only: connection.read_only,
-        host: os::host_name(),
-        mountpoint: name,
-    };
-    let fs = ZabFs::new(meta.clone(), connection.data.clone(), fs_config, waiting.clone());
-    fs.set_cache_options(&cache);
-    fs.engine.files.enable_rescues(rescue_dir);
-    let timeout = options.request_timeout;
-    fs.set_behavior(Behavior { relatime: user_flags.has_relatime(), timeout });
-    tokio::task::spawn_local(fs.clone().keep_last_known());
-    let mountpoint = config.mountpoint.clone();
+    let mut kernel = config.options.clone();
+    kernel.read_only |= started.as_ref().is_some_and(|session| session.connection.read_only);
+    let as_block =
+        options.fuseblk.or(started.as_ref().map(|session| session.prefers_block)).or(options.early);
+    let (mountpoint, user_flags) = (config.mountpoint.clone(), options.user_flags);
     // On a thread of its own: looking at a mount that is there already may take seconds.
     let mounting = tokio::task::spawn_blocking(move || {
-        Mount::establish_with(&mountpoint, &options, user_flags, as_block)
+        Mount::establish_with(&mountpoint, &kernel, user_flags, as_block == Some(true))
     });
     let mount = mounting.await.map_err(std::io::Error::other)??;
-    fs.set_mount(&mount)?;
-    let dispatcher = Dispatcher::new(&mount, fs.clone(), waiting, timeout)?;
-    // Nobody may wait for it.
+    if let Some(mut session) = started {
+        session.attach(&mount)?;
+        let dispatcher = Dispatcher::new(&mount, session.fs.clone(), waiting.clone(), timeout)?;
+        // Nobody may wait for it.
+        let _ = ready.send(());
+        let leaving = async {
+            shutdown.await;
+            session.fs.leave();
+        };
+        let ended = serve(&mount, dispatcher, leaving).await;
+        return session.end(mount, ended).await;
+    }
+    tracing::warn!("the cluster does not answer yet; calls on {} wait for it", config.mountpoint.display());
+    let (early, mut late) = (Rc::<EarlyMount>::default(), None);
+    let dispatcher = Dispatcher::new(&mount, early.clone(), waiting.clone(), timeout)?;
     let _ = ready.send(());
-    let scraped = fs.clone();
-    let monitoring = [
-        tokio::task::spawn_local(fs.clone().report_activity()),
-        tokio::task::spawn_local(fs.clone().take_censuses()),
-        tokio::task::spawn_local(fs.clone().keep_within(meta.cache_usage().bytes_max)),
-        tokio::task::spawn_local(protocol::metrics::offer(move || scraped.metrics())),
-    ];
     let leaving = async {
+        let mut shutdown = pin!(shutdown);
+        let started = tokio::select! {
+            started = starting => started,
+            () = &mut shutdown => return early.resolve(Err(Errno::EIO)),
+        };
+        late = started
+            .and_then(|mut session| Ok(session.attach(&mount).map(|()| session)?))
+            .inspect_err(|error| tracing::error!("{error}; calls fail until this is unmounted"))
+            .ok();
+        early.resolve(late.as_ref().map(|session| session.fs.clone()).ok_or(Errno::EIO));
         shutdown.await;
-        fs.leave();
+        late.iter().for_each(|session| session.fs.leave());
     };
     let ended = serve(&mount, dispatcher, leaving).await;
-    monitoring.iter().for_each(tokio::task::JoinHandle::abort);
-    let settled = settle(&fs).await;
-    drop(mount);
-    connection.close("the mount ends").await;
-    ended.and_then(|ended| Ok(settled.map(|()| ended)?))
+    match late {
+        Some(session) => session.end(mount, ended).await,
+        None => ended,
+    }
+}
+
+/// The cluster's side of a mount.
+struct Session {
+    connection: Connection,
+    fs: Rc<ZabFs>,
+    /// The cluster's setting `fuseblk`.
+    prefers_block: bool,
+    monitoring: Vec<tokio::task::JoinHandle<()>>,
+}
+
+impl Session {
+    async fn start(config: &MountConfig, options: &RunOptions, waiting: &Waiting) -> Result<Self, RunError> {
+        let name = config.mountpoint.display().to_string();
+        let connection = loop {
+            let session = MetaConfig {
+                session_timeout: config.session_timeout,
+                ..connection::config(config.metadata.clone(), &name)
+            };
+            match Connection::open(&config.identity, options.resolver.clone(), session, &config.subtree).await
+            {
+                Err(RunError::Cluster(why)) if options.early.is_some() && !is_revoked_message(&why) => {
+                    tracing::warn!("still waiting for the cluster: {why}");
+                }
+                opened => break opened?,
+            }
+        };
+        let (meta, mut cache) = (connection.data.meta().clone(), options.cache);
+        let settings = meta.settings().await;
+        let settings =
+            settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
+        let (mode, chosen_by) = match cache.mode {
+            Some(mode) => (mode, "mount options"),
+            None => (default_cache_mode(settings.of(CACHE)).map_err(RunError::Cluster)?, "cluster setting"),
+        };
+        tracing::info!(chosen_by, "cache={mode}");
+        cache.mode = Some(mode);
+        let fs_config = FsConfig {
+            root: connection.root,
+            // The kernel enforces `ro`, so that a remount can lift it.
+            read_only: connection.read_only,
+            host: os::host_name(),
+            mountpoint: name,
+        };
+        let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
+        fs.set_cache_options(&cache);
+        fs.engine.files.enable_rescues(options.rescue_dir.clone());
+        fs.set_behavior(Behavior {
+            relatime: options.user_flags.has_relatime(),
+            timeout: config.options.request_timeout,
+        });
+        tokio::task::spawn_local(fs.clone().keep_last_known());
+        Ok(Self { connection, fs, prefers_block: settings.of(FUSEBLK) == "on", monitoring: Vec::new() })
+    }
+
+    fn attach(&mut self, mount: &Mount) -> std::io::Result<()> {
+        let (fs, scraped) = (&self.fs, self.fs.clone());
+        fs.set_mount(mount)?;
+        self.monitoring = vec![
+            tokio::task::spawn_local(fs.clone().report_activity()),
+            tokio::task::spawn_local(fs.clone().take_censuses()),
+            tokio::task::spawn_local(
+                fs.clone().keep_within(self.connection.data.meta().cache_usage().bytes_max),
+            ),
+            tokio::task::spawn_local(protocol::metrics::offer(move || scraped.metrics())),
+        ];
+        Ok(())
+    }
+
+    async fn end(self, mount: Mount, ended: Result<(), RunError>) -> Result<(), RunError> {
+        self.monitoring.iter().for_each(tokio::task::JoinHandle::abort);
+        let settled = settle(&self.fs).await;
+        drop(mount);
+        self.connection.close("the mount ends").await;
+        ended.and_then(|ended| Ok(settled.map(|()| ended)?))
+    }
 }
 
 /// An endpoint of a client, for servers at these addresses.
@@ -194,7 +270,7 @@ fn default_cache_mode(setting: &str) -> Result<CacheMode, String> {
 
 async fn serve(
     mount: &Mount,
-    dispatcher: Dispatcher<ZabFs>,
+    dispatcher: Dispatcher<impl crate::fuse::Filesystem>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
     let serving = dispatcher.run();

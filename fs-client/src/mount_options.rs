@@ -133,6 +133,7 @@ impl MountConfig {
             }
             // For mount(8), fstab and systemd; they mean nothing here.
             ("defaults" | "_netdev" | "nofail" | "auto" | "noauto" | "bootwait" | "nobootwait", None)
+            | ("bg" | "fg", None)
             | ("nouser" | "users" | "nousers" | "owner" | "noowner" | "group" | "nogroup", None)
             | ("user" | "comment" | "helper" | "uhelper", _)
             | ("silent" | "loud" | "iversion" | "noiversion" | "nomand" | "nonempty", None)

@@ -1,17 +1,24 @@
 //! The state of the cluster as text: what `zabfs status` prints and `.zabfs/status` shows. Pure.
 
+use protocol::fleet::Hosts;
 use protocol::meta::{BalanceStatus, ClusterStatus, PoolStatus, RecoveryStatus};
 use protocol::text::{escape, escape_message, escape_word};
 use std::fmt::Write;
 
 /// Several lines, the last one ended.
 pub fn render(status: &ClusterStatus) -> String {
+    render_with_hosts(status, &Hosts::default())
+}
+
+/// As [`render`], and each server's line ends with its machine.
+pub fn render_with_hosts(status: &ClusterStatus, hosts: &Hosts) -> String {
     let mut text = String::new();
-    let _ = render_into(&mut text, status);
+    let _ = render_into(&mut text, status, hosts);
     text
 }
 
-fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
+fn render_into(text: &mut String, status: &ClusterStatus, hosts: &Hosts) -> std::fmt::Result {
+    let on = |host: Option<&String>| host.map_or(String::new(), |host| format!(", on {}", escape_word(host)));
     writeln!(text, "cluster {}", status.cluster)?;
     writeln!(
         text,
@@ -32,10 +39,11 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
         let (epoch, counter) = server.zxid;
         writeln!(
             text,
-            "  {:<3} {:<22} {:<11} zxid {epoch}.{counter}",
+            "  {:<3} {:<22} {:<11} zxid {epoch}.{counter}{}",
             server.id,
             server.address.to_string(),
-            server.role
+            server.role,
+            on(hosts.metadata.get(&server.id))
         )?;
     }
     writeln!(text, "\ndata servers")?;
@@ -65,7 +73,7 @@ fn render_into(text: &mut String, status: &ClusterStatus) -> std::fmt::Result {
         if server.outdated > 0 {
             write!(text, ", {} requests came by outdated maps", server.outdated)?;
         }
-        writeln!(text)?;
+        writeln!(text, "{}", on(hosts.data.get(&server.id)))?;
         if let Some(why) = &server.failure {
             writeln!(text, "      it stopped by itself: {}", escape_message(why))?;
         }

@@ -18,6 +18,8 @@ use tokio::time::timeout;
 /// For one request to one server.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Sends a request to one server.
 ///
 /// # Errors
@@ -29,6 +31,12 @@ pub async fn ask_server(
 ) -> Result<Result<Reply, MetaError>, String> {
     let connection =
         endpoint.connect(address, Expect::role(Role::Metadata)).await.map_err(|error| error.to_string())?;
+    if matches!(request, Request::Fleet(_)) && connection.version() < protocol::version::FLEET {
+        let why = format!(
+            "the metadata server at {address} is too old for this; upgrade it, and run 'zabfs upgrade finish'"
+        );
+        return Ok(Err(MetaError::Refused(why)));
+    }
     let rpc = RpcClient::<Request, Response>::new(&connection, channel_kind::ACCESS);
     match timeout(CALL_TIMEOUT, rpc.call(request, Bytes::new())).await {
         Ok(Ok((Ok(call::Reply::Access(reply)), _))) => Ok(Ok(reply)),
@@ -62,6 +70,16 @@ pub async fn ask(
 }
 
 impl MetaClient {
+    /// Resolves when a server has refused this client's certificate as revoked.
+    pub(super) async fn revocation(&self) -> String {
+        loop {
+            if let Some(why) = self.state.borrow().problems.values().find(|why| is_revoked_message(why)) {
+                return why.clone();
+            }
+            tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
+        }
+    }
+
     /// The user or group that `id` acts as under this certificate.
     pub(crate) fn map_id(&self, id: u32) -> u32 {
         self.network.scope().map_or(id, |scope| scope.map_id(id))

@@ -333,9 +333,12 @@ impl MetaClient {
     pub async fn ready(&self, patience: Duration) -> Result<Session, String> {
         let mut attached = self.attachment.subscribe();
         let waiting = tokio::time::timeout(patience, attached.wait_for(Option::is_some));
-        if waiting.await.is_ok_and(|attached| attached.is_ok())
-            && let Some(session) = self.session()
-        {
+        let is_attached = tokio::select! {
+            biased;
+            attached = waiting => attached.is_ok_and(|attached| attached.is_ok()),
+            why = self.revocation() => return Err(why),
+        };
+        if is_attached && let Some(session) = self.session() {
             return Ok(session);
         }
         let state = self.state.borrow();

@@ -59,6 +59,9 @@ pub async fn ask_cluster(
                     best = Some(status);
                 }
             }
+            Ok((_, Err(why))) if best.is_none() && protocol::access::is_revoked_message(&why) => {
+                return Err(why);
+            }
             Ok((address, Err(why))) => problems.push(format!("{address}: {why}")),
             Err(_) => {}
         }
