@@ -5,10 +5,10 @@ use anyhow::{Context as _, anyhow};
 use fs_client::meta::backup::BackupRows;
 use fs_client::meta::status::{ask_cluster, ask_leader};
 use fs_client::mount;
-use protocol::access;
 use protocol::identity::Identity;
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest, MetadataServers};
 use protocol::transport::Endpoint;
+use protocol::{access, fleet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -21,6 +21,8 @@ pub(crate) const WRONG_KIND: &str =
 
 /// How long a leader is looked for.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+const GLANCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A way to the metadata servers with an administrator's certificate. Lives within a `LocalSet`.
 pub(crate) struct Admin {
@@ -58,6 +60,31 @@ impl Admin {
         fs_client::meta::access::ask(&self.endpoint, &self.metadata, request, PATIENCE)
             .await
             .map_err(|why| anyhow!(why))
+    }
+
+    /// The leader's answer to a request about machines.
+    pub(crate) async fn fleet(&self, request: fleet::Request) -> anyhow::Result<fleet::Reply> {
+        match self.access(&access::Request::Fleet(request)).await? {
+            access::Reply::Fleet(reply) => Ok(reply),
+            _ => Err(anyhow!(WRONG_KIND)),
+        }
+    }
+
+    /// The machines of the servers; none if the leader of `status` does not tell.
+    pub(crate) async fn hosts(&self, status: &ClusterStatus) -> fleet::Hosts {
+        hosts(&self.endpoint, status).await
+    }
+
+    /// Starts or ends the maintenance of a host.
+    pub(crate) async fn maintain(&self, host: &str, on: bool) -> anyhow::Result<()> {
+        let mut monitor =
+            fs_client::meta::monitor::Monitor::new(self.endpoint.clone(), self.metadata.clone());
+        monitor.maintain(host, on, PATIENCE).await.map_err(|why| anyhow!(why))
+    }
+
+    /// Asks the leader of `status` first from now on.
+    pub(crate) fn prefer_leader(&mut self, status: &ClusterStatus) {
+        self.metadata.splice(0..0, leader_address(status));
     }
 
     /// From now on the servers of `servers` are asked, too.
@@ -99,4 +126,51 @@ impl Admin {
     pub(crate) async fn status(&self) -> anyhow::Result<ClusterStatus> {
         ask_cluster(&self.endpoint, &self.candidates(), PATIENCE).await.map_err(|why| anyhow!(why))
     }
+}
+
+fn leader_address(status: &ClusterStatus) -> Option<SocketAddr> {
+    let leads = |id| status.leader == Some(id) && status.answered_by == id;
+    status.metadata.iter().find(|server| leads(server.id)).map(|server| server.address)
+}
+
+/// Asks the leader of `status` once, for what is only shown.
+pub(crate) async fn glance(
+    endpoint: &Endpoint,
+    status: &ClusterStatus,
+    request: fleet::Request,
+) -> Option<fleet::Reply> {
+    let request = access::Request::Fleet(request);
+    let asking = fs_client::meta::access::ask_server(endpoint, leader_address(status)?, &request);
+    match tokio::time::timeout(GLANCE_TIMEOUT, asking).await {
+        Ok(Ok(Ok(access::Reply::Fleet(reply)))) => Some(reply),
+        _ => None,
+    }
+}
+
+/// As [`Admin::hosts`].
+pub(crate) async fn hosts(endpoint: &Endpoint, status: &ClusterStatus) -> fleet::Hosts {
+    match glance(endpoint, status, fleet::Request::Hosts).await {
+        Some(fleet::Reply::Hosts(hosts)) => hosts,
+        _ => fleet::Hosts::default(),
+    }
+}
+
+/// A host's name in a table.
+pub(crate) fn host_cell(host: Option<&String>) -> String {
+    protocol::text::escape_word(host.map_or("-", String::as_str)).to_string()
+}
+
+/// The servers as JSON, each with the key `host`.
+pub(crate) fn with_hosts<'a, T: serde::Serialize>(
+    servers: &[T],
+    host: impl Fn(&T) -> Option<&'a String>,
+) -> anyhow::Result<String> {
+    #[derive(serde::Serialize)]
+    struct Hosted<'a, T> {
+        #[serde(flatten)]
+        server: &'a T,
+        host: Option<String>,
+    }
+    let all: Vec<_> = servers.iter().map(|server| Hosted { server, host: host(server).cloned() }).collect();
+    Ok(serde_json::to_string_pretty(&all)?)
 }

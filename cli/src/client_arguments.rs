@@ -87,7 +87,13 @@ fn identity_in(dir: &Path, roles: &[&str]) -> anyhow::Result<PathBuf> {
         Some(found) => Ok(found.clone()),
         None => {
             let tried: Vec<String> = candidates.iter().map(|path| path.display().to_string()).collect();
-            bail!("there is no certificate in {}; 'zabfs cert issue' makes one", tried.join(" or "))
+            let cure = match dir.join("machine.json").exists() {
+                true => {
+                    "'zabfs serve' gets one after 'zabfs upgrade finish'; on a client, run 'zabfs leave --force' and join again"
+                }
+                false => "'zabfs cert issue' makes one",
+            };
+            bail!("there is no certificate in {}; {cure}", tried.join(" or "))
         }
     }
 }

@@ -49,9 +49,9 @@ impl ClusterFile<HostPort> {
     /// Reads the file without resolving names. The warnings are about likely mistakes that do not keep it from being used.
     pub(crate) fn read_with_warnings(path: &Path) -> anyhow::Result<(Self, Vec<String>)> {
         let shown = escape_path(path);
-        let text = std::fs::read(path)
-            .and_then(|bytes| text::decode(&bytes))
-            .with_context(|| format!("cannot read the cluster file {shown}; 'zabfs init' makes one"))?;
+        let text = read_json(path).with_context(|| {
+            format!("cannot read the cluster file {shown}; 'zabfs join' or 'zabfs init' makes one")
+        })?;
         let unknown = serde_json::from_str(&text).map(|json| unknown_keys(&json)).unwrap_or_default();
         // A misspelt key shows as a missing one.
         let file: Self = serde_json::from_str(&text).with_context(|| match unknown.first() {
@@ -132,6 +132,16 @@ impl<A: Clone + Serialize> ClusterFile<A> {
     }
 }
 
+/// The text of a JSON file that people edit. Lines that begin with `#` or `//` are left empty.
+pub(crate) fn read_json(path: &Path) -> std::io::Result<String> {
+    let is_comment = |line: &str| ["#", "//"].iter().any(|start| line.trim_start().starts_with(start));
+    Ok(text::read(path)?
+        .lines()
+        .map(|line| if is_comment(line) { "" } else { line })
+        .collect::<Vec<_>>()
+        .join("\n"))
+}
+
 /// Replaces a file atomically, also across a power failure.
 pub(crate) fn save_json(value: &impl Serialize, path: &Path) -> anyhow::Result<()> {
     let new = path.with_extension("json.new");
@@ -188,6 +198,12 @@ mod tests {
             let saved = format!("\u{feff}{}", FILE.replace('\n', line_end));
             assert_eq!(read(&saved).unwrap(), (plain.clone(), vec![]));
         }
+    }
+
+    #[test]
+    fn comments_are_skipped_and_the_size_is_limited() {
+        assert_eq!(read(&format!("# a site\n  // its servers\n{FILE}  \n")).unwrap(), read(FILE).unwrap());
+        assert!(format!("{:#}", read(&" ".repeat(2 << 20)).unwrap_err()).contains("longer than 1 MiB"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `zabfs data`: data servers of a cluster, as an administrator sees and moves them.
 
-use crate::admin::Admin;
+use crate::admin::{Admin, host_cell, with_hosts};
 use crate::balance_command::BalanceCommand;
 use crate::client_arguments::ClientArguments;
 use crate::lost_command::{LostCommand, SalvageCommand};
@@ -140,13 +140,15 @@ impl DataCommand {
 
 impl ListCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let status = Admin::new(&self.client)?.status().await?;
+        let admin = Admin::new(&self.client)?;
+        let status = admin.status().await?;
+        let hosts = admin.hosts(&status).await.data;
         if self.json {
-            println!("{}", serde_json::to_string_pretty(&status.data)?);
+            println!("{}", with_hosts(&status.data, |server| hosts.get(&server.id))?);
             return Ok(());
         }
         println!(
-            "{:>4}  {:<22} {:<9} {:>10} {:>10} {:>7} {:>10}  class",
+            "{:>4}  {:<22} {:<9} {:>10} {:>10} {:>7} {:>10}  class  host",
             "id", "address", "state", "used", "capacity", "groups", "primaries"
         );
         for server in &status.data {
@@ -156,14 +158,15 @@ impl ListCommand {
                 if server.in_cluster { "in" } else { "out" }
             );
             println!(
-                "{:>4}  {:<22} {state:<9} {:>10} {:>10} {:>7} {:>10}  {}",
+                "{:>4}  {:<22} {state:<9} {:>10} {:>10} {:>7} {:>10}  {:<5}  {}",
                 server.id.0,
                 server.address.to_string(),
                 bytes(server.used),
                 bytes(server.capacity),
                 server.groups,
                 server.primaries,
-                server.class.as_deref().unwrap_or("-")
+                server.class.as_deref().unwrap_or("-"),
+                host_cell(hosts.get(&server.id))
             );
         }
         Ok(())
@@ -206,36 +209,44 @@ impl DrainCommand {
         let id = DataServerId(self.server.id);
         let admin = Admin::new(&self.server.client)?;
         admin.ask(&MetaRequest::SetIn { server: id, in_cluster: false }).await?;
-        let begin = Instant::now();
-        let mut progress = Progress::new();
-        let mut moved = (u64::MAX, begin);
-        loop {
-            let status = admin.status().await?;
-            let server = find(&status, id)?;
-            if server.groups == 0 {
-                progress
-                    .end(&format!("data server {id} holds no placement group any more: it can be removed"));
-                return Ok(());
-            }
-            let message = format!("{} groups still on data server {id}; {}", server.groups, left(&status));
-            progress.show(u64::from(server.groups), &message);
-            let now = status.recovering + u64::from(server.groups);
-            if now != moved.0 {
-                moved = (now, Instant::now());
-            }
-            if status.recovering == 0 && moved.1.elapsed() >= STUCK_AFTER {
-                bail!(
-                    "{} groups stay on data server {id}: the other servers that are up and in are too few for the \
+        wait_until_empty(&admin, id, self.timeout).await
+    }
+}
+
+/// Waits until a server that is out belongs to no placement group; at most `timeout` seconds.
+pub(crate) async fn wait_until_empty(
+    admin: &Admin,
+    id: DataServerId,
+    timeout: Option<u64>,
+) -> anyhow::Result<()> {
+    let begin = Instant::now();
+    let mut progress = Progress::new();
+    let mut moved = (u64::MAX, begin);
+    loop {
+        let status = admin.status().await?;
+        let server = find(&status, id)?;
+        if server.groups == 0 {
+            progress.end(&format!("data server {id} holds no placement group any more: it can be removed"));
+            return Ok(());
+        }
+        let message = format!("{} groups still on data server {id}; {}", server.groups, left(&status));
+        progress.show(u64::from(server.groups), &message);
+        let now = status.recovering + u64::from(server.groups);
+        if now != moved.0 {
+            moved = (now, Instant::now());
+        }
+        if status.recovering == 0 && moved.1.elapsed() >= STUCK_AFTER {
+            bail!(
+                "{} groups stay on data server {id}: the other servers that are up and in are too few for the \
                      pool's replicas. Add a data server and the drain goes on, or take this one back with \
                      'zabfs data in {id}'",
-                    server.groups
-                );
-            }
-            if self.timeout.is_some_and(|seconds| begin.elapsed() >= Duration::from_secs(seconds)) {
-                bail!("data server {id} is out and not empty yet: {message}");
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
+                server.groups
+            );
         }
+        if timeout.is_some_and(|seconds| begin.elapsed() >= Duration::from_secs(seconds)) {
+            bail!("data server {id} is out and not empty yet: {message}");
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

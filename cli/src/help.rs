@@ -11,13 +11,16 @@ pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| version(env!("ZAB
 
 /// Every command, by task.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Set up", &["dev", "bootstrap", "join", "init"]),
+    ("Set up", &["dev", "bootstrap", "join", "leave", "init"]),
     ("Use files", &["mount", "umount", "resume", "fs", "quota", "trash", "snapshot"]),
     ("Serve objects and disks", &["s3", "nbd"]),
     ("Coordinate", &["lock", "locks", "elect", "queue", "watch", "inotify", "txn", "znode", "zookeeper"]),
-    ("Monitor", &["status", "doctor", "top", "dashboard", "bench"]),
+    ("Monitor", &["status", "events", "doctor", "top", "dashboard", "bench"]),
     ("Control access", &["token", "cert", "session"]),
-    ("Administer", &["config", "metadata", "data", "pool", "crush", "maintenance", "upgrade"]),
+    (
+        "Administer",
+        &["config", "machine", "disk", "metadata", "data", "pool", "crush", "maintenance", "upgrade"],
+    ),
     ("Check and repair", &["fsck", "scrub", "recovery"]),
     ("Run servers", &["serve", "metadata-server", "data-server"]),
     ("Get help", &["help", "completions", "man-pages"]),

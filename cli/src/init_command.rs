@@ -207,7 +207,13 @@ impl IssueCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
         let ca = self.dir.join(CA_DIRECTORY);
         let authority = Authority::open(&ca).with_context(|| {
-            format!("{} holds no certificate authority; make one with `zabfs init`", self.dir.display())
+            let cure = match self.dir.join("machine.json").exists() {
+                true => {
+                    "machines get and renew their certificates with `zabfs token create` and `zabfs join`"
+                }
+                false => "make one with `zabfs init`",
+            };
+            format!("{} holds no certificate authority; {cure}", self.dir.display())
         })?;
         let mut issuer = Issuer::open(&ca, authority, self.days)?;
         let id = match (self.id, &self.name) {

@@ -72,7 +72,7 @@ impl Options {
         };
         let builder = tracing_subscriber::fmt()
             .with_env_filter(filter)
-            .with_writer(std::io::stderr.with_filter(is_shown))
+            .with_writer(Prioritized { is_journal: is_journal() }.with_filter(is_shown))
             // Reporting a failed write to standard error on standard error panics, as after a terminal's hangup.
             .log_internal_errors(false);
         match self.log_format {
@@ -81,6 +81,52 @@ impl Options {
             }
             Format::Json => builder.json().init(),
         }
+    }
+}
+
+/// Whether systemd has connected standard error to its journal.
+pub(crate) fn is_journal() -> bool {
+    let own =
+        rustix::fs::fstat(std::io::stderr()).ok().map(|file| format!("{}:{}", file.st_dev, file.st_ino));
+    // A mount goes on to log to a file.
+    own.is_some() && own == std::env::var("JOURNAL_STREAM").ok() && !crate::daemon::is_child()
+}
+
+/// Standard error. For the journal, each line begins with its priority, as in sd-daemon(3).
+struct Prioritized {
+    is_journal: bool,
+}
+
+/// One event, which is written in one piece.
+struct Line(&'static str);
+
+impl std::io::Write for Line {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        std::io::stderr()
+            .write_all(&[std::mem::take(&mut self.0).as_bytes(), bytes].concat())
+            .map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+impl tracing_subscriber::fmt::MakeWriter<'_> for Prioritized {
+    type Writer = Line;
+
+    fn make_writer(&self) -> Line {
+        Line("")
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Line {
+        Line(match *event.level() {
+            _ if !self.is_journal => "",
+            tracing::Level::ERROR => "<3>",
+            tracing::Level::WARN => "<4>",
+            tracing::Level::INFO => "<6>",
+            _ => "<7>",
+        })
     }
 }
 

@@ -16,6 +16,7 @@ mod data_command;
 mod data_server_command;
 mod dev_command;
 mod doctor_command;
+mod events_command;
 mod file_system;
 mod flag_values;
 mod fs_command;
@@ -108,8 +109,20 @@ struct Cli {
 enum Command {
     /// Make a cluster on this machine, start its servers, and print a token with which other machines join
     Bootstrap(machine::BootstrapCommand),
-    /// Add this machine to a cluster, as a server or a client
+    /// Add this machine to a cluster, as a server or a client; or renew its certificates after they have expired
     Join(machine::JoinCommand),
+    /// Take this machine out of its cluster: move its data to the others, and revoke its certificates
+    ///
+    /// It is refused if the other machines cannot hold all replicas, or would have no quorum. It can be run again.
+    Leave(machine::LeaveCommand),
+    /// This machine's disks: list, add, replace, remove
+    #[command(subcommand)]
+    Disk(machine::DiskCommand),
+    /// Machines: list, remove, set-address, restore
+    #[command(subcommand)]
+    Machine(machine::MachineCommand),
+    /// Show what has happened, and when: elections, failures, evictions, repairs and changed settings
+    Events(events_command::EventsCommand),
     /// Run the servers of a machine that has joined, and renew its certificates, until SIGTERM or SIGINT
     Serve(machine::ServeCommand),
     /// Tokens with which machines join: create, list, delete
@@ -279,6 +292,10 @@ fn main() -> ExitCode {
     let result = match cli.command {
         Command::Bootstrap(command) => command.run(),
         Command::Join(command) => command.run(),
+        Command::Leave(command) => command.run(),
+        Command::Disk(command) => command.run(),
+        Command::Machine(command) => command.run(),
+        Command::Events(command) => command.run(),
         Command::Serve(command) => command.run(),
         Command::Token(command) => command.run(),
         Command::Session(command) => command.run(),
@@ -288,7 +305,7 @@ fn main() -> ExitCode {
         Command::MetadataServer(command) => command.run(),
         Command::DataServer(command) => command.run(),
         Command::Dev(command) => command.run(),
-        Command::Mount(command) => command.run(),
+        Command::Mount(command) => return mount_helper::exit_code(command.run()),
         Command::Umount(command) => command.run(),
         Command::Resume(command) => command.run(),
         Command::Fs(command) => command.run(),
@@ -328,7 +345,8 @@ fn main() -> ExitCode {
 
 fn exit_code(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("zabfs: {}", escape_message(&format!("{error:#}")));
+        let priority = if logging::is_journal() { "<3>" } else { "" };
+        eprintln!("{priority}zabfs: {}", escape_message(&format!("{error:#}")));
         ExitCode::FAILURE
     })
 }

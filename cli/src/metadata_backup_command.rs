@@ -21,6 +21,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// A backup holds secrets, and may hold the authority's key.
 const MODE: u32 = 0o600;
+const FAREWELL_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Write a backup of the whole metadata to a file, while the cluster works; or check one
 #[derive(Debug, Args)]
@@ -57,6 +58,12 @@ pub(crate) struct RestoreCommand {
     lost_data: Vec<u32>,
 }
 
+/// Writes a backup of the cluster, or of the stopped server in the directory `from`. It replaces `file`.
+pub(crate) fn write(client: &ClientArguments, file: &Path, from: Option<&Path>) -> anyhow::Result<Summary> {
+    let (client, file, from) = (client.clone(), file.to_owned(), from.map(Path::to_owned));
+    BackupCommand { client, file, force: true, verify: false, from }.write()
+}
+
 impl BackupCommand {
     /// Runs it.
     pub(crate) fn run(&self) -> anyhow::Result<()> {
@@ -65,6 +72,12 @@ impl BackupCommand {
             println!("{} is whole: {}", escape_path(&self.file), describe(&summary));
             return Ok(());
         }
+        let summary = self.write()?;
+        println!("{} is written: {}", escape_path(&self.file), describe(&summary));
+        Ok(())
+    }
+
+    fn write(&self) -> anyhow::Result<Summary> {
         if self.file.exists() && !self.force {
             bail!("{} is there already; --force replaces it", self.file.display());
         }
@@ -78,13 +91,20 @@ impl BackupCommand {
             // It may not have been made at all.
             let _ = fs::remove_file(&partial);
         }
-        let summary = made?;
-        println!("{} is written: {}", escape_path(&self.file), describe(&summary));
-        Ok(())
+        made
     }
 
     async fn fetch(&self, partial: &Path) -> anyhow::Result<()> {
-        let mut rows = Admin::new(&self.client)?.backup().await?;
+        let admin = Admin::new(&self.client)?;
+        let fetched = Self::receive(&admin, partial).await;
+        // The leader serves only two backups at once, and each lasts as long as its connection.
+        admin.endpoint.close("the backup has ended");
+        let _ = tokio::time::timeout(FAREWELL_TIMEOUT, admin.endpoint.wait_idle()).await;
+        fetched
+    }
+
+    async fn receive(admin: &Admin, partial: &Path) -> anyhow::Result<()> {
+        let mut rows = admin.backup().await?;
         let failed = || format!("cannot write {}", partial.display());
         let file =
             File::options().write(true).create_new(true).mode(MODE).open(partial).with_context(failed)?;
@@ -138,7 +158,7 @@ impl RestoreCommand {
         })?;
         println!("restored: {}", describe(&made.backup));
         println!(
-            "generation {}, revision {}: {} sessions ended, {} files were cut at their size",
+            "generation {}, revision {}: {} sessions ended, {} files in chunks have the size that the backup knows",
             made.generation.number, made.revision, made.sessions, made.files
         );
         for dir in made.set_aside {
@@ -163,12 +183,12 @@ fn sync(file: BufWriter<File>) -> std::io::Result<()> {
     file.into_inner().map_err(|error| error.into_error())?.sync_all()
 }
 
-fn now() -> Timestamp {
+pub(crate) fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp { seconds: since.as_secs() as i64, nanoseconds: since.subsec_nanos() }
 }
 
-fn describe(summary: &Summary) -> String {
+pub(crate) fn describe(summary: &Summary) -> String {
     let (zab_epoch, counter) = summary.head.zxid;
     format!(
         "revision {} of generation {}, zxid {zab_epoch}.{counter}, {} entries, {} bytes",

@@ -1,6 +1,6 @@
 //! `zabfs metadata`: who the metadata servers are, and changes of that.
 
-use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
+use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND, host_cell, with_hosts};
 use crate::client_arguments::ClientArguments;
 use crate::metadata_backup_command::{BackupCommand, RestoreCommand};
 use crate::metadata_stat_command::StatCommand;
@@ -213,15 +213,23 @@ impl ServerCommand {
 
 impl ListCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let status = Admin::new(&self.client)?.status().await?;
+        let admin = Admin::new(&self.client)?;
+        let status = admin.status().await?;
+        let hosts = admin.hosts(&status).await.metadata;
         if self.json {
-            println!("{}", serde_json::to_string_pretty(&status.metadata)?);
+            println!("{}", with_hosts(&status.metadata, |server| hosts.get(&server.id))?);
             return Ok(());
         }
-        println!("{:>4}  {:<22} {:<11} {:>16}", "id", "address", "role", "on its disk");
+        println!("{:>4}  {:<22} {:<11} {:>16}  host", "id", "address", "role", "on its disk");
         for server in &status.metadata {
             let zxid = format!("({},{})", server.zxid.0, server.zxid.1);
-            println!("{:>4}  {:<22} {:<11} {zxid:>16}", server.id.0, server.address.to_string(), server.role);
+            let host = host_cell(hosts.get(&server.id));
+            println!(
+                "{:>4}  {:<22} {:<11} {zxid:>16}  {host}",
+                server.id.0,
+                server.address.to_string(),
+                server.role
+            );
         }
         Ok(())
     }
@@ -245,6 +253,25 @@ pub(crate) async fn ensure_member(
     let change = address.map_or(MetadataChange::Remove { id }, |address| MetadataChange::Add { id, address });
     ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S }
         .change_through(&mut admin, change, is_done)
+        .await
+}
+
+/// Gives a member its new address, unless it has it.
+pub(crate) async fn ensure_address(
+    client: &ClientArguments,
+    id: MetadataServerId,
+    address: SocketAddr,
+) -> anyhow::Result<()> {
+    let mut admin = Admin::new(client)?;
+    let settled = tokio::time::timeout(Duration::from_secs(TIMEOUT_S), admin.settled_after(0)).await;
+    let Ok(Some(now)) = settled else { bail!("no metadata leader has answered; see 'zabfs status'") };
+    let is_done = move |now: &MetadataServers| address_of(now, id) == Some(address);
+    if is_done(&now) {
+        return Ok(());
+    }
+    admin.learn(&now);
+    ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S }
+        .change_through(&mut admin, MetadataChange::Replace { id, address: Some(address) }, is_done)
         .await
 }
 

@@ -3,7 +3,7 @@
 use crate::address::Seeds;
 use crate::client_arguments::ClientArguments;
 use crate::daemon;
-use crate::machine::upkeep;
+use crate::machine::{hosts, known_settings, upkeep};
 use crate::metrics_flags::MetricsFlags;
 use crate::mount_helper::Source;
 use crate::mounts::shutdown;
@@ -15,6 +15,7 @@ use fs_client::mount::RunOptions;
 use fs_client::mount_flags::FlagChanges;
 use fs_client::mount_options::{MountConfig, OptionList};
 use fs_client::remount;
+use protocol::settings::FUSEBLK;
 use protocol::text::escape;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -36,7 +37,8 @@ pub(crate) struct MountCommand {
     /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, noallow_other,
     /// allow_other, errors=remount-ro|continue (after a loss of deferred work; the default refuses changes until
     /// 'zabfs resume'), rescue_dir=/PATH (where that work is saved), fuseblk, nofuseblk (whether sync and umount wait;
-    /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), metrics_listen=ADDRESS, network_threads=COUNT,
+    /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), bg (mounts although the cluster does not
+    /// answer, and calls wait; the default in fstab with _netdev or nofail), fg, metrics_listen=ADDRESS, network_threads=COUNT,
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
@@ -68,6 +70,8 @@ impl MountCommand {
             return Ok(ExitCode::SUCCESS);
         }
         let mut client = self.client.resolve(&["client", "admin"])?;
+        let (listed, named) =
+            (client.metadata.clone(), self.source.as_ref().map(|source| source.servers.clone()));
         if let Some(source) = &self.source {
             let seeds = Seeds::resolve(&source.servers);
             if !daemon::is_child() {
@@ -95,17 +99,26 @@ impl MountCommand {
         let mut run = RunOptions::default();
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
         (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
-        if let Some(dir) = dir.filter(|_| self.foreground || daemon::is_child()) {
-            upkeep::start(&dir, upkeep::MOUNT_INTERVAL);
+        if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
+            upkeep::start(dir, upkeep::MOUNT_INTERVAL);
         }
         crate::network_flags::apply_mount_option(remainder.network_threads.as_deref())?;
+        if let Some(named) = named.filter(|_| !daemon::is_child()) {
+            runtime::block_on_local(hosts::check(dir.as_deref(), &config.identity, &listed, &named))?;
+        }
+        let has = |wanted: &str| {
+            self.options.iter().flat_map(|list| list.split(',')).any(|option| option == wanted)
+        };
+        let is_by_mount = std::env::var_os(shutdown::BY_MOUNT).is_some();
+        if (has("bg") || (is_by_mount && (has("_netdev") || has("nofail")))) && !has("fg") {
+            run.early = Some(dir.as_deref().is_some_and(|dir| known_settings(dir).of(FUSEBLK) == "on"));
+        }
         let metrics = self.metrics.or_option(remainder.metrics_listen.as_deref())?;
         if self.foreground || daemon::is_child() {
             metrics.serve()?;
         }
         // mount(8) records that option itself, with others that this process is not told.
-        let is_marked = std::env::var_os(shutdown::BY_MOUNT).is_some()
-            && self.options.iter().flat_map(|list| list.split(',')).any(|option| option == "_netdev");
+        let is_marked = is_by_mount && has("_netdev");
         let mark = move || {
             if !is_marked {
                 shutdown::mark(&mountpoint);

@@ -62,6 +62,18 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     Err(command.exec()).context("cannot run 'zabfs mount'")
 }
 
+/// The exit status of `zabfs mount`. Under mount(8) that of a failure is 32.
+pub(crate) fn exit_code(result: anyhow::Result<ExitCode>) -> ExitCode {
+    match crate::exit_code(result) {
+        code if code != ExitCode::SUCCESS
+            && std::env::var_os(crate::mounts::shutdown::BY_MOUNT).is_some() =>
+        {
+            ExitCode::from(32)
+        }
+        code => code,
+    }
+}
+
 /// `HOST[:PORT][,HOST…]:/PATH`
 #[derive(Clone, Debug)]
 pub(crate) struct Source {

@@ -42,7 +42,19 @@ impl RecoveryCommand {
             let (began, mut progress) = (Instant::now(), Progress::new());
             loop {
                 let waited = began.elapsed();
-                let status = admin.status().await?;
+                let is_late = || wait.timeout.is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
+                let status = match admin.status().await {
+                    Ok(status) => status,
+                    // Waiting does not cure a certificate.
+                    Err(error) if is_late() || error.to_string().contains("certificate") => {
+                        return Err(error);
+                    }
+                    Err(error) => {
+                        progress.show(0, &error.to_string());
+                        tokio::time::sleep(LOOK_EVERY).await;
+                        continue;
+                    }
+                };
                 let unheard = unheard(&status, waited);
                 if is_whole(&status) && unheard.is_empty() {
                     progress.end("every server is there, and every placement group is active and clean");
@@ -54,7 +66,7 @@ impl RecoveryCommand {
                 }
                 let left = if is_whole(&status) { unheard.join(", ") } else { left(&status) };
                 progress.show(status.recovering, &left);
-                if wait.timeout.is_some_and(|seconds| began.elapsed().as_secs() >= seconds) {
+                if is_late() {
                     progress.end(&format!("not whole within the timeout: {left}"));
                     return Ok(ExitCode::FAILURE);
                 }

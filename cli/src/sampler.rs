@@ -19,6 +19,7 @@ pub(crate) struct Sample {
 /// Takes samples, and keeps the cluster map. Lives on a local runtime.
 pub(crate) struct Sampler {
     pub(crate) monitor: Monitor,
+    pub(crate) endpoint: protocol::transport::Endpoint,
     query: Query,
     /// Of the last overview; empty unless the query asks for it.
     pub(crate) map: ClusterMap,
@@ -28,7 +29,7 @@ impl Sampler {
     pub(crate) fn new(client: &ClientArguments, query: Query) -> anyhow::Result<Self> {
         let admin = Admin::new(client)?;
         let monitor = Monitor::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
-        Ok(Self { monitor, query, map: ClusterMap::default() })
+        Ok(Self { monitor, endpoint: admin.endpoint, query, map: ClusterMap::default() })
     }
 
     /// Searches for the leader for `limit`, then for any server. The error says why none answered.

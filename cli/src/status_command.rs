@@ -73,11 +73,15 @@ impl StatusCommand {
                 }
                 _ => None,
             };
+            let hosts = match &asked {
+                Ok(status) if !self.check && !self.json => crate::admin::hosts(&endpoint, status).await,
+                _ => Default::default(),
+            };
             endpoint.close("the answer is there");
-            Ok((asked.map_err(|why| anyhow!(why))?, findings, versions))
+            Ok((asked.map_err(|why| anyhow!(why))?, findings, versions, hosts))
         });
         let log = |notes: &[String]| notes.iter().for_each(|note| tracing::warn!("{note}"));
-        let (mut status, findings, versions) = asked.inspect_err(|_| log(&notes))?;
+        let (mut status, findings, versions, hosts) = asked.inspect_err(|_| log(&notes))?;
         status.warnings.extend(findings.problems);
         let notes = [notes, findings.notes].concat();
         if self.check {
@@ -95,7 +99,7 @@ impl StatusCommand {
                 serde_json::to_string_pretty(&Json { status: &status, stale, versions: versions.as_ref() })?
             );
         } else {
-            print!("{}", status_text::render(&status));
+            print!("{}", status_text::render_with_hosts(&status, &hosts));
             versions.iter().for_each(|versions| print!("\n{}", upgrade_command::render(versions)));
         }
         Ok(ExitCode::SUCCESS)

@@ -21,10 +21,10 @@ const SESSION_TIMEOUTS_MS: RangeInclusive<u32> = 1_000..=86_400_000;
 #[command(next_help_heading = "ZooKeeper clients")]
 #[command(group = ArgGroup::new("zookeeper_port").args(["zookeeper_listen", "zookeeper_tls_listen"]).multiple(true))]
 pub(crate) struct ZooKeeperFlags {
-    /// Serve ZooKeeper clients without encryption on HOST:PORT, or on a PORT of 127.0.0.1 [default: off]
+    /// Serve ZooKeeper clients without encryption on HOST:PORT, :PORT (all addresses) or a PORT of 127.0.0.1 [default: off]
     #[arg(long, value_name = "ADDRESS", value_parser = listen_address)]
     zookeeper_listen: Option<HostPort>,
-    /// Serve them with TLS on HOST:PORT, or on a PORT of 127.0.0.1 [default: off]
+    /// Serve them with TLS on HOST:PORT, :PORT (all addresses) or a PORT of 127.0.0.1 [default: off]
     #[arg(long, value_name = "ADDRESS", value_parser = listen_address, requires_all = ["zookeeper_tls_cert", "zookeeper_tls_key"])]
     zookeeper_tls_listen: Option<HostPort>,
     /// The TLS port's certificate chain (PEM)
@@ -80,11 +80,15 @@ impl ZooKeeperFlags {
 }
 
 fn read_credentials<T: FromStr<Err = CredentialsError>>(flag: &str, path: &Path) -> anyhow::Result<T> {
-    let read = || anyhow::Ok(text::decode(&std::fs::read(path)?)?.parse()?);
+    let read = || anyhow::Ok(text::read(path)?.parse()?);
     read().with_context(|| format!("cannot use {flag} {}", escape_path(path)))
 }
 
 fn listen_address(text: &str) -> Result<HostPort, String> {
+    let text = text.trim();
+    if let Some(port) = text.strip_prefix(':').filter(|port| port.parse::<u16>().is_ok()) {
+        return format!("0.0.0.0:{port}").parse::<HostPort>().map_err(|error| error.to_string());
+    }
     let is_port = text.bytes().all(|byte| byte.is_ascii_digit());
     let address = if is_port { format!("127.0.0.1:{text}").parse() } else { text.parse::<HostPort>() };
     address.map_err(|error| error.to_string())

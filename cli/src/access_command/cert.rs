@@ -8,11 +8,14 @@ use anyhow::bail;
 use clap::Subcommand;
 use fs_client::meta::access::ask_server;
 use futures_util::future::join_all;
-use protocol::access::{AccessRefusals, Holder, Reply, Request};
+use protocol::access::{AccessRefusals, Holder, Reply, Request, machine_of};
+use protocol::fleet;
 use protocol::identity::Authority;
 use protocol::text::{escape_path, escape_word};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCertCommand {
@@ -24,7 +27,7 @@ pub(crate) enum ClusterCertCommand {
         client: ClientArguments,
         /// The name of a certificate or a machine
         name: String,
-        /// NAME is a certificate from 'zabfs cert issue' that the cluster has no record of
+        /// The cluster has no record of NAME: it is from 'zabfs cert issue', or joined after a backup that was restored
         #[arg(long)]
         unlisted: bool,
     },
@@ -75,26 +78,92 @@ pub(crate) async fn certificates(admin: &Admin) -> anyhow::Result<Vec<Holder>> {
     }
 }
 
+/// When each certificate expires, in seconds since 1970, as far as the cluster knows.
+pub(crate) async fn expiries(admin: &Admin) -> BTreeMap<String, i64> {
+    let mut all = BTreeMap::new();
+    while let Ok(fleet::Reply::Expiries(page)) =
+        admin.fleet(fleet::Request::Expiries(all.keys().next_back().cloned())).await
+        && !page.is_empty()
+    {
+        all.extend(page);
+    }
+    all
+}
+
+/// A time in seconds since 1970, in a table.
+pub(crate) fn date_cell(seconds: Option<i64>) -> String {
+    // The last second of the year 9999.
+    let time = seconds
+        .map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds.clamp(0, 253_402_300_799).unsigned_abs()));
+    time.map_or("?".to_owned(), |time| humantime::format_rfc3339_seconds(time).to_string())
+}
+
 async fn list(listing: &Listing) -> anyhow::Result<()> {
-    let all = certificates(&Admin::new(&listing.client)?).await?;
-    listing.print(&all, ["name", "role", "machine", "state", "limits"], |holder| {
-        let limits = holder.machine.as_ref().map(|_| limits_text(holder.read_only, &holder.scope));
-        [
-            escape_word(&holder.name).to_string(),
-            holder.role.map_or("?", |role| role.as_str()).to_owned(),
-            escape_word(holder.machine.as_deref().unwrap_or("-")).to_string(),
-            if holder.revoked { "revoked" } else { "accepted" }.to_owned(),
-            limits.unwrap_or_else(|| "?".to_owned()),
-        ]
-    })
+    #[derive(serde::Serialize)]
+    struct Listed {
+        #[serde(flatten)]
+        holder: Holder,
+        issued: Option<i64>,
+        expires: Option<i64>,
+    }
+    let admin = Admin::new(&listing.client)?;
+    let (mut all, ends) = (certificates(&admin).await?, expiries(&admin).await);
+    // A restored cluster learns of a machine when that checks in, which a mount does once a minute.
+    let mut names: BTreeSet<String> = all.iter().map(|holder| holder.name.clone()).collect();
+    for name in admin.status().await?.sessions.into_iter().map(|session| session.certificate) {
+        if let Some(machine) = machine_of(&name).filter(|_| names.insert(name.clone())) {
+            let mut holder = Holder::default();
+            (holder.machine, holder.name) = (Some(machine.to_owned()), name);
+            all.push(holder);
+        }
+    }
+    let dated = |holder: Holder| {
+        let expires = ends.get(&holder.name).copied();
+        Listed { issued: expires.map(|end| end - holder.lifetime_s.cast_signed()), expires, holder }
+    };
+    let (all, now): (Vec<Listed>, _) =
+        (all.into_iter().map(dated).collect(), crate::metadata_backup_command::now().seconds);
+    listing.print(
+        &all,
+        ["name", "role", "machine", "state", "limits", "issued", "expires"],
+        |Listed { holder, issued, expires }| {
+            let limits = holder
+                .machine
+                .as_ref()
+                .and(holder.role)
+                .map(|_| limits_text(holder.read_only, &holder.scope));
+            let state = match expires {
+                _ if holder.revoked => "revoked",
+                Some(end) if *end < now => "expired",
+                _ => "accepted",
+            };
+            [
+                escape_word(&holder.name).to_string(),
+                holder.role.map_or("?", |role| role.as_str()).to_owned(),
+                escape_word(holder.machine.as_deref().unwrap_or("-")).to_string(),
+                state.to_owned(),
+                limits.unwrap_or_else(|| "?".to_owned()),
+                date_cell(*issued),
+                date_cell(*expires),
+            ]
+        },
+    )
 }
 
 async fn revoke(client: &ClientArguments, name: &str, unlisted: bool) -> anyhow::Result<()> {
     let issued = client.directory().and_then(|dir| init_command::issued(&dir).ok()).unwrap_or_default();
     let unlisted = unlisted || issued.iter().any(|(.., issued)| issued == name);
     let request = Request::Revoke { name: name.to_owned(), unlisted };
-    let Reply::Names(names) = Admin::new(client)?.access(&request).await? else { bail!(WRONG_KIND) };
+    let admin = Admin::new(client)?;
+    let Reply::Names(names) = admin.access(&request).await? else { bail!(WRONG_KIND) };
     names.iter().for_each(|name| println!("{} is revoked", escape_word(name)));
+    let is_left = |holder: &Holder| !holder.revoked && holder.machine.as_deref() == Some(name);
+    if certificates(&admin).await?.iter().any(is_left) {
+        bail!(
+            "the machine {} is not locked out; revoke its certificates by the names in 'zabfs cert list'",
+            escape_word(name)
+        );
+    }
     Ok(())
 }
 

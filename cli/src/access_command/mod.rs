@@ -4,7 +4,7 @@ mod cert;
 mod session;
 mod token;
 
-pub(crate) use cert::{ClusterCertCommand, certificates};
+pub(crate) use cert::{ClusterCertCommand, certificates, date_cell, expiries};
 pub(crate) use session::SessionCommand;
 pub(crate) use token::{TokenCommand, create_token, parse_token_role};
 

@@ -67,7 +67,14 @@ pub(crate) fn parse_token_role(text: &str) -> Result<Role, String> {
 }
 
 impl TokenCommand {
-    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+    pub(crate) fn run(mut self) -> anyhow::Result<ExitCode> {
+        if let Self::Create(CreateCommand {
+            client, scope: ScopeFlags { subtree: Some(subtree), .. }, ..
+        }) = &mut self
+        {
+            *subtree = crate::tree_command::directory_in_tree(client, subtree.as_ref())
+                .context("cannot use --subtree")?;
+        }
         runtime::block_on_local(async {
             match self {
                 Self::Create(create) => create.run().await?,
@@ -100,9 +107,7 @@ impl CreateCommand {
         terms.validate().map_err(|why| anyhow!(why))?;
         let warning = match (terms.roles.contains(&Role::Metadata), terms.roles.contains(&Role::Data)) {
             (true, _) => " It gives full control of the cluster.",
-            (false, true) => {
-                " A data server can read all names and small files, and the chunks that it stores."
-            }
+            (false, true) => " A machine with a data server can also mount everything as root.",
             (false, false) => "",
         };
         let ttl = humantime::format_duration(Duration::from_secs(terms.ttl_s));

@@ -19,6 +19,8 @@ pub(super) struct Problem {
     severity: Severity,
     text: String,
     detail: String,
+    /// What to do, unless the text says it.
+    cure: Option<&'static str>,
 }
 
 impl Problem {
@@ -28,6 +30,7 @@ impl Problem {
             severity: Severity::Error,
             text: "no metadata server answers".to_owned(),
             detail: why.to_owned(),
+            cure: Some("Run 'zabfs doctor' on this machine, and 'systemctl status zabfs' on the servers."),
         }
     }
 }
@@ -39,6 +42,7 @@ pub(super) fn problems(status: &ClusterStatus, map: &ClusterMap, maintenance: &M
         let (severity, detail) = known.remove(&text).unwrap_or((Severity::Warning, String::new()));
         Problem {
             severity: if text.contains(" is full (") { Severity::Error } else { severity },
+            cure: cure(&text),
             text,
             detail,
         }
@@ -46,6 +50,27 @@ pub(super) fn problems(status: &ClusterStatus, map: &ClusterMap, maintenance: &M
     let mut problems: Vec<Problem> = status.problems().into_iter().map(explain).collect();
     problems.sort_by_key(|problem| problem.severity);
     problems
+}
+
+fn cure(problem: &str) -> Option<&'static str> {
+    let is = |start: &str, end: &str| problem.starts_with(start) && problem.ends_with(end);
+    Some(match () {
+        () if problem == "no metadata server leads" || is("metadata server", "leads and does not answer") => {
+            "Start a majority of the voters. If those are lost for good, see 'zabfs machine restore'."
+        }
+        () if is("data server", "is down") => {
+            "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one."
+        }
+        () if is("metadata server", "unreachable") => {
+            "Start its machine. If that is lost, run 'zabfs join TOKEN --replace NAME' on a new one."
+        }
+        () if problem.contains("placement groups are")
+            && (problem.contains("undersized") || problem.contains("are down")) =>
+        {
+            "Start the data servers that are down, or join another machine."
+        }
+        () => return None,
+    })
 }
 
 /// By the text of [`ClusterStatus::problems`].

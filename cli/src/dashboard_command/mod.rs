@@ -1,5 +1,6 @@
 //! `zabfs dashboard`: a read-only web page. It samples the cluster every second, however many browsers watch.
 
+mod fleet;
 mod health;
 mod history;
 mod placement;
@@ -16,21 +17,24 @@ use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::time::MissedTickBehavior;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a sample searches for a leader before it shows that there is none.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
+const FLEET_INTERVAL: Duration = Duration::from_secs(3);
+
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Path, type and contents of the page's files.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/main.js", SCRIPT, include_str!("page/main.js")),
     ("/panels.js", SCRIPT, include_str!("page/panels.js")),
+    ("/fleet.js", SCRIPT, include_str!("page/fleet.js")),
     ("/groups.js", SCRIPT, include_str!("page/groups.js")),
     ("/plot.js", SCRIPT, include_str!("page/plot.js")),
     ("/text.js", SCRIPT, include_str!("page/text.js")),
@@ -78,6 +82,7 @@ impl DashboardCommand {
 /// Keeps `state` current, as JSON.
 async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
     let (mut history, mut ticks) = (History::default(), tokio::time::interval(SAMPLE_INTERVAL));
+    let (mut fleet, mut fleet_read) = (serde_json::Value::Null, None::<Instant>);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -92,6 +97,14 @@ async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
             shown["zookeeper"] = zookeeper.as_ref().map(state::zookeeper).into();
             let snapshots = sampler.monitor.snapshots(SAMPLE_TIMEOUT).await.ok();
             shown["snapshots"] = snapshots.as_ref().map(state::snapshots).into();
+        }
+        if let Ok(sample) = &sample {
+            // These cost the leader more, and change less often.
+            if fleet_read.is_none_or(|at| at.elapsed() >= FLEET_INTERVAL) && sample.overview.is_ok() {
+                (fleet, fleet_read) =
+                    (fleet::read(&sampler.endpoint, &sample.status).await, Some(Instant::now()));
+            }
+            shown["fleet"] = fleet.clone();
         }
         state.replace(shown.to_string());
     }

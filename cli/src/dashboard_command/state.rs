@@ -102,7 +102,7 @@ fn lock(lock: &Lock, now: Timestamp) -> Value {
 }
 
 /// The page inserts only text nodes, but control and bidirectional characters would still hide or reorder text.
-fn escape_strings(value: &mut Value) {
+pub(super) fn escape_strings(value: &mut Value) {
     match value {
         Value::String(text) => *text = escape_message(text.as_str()).to_string(),
         Value::Array(items) => items.iter_mut().for_each(escape_strings),

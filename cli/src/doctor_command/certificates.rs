@@ -12,6 +12,11 @@ use std::time::SystemTime;
 const CHECK: &str = "certificate";
 const WARNING_DAYS: i64 = 30;
 const REISSUE: &str = "Issue it again with 'zabfs cert issue', and restart its server or mount.";
+const UNUSABLE: &str = "On a machine that has joined, see 'zabfs disk list' and 'zabfs leave'. Otherwise use 'zabfs cert issue'.";
+const REJOIN: &str = "Run 'zabfs token create' on a server, and 'zabfs join TOKEN' here; the data stays.";
+const RENEW: &str = "Start 'zabfs serve' or a mount here; they renew it.";
+/// Mounts renew once a minute.
+const RENEWAL_GRACE: std::time::Duration = std::time::Duration::from_secs(120);
 
 pub(super) fn is_server(dir: &Path) -> bool {
     PeerIdentity::of_directory(dir).is_ok_and(|found| found.is_some_and(|identity| identity.role.is_server()))
@@ -43,13 +48,18 @@ fn check_one(dir: &Path, now: SystemTime) -> Finding {
     }
     let identity = match Identity::load(dir) {
         Ok(identity) => identity,
-        Err(error) => return Finding::error(CHECK, format!("{shown} is not usable: {error}"), REISSUE),
+        Err(error) => return Finding::error(CHECK, format!("{shown} is not usable: {error}"), UNUSABLE),
     };
     let is_exposed = std::fs::metadata(&key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0);
     let name = format!("{shown} ({})", identity.me().role);
+    let renewal = identity.renewal_time();
+    let is_overdue = renewal.is_none_or(|due| now.duration_since(due).is_ok_and(|late| late > RENEWAL_GRACE));
+    let cure = |own| if renewal.is_some() { own } else { REISSUE };
     match identity.days_left(now) {
-        ..0 => Finding::error(CHECK, format!("{name} has expired"), REISSUE),
-        days @ ..WARNING_DAYS => Finding::warning(CHECK, format!("{name} expires in {days} days"), REISSUE),
+        ..0 => Finding::error(CHECK, format!("{name} has expired"), cure(REJOIN)),
+        days @ ..WARNING_DAYS if is_overdue => {
+            Finding::warning(CHECK, format!("{name} expires in {days} days"), cure(RENEW))
+        }
         _ if is_exposed => Finding::warning(
             CHECK,
             format!("{name} has a key whose mode lets every user read it"),

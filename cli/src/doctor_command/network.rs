@@ -147,7 +147,10 @@ fn unreachable(name: &str, address: SocketAddr, error: &TransportError) -> Findi
         TransportError::Refused { .. } | TransportError::RefusedByPeer { .. } => {
             "Both sides need valid certificates of one cluster, the same protocol version, and correct clocks.".to_owned()
         }
-        _ => format!("Start the server, or let UDP port {} through the firewalls.", address.port()),
+        _ => format!(
+            "Start the server, or let UDP port {} through the firewalls. If its address has changed, run 'zabfs machine set-address' there.",
+            address.port()
+        ),
     };
     Finding::error(REACHABILITY, format!("{name}: {error}"), cure)
 }

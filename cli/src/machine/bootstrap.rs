@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use protocol::access::{Enabling, Holder, Request, TOKEN_SECONDS_MAX, TOKEN_USES_MAX, Token, TokenTerms};
 use protocol::identity::{Authority, ClusterId, Role};
-use protocol::settings::{CACHE, FUSEBLK, Setting};
+use protocol::settings::{BACKUP_INTERVAL, CACHE, FUSEBLK, Setting};
 use protocol::transport::HostPort;
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -53,6 +53,7 @@ impl BootstrapCommand {
             let token = self
                 .form(&machine, &authority, &holders, named)
                 .context("the cluster is not complete; run this command again")?;
+            self.flags.add_further_disks().context("a disk is not added; run this command again")?;
             self.flags.finish()?;
             self.report(&authority, &token);
             Ok(())
@@ -101,8 +102,14 @@ impl BootstrapCommand {
         (terms.roles, terms.uses, terms.ttl_s) =
             (vec![Role::Metadata, Role::Data, Role::Client], self.uses, self.ttl.into());
         runtime::block_on_local(async {
+            Admin::new(&machine.client())?.access(&Request::Enable(enabling)).await
+        })?;
+        // A backup from before would lack the authority.
+        if protocol::version::Version::own().newest >= protocol::version::FLEET {
+            config_command::configure(&machine.client(), Setting::named(BACKUP_INTERVAL)?, Some("1h"))?;
+        }
+        runtime::block_on_local(async {
             let admin = Admin::new(&machine.client())?;
-            admin.access(&Request::Enable(enabling)).await?;
             let mut token = create_token(&admin, terms).await?;
             let named = named.filter(|named| !token.servers.contains(named));
             token.servers = named.into_iter().chain(token.servers).collect();

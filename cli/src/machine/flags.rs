@@ -1,5 +1,6 @@
 //! What `bootstrap` and `join` share: where things go, the machine's name and address, and its keys.
 
+use super::commands::{self, check_disk};
 use super::{CLUSTER_FILE, DEFAULT_DIR, Machine, Server};
 use crate::cluster_file::ClusterFile;
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -15,20 +16,20 @@ use std::path::{Path, PathBuf};
 pub(super) struct MachineFlags {
     /// Where this machine's configuration and client certificates go
     #[arg(long, env = "ZABFS_DIR", default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// Where the metadata server's directory goes
     #[arg(long, value_name = "DIR", default_value = "/var/lib/zabfs")]
     state: PathBuf,
-    /// Where the data server's directory goes [default: that of --state]
+    /// Where a data server's directory goes; repeat it for each disk [default: that of --state]
     #[arg(long, value_name = "DIR")]
-    disk: Option<PathBuf>,
+    pub(super) disk: Vec<PathBuf>,
     /// This machine's name; replicas go to machines of different names [default: the host name]
     #[arg(long)]
     name: Option<String>,
     /// The host name or IP address at which the other machines reach this one [default: found out]
     #[arg(long, value_name = "HOST")]
     address: Option<Host>,
-    /// The metadata server listens on this UDP port + 1, the data server on this port + 101
+    /// The metadata server listens on this UDP port + 1, the data servers from this port + 101 on
     #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=55_000))]
     base_port: u16,
     /// Run the servers here until SIGTERM or SIGINT, instead of under systemd
@@ -48,17 +49,19 @@ impl MachineFlags {
         if !self.pending_dir().exists() {
             ensure!(
                 machine.is_none(),
-                "this machine has joined a cluster already, see {shown}; 'zabfs serve' runs its servers"
+                "this machine has joined a cluster already, see {shown}; 'zabfs disk add' adds a disk, and 'zabfs leave' \
+                 lets it join anew, also if it was revoked"
             );
             ensure!(
                 !self.dir.join(CLUSTER_FILE).exists(),
                 "{shown} belongs to a cluster already; choose another --dir"
             );
         }
-        if let Some(disk) = &self.disk {
+        let mut disks = std::collections::BTreeSet::new();
+        for disk in &self.disk {
             ensure!(
-                disk.is_dir(),
-                "--disk {} is not a directory; mount the disk there first",
+                disks.insert(check_disk(disk).context("cannot use --disk")?),
+                "--disk {} is given twice",
                 escape_path(disk)
             );
         }
@@ -124,7 +127,7 @@ impl MachineFlags {
             };
             let listen = SocketAddr::new(ip.context("a server needs an address")?, self.port(role));
             UdpSocket::bind(listen)
-                .with_context(|| format!("cannot listen on {listen}; choose another --base-port"))?;
+                .with_context(|| format!("cannot listen on {listen}; stop this machine's earlier servers ('systemctl stop zabfs'), or choose another --base-port"))?;
             let dir = std::path::absolute(base.join(format!("{role}-{}", holder.id)))?;
             Ok(Some(Server { id: holder.id, dir, listen }))
         };
@@ -132,7 +135,8 @@ impl MachineFlags {
             dir: std::path::absolute(&self.dir)?,
             name: name.to_owned(),
             metadata: server(Role::Metadata, &self.state)?,
-            data: server(Role::Data, self.disk.as_ref().unwrap_or(&self.state))?,
+            data: server(Role::Data, self.disk.first().unwrap_or(&self.state))?,
+            ..Machine::default()
         };
         let mut places = Vec::new();
         for (holder, certificate) in certificates {
@@ -149,13 +153,22 @@ impl MachineFlags {
         Ok(machine)
     }
 
+    /// Adds the disks after the first, once the machine serves.
+    pub(super) fn add_further_disks(&self) -> anyhow::Result<Machine> {
+        let mut machine = Machine::open(&self.dir)?;
+        for disk in self.disk.iter().skip(1).filter(|_| machine.data.is_some()).collect::<Vec<_>>() {
+            commands::add_disk(&mut machine, disk, None)?;
+        }
+        Ok(machine)
+    }
+
     pub(super) fn port(&self, role: Role) -> u16 {
         self.base_port + if role == Role::Metadata { 1 } else { 101 }
     }
 }
 
 /// The directory above `tls` may hold only what an interrupted attempt has left: it may be another cluster's only copy.
-fn check_unused(tls: &Path, cluster: &str, holder: &Holder) -> anyhow::Result<()> {
+pub(super) fn check_unused(tls: &Path, cluster: &str, holder: &Holder) -> anyhow::Result<()> {
     let home = tls.parent().unwrap_or(tls);
     let has_more = std::fs::read_dir(home).into_iter().flatten().flatten().any(|entry| entry.path() != tls);
     let is_anothers = PeerIdentity::of_directory(tls).is_ok_and(|old| {

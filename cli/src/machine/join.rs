@@ -2,7 +2,7 @@
 
 use super::flags::MachineFlags;
 use super::serve::{self, wait_until_serving};
-use super::{Machine, cluster_file, install, listed, replace};
+use super::{Machine, cluster_file, hosts, install, listed, rejoin, replace};
 use crate::access_command::parse_token_role;
 use crate::{metadata_command, runtime};
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -39,10 +39,10 @@ pub(crate) struct JoinCommand {
 }
 
 /// A successful exchange.
-struct Admission {
+pub(super) struct Admission {
     server: SocketAddr,
     ca: String,
-    joined: Joined,
+    pub(super) joined: Joined,
 }
 
 impl JoinCommand {
@@ -51,6 +51,11 @@ impl JoinCommand {
         let token = self.read_token()?;
         let may_replace = self.role.is_empty() || self.role.contains(&Role::Metadata);
         ensure!(self.replace.is_none() || may_replace, "--replace needs the role metadata");
+        if let Some(machine) = Machine::load(&self.flags.dir)?
+            .filter(|machine| !self.flags.pending_dir().exists() && rejoin::is_due(machine))
+        {
+            return rejoin::run(&machine, &token, self.flags.foreground);
+        }
         let begun = self.flags.begin()?;
         ensure!(
             !self.flags.pending_dir().join("ca").exists(),
@@ -60,10 +65,12 @@ impl JoinCommand {
         let identity =
             Identity::load(machine.identity_dirs().first().context("this machine has no certificate")?)?;
         ensure!(identity.authority() == token.authority, "this machine has begun to join another cluster");
+        hosts::remember(&machine.dir, &token.servers);
         let joined = format!("{} has joined cluster {}", machine.name, identity.me().cluster);
         if !machine.has_servers() {
             self.flags.finish()?;
             install::mount_helper(&machine);
+            super::upkeep::run_once(&machine);
             let path = identity.scope().subtree.as_deref().unwrap_or("/");
             let source = format!("{}:{path}", token.servers[0]);
             let source = shlex::try_quote(&source).unwrap_or_default();
@@ -74,16 +81,13 @@ impl JoinCommand {
         runtime::block_on_local(self.enter_quorum(&machine)).context(again)?;
         serve::start(&machine, self.flags.foreground, || {
             let status = wait_until_serving(&machine).context(again)?;
+            let machine = self.flags.add_further_disks().context(again)?;
             self.flags.finish()?;
-            let servers = [("metadata", &machine.metadata), ("data", &machine.data)];
-            let servers = servers
-                .iter()
-                .filter_map(|(role, server)| Some(format!("{role} server {}", server.as_ref()?.id)));
+            let metadata = machine.metadata.iter().map(|server| format!("metadata server {}", server.id));
+            let servers = metadata.chain(machine.disks().map(|server| format!("data server {}", server.id)));
             println!("{joined} as {}.", servers.collect::<Vec<_>>().join(" and "));
             for away in status.away(|_| true) {
-                println!(
-                    "Note: {away}. If its machine is lost for good, see 'zabfs metadata remove' and 'zabfs data remove'."
-                );
+                println!("Note: {away}. If its machine is lost for good, see 'zabfs machine remove'.");
             }
             Ok(())
         })
@@ -114,7 +118,7 @@ impl JoinCommand {
             request.keys[role as usize] = self.flags.key(role)?.public();
         }
         let Admission { server, ca, joined } =
-            runtime::block_on_local(admission(token, &request)).context("cannot join")?;
+            runtime::block_on_local(admission(token, &request, &[])).context("cannot join")?;
         let (first, _) = joined.certificates.first().context("the cluster has issued no certificate")?;
         let has_servers =
             joined.certificates.iter().any(|(holder, _)| holder.role.is_some_and(Role::is_server));
@@ -138,7 +142,11 @@ impl JoinCommand {
 }
 
 /// Asks the token's servers, and the leader that they name, until one decides.
-async fn admission(token: &Token, request: &JoinRequest) -> anyhow::Result<Admission> {
+pub(super) async fn admission(
+    token: &Token,
+    request: &JoinRequest,
+    expired: &[Vec<u8>],
+) -> anyhow::Result<Admission> {
     let mut search = Search::new(TIMEOUT);
     loop {
         let (mut problems, mut mismatches, mut asked) = (BTreeMap::new(), 0, 0);
@@ -154,7 +162,11 @@ async fn admission(token: &Token, request: &JoinRequest) -> anyhow::Result<Admis
                 }
                 continue;
             };
-            let problem = match join(server, token.authority, request).await {
+            let answer = match expired {
+                [] => join(server, token.authority, request).await,
+                _ => protocol::transport::rejoin(server, token.authority, request, expired).await,
+            };
+            let problem = match answer {
                 Ok((ca, Ok(joined))) => return Ok(Admission { server, ca, joined }),
                 Ok((_, Err(MetaError::Refused(why)))) => bail!("{why}"),
                 Ok((_, Err(error))) => {

@@ -3,60 +3,102 @@
 //! ```text
 //! DIR/machine.json             its name and its servers
 //! DIR/cluster.json             the metadata servers, kept up to date
+//! DIR/settings.json            the cluster's settings, likewise
+//! DIR/hosts.json               the hosts that have been seen to belong to the cluster
 //! DIR/client/tls  admin/tls    certificates
 //! DIR/joining/                 keys that wait for certificates; present until the setup is complete
+//! DIR/locks/                   by which commands and `zabfs serve` take turns
 //! STATE/metadata-N  DISK/data-N
 //! ```
 
+mod backups;
 mod bootstrap;
+mod commands;
 mod flags;
+pub(crate) mod hosts;
 mod install;
 mod join;
+mod rejoin;
 mod replace;
 mod serve;
 pub(crate) mod systemd;
 pub(crate) mod upkeep;
 
 pub(crate) use bootstrap::BootstrapCommand;
+pub(crate) use commands::{DiskCommand, LeaveCommand, MachineCommand};
 pub(crate) use join::JoinCommand;
 pub(crate) use serve::ServeCommand;
 pub(crate) use systemd::has_systemd;
 
 use crate::client_arguments::ClientArguments;
-use crate::cluster_file::{ClusterFile, ServerEntry, save_json};
+use crate::cluster_file::{ClusterFile, ServerEntry, read_json, save_json};
 use anyhow::Context as _;
 use protocol::identity::Role;
 use protocol::meta::MetadataServers;
+use protocol::settings::Values;
 use protocol::text::{self, escape_path};
 use protocol::transport::HostPort;
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Where commands look for the cluster if they are given none.
 pub(crate) const DEFAULT_DIR: &str = "/etc/zabfs";
 const MACHINE_FILE: &str = "machine.json";
+const SETTINGS_FILE: &str = "settings.json";
 pub(crate) const CLUSTER_FILE: &str = "cluster.json";
 /// A metadata server accepts a cluster file with seven, itself included.
 const LISTED_MAX: usize = 6;
 
 /// One server of a machine.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Server {
     id: u32,
     dir: PathBuf,
     listen: SocketAddr,
 }
 
+impl Server {
+    fn identity_dir(&self) -> PathBuf {
+        self.dir.join("tls")
+    }
+
+    /// False while its disk is not mounted, or dead.
+    fn is_present(&self) -> bool {
+        self.identity_dir().join("cert.pem").exists()
+    }
+}
+
+/// How far a metadata server has come in following a restore on another machine. It does not run meanwhile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Following {
+    /// For a leader that does not count it as a member.
+    Waiting,
+    /// Its old state is set aside, and it has to become a member.
+    Entering,
+}
+
 /// `machine.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Machine {
     /// The directory of the file, absolute.
     #[serde(skip)]
     dir: PathBuf,
     name: String,
     metadata: Option<Server>,
+    /// The first disk. Release 0.1.1 reads only this one.
     data: Option<Server>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    further_disks: Vec<Server>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    data_port: Option<u16>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    following: Option<Following>,
+    /// Raising it restarts the servers.
+    #[serde(default)]
+    restarts: u32,
 }
 
 impl Machine {
@@ -67,37 +109,80 @@ impl Machine {
         if !path.try_exists().with_context(|| format!("cannot read {}", escape_path(&path)))? {
             return Ok(None);
         }
-        let read = || anyhow::Ok(serde_json::from_str::<Self>(&text::decode(&std::fs::read(&path)?)?)?);
+        let read = || anyhow::Ok(serde_json::from_str::<Self>(&read_json(&path)?)?);
         let machine = read().with_context(|| format!("cannot read {}", escape_path(&path)))?;
         Ok(Some(Self { dir, ..machine }))
+    }
+
+    /// The machine must have joined.
+    fn open(dir: &Path) -> anyhow::Result<Self> {
+        Self::load(dir)?.with_context(|| {
+            format!("{} has no machine.json; run 'zabfs bootstrap' or 'zabfs join'", escape_path(dir))
+        })
     }
 
     fn save(&self) -> anyhow::Result<()> {
         save_json(self, &self.dir.join(MACHINE_FILE))
     }
 
-    fn has_servers(&self) -> bool {
-        self.metadata.is_some() || self.data.is_some()
+    /// Keeps the other commands, mounts and servers of this machine from writing the same file.
+    fn lock(&self) -> std::io::Result<File> {
+        let dir = File::open(&self.dir)?;
+        dir.lock()?;
+        Ok(dir)
     }
 
-    /// The directory of its certificate of this role; `None` for a server that it does not run.
+    /// Changes the file as it is now.
+    fn update(&mut self, change: impl FnOnce(&mut Self)) -> anyhow::Result<()> {
+        let _lock = self.lock()?;
+        *self = Self::open(&self.dir)?;
+        change(self);
+        self.save()
+    }
+
+    fn disks(&self) -> impl Iterator<Item = &Server> {
+        self.data.iter().chain(&self.further_disks)
+    }
+
+    fn change_disks(&mut self, change: impl FnOnce(&mut Vec<Server>)) {
+        self.data_port = Some(self.first_data_port());
+        let mut disks: Vec<Server> = self.disks().cloned().collect();
+        change(&mut disks);
+        let mut disks = disks.into_iter();
+        (self.data, self.further_disks) = (disks.next(), disks.collect());
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.metadata.iter().chain(self.disks())
+    }
+
+    /// The UDP port of its first disk. Further ones take the following ports.
+    fn first_data_port(&self) -> u16 {
+        let beside_metadata = self.metadata.as_ref().map(|server| server.listen.port().saturating_add(100));
+        self.data_port
+            .or(beside_metadata)
+            .or(self.data.as_ref().map(|disk| disk.listen.port()))
+            .unwrap_or(7201)
+    }
+
+    fn has_servers(&self) -> bool {
+        self.servers().next().is_some()
+    }
+
+    /// The directory of its first certificate of this role; `None` for a server that it does not run.
     fn identity_dir(&self, role: Role) -> Option<PathBuf> {
-        let dir = match role {
-            Role::Metadata => self.metadata.as_ref()?.dir.clone(),
-            Role::Data => self.data.as_ref()?.dir.clone(),
-            Role::Client | Role::Admin => self.dir.join(role.as_str()),
-        };
-        Some(dir.join("tls"))
+        match role {
+            Role::Metadata => self.metadata.as_ref().map(Server::identity_dir),
+            Role::Data => self.data.as_ref().map(Server::identity_dir),
+            Role::Client | Role::Admin => Some(self.dir.join(role.as_str()).join("tls")),
+        }
     }
 
     /// Those that exist, the administrator's first.
     fn identity_dirs(&self) -> Vec<PathBuf> {
-        Role::ALL
-            .into_iter()
-            .rev()
-            .filter_map(|role| self.identity_dir(role))
-            .filter(|dir| dir.exists())
-            .collect()
+        let own = [Role::Admin, Role::Client].into_iter().filter_map(|role| self.identity_dir(role));
+        let all = own.chain(self.disks().chain(&self.metadata).map(Server::identity_dir));
+        all.filter(|dir| dir.join("cert.pem").exists()).collect()
     }
 
     /// Its cluster, with the first of its certificates.
@@ -105,6 +190,27 @@ impl Machine {
         let identity = self.identity_dirs().into_iter().next();
         ClientArguments { dir: Some(self.dir.clone()), metadata: Vec::new(), identity }
     }
+
+    fn cluster_file(&self) -> anyhow::Result<ClusterFile<HostPort>> {
+        Ok(ClusterFile::read_with_warnings(&self.dir.join(CLUSTER_FILE))?.0)
+    }
+
+    /// Changes the list of metadata servers in `cluster.json`.
+    fn change_cluster_file(
+        &self,
+        change: impl FnOnce(&mut Vec<ServerEntry<HostPort>>),
+    ) -> anyhow::Result<()> {
+        let _lock = self.lock()?;
+        let mut file = self.cluster_file()?;
+        change(&mut file.metadata);
+        file.save(&self.dir.join(CLUSTER_FILE))
+    }
+}
+
+/// The cluster's settings as the machine in `dir` has last heard them; the defaults if it has not.
+pub(crate) fn known_settings(dir: &Path) -> Values {
+    let text = text::read(&dir.join(SETTINGS_FILE)).unwrap_or_default();
+    serde_json::from_str(&text).unwrap_or_default()
 }
 
 /// The entries of a cluster file for these servers, voters first. A host name in `old` is kept.

@@ -19,13 +19,12 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) async fn retire(machine: &Machine, lost: &str) -> anyhow::Result<()> {
     let admin = Admin::new(&machine.client())?;
     let holders = of_machine(certificates(&admin).await?, lost, &admin.endpoint.me().name)?;
-    let id_of = |role| holders.iter().find(|holder| holder.role == Some(role)).map(|holder| holder.id);
-    let (metadata, data) = (id_of(Role::Metadata).map(MetadataServerId), id_of(Role::Data).map(DataServerId));
-    let status = wait_until_down(&admin, lost, metadata, data).await?;
+    let (metadata, data) = server_ids(&holders);
+    let status = wait_until_down(&admin, lost, metadata, &data).await?;
     if let Some(id) = metadata {
         metadata_command::ensure_member(&machine.client(), id, None).await?;
     }
-    if let Some(server) = data.filter(|id| status.data.iter().any(|server| server.id == *id)) {
+    for server in data.into_iter().filter(|id| status.data.iter().any(|server| server.id == *id)) {
         admin.ask(&MetaRequest::SetIn { server, in_cluster: false }).await?;
         // The leader refuses while a placement group still counts on it.
         if let Err(error) = admin.ask(&MetaRequest::RemoveDataServer { server }).await {
@@ -41,11 +40,17 @@ pub(super) async fn retire(machine: &Machine, lost: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
+/// The servers that these certificates are for.
+pub(super) fn server_ids(holders: &[Holder]) -> (Option<MetadataServerId>, Vec<DataServerId>) {
+    let ids = |role| holders.iter().filter(move |holder| holder.role == Some(role)).map(|holder| holder.id);
+    (ids(Role::Metadata).next().map(MetadataServerId), ids(Role::Data).map(DataServerId).collect())
+}
+
 /// The certificates of the one machine of this name, other than the one that has the certificate `own`.
-fn of_machine(mut all: Vec<Holder>, name: &str, own: &str) -> anyhow::Result<Vec<Holder>> {
+pub(super) fn of_machine(mut all: Vec<Holder>, name: &str, own: &str) -> anyhow::Result<Vec<Holder>> {
     let own = all.iter().find(|holder| holder.name == own).map(|holder| holder.joined);
     all.retain(|holder| holder.machine.as_deref() == Some(name) && Some(holder.joined) != own);
-    ensure!(!all.is_empty(), "no other machine has joined as '{}'; see 'zabfs cert list'", escape(name));
+    ensure!(!all.is_empty(), "no other machine has joined as '{}'; see 'zabfs machine list'", escape(name));
     // Revoked machines count only if there is no other: then the newest is meant.
     let (newest, has_valid) =
         (all.iter().map(|holder| holder.joined).max(), all.iter().any(|holder| !holder.revoked));
@@ -54,7 +59,7 @@ fn of_machine(mut all: Vec<Holder>, name: &str, own: &str) -> anyhow::Result<Vec
     all.retain(|holder| joins.contains(&holder.joined));
     ensure!(
         all.iter().all(|holder| holder.joined == all[0].joined),
-        "several machines have joined as '{name}'; join without --replace, and remove the lost servers by number"
+        "several machines have joined as '{name}'; remove the old one's servers by number, and revoke its certificates by the names in 'zabfs cert list'"
     );
     Ok(all)
 }
@@ -63,14 +68,14 @@ async fn wait_until_down(
     admin: &Admin,
     name: &str,
     metadata: Option<MetadataServerId>,
-    data: Option<DataServerId>,
+    data: &[DataServerId],
 ) -> anyhow::Result<ClusterStatus> {
     let deadline = Instant::now() + DOWN_TIMEOUT;
     loop {
         let status = admin.status().await?;
         let is_up =
             status.metadata.iter().any(|server| Some(server.id) == metadata && server.role != "unreachable")
-                || status.data.iter().any(|server| Some(server.id) == data && server.up);
+                || status.data.iter().any(|server| data.contains(&server.id) && server.up);
         let has_leader = status.leader == Some(status.answered_by);
         match (has_leader, is_up) {
             (true, false) => return Ok(status),

@@ -8,6 +8,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::Command;
 
+pub(super) const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 const UNITS: &str = "/etc/systemd/system";
 /// Longest name that tells a machine's gateways apart.
 const NAME_BYTES_MAX: usize = 64;
@@ -37,13 +38,23 @@ pub(super) fn quote(word: impl AsRef<OsStr>) -> anyhow::Result<String> {
 
 /// Ends the start of a unit of `Type=notify`. It does nothing elsewhere.
 pub(crate) fn notify_ready() {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    notify("READY=1");
+}
+
+/// Whether this process is a unit of `Type=notify`.
+pub(super) fn is_watching() -> bool {
+    std::env::var_os(SOCKET_VARIABLE).is_some()
+}
+
+/// As sd_notify(3).
+pub(super) fn notify(message: &str) {
+    let Some(socket) = std::env::var_os(SOCKET_VARIABLE) else { return };
     let address = socket
         .as_bytes()
         .strip_prefix(b"@")
         .map_or_else(|| SocketAddr::from_pathname(&socket), SocketAddr::from_abstract_name);
     if let Err(error) =
-        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address))
+        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
     {
         tracing::warn!("cannot tell systemd that this service is ready: {error}");
     }

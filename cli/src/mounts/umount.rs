@@ -10,6 +10,7 @@ use std::ffi::CString;
 use std::io::{self, ErrorKind};
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
@@ -60,8 +61,14 @@ impl UmountCommand {
     }
 }
 
-/// `false` if the mount is dead.
+/// `false` if the mount is dead, or still waits for its cluster.
 fn sync(mount: &Mounted) -> anyhow::Result<bool> {
+    // So the root of a mount looks that has never reached its cluster.
+    let (path, is_placeholder) =
+        (mount.path.clone(), |root: std::fs::Metadata| (root.nlink(), root.ctime()) == (1, 0));
+    if mount.ask(Duration::from_secs(1), move || path.metadata()).is_ok_and(is_placeholder) {
+        return Ok(false);
+    }
     match mount.read("sync", SYNC_PATIENCE) {
         Ok(_) => Ok(true),
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => Ok(false),

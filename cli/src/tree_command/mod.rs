@@ -33,3 +33,9 @@ pub(crate) fn with_path(mut object: Value, path: Option<&[u8]>) -> Value {
     }
     object
 }
+
+/// The path from the root of the file system of a directory that exists.
+pub(crate) fn directory_in_tree(client: &ClientArguments, given: &std::path::Path) -> anyhow::Result<String> {
+    let (path, _) = in_session(client, async |meta| path::directory(meta, given).await)?;
+    String::from_utf8(path).context("its path is not UTF-8")
+}

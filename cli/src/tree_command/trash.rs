@@ -66,6 +66,9 @@ pub(crate) struct EmptyCommand {
     /// Only what was removed longer ago than this, such as 12h
     #[arg(long, value_name = "DURATION", value_parser = age)]
     older_than: Option<u32>,
+    /// Do not ask before emptying the whole trash
+    #[arg(long, short)]
+    yes: bool,
 }
 
 /// A bare number is refused: it counts days in the setting `trash`, and seconds elsewhere.
@@ -181,7 +184,10 @@ impl TrashCommand {
                 in_session(&restore.client, async |meta| restore.run(Trash::new(meta)?).await)
             }
             Self::Size(size) => in_session(&size.client, async |meta| size.run(Trash::new(meta)?).await),
-            Self::Empty(empty) => in_session(&empty.client, async |meta| empty.run(Trash::new(meta)?).await),
+            Self::Empty(empty) => {
+                empty.confirm()?;
+                in_session(&empty.client, async |meta| empty.run(Trash::new(meta)?).await)
+            }
         }?;
         Ok(ExitCode::SUCCESS)
     }
@@ -264,6 +270,19 @@ impl SizeCommand {
 }
 
 impl EmptyCommand {
+    /// Scripts are not asked.
+    fn confirm(&self) -> anyhow::Result<()> {
+        if self.path.is_some() || self.yes || !io::stdin().is_terminal() {
+            return Ok(());
+        }
+        let what = if self.older_than.is_some() { "everything so old" } else { "everything" };
+        eprint!("Remove {what} in the trash of the whole file system, for good? [y/N] ");
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).context("cannot read the answer")?;
+        anyhow::ensure!(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()), "nothing was removed");
+        Ok(())
+    }
+
     async fn run(&self, trash: Trash<'_>) -> anyhow::Result<()> {
         let path = path_or_root(trash.meta, self.path.as_deref()).await?;
         let (until, mut chosen, mut kept) = (self.older_than.map_or(i64::MAX, seconds_ago), 0, 0);

@@ -11,6 +11,7 @@ mod verify;
 use crate::client_arguments::ClientArguments;
 use crate::znode_session::with_session;
 use clap::Subcommand;
+use protocol::settings::{Setting, ZOOKEEPER_PORT};
 use protocol::text::escape;
 use protocol::znode::export::Step;
 use serde_json::json;
@@ -33,6 +34,16 @@ pub(crate) enum ZooKeeperCommand {
         #[command(flatten)]
         client: ClientArguments,
     },
+    /// Serve ZooKeeper clients on every joined machine with a metadata server, and export /zk unless a directory is exported
+    ///
+    /// The machines restart their metadata servers in turn. 'zabfs config set zookeeper_port off' closes the port again.
+    Enable {
+        /// The TCP port, which has no encryption
+        #[arg(long, default_value_t = 2181, value_parser = clap::value_parser!(u16).range(1..))]
+        port: u16,
+        #[command(flatten)]
+        client: ClientArguments,
+    },
     /// Show which directory is exported
     Status {
         /// As JSON
@@ -52,6 +63,17 @@ impl ZooKeeperCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Export { directory, client } => export::run(&client, &directory)?,
+            Self::Enable { port, client } => {
+                crate::config_command::configure(
+                    &client,
+                    Setting::named(ZOOKEEPER_PORT)?,
+                    Some(&port.to_string()),
+                )?;
+                export::ensure_any(&client)?;
+                println!(
+                    "Within half a minute, the joined machines with a metadata server serve ZooKeeper clients on port {port}."
+                );
+            }
             Self::Status { json, client } => status(&client, json)?,
             Self::Import(command) => command.run()?,
         }

@@ -135,10 +135,12 @@ pub(super) fn is_system(path: &str) -> bool {
 /// The lines `USER:PASSWORD` of a file.
 pub(super) fn read_credentials(file: &Path) -> anyhow::Result<Vec<String>> {
     let shown = escape_path(file);
-    let text = std::fs::read(file).and_then(|bytes| text::decode(&bytes));
+    let text = text::read(file);
     let text = text.with_context(|| format!("cannot read {shown}"))?;
     let mut credentials = Vec::new();
-    for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
+    for (index, line) in
+        text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+    {
         ensure!(line.contains(':'), "{shown}: line {} is not USER:PASSWORD", index + 1);
         credentials.push(line.to_owned());
     }

@@ -9,7 +9,8 @@ const ROLE_TONES = { leader: "busy", follower: "ok", observer: "idle", removed: 
 
 export function problems(state) {
   const sentence = (text) => text[0].toUpperCase() + text.slice(1);
-  const item = ({ severity, text, detail }) => el(`li.name.${severity}`, el("strong", sentence(text)), " ", muted(detail));
+  const item = ({ severity, text, detail, cure }) =>
+    el(`li.name.${severity}`, el("strong", sentence(text)), " ", muted(detail), cure ? el("div.cure", cure) : null);
   show("problems", state.problems.map(item));
 }
 
@@ -31,11 +32,11 @@ export function figures({ status, stale, loads }) {
   );
 }
 
-export function quorum({ status, stale }) {
+export function quorum({ status, stale, fleet }) {
   const [epoch, counter] = status.metadata.find(({ id }) => id === status.leader)?.zxid ?? [0, 0];
   const row = ({ id, address, role, zxid }) => [
     id,
-    name(address),
+    fleet?.hosts[id] ? el("span", el("b", name(fleet.hosts[id])), " ", muted(name(address))) : name(address),
     pill(ROLE_TONES[role] ?? "error", role),
     !stale && role !== "unreachable" && zxid[0] === epoch ? count(Math.max(0, counter - zxid[1])) : "–",
   ];
