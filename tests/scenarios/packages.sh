@@ -33,6 +33,8 @@ ln -sfn /proc/self/mounts /etc/mtab
 dpkg --no-triggers --path-include='/usr/share/*' --install zabfs_*.deb > dpkg.log
 [ "$(command -v zabfs)" = /usr/bin/zabfs ]
 grep -q '^ExecStart=/usr/bin/zabfs data-server ' /usr/lib/systemd/system/zabfs-data@.service
+grep -q '^ExecStart=/usr/bin/zabfs serve ' /usr/lib/systemd/system/zabfs.service
+[ -x /sbin/mount.zabfs ]
 zgrep -q 'metrics\\-listen' /usr/share/man/man1/zabfs-data-server.1.gz
 zgrep -q 'force' /usr/share/man/man1/zabfs-maintenance-on.1.gz
 bash -c '. /usr/share/bash-completion/completions/zabfs
