@@ -236,6 +236,12 @@ pub(crate) async fn wait_until_empty(
             moved = (now, Instant::now());
         }
         if status.recovering == 0 && moved.1.elapsed() >= STUCK_AFTER {
+            anyhow::ensure!(
+                server.up,
+                "{} groups wait for data server {id}, which is down and may have their only current copy. Bring it back, or \
+                 give its store up with 'zabfs data lost {id}', and run this again",
+                server.groups
+            );
             bail!(
                 "{} groups stay on data server {id}: the other servers that are up and in are too few for the \
                      pool's replicas. Add a data server and the drain goes on, or take this one back with \

@@ -26,6 +26,13 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get help", &["help", "completions", "man-pages"]),
 ];
 
+/// What listings show for a session of this process, such as `(zabfs lock)`.
+pub(crate) fn session_name() -> String {
+    let known =
+        |word: std::ffi::OsString| GROUPS.iter().flat_map(|(_, names)| *names).find(|name| word == **name);
+    format!("(zabfs {})", std::env::args_os().skip(1).find_map(known).unwrap_or(&"command"))
+}
+
 fn version(commit: &str) -> String {
     let release = format!("{} (protocol {PROTOCOL_VERSION})", env!("CARGO_PKG_VERSION"));
     if commit.is_empty() { release } else { format!("{release} commit {commit}") }

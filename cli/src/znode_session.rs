@@ -25,7 +25,8 @@ pub(crate) fn with_session<T>(
         .with_context(|| format!("cannot use the certificate in {}", client.identity.display()))?;
     runtime::block_on_local(async {
         let endpoint = mount::bind(&client.metadata, identity)?.with_resolver(client.resolver);
-        let znodes = Znodes::connect(endpoint.clone(), client.metadata).await?;
+        let znodes =
+            Znodes::connect_as(endpoint.clone(), client.metadata, &crate::help::session_name()).await?;
         let result = body(&znodes, &endpoint).await;
         znodes.close().await;
         endpoint.close("the command has ended");

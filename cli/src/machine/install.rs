@@ -31,7 +31,7 @@ pub(super) fn service(machine: &Machine) -> anyhow::Result<()> {
         "{NAME} runs the servers of another directory; give --foreground, or add a disk there with 'zabfs disk add'"
     );
     write_unit(machine)?;
-    systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["enable", "--now", NAME]))
+    systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["enable", "--now", NAME, "--quiet"]))
 }
 
 /// The package's unit is used if it fits.

@@ -105,6 +105,15 @@ impl Restore {
     /// The backup is none, damaged, of another cluster or a newer version; a directory is in use; the disk. Nothing in
     /// the directories has changed then, unless it says that what was made could not be put into its place.
     pub fn run(&self) -> Result<Restored, BackupError> {
+        self.run_with_maintenance(&BTreeSet::new())
+    }
+
+    /// As [`run`](Self::run). These hosts are in maintenance afterwards, so that their data servers are waited for however long
+    /// they take.
+    ///
+    /// # Errors
+    /// As there, or one of them has no data server.
+    pub fn run_with_maintenance(&self, hosts: &BTreeSet<String>) -> Result<Restored, BackupError> {
         let backup = verify(&self.file)?;
         if backup.head.cluster != self.cluster.0 {
             let found = ClusterId(backup.head.cluster).to_string();
@@ -115,7 +124,7 @@ impl Restore {
         // name the server would start as a new one.
         let mut made: Vec<PathBuf> = self.homes.values().map(|home| home.dir.join(RESTORING)).collect();
         made.retain(|dir| !dir.exists());
-        let prepared = self.prepare(&backup);
+        let prepared = self.prepare(&backup, hosts);
         if prepared.is_err() {
             for dir in made {
                 // What is left of it only keeps the servers from starting, which a second attempt ends.
@@ -132,7 +141,7 @@ impl Restore {
     }
 
     /// Makes everything beside what is there.
-    fn prepare(&self, backup: &Summary) -> Result<Built, BackupError> {
+    fn prepare(&self, backup: &Summary, hosts: &BTreeSet<String>) -> Result<Built, BackupError> {
         let mut uuids = BTreeMap::new();
         for id in self.homes.keys() {
             let uuid = storage::random_bytes().map_err(|e| make(&self.file, &e))?;
@@ -146,7 +155,7 @@ impl Restore {
             fresh_dir(&dir)?;
             let path = storage::state_path(&dir, state);
             let built = match &made {
-                None => build(&self.file, &path, &self.lost, self.now)?,
+                None => build(&self.file, &path, &self.lost, hosts, self.now)?,
                 Some((from, built)) => {
                     fs::copy(from, &path).map_err(BackupError::io("write", &path))?;
                     let copy = File::open(&path).map_err(BackupError::io("open", &path))?;
@@ -224,6 +233,7 @@ fn build(
     file: &Path,
     path: &Path,
     lost: &BTreeSet<DataServerId>,
+    hosts: &BTreeSet<String>,
     now: Timestamp,
 ) -> Result<Built, BackupError> {
     let failed = |error: &dyn std::fmt::Display| make(path, error);
@@ -251,6 +261,9 @@ fn build(
     let mut builder = Builder { machine, file, zxid, now };
     let raise = |number| raise(number, &head, now);
     let generation = builder.transact(|prep| prep.begin_generation(head.generation + 1, lost, raise))?;
+    if !hosts.is_empty() {
+        builder.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
+    }
     let sessions = builder.end_sessions()?;
     let files = builder.cut_files()?;
     builder.checkpoint()?;

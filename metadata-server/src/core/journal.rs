@@ -227,13 +227,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         all: &mut Conditions,
     ) {
         let on = |id| hosts.get(&id).map_or(String::new(), |host| format!(" on {host}"));
-        let leader = format!(
-            "is metadata server {}{}, in epoch {}",
-            status.answered_by,
-            on(status.answered_by),
-            status.zab_epoch
-        );
-        all.say(Kind::Election, "the leader".into(), leader, false);
+        if let zab::Role::Leading { epoch } = self.core.role {
+            let leader = format!(
+                "is metadata server {}{}, in epoch {epoch}",
+                status.answered_by,
+                on(status.answered_by)
+            );
+            all.say(Kind::Election, "the leader".into(), leader, false);
+        }
         for server in &status.metadata {
             let subject = format!("metadata server {}", server.id);
             let (state, is_warning) = match (server.role.as_str(), server.votes) {

@@ -72,6 +72,11 @@ impl DiskCommand {
             Self::Replace { here, old, new } => {
                 let mut machine = running(&here)?;
                 let old = find(&machine, &old)?;
+                ensure!(
+                    new.is_some() || fs_client::fuse::mountinfo::top_at(mountpoint(&old))?.is_some(),
+                    "nothing is mounted on {}; mount the new disk there, or name the directory that is to take its place",
+                    escape_path(mountpoint(&old))
+                );
                 let id =
                     add_disk(&mut machine, &new.unwrap_or_else(|| mountpoint(&old).to_owned()), Some(&old))?;
                 remove(&mut machine, &old)?;

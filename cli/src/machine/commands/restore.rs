@@ -118,7 +118,7 @@ impl RestoreCommand {
         let hosts = restored?;
         started?;
         runtime::block_on_local(self.gather(machine, hosts))
-            .context("the metadata is restored, but the cluster is not complete")
+            .context("the metadata is restored; once the servers run, see 'zabfs maintenance list' and 'zabfs machine list'")
     }
 
     fn inventory(&self, machine: &Machine, file: &Path) -> anyhow::Result<(Inventory, Authority)> {
@@ -204,7 +204,9 @@ impl RestoreCommand {
             replace: true,
             now: now(),
         };
-        let made = restore.run()?;
+        // A data server that is marked out now would take along what only it has.
+        let returning: BTreeSet<String> = returning.into_iter().map(|(_, host)| host).collect();
+        let made = restore.run_with_maintenance(&returning)?;
         let taken = UNIX_EPOCH + Duration::from_secs(made.backup.head.taken.seconds.unsigned_abs());
         println!(
             "Restored the metadata of {}: {}.",
@@ -217,10 +219,10 @@ impl RestoreCommand {
         machine.change_cluster_file(Vec::clear)?;
         machine.update(|machine| (machine.metadata, machine.following) = (Some(server.clone()), None))?;
         point_to(machine, ServerEntry { id: server.id, address: server.listen.into() })?;
-        Ok(returning.into_iter().map(|(_, host)| host).collect())
+        Ok(returning)
     }
 
-    /// A data server that is marked out now would take along what only it has. So each host is in maintenance until it is back.
+    /// Revokes the lost machines, and ends the maintenance of each host that is back.
     async fn gather(&self, machine: &Machine, mut absent: BTreeSet<String>) -> anyhow::Result<()> {
         let began = Instant::now();
         let admin = loop {
@@ -230,9 +232,6 @@ impl RestoreCommand {
                 Err(_) => tokio::time::sleep(LOOK_EVERY * 5).await,
             }
         };
-        for host in &absent {
-            admin.maintain(host, true).await?;
-        }
         let is_lost = |holder: &&Holder| {
             !holder.revoked && holder.machine.as_ref().is_some_and(|name| self.lost.contains(name))
         };

@@ -142,7 +142,16 @@ impl Znodes {
 
     /// Opens a session with the default timeout. Must be called within a `LocalSet`.
     pub async fn connect(endpoint: Endpoint, servers: Vec<SocketAddr>) -> Result<Self, ZnodeFailure> {
-        let data = connection::open(&endpoint, connection::config(servers, "(znodes)")).await;
+        Self::connect_as(endpoint, servers, "(znodes)").await
+    }
+
+    /// As [`connect`](Self::connect). Listings of sessions show `name` in the place of a mountpoint.
+    pub async fn connect_as(
+        endpoint: Endpoint,
+        servers: Vec<SocketAddr>,
+        name: &str,
+    ) -> Result<Self, ZnodeFailure> {
+        let data = connection::open(&endpoint, connection::config(servers, name)).await;
         Ok(Self { meta: data.map_err(ZnodeFailure::Unreachable)?.meta().clone() })
     }
 
