@@ -4,38 +4,13 @@
 # namespace of its own.
 set -euo pipefail
 zabfs=$1 system=$2 rounds=$3
-prefix=zs$$
-groups=$(findmnt -nt cgroup2 -o TARGET | head -1)
-declare -A nspawn init
+# shellcheck source=machines.sh
+. "$(dirname "${BASH_SOURCE[0]}")/machines.sh"
 
-await() {
-    local deadline=$((SECONDS + 120))
-    until "$@" > /dev/null 2>&1; do
-        [ $SECONDS -lt $deadline ] || { echo "timed out: $*" >&2; return 1; }
-        sleep 0.1
-    done
-}
-
-remove_groups() { find "$groups/$prefix$1" -depth -type d -exec rmdir {} + 2> /dev/null; }
-
-clean_up() {
-    for machine in server client; do
-        [ ! -d "$groups/$prefix$machine" ] || { echo 1 > "$groups/$prefix$machine/cgroup.kill"; await remove_groups $machine; }
-        ip netns delete "$prefix$machine" 2> /dev/null || true
-        umount --lazy $machine 2> /dev/null || true
-    done
-}
-trap clean_up EXIT
-
-# make_machine NAME ADDRESS
-make_machine() {
-    mkdir "$1" "$1.upper" "$1.work" "$1.state"
-    mount -t overlay overlay -o "lowerdir=$system,upperdir=$PWD/$1.upper,workdir=$PWD/$1.work" "$1"
-    echo "$1" > "$1/etc/hostname"
-    tr -d - < /proc/sys/kernel/random/uuid > "$1/etc/machine-id"
+# make_writer NAME ADDRESS
+make_writer() {
+    make_machine "$@"
     echo '10.77.0.1 server' >> "$1/etc/hosts"
-    # ifupdown takes the link down at a shutdown.
-    printf 'auto eth0\niface eth0 inet static\naddress %s/24\n' "$2" > "$1/etc/network/interfaces"
     install "$zabfs" "$1/usr/local/bin/zabfs"
     cat > "$1/usr/local/bin/writer" << 'END'
 #!/bin/bash
@@ -49,31 +24,6 @@ for ((count = 1; count <= ${last:-100000}; count++)); do
 done
 END
     chmod +x "$1/usr/local/bin/writer"
-    ip netns add "$prefix$1"
-}
-
-# on MACHINE COMMAND...
-on() {
-    local group=$groups/$prefix$1/payload/shell
-    mkdir -p "$group"
-    (echo $BASHPID > "$group/cgroup.procs" && exec nsenter -t "${init[$1]}" -m -u -i -n -p -C -r -w \
-        env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin "${@:2}")
-}
-
-boot() {
-    local group=$groups/$prefix$1
-    mkdir "$group"
-    # shellcheck disable=SC2016
-    unshare -m sh -ec 'echo $$ > "$1/cgroup.procs"; mount --bind "$2" /sys/fs/cgroup
-        mkdir -p /run/systemd; mount -t tmpfs tmpfs /run/systemd; shift 2; exec "$@"' sh "$group" "$groups" \
-        env "LD_LIBRARY_PATH=$(echo "$system"/usr/lib/*/systemd)" "$system/usr/bin/systemd-nspawn" -b -D "$PWD/$1" -M "$prefix$1" \
-        --register=no --keep-unit --console=pipe --resolv-conf=off --timezone=off --link-journal=no --hostname="$1" \
-        --capability=CAP_NET_ADMIN --network-namespace-path="/run/netns/$prefix$1" --rlimit=NOFILE=1024:20000 \
-        --bind /dev/fuse --bind "$PWD/$1.state:/var/lib/zabfs" "${@:2}" < /dev/null >> "$1.log" 2>&1 &
-    nspawn[$1]=$!
-    await grep -q . "$group/payload/init.scope/cgroup.procs"
-    init[$1]=$(sort -n "$group/payload/init.scope/cgroup.procs" | head -1)
-    await on "$1" systemctl is-active --quiet multi-user.target
 }
 
 # shut_down MACHINE HOW ROUND: with a mount that is made by `hand` or from `fstab`.
@@ -101,16 +51,8 @@ shut_down() {
     [ "$found" -ge "$written" ]
 }
 
-if [ ! -d "$system" ]; then
-    rm -rf "$system.new"
-    command -v debootstrap > /dev/null || apt-get install -y -q --no-install-recommends debootstrap > debootstrap.log
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,systemd-container,dbus,ifupdown,iproute2,fuse3 \
-        bookworm "$system.new" > debootstrap.log
-    mv "$system.new" "$system"
-fi
-
-make_machine server 10.77.0.1
-make_machine client 10.77.0.2
+make_writer server 10.77.0.1
+make_writer client 10.77.0.2
 ip link add eth0 netns "${prefix}server" type veth peer name eth0 netns "${prefix}client"
 devices=()
 boot server

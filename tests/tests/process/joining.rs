@@ -23,7 +23,7 @@ const SYSTEMCTL: &str = r#"#!/bin/bash
 eval "setsid $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$3") >>\"\$LOG\" 2>&1 &"
 "#;
 
-fn bootstrap(host: &Host) -> anyhow::Result<String> {
+pub(crate) fn bootstrap(host: &Host) -> anyhow::Result<String> {
     let output = host.serve("zabfs bootstrap")?;
     ensure!(output.contains("cache=full"), "{output}");
     Ok(output
@@ -34,7 +34,7 @@ fn bootstrap(host: &Host) -> anyhow::Result<String> {
 }
 
 /// Until there are three voters, and three clean copies of which two must be written.
-fn wait_until_grown(host: &Host) -> anyhow::Result<()> {
+pub(crate) fn wait_until_grown(host: &Host) -> anyhow::Result<()> {
     host.wait("[ $(zabfs metadata list | grep -cE 'leader|follower') = 3 ]")?;
     host.wait("zabfs status --json | grep '\"min_size\": 2' && zabfs status --check")?;
     let status: Value = serde_json::from_str(&host.run("zabfs status --json")?)?;

@@ -43,6 +43,7 @@ mod recovery;
 mod released;
 mod scenarios;
 mod scene;
+mod second_day;
 mod security;
 mod shutdown;
 mod snapshots;
@@ -118,6 +119,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         local::TESTS,
         install::TESTS,
         joining::TESTS,
+        second_day::TESTS,
         mount_command::TESTS,
         first_day::TESTS,
         coherence::TESTS,

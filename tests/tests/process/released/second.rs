@@ -102,6 +102,12 @@ fn joined(scene: &Scene) -> anyhow::Result<()> {
         host.serve("zabfs join $(cat token) --name node3 --address 127.0.0.3")?;
         host.wait("[ $(zabfs metadata list | grep -cE 'leader|follower') = 3 ]")?;
         host.wait("zabfs pool show data --json | jq -e '.size == 3' && zabfs status --check")?;
+        let on_node2 = |command: &str| format!("ZABFS_DIR=/var/lib/zabfs/node2/etc zabfs {command}");
+        host.run("mkdir second")?;
+        host.refuses(&on_node2("disk add second"), "zabfs upgrade finish")?;
+        host.wait("zabfs upgrade finish")?;
+        host.run(&on_node2("disk replace 2 second"))?;
+        host.wait("zabfs machine list | grep -E '^node1 +up .*Z$'")?;
         host.run(
             "cd /mnt; sha256sum --quiet --check /var/lib/zabfs/files.sha256; cp size-300000 new; sync new",
         )
