@@ -3,7 +3,6 @@
 use clap::{Args, ValueEnum};
 use protocol::text::{escape, escape_message};
 use std::fmt;
-use std::io::IsTerminal as _;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
@@ -76,9 +75,7 @@ impl Options {
             // Reporting a failed write to standard error on standard error panics, as after a terminal's hangup.
             .log_internal_errors(false);
         match self.log_format {
-            Format::Human => {
-                builder.with_ansi(std::io::stderr().is_terminal()).fmt_fields(EscapedFields).init()
-            }
+            Format::Human => builder.with_ansi(false).fmt_fields(EscapedFields).init(),
             Format::Json => builder.json().init(),
         }
     }

@@ -103,8 +103,11 @@ pub(super) fn start(dir: &Path) {
             if let Some((interval, machine)) = interval.zip(machine)
                 && let Err(error) = back_up_if_due(&machine, interval)
             {
-                tracing::error!("the scheduled backup has failed: {error:#}");
-                std::thread::sleep(RETRY_DELAY.min(interval));
+                // The leader serves two at once, and machines that joined together are due together.
+                if !error.to_string().contains("backups are under way") {
+                    tracing::error!("the scheduled backup has failed: {error:#}");
+                    std::thread::sleep(RETRY_DELAY.min(interval));
+                }
             }
             std::thread::sleep(POLL_INTERVAL);
         }

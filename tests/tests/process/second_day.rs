@@ -72,6 +72,14 @@ fn disks(site: &Site<'_>) -> anyhow::Result<()> {
     node2.run("zabfs umount /mnt; rm -r /etc/zabfs/client")?;
     node2.wait("zabfs status")?;
 
+    node1.run("zabfs config set trash 1d")?;
+    let empty = |answer: &str| format!("echo {answer} | script -qec 'zabfs trash empty' /dev/null");
+    node1.run(&format!(
+        "{{ {} || true; }} | grep 'nothing was removed'; {} | grep 'removed for good'",
+        empty("n"),
+        empty("y")
+    ))?;
+
     node1.run("zabfs config set metrics_port 9701; zabfs zookeeper enable")?;
     node1.wait("exec 3<>/dev/tcp/node1/2181 && printf ruok >&3 && grep imok <&3")?;
     let scrape = "exec 3<>/dev/tcp/node2/9704 && printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3 && grep zabfs_build_info <&3";
