@@ -82,6 +82,7 @@ impl DataServerCommand {
             store_memory_bytes: self.store_memory.saturating_mul(1 << 20),
             scrub_every: ScrubIntervals { light_s: self.scrub_interval, deep_s: self.deep_scrub_interval },
         };
+        file_system::warn_if_unsupported(&config.dir);
         // Nothing is made on the file system below a disk that is not mounted.
         anyhow::ensure!(
             config.identity.exists(),
@@ -90,7 +91,6 @@ impl DataServerCommand {
         );
         std::fs::create_dir_all(&config.dir)
             .with_context(|| format!("cannot make the store's directory {}", config.dir.display()))?;
-        file_system::warn_if_unsupported(&config.dir);
         self.metrics.serve()?;
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();

@@ -439,6 +439,12 @@ async fn accept(node: Rc<RefCell<Node>>, quorum: Quorum, endpoint: Endpoint) {
     let mut next_id = 0;
     let gate = Gate::new(ALL_REQUESTS_MAX);
     while let Some(connection) = endpoint.accept().await {
+        // A revocation holds from its commit on, not from the next poll. The endpoint closes the connection.
+        access::refresh(&node, &endpoint);
+        if endpoint.revocations().borrow().covers(&connection.peer().name) {
+            spawn_local(async move { connection.closed().await });
+            continue;
+        }
         next_id += 1;
         spawn_local(serve(node.clone(), quorum.clone(), endpoint.clone(), connection, next_id, gate.clone()));
     }

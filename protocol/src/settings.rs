@@ -32,11 +32,11 @@ pub const RECALL_TIMEOUT: &str = "recall_timeout";
 pub const ZOOKEEPER_MAX_BUFFER: &str = "zookeeper_max_buffer";
 
 /// Where joined machines keep their scheduled backups of the metadata.
-pub const BACKUP_DIR: &str = "backup_dir";
+pub const BACKUP_DIR: &str = "metadata_backup_dir";
 /// How often each joined machine with a metadata server makes one.
-pub const BACKUP_INTERVAL: &str = "backup_interval";
+pub const BACKUP_INTERVAL: &str = "metadata_backup_interval";
 /// How many each keeps.
-pub const BACKUP_KEEP: &str = "backup_keep";
+pub const BACKUP_KEEP: &str = "metadata_backup_keep";
 /// The first port on which the servers of a joined machine offer metrics.
 pub const METRICS_PORT: &str = "metrics_port";
 /// The port on which the metadata server of a joined machine serves ZooKeeper clients.
@@ -47,6 +47,30 @@ const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
 /// Every setting, by name.
 pub const SETTINGS: &[Setting] = &[
+    Setting {
+        name: CACHE,
+        default: "strict",
+        accepted: "strict or full",
+        description: "cache mode of new mounts without '-o cache'",
+        since: version::OLDEST,
+        parse: |text| one_of(&["strict", "full"], text),
+    },
+    Setting {
+        name: ELECTION_TIMEOUT,
+        default: "400ms",
+        accepted: "a duration with a unit from 400ms to 10s",
+        description: "how long metadata servers wait for a silent leader",
+        since: version::HEALTH,
+        parse: |text| canonical_timeout(text, 400..=10_000),
+    },
+    Setting {
+        name: FUSEBLK,
+        default: "off",
+        accepted: "on or off",
+        description: "whether new mounts have the type fuseblk, so that sync and umount wait for them",
+        since: version::BLOCK_MOUNTS,
+        parse: canonical_switch,
+    },
     Setting {
         name: BACKUP_DIR,
         default: "state",
@@ -75,30 +99,6 @@ pub const SETTINGS: &[Setting] = &[
         description: "how many scheduled backups each machine keeps",
         since: version::FLEET,
         parse: |text| canonical_number(text, 1..=1000),
-    },
-    Setting {
-        name: CACHE,
-        default: "strict",
-        accepted: "strict or full",
-        description: "cache mode of new mounts without '-o cache'",
-        since: version::OLDEST,
-        parse: |text| one_of(&["strict", "full"], text),
-    },
-    Setting {
-        name: ELECTION_TIMEOUT,
-        default: "400ms",
-        accepted: "a duration with a unit from 400ms to 10s",
-        description: "how long metadata servers wait for a silent leader",
-        since: version::HEALTH,
-        parse: |text| canonical_timeout(text, 400..=10_000),
-    },
-    Setting {
-        name: FUSEBLK,
-        default: "off",
-        accepted: "on or off",
-        description: "whether new mounts have the type fuseblk, so that sync and umount wait for them",
-        since: version::BLOCK_MOUNTS,
-        parse: canonical_switch,
     },
     Setting {
         name: METRICS_PORT,
@@ -381,6 +381,6 @@ mod tests {
         let autoscale = Setting::named("pg-autoscale").expect("a setting");
         assert_eq!(["True", "0"].map(|typed| autoscale.canonical(typed).unwrap()), ["on", "off"]);
         let error = Setting::named("cash").expect_err("no setting").to_string();
-        assert!(error.contains("'cash'") && error.contains(" cache, "), "{error}");
+        assert!(error.contains("'cash'") && error.contains("are: cache"), "{error}");
     }
 }

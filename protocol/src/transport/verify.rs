@@ -220,7 +220,7 @@ fn explain(error: Error) -> Error {
                 .to_owned()
         }
         Expired | ExpiredContext { .. } => {
-            "its certificate has expired; run `zabfs join TOKEN` again on a machine that has joined, and otherwise `zabfs cert issue`"
+            "its certificate has expired; issue a new one with `zabfs join TOKEN` on a machine that has joined, and otherwise with `zabfs cert issue`"
                 .to_owned()
         }
         NotValidYet | NotValidYetContext { .. } => {

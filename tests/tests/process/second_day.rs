@@ -145,9 +145,9 @@ fn backups(site: &Site<'_>) -> anyhow::Result<()> {
     node2.serve(&format!("zabfs join {token}"))?;
     node1.run("mount -t zabfs node1:/ /mnt; zabfs recovery wait")?;
     write(&node1, "kept")?;
-    node1.run("zabfs umount /mnt; touch written; zabfs config set backup_keep 2; zabfs config set backup_interval 1s")?;
+    node1.run("zabfs umount /mnt; touch written; zabfs config set metadata_backup_keep 2; zabfs config set metadata_backup_interval 1s")?;
     node1.wait("[ $(find /var/lib/zabfs/backups -name '*.bak' -newer written | wc -l) = 2 ] && [ $(ls /var/lib/zabfs/backups | wc -l) = 2 ]")?;
-    node1.run("zabfs config set backup_interval 1d")?;
+    node1.run("zabfs config set metadata_backup_interval 1d")?;
     node1.wait("grep '\"1d\"' /etc/zabfs/settings.json && ! ls -A /var/lib/zabfs/backups | grep partial")?;
     client.run(&format!("zabfs join {token} --role client; zabfs fs mkdir /forgotten"))?;
 
