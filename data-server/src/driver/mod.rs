@@ -552,7 +552,10 @@ impl Driver {
         if !self.syncs.borrow().wants_probe(now()) || self.ending.borrow().is_some() {
             return;
         }
-        let ops = vec![crate::store::Op::PutMeta { key: b"probe".into(), value: Bytes::from_static(b"1") }];
+        let ops = vec![crate::store::Op::PutMeta {
+            key: crate::pg::PROBE_KEY.into(),
+            value: Bytes::from_static(b"1"),
+        }];
         if let Ok(Submitted { ticket, .. }) = self.store.submit(&Transaction { ops, use_reserve: true }) {
             self.store.request_durable(ticket);
             self.syncs.borrow_mut().requested(now(), ticket.0);

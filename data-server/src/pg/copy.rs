@@ -719,6 +719,11 @@ pub(super) fn split_tail(
     if payload.is_empty() { Ok(split) } else { Err("its payload is too long") }
 }
 
+/// The record that a server syncs to time its disk. Keys that begin with `p` or `g` belong to groups.
+pub(crate) const PROBE_KEY: &[u8] = b"disk-probe";
+/// Some stores have that record under this key, among those of the groups.
+const FORMER_PROBE_KEY: &[u8] = b"probe";
+
 /// Groups of which the store holds something.
 ///
 /// # Errors
@@ -728,7 +733,7 @@ pub fn stored_groups(store: &mut dyn PgStore) -> Result<Vec<PgId>, StoreError> {
     let mut after: Option<Vec<u8>> = None;
     loop {
         let batch = store.list_meta(b"p", after.as_deref(), LIST_BATCH)?;
-        for (key, _) in &batch {
+        for (key, _) in batch.iter().filter(|(key, _)| key != FORMER_PROBE_KEY) {
             let raw = key.get(1..).and_then(|raw| <[u8; 8]>::try_from(raw).ok());
             let raw =
                 raw.ok_or_else(|| StoreError::Damaged("a group record has a foreign key".to_owned()))?;

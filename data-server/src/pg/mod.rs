@@ -50,6 +50,7 @@ use protocol::meta::PgReport;
 use protocol::replication::{Holding, PeerMessage, Position};
 use protocol::{DataServerId, PgId, mutant};
 
+pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
 pub use fences::Fences;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};

@@ -420,3 +420,12 @@ fn info(object: &SimObject) -> ObjectInfo {
         allocated_bytes: object.allocated_bytes(),
     }
 }
+
+#[test]
+fn a_store_whose_disk_was_probed_lists_its_groups() {
+    let (mut store, group) = (SimStore::default(), [b"p".as_slice(), &7_u64.to_be_bytes()].concat());
+    let keys = [crate::pg::PROBE_KEY.to_vec(), b"probe".to_vec(), group];
+    let ops = keys.map(|key| Op::PutMeta { key, value: Bytes::from_static(b"1") }).into();
+    store.submit(Transaction { ops, use_reserve: true }).expect("it has room");
+    assert_eq!(crate::pg::stored_groups(&mut store).expect("it opens"), [protocol::PgId::from_u64(7)]);
+}
