@@ -22,6 +22,7 @@ pub(crate) const WRONG_KIND: &str =
 /// How long a leader is looked for.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const GLANCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A way to the metadata servers with an administrator's certificate. Lives within a `LocalSet`.
@@ -120,6 +121,22 @@ impl Admin {
     /// Begins a backup.
     pub(crate) async fn backup(&self) -> anyhow::Result<BackupRows> {
         BackupRows::begin(&self.endpoint, &self.metadata, PATIENCE).await.map_err(|why| anyhow!(why))
+    }
+
+    /// As [`status`](Self::status), but only from a leader. It waits for an election.
+    pub(crate) async fn leader_status(&self) -> anyhow::Result<ClusterStatus> {
+        let began = std::time::Instant::now();
+        loop {
+            let status = self.status().await?;
+            if leader_address(&status).is_some() {
+                return Ok(status);
+            }
+            anyhow::ensure!(
+                began.elapsed() < ELECTION_TIMEOUT,
+                "no metadata server leads; see 'zabfs status'"
+            );
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
     }
 
     /// The state as the leader sees it.

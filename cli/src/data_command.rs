@@ -223,7 +223,18 @@ pub(crate) async fn wait_until_empty(
     let mut progress = Progress::new();
     let mut moved = (u64::MAX, begin);
     loop {
-        let status = admin.status().await?;
+        let is_late = || timeout.is_some_and(|seconds| begin.elapsed() >= Duration::from_secs(seconds));
+        let status = match admin.leader_status().await {
+            Ok(status) => status,
+            // Waiting does not cure a certificate.
+            Err(error) if is_late() || error.to_string().contains("certificate") => return Err(error),
+            Err(error) => {
+                progress.show(0, &error.to_string());
+                tokio::time::sleep(LOOK_EVERY).await;
+                moved = (u64::MAX, Instant::now());
+                continue;
+            }
+        };
         let server = find(&status, id)?;
         if server.groups == 0 {
             progress.end(&format!("data server {id} holds no placement group any more: it can be removed"));
@@ -249,7 +260,7 @@ pub(crate) async fn wait_until_empty(
                 server.groups
             );
         }
-        if timeout.is_some_and(|seconds| begin.elapsed() >= Duration::from_secs(seconds)) {
+        if is_late() {
             bail!("data server {id} is out and not empty yet: {message}");
         }
         tokio::time::sleep(LOOK_EVERY).await;

@@ -6,15 +6,14 @@ use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::machine::replace::{of_machine, server_ids};
 use crate::{data_command, metadata_command};
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use protocol::meta::ClusterStatus;
 use protocol::{DataServerId, MetadataServerId, access, fleet};
 
 /// The way to a leader, and its status.
 pub(super) async fn connect(client: &ClientArguments) -> anyhow::Result<(Admin, ClusterStatus)> {
     let mut admin = Admin::new(client)?;
-    let status = admin.status().await?;
-    ensure!(status.leader == Some(status.answered_by), "no metadata server leads; see 'zabfs status'");
+    let status = admin.leader_status().await?;
     admin.prefer_leader(&status);
     Ok((admin, status))
 }
