@@ -56,7 +56,7 @@ pub(crate) async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
             _ = poll.tick() => {
                 refresh(&node, &endpoint);
             }
-            Some(call) = joins.recv() => match screen(&call) {
+            Some(mut call) = joins.recv() => match screen(&mut call) {
                 Ok(certificates) => node.borrow_mut().join(call, certificates),
                 Err(error) => drop(call.reply.send(Err(error))),
             },
@@ -65,10 +65,8 @@ pub(crate) async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
 }
 
 /// Checks the keys of a new machine, and reads the certificates of one that rejoins.
-fn screen(call: &JoinCall) -> Result<Vec<Certificate>, MetaError> {
-    if call.certificates.is_empty() {
-        call.request.keys.iter().try_for_each(|key| check_public_key(key)).map_err(refused)?;
-    }
+fn screen(call: &mut JoinCall) -> Result<Vec<Certificate>, MetaError> {
+    screen_keys(&mut call.request, &call.certificates)?;
     check_machine_name(&call.request.machine).map_err(refused)?;
     let read = |der: &Vec<u8>| {
         Certificate::from_der(der)
@@ -76,6 +74,16 @@ fn screen(call: &JoinCall) -> Result<Vec<Certificate>, MetaError> {
             .ok_or_else(|| refused("only certificates from 'zabfs join' are renewed"))
     };
     call.certificates.iter().map(read).collect()
+}
+
+/// A token knows a repeated request by its keys. Certificates are public, so a machine that rejoins has its certificates in their
+/// place: otherwise it could ask again without them, and get another machine's names for keys of its own.
+fn screen_keys(request: &mut JoinRequest, certificates: &[Vec<u8>]) -> Result<(), MetaError> {
+    if certificates.is_empty() {
+        return request.keys.iter().try_for_each(|key| check_public_key(key)).map_err(refused);
+    }
+    request.keys = [certificates.concat(), Vec::new(), Vec::new(), Vec::new()];
+    Ok(())
 }
 
 /// Signs the certificates of a machine that the core has admitted.
@@ -165,5 +173,23 @@ pub(crate) async fn push_revocations(endpoint: Endpoint, connection: Connection)
         if sender.send(&list, Bytes::new()).await.is_err() || revocations.changed().await.is_err() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use protocol::identity::PendingKey;
+
+    #[test]
+    fn no_join_passes_for_the_repetition_of_a_rejoin() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let key = PendingKey::open(&dir.path().join("key")).expect("a key").public();
+        let mut join = JoinRequest::default();
+        join.keys.fill(key.clone());
+        let mut rejoin = join.clone();
+        assert_eq!((screen_keys(&mut join, &[]), screen_keys(&mut rejoin, &[key])), (Ok(()), Ok(())));
+        assert_ne!(join.digest(), rejoin.digest());
+        assert!(screen_keys(&mut rejoin, &[]).is_err());
     }
 }

@@ -25,8 +25,6 @@ pub(super) fn run(machine: &Machine, token: &Token, foreground: bool) -> anyhow:
     );
     let mut request = JoinRequest::default();
     (request.secret, request.machine) = (token.secret, machine.name.clone());
-    // A repeated request has the same digest, and does not use the token up again.
-    request.keys[0] = identities.iter().flat_map(|identity| identity.me().fingerprint.0).collect();
     let certificates: Vec<Vec<u8>> = identities.iter().map(Identity::certificate).collect();
     let joined =
         runtime::block_on_local(admission(token, &request, &certificates)).context("cannot rejoin")?.joined;

@@ -216,7 +216,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .then(|| format!("'{name}' is the certificate of this request; use another one"))
         };
         let known = access::holders_on(&self.core.machine.proposed(), name);
-        let is_unknown = self.core.stored(known)?.iter().all(|holder| holder.revoked);
+        let restored_at = crate::state::fleet::restored_at(&self.core.machine.proposed());
+        let is_unknown = self.core.stored(restored_at)? > 0
+            && self.core.stored(known)?.iter().all(|holder| holder.revoked);
         let is_its =
             |certificate: &str| certificate == name || (is_unknown && machine_of(certificate) == Some(name));
         let has_session = self.core.leader.clocks.values().any(|clock| is_its(&clock.session.certificate));
