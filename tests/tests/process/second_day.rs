@@ -71,6 +71,11 @@ fn disks(site: &Site<'_>) -> anyhow::Result<()> {
     // As after joining with the release that gave such a machine no client certificate.
     node2.run("zabfs umount /mnt; rm -r /etc/zabfs/client")?;
     node2.wait("zabfs status")?;
+    node1.run("zabfs cert revoke node2.client-2")?;
+    node2.refuses("zabfs leave", "has not left")?;
+    node1.run("zabfs cert unrevoke node2.client-2; zabfs data out 4")?;
+    node2.wait("zabfs status")?;
+    node2.refuses("zabfs disk add 'c c'", "zabfs data in 4")?;
 
     node1.run("zabfs config set trash 1d")?;
     let empty = |answer: &str| format!("echo {answer} | script -qec 'zabfs trash empty' /dev/null");
@@ -191,6 +196,8 @@ fn mounts(site: &Site<'_>) -> anyhow::Result<()> {
     node1.run("setsid zabfs serve >>\"$LOG\" 2>&1 &")?;
     client.wait("[ -e written ]")?;
     ensure!(node1.run("zabfs fs cat /file")? == "early");
+    client.run("pkill -KILL -f '^[^ ]*zabfs mount'")?;
+    client.wait("mount /mnt && grep early /mnt/file")?;
 
     node2.wait("! pgrep -r R,S,D zabfs && { zabfs doctor || true; } | grep 'zabfs join TOKEN'")?;
     node1.wait("zabfs cert list | grep 'node2.data-2 .*expired'")?;

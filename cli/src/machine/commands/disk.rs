@@ -168,7 +168,10 @@ pub(in crate::machine) fn add_disk(
             same.is_present(),
             "{shown} had data server {id}, which is missing; mount its disk, or run 'zabfs disk replace {id}'"
         );
-        return wait_until_serving(machine).map(|_| id);
+        let is_in =
+            wait_until_serving(machine)?.data.iter().any(|server| server.id.0 == id && server.in_cluster);
+        ensure!(is_in, "{shown} is data server {id}, which is out; 'zabfs data in {id}' takes it back");
+        return Ok(id);
     }
     ensure!(
         replaced.is_none_or(|old| !is_at(old, &path) || !old.is_present()),

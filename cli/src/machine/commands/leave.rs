@@ -3,6 +3,7 @@
 use super::Here;
 use super::disk::delete;
 use super::removal::{connect, end_maintenance, remove_servers};
+use crate::client_arguments::ClientArguments;
 use crate::machine::serve::locks;
 use crate::machine::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, install};
 use crate::runtime;
@@ -31,7 +32,7 @@ impl LeaveCommand {
         let is_emptied = !self.force
             && match runtime::block_on_local(hand_over(&machine)) {
                 Ok(()) => true,
-                Err(error) if is_revoked_message(&format!("{error:#}")) => false,
+                Err(error) if is_revoked_message(&format!("{error:#}")) && is_locked_out(&machine) => false,
                 Err(error) => {
                     return Err(error
                         .context("this machine has not left (--force leaves without asking the cluster)"));
@@ -83,6 +84,14 @@ impl LeaveCommand {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Whether all its certificates are revoked. While one of a server is not, the cluster may count on that.
+fn is_locked_out(machine: &Machine) -> bool {
+    machine.identity_dirs().into_iter().all(|dir| {
+        let client = ClientArguments { identity: Some(dir), ..machine.client() };
+        runtime::block_on_local(connect(&client)).is_err_and(|error| is_revoked_message(&error.to_string()))
+    })
 }
 
 async fn hand_over(machine: &Machine) -> anyhow::Result<()> {
