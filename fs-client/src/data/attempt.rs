@@ -79,16 +79,20 @@ impl DataClient {
         let mut backoff = Backoff::new(Duration::from_millis(3), RETRY_MAX);
         let mut changes = self.map.watch_epoch();
         let mut patience = Patience::new();
-        let is_write = matches!(
-            request,
-            DataRequest::Write { .. } | DataRequest::Zero { .. } | DataRequest::Sync { .. }
-        );
+        let is_change = matches!(request, DataRequest::Write { .. } | DataRequest::Zero { .. });
+        let is_write = is_change || matches!(request, DataRequest::Sync { .. });
         let mut wait = None::<crate::meta::DataWait<'_>>;
         loop {
             changes.mark_unchanged();
             // A fence that the next session is told of is not for what the last one sent.
             if self.meta.generation() != generation && !mutant!("old-writes-under-a-new-session") {
                 return Err(DataFailure::SessionLost);
+            }
+            // Another client may have the session's locks by now, and a data server may not have heard of that yet.
+            if is_change && self.meta.is_session_in_doubt() {
+                patience.complain(request, "the metadata servers have not confirmed the session");
+                backoff.wait().await;
+                continue;
             }
             let fence = self.meta.fence();
             let verdict = match (route(&self.map.current(), target), target) {

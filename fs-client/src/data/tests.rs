@@ -47,6 +47,10 @@ pub(crate) struct World {
     pub(crate) held_syncs: Option<u32>,
     pub(crate) held_writes: Option<u32>,
     pub(crate) released: Rc<Notify>,
+    /// The leader's answers wait until `released` rings.
+    is_leader_held: bool,
+    /// Of the session, in place of 10 s.
+    timeout_ms: Option<u32>,
     damage_next: bool,
     /// Where a reader on this machine is told that the bytes are, and what they are known by.
     placed: Option<(Placement, Bytes)>,
@@ -101,8 +105,12 @@ fn bind(ca: &Ca, role: Role, id: u32) -> Endpoint {
 
 /// A metadata server that opens a session, and two data servers of which the first is primary of all.
 pub(crate) async fn setup() -> Setup {
+    setup_of(World::default()).await
+}
+
+async fn setup_of(world: World) -> Setup {
     let ca = Ca::new();
-    let world: Shared = Rc::default();
+    let world = Rc::new(RefCell::new(world));
     let leader = bind(&ca, Role::Metadata, 1);
     let metadata = leader.local_addr();
     spawn_local(serve_metadata(leader, world.clone()));
@@ -169,7 +177,14 @@ async fn serve_metadata(endpoint: Endpoint, world: Shared) {
                 let world = world.clone();
                 spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, call: Call, _| {
                     let response: Response = Ok(lead(&mut world.borrow_mut(), &call.request));
-                    async move { (response, Bytes::new()) }
+                    let held = world.borrow().is_leader_held.then(|| world.borrow().released.clone());
+                    let released = held.map(Notify::notified_owned);
+                    async move {
+                        if let Some(released) = released {
+                            released.await;
+                        }
+                        (response, Bytes::new())
+                    }
                 }));
             }
         });
@@ -179,7 +194,7 @@ async fn serve_metadata(endpoint: Endpoint, world: Shared) {
 fn lead(world: &mut World, request: &Request) -> Reply {
     let session = MetaReply::Session {
         session: SessionId(5),
-        timeout_ms: 10_000,
+        timeout_ms: world.timeout_ms.unwrap_or(10_000),
         fence: FENCE,
         now: Timestamp::default(),
     };
@@ -324,6 +339,30 @@ fn a_write_is_repeated_under_one_number_until_it_succeeds() {
             world.borrow().fences.iter().all(|fence| *fence == FENCE),
             "a new primary must learn of fences"
         );
+    });
+}
+
+#[test]
+fn no_write_is_sent_while_the_session_may_have_expired() {
+    run(async {
+        let Setup { world, client, .. } =
+            &setup_of(World { timeout_ms: Some(1000), ..World::default() }).await;
+        world.borrow_mut().is_leader_held = true;
+        while client.meta().is_session_valid() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let writing = spawn_local({
+            let client = client.clone();
+            async move { client.write(&basis(), piece(), Bytes::from_static(b"12345678")).await }
+        });
+        // The write would have arrived before the second of these.
+        for _ in 0..2 {
+            client.read(&basis(), piece(), Source::Primary).await.expect("the primary answers");
+        }
+        assert_eq!(world.borrow().writes(), 0);
+        world.borrow_mut().is_leader_held = false;
+        world.borrow().released.notify_waiters();
+        assert_eq!(writing.await.expect("no panic"), Ok(4096));
     });
 }
 

@@ -294,6 +294,11 @@ impl MetaClient {
         self.session().is_some_and(|session| os::boottime() < session.valid_until)
     }
 
+    /// Whether there is a session that may have expired.
+    pub(crate) fn is_session_in_doubt(&self) -> bool {
+        self.session().is_some() && !self.is_session_valid()
+    }
+
     /// Ends the attempts to open a session.
     pub(crate) fn stop_connecting(&self) {
         self.closing.set(true);
