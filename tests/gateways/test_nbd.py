@@ -145,6 +145,8 @@ def test_a_second_writer_is_refused_and_a_frozen_one_lands_no_byte(start, image)
     old = connect(frozen.url)
     old.pwrite(b"1" * 4096 * 32, 0)
     frozen.process.send_signal(signal.SIGSTOP)
+    # Its threads stop one by one, and until then it writes rightfully.
+    os.waitid(os.P_PID, frozen.process.pid, os.WSTOPPED)
     for block in range(8):
         old.aio_pwrite(nbd.Buffer.from_bytearray(bytearray(b"o" * 4096)), block * 4 * MIB)
     with ThreadPoolExecutor() as pool:
