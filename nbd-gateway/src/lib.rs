@@ -23,7 +23,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -63,18 +64,24 @@ trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
 
 impl Listener {
-    async fn accept(&self) -> io::Result<Box<dyn Socket>> {
+    /// `runtime` watches the socket.
+    async fn accept(&self, runtime: &Handle) -> io::Result<Box<dyn Socket>> {
         use rustix::net::sockopt;
         match self {
-            Self::Unix(listener) => Ok(Box::new(listener.accept().await?.0)),
+            Self::Unix(listener) => {
+                let stream = listener.accept().await?.0.into_std()?;
+                let _within = runtime.enter();
+                Ok(Box::new(UnixStream::from_std(stream)?))
+            }
             Self::Tcp(listener) => {
-                let (stream, _) = listener.accept().await?;
+                let stream = listener.accept().await?.0.into_std()?;
                 stream.set_nodelay(true)?;
                 sockopt::set_socket_keepalive(&stream, true)?;
                 sockopt::set_tcp_keepidle(&stream, PEER_TIMEOUT / 2)?;
                 sockopt::set_tcp_keepintvl(&stream, PEER_TIMEOUT / 12)?;
                 sockopt::set_tcp_keepcnt(&stream, 6)?;
-                Ok(Box::new(stream))
+                let _within = runtime.enter();
+                Ok(Box::new(TcpStream::from_std(stream)?))
             }
         }
     }
@@ -83,6 +90,9 @@ impl Listener {
 /// What all connections share.
 struct Shared {
     exports: Exports,
+    /// Where connections run. On the engine's thread, requests that arrive together leave for a data server in one packet. TLS
+    /// would take too much of that thread.
+    runtime: Handle,
     tls: Option<TlsAcceptor>,
     bytes: Arc<Semaphore>,
     stats: Stats,
@@ -100,6 +110,7 @@ impl Server {
     pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
         Ok(Self(Arc::new(Shared {
             exports: Exports::new(client, path.into(), options.read_only).await?,
+            runtime: if options.tls.is_some() { Handle::current() } else { client.runtime().await? },
             tls: options.tls,
             bytes: Arc::new(Semaphore::new(BYTES_MAX)),
             stats: Stats::default(),
@@ -116,12 +127,13 @@ impl Server {
             () = protocol::metrics::offer(|| self.0.stats.metrics()) => {}
         }
         self.0.is_stopping.send_replace(true);
-        let _ = tokio::time::timeout(STOP_TIMEOUT, connections.join_all()).await;
+        let ended = async { while connections.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(STOP_TIMEOUT, ended).await;
     }
 
     async fn accept(&self, listener: Listener, connections: &mut JoinSet<()>) {
         loop {
-            let Ok(socket) = listener.accept().await else {
+            let Ok(socket) = listener.accept(&self.0.runtime).await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
@@ -131,13 +143,14 @@ impl Server {
                 continue;
             }
             let shared = self.0.clone();
-            connections.spawn(async move {
+            let serving = async move {
                 shared.stats.counts().connections += 1;
                 if let Err(error) = converse(&shared, socket).await {
                     tracing::debug!("a connection has ended: {error}");
                 }
                 shared.stats.counts().connections -= 1;
-            });
+            };
+            connections.spawn_on(serving, &self.0.runtime);
         }
     }
 }

@@ -50,6 +50,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
 use thread::Link;
+use tokio::runtime::Handle;
 use vfs::{Order, Vfs};
 
 /// A session with a cluster. It dereferences to its root [`Dir`], which has the calls on paths.
@@ -99,6 +100,13 @@ impl Client {
             Ok(())
         };
         self.root.caller().call(Order::Tree { changes: false }, 0, resume).await.context("resume")
+    }
+
+    /// The runtime of the engine's thread. Calls of its tasks wake no other thread. They must not block it.
+    #[doc(hidden)]
+    pub async fn runtime(&self) -> Result<Handle> {
+        let current = async |_: vfs::Call<'_>| Ok(Handle::current());
+        self.root.caller().call(Order::Tree { changes: false }, 0, current).await.context("reach the engine")
     }
 
     /// Makes every change durable and ends the session, for all clones and handles. It gives up after about a minute and a
