@@ -1,15 +1,20 @@
 """S3 through races, kills and load."""
 
+import contextlib
+import http.client
 import os
 import re
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from xml.etree import ElementTree
 
 from gateway import (
     FULL,
     MIB,
     Raw,
+    cluster,
     code_of,
     get,
     keys_in,
@@ -19,6 +24,17 @@ from gateway import (
     used_bytes,
 )
 from support import wait_until, zabfs
+
+
+@contextlib.contextmanager
+def frozen_data_servers():
+    for server in "123":
+        cluster("kill", "data", server, "STOP")
+    try:
+        yield
+    finally:
+        for server in "123":
+            cluster("kill", "data", server, "CONT")
 
 
 def test_a_killed_gateway_leaves_no_partial_object_and_leaks_no_space(s3, start, key, bucket, a):
@@ -32,6 +48,39 @@ def test_a_killed_gateway_leaves_no_partial_object_and_leaks_no_space(s3, start,
     doomed.kill()
     assert (get(s3, bucket, "old"), os.listdir(a / "buckets" / bucket), len(cut)) == (b"old", ["old"], 2)
     wait_until(lambda: used_bytes() == 0)
+
+
+def test_slow_copies_begin_their_responses_and_a_late_failure_is_no_success(s3, gateway, key, bucket):
+    def begun(method, target, headers, body=b""):
+        return Raw(gateway, key, method, f"/{bucket}/{target}", headers | {"content-length": len(body)}).send(body)
+
+    def document(request):
+        with request.socket:
+            response = http.client.HTTPResponse(request.socket)
+            response.begin()
+            assert response.status == 200
+            return ElementTree.fromstring(response.read())
+
+    source, body = {"x-amz-copy-source": f"{bucket}/source"}, noise(MIB)
+    s3.put_object(Bucket=bucket, Key="source", Body=body)
+    uploads = {name: s3.create_multipart_upload(Bucket=bucket, Key=name)["UploadId"] for name in ("part", "whole")}
+    etag = s3.upload_part(Bucket=bucket, Key="whole", UploadId=uploads["whole"], PartNumber=1, Body=body)["ETag"]
+    parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>"
+    with frozen_data_servers():
+        requests = [
+            begun("PUT", "copy", source),
+            begun("PUT", "taken", source | {"if-none-match": "*"}),
+            begun("PUT", f"part?partNumber=1&uploadId={uploads['part']}", source),
+            begun("POST", f"whole?uploadId={uploads['whole']}", {}, f"{parts}</CompleteMultipartUpload>".encode()),
+        ]
+        for request in requests:
+            assert request.socket.recv(12, socket.MSG_PEEK) == b"HTTP/1.1 200"
+        s3.put_object(Bucket=bucket, Key="taken", Body=b"first")
+    copied, refused, part, whole = map(document, requests)
+    assert copied.findtext("{*}ETag") == part.findtext("{*}ETag") == etag
+    assert whole.findtext("{*}Key") == "whole"
+    assert refused.findtext("Code") == "InternalError" and "PreconditionFailed" in refused.findtext("Message")
+    assert [get(s3, bucket, name) for name in ("copy", "whole", "taken")] == [body, body, b"first"]
 
 
 def test_one_of_racing_conditional_puts_wins_through_leader_kills(start, gateway, key, bucket):

@@ -3,17 +3,14 @@
 use super::objects::{COPY_SOURCE, type_of};
 use super::{Answer, Call, answer, check_length, conditions, etag, owner, page_size, time, with_checksum};
 use crate::digest::{Algorithm, Verifier, checksum_type, hex};
-use crate::error::{Fault, Result};
+use crate::error::Result;
 use crate::labels;
 use crate::store::{Chosen, Completion, Intake, persistently};
 use hyper::HeaderMap;
 use protocol::object::{Op, PAGE_MAX, PARTS_MAX, Upload, UploadPage};
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
-use std::time::{Duration, SystemTime};
-
-/// A completion that takes longer begins its response, and sends whitespace until it is done.
-const QUIET_MAX: Duration = Duration::from_secs(10);
+use std::time::SystemTime;
 
 fn kinds(upload: &Upload) -> (Option<ChecksumAlgorithm>, Option<ChecksumType>) {
     upload
@@ -145,26 +142,19 @@ pub(super) async fn complete_multipart_upload(
         size: input.mpu_object_size.map(|size| size as u64),
         checksum: Algorithm::given_in(&call.headers)?,
     };
-    // The task outlives the response's head, after which a closed connection is not noticed.
-    let bucket = crate::store::Bucket { exchange: Default::default(), ..call.bucket };
-    let task = tokio::spawn(async move {
-        let digest = bucket.complete(&asked).await?;
-        let output = CompleteMultipartUploadOutput {
-            location: Some(format!("/{}/{}", input.bucket, super::listings::encode(&asked.key))),
-            bucket: Some(input.bucket),
-            // `s3s` streams a late document past the escaping of control characters.
-            key: Some(asked.key).filter(|key| !key.contains(|c| c < ' ')),
-            checksum_type: type_of(&digest),
-            e_tag: etag(digest.etag),
-            ..Default::default()
-        };
-        S3Result::Ok(with_checksum!(output, digest.checksum))
-    });
-    let mut completing = Box::pin(async { task.await.unwrap_or_else(|_| Err(Fault::unexpected().into())) });
-    match tokio::time::timeout(QUIET_MAX, &mut completing).await {
-        Ok(output) => answer(output?),
-        Err(_) => answer(CompleteMultipartUploadOutput { future: Some(completing), ..Default::default() }),
-    }
+    // It goes on when its client has gone, whose next attempt then finds the object.
+    let digest =
+        crate::store::Bucket { exchange: Default::default(), ..call.bucket }.complete(&asked).await?;
+    let output = CompleteMultipartUploadOutput {
+        location: Some(format!("/{}/{}", input.bucket, super::listings::encode(&asked.key))),
+        bucket: Some(input.bucket),
+        // Clients could not parse a document with the key's control characters, and would take it for a failure.
+        key: Some(asked.key).filter(|key| !key.contains(|c| c < ' ')),
+        checksum_type: type_of(&digest),
+        e_tag: etag(digest.etag),
+        ..Default::default()
+    };
+    answer(with_checksum!(output, digest.checksum))
 }
 
 pub(super) async fn abort_multipart_upload(

@@ -2,6 +2,7 @@
 
 mod body;
 pub mod chunks;
+mod late;
 pub mod screen;
 
 pub(crate) use body::payload_mismatch;
@@ -77,7 +78,7 @@ impl Exchange {
     }
 }
 
-/// hyper drops a request's future when its connection closes.
+/// hyper drops a request's future, or its response's body, when its connection closes.
 struct Presence(Arc<Exchange>);
 
 impl Drop for Presence {
@@ -89,14 +90,14 @@ impl Drop for Presence {
 pub(crate) struct Front {
     service: S3Service,
     tls: Option<TlsAcceptor>,
-    requests: Arc<Semaphore>,
+    requests: Semaphore,
     documents: Budget,
     pub(crate) stats: Stats,
 }
 
 impl Front {
     pub(crate) fn new(service: S3Service, tls: Option<TlsAcceptor>) -> Self {
-        let requests = Arc::new(Semaphore::new(REQUESTS_MAX as usize));
+        let requests = Semaphore::new(REQUESTS_MAX as usize);
         Self { service, tls, requests, documents: Budget::new(DOCUMENTS_BYTES_MAX), stats: Stats::default() }
     }
 
@@ -165,23 +166,38 @@ impl Front {
     }
 
     async fn answer(self: Arc<Self>, request: Request<Incoming>) -> HttpResponse {
+        let query = request.uri().query().unwrap_or_default();
+        let completes_upload = request.method() == Method::POST && query.contains("uploadId=");
+        let exchange = Arc::new(Exchange { completes_upload, ..Exchange::default() });
+        // A task of its own goes on to clean up when the client has gone.
+        let (presence, task) =
+            (Presence(exchange.clone()), tokio::spawn(self.respond(request, exchange.clone())));
+        let mut result = Box::pin(async move {
+            let _presence = presence;
+            task.await.unwrap_or_else(|_| failure(no_response()))
+        });
+        loop {
+            if let Ok(response) = timeout(late::QUIET_MAX, &mut result).await {
+                return response;
+            }
+            if exchange.state().operation.is_some_and(late::may_be_late) {
+                return late::response(result);
+            }
+        }
+    }
+
+    async fn respond(self: Arc<Self>, request: Request<Incoming>, exchange: Arc<Exchange>) -> HttpResponse {
         let (began, (mut head, incoming)) = (Instant::now(), request.into_parts());
         let (query, is_get) = (head.uri.query().unwrap_or_default(), head.method == Method::GET);
-        let completes_upload = head.method == Method::POST && query.contains("uploadId=");
-        let presence = Presence(Arc::new(Exchange { completes_upload, ..Exchange::default() }));
         let screened = screen::screen(&head.method, query, &head.headers, SystemTime::now());
-        let body = body::guard(incoming, &head.headers, self.clone(), presence.0.clone());
-        head.extensions.insert(presence.0.clone());
+        let body = body::guard(incoming, &head.headers, self.clone(), exchange.clone());
+        head.extensions.insert(exchange.clone());
         let result = match screened {
             Ok(()) => self.execute(Request::from_parts(head, body)).await,
             Err(error) => Err(error),
         };
-        let mut state = presence.0.state();
-        let mut response = state.body_error.take().map_or(result, Err).unwrap_or_else(|error| {
-            let mut bare = HttpResponse::default();
-            *bare.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-            error.to_http_response().unwrap_or(bare)
-        });
+        let mut state = exchange.state();
+        let mut response = state.body_error.take().map_or(result, Err).unwrap_or_else(failure);
         if !state.keeps_connection {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -204,17 +220,21 @@ impl Front {
         response
     }
 
-    /// In a task of its own, which goes on to clean up when the client has gone.
     async fn execute(&self, request: s3s::HttpRequest) -> Result<HttpResponse, S3Error> {
         let busy = |_| s3_error!(SlowDown, "The gateway has too many requests, or is stopping.");
-        let (permit, service) =
-            (self.requests.clone().try_acquire_owned().map_err(busy)?, self.service.clone());
-        let task = tokio::spawn(async move { (service.call(request).await, permit).0 });
-        task.await
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(|| s3_error!(InternalError, "The gateway could not make a response."))
+        let _permit = self.requests.try_acquire().map_err(busy)?;
+        self.service.call(request).await.map_err(|_| no_response())
     }
+}
+
+fn no_response() -> S3Error {
+    s3_error!(InternalError, "The gateway could not make a response.")
+}
+
+fn failure(error: S3Error) -> HttpResponse {
+    let mut bare = HttpResponse::default();
+    *bare.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    error.to_http_response().unwrap_or(bare)
 }
 
 /// The XML with its control characters as references, as S3 sends them; `None` if it has none. A parser would otherwise read a
