@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::Context;
-use cluster_tests::harness::{Cluster, CutDisk, Options};
+use cluster_tests::harness::{Cluster, CutDisk, Options, Settings};
 use cluster_tests::programs;
 
 use crate::Row;
@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("gateways::s3_clients_work_unmodified", (200, 200), |scene| run(scene, &["test_s3_clients.py"])),
     ("gateways::s3_outlasts_races_and_kills", (300, 600), |scene| run(scene, &["test_s3_faults.py"])),
     ("gateways::images_are_disks_with_one_writer", (240, 240), |scene| run(scene, &["test_nbd.py"])),
+    ("gateways::a_full_cluster_refuses_writes_and_loses_nothing", (200, 200), full_cluster),
     ("power::what_the_gateways_acknowledged_survives_a_cut", (200, 200), power_cut),
 ];
 
@@ -25,6 +26,12 @@ fn run(scene: &Scene, files: &[&str]) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options::default())?;
     scene.mount_with(&cluster, "b", "cache=full")?;
     execute(pytest(scene, &cluster)?.args(files))
+}
+
+fn full_cluster(scene: &Scene) -> anyhow::Result<()> {
+    let settings = Settings { capacity: Some(256 << 20), ..Settings::default() };
+    let cluster = scene.cluster_with(&Options { settings, ..Options::default() })?;
+    execute(pytest(scene, &cluster)?.arg("test_full_cluster.py"))
 }
 
 fn power_cut(scene: &Scene) -> anyhow::Result<()> {
