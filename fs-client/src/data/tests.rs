@@ -176,13 +176,13 @@ async fn serve_metadata(endpoint: Endpoint, world: Shared) {
             while let Ok((_, channel)) = connection.accept_channel().await {
                 let world = world.clone();
                 spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, call: Call, _| {
-                    let response: Response = Ok(lead(&mut world.borrow_mut(), &call.request));
-                    let held = world.borrow().is_leader_held.then(|| world.borrow().released.clone());
-                    let released = held.map(Notify::notified_owned);
+                    let world = world.clone();
                     async move {
-                        if let Some(released) = released {
-                            released.await;
+                        while world.borrow().is_leader_held {
+                            let released = world.borrow().released.clone();
+                            released.notified().await;
                         }
+                        let response: Response = Ok(lead(&mut world.borrow_mut(), &call.request));
                         (response, Bytes::new())
                     }
                 }));
