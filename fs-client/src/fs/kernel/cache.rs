@@ -1,12 +1,13 @@
 //! What the kernel caches under this mount's read leases: its inodes, and the timeouts in replies.
 
-use super::pages::Untaken;
+use super::pages::{FilePages, Untaken};
 use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::Entry;
 use crate::os;
 use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// What the kernel has been told of one node.
@@ -196,9 +197,14 @@ impl ZabFs {
             return UNCACHED;
         }
         let now = self.names.lending.begin(attr.inode);
-        // `fstat` has to come here and wait until they are dropped.
-        let has_stale_pages = self.pages.find(attr.inode).is_some_and(|node| node.cached_pages.are_stale());
-        if has_stale_pages { UNCACHED } else { self.meta.lend_attr(now, attr) }
+        // `fstat` has to come here and wait until stale pages are dropped.
+        let must_ask =
+            |node: Rc<FilePages>| node.cached_pages.are_stale() || node.may_expose_padding(attr.size);
+        if self.pages.find(attr.inode).is_some_and(must_ask) {
+            UNCACHED
+        } else {
+            self.meta.lend_attr(now, attr)
+        }
     }
 
     /// A timeout starts when the kernel gets the reply, and this process may have been stopped before it wrote that.

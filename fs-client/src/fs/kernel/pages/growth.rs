@@ -4,6 +4,7 @@
 //! answered only when the kernel has no padded page below its end, and no `read` is under way. The next one
 //! begins when the writer has woken.
 
+use super::FilePages;
 use crate::backoff::Backoff;
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, Operation, RequestHeader};
@@ -18,6 +19,8 @@ const WAKING_MAX: Duration = Duration::from_millis(250);
 /// How long an operation waits for the reads under way. The faults of a mapping may never pause.
 const READS_END_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The smallest size of a page.
+const PAGE_BYTES_MIN: u64 = 4096;
 
 /// Answered operations whose callers may still be asleep.
 #[derive(Clone, Copy, Default)]
@@ -41,8 +44,8 @@ pub(in crate::fs) struct Padding {
     answering: Cell<u32>,
     /// Fills that are not answered.
     filling: Cell<u32>,
-    /// Threads that were lately answered within a `read` and have made no call since, and until when they may be in it.
-    readers: RefCell<BTreeMap<u32, Duration>>,
+    /// Threads that were lately answered within a `read` and have made no call since: when, and until when they may be in it.
+    readers: RefCell<BTreeMap<u32, (Duration, Duration)>>,
 }
 
 impl Padding {
@@ -51,17 +54,34 @@ impl Padding {
         self.fills.set(Some((lowest.min(end), last.max(fill))));
     }
 
-    fn note_reader(&self, thread: u32) {
-        let (now, mut readers) = (os::boottime(), self.readers.borrow_mut());
-        readers.retain(|_, until| now < *until);
-        readers.insert(thread, now + WAKING_MAX);
+    fn note_reader(&self, thread: u32, now: Duration) {
+        self.forget_readers(now);
+        self.readers.borrow_mut().insert(thread, (now, now + WAKING_MAX));
+    }
+
+    /// While a fill is under way, any of them may be waiting for its page.
+    fn forget_readers(&self, now: Duration) {
+        let is_filling = self.filling.get() > 0;
+        let may_read = |(since, until)| now < until || (is_filling && now < since + READS_END_MAX);
+        self.readers.borrow_mut().retain(|_, times| may_read(*times));
+    }
+
+    fn end_fill(&self, now: Duration) {
+        self.filling.set(self.filling.get() - 1);
+        for (since, until) in self.readers.borrow_mut().values_mut() {
+            *until = now.min(*since + READS_END_MAX) + WAKING_MAX;
+        }
+    }
+
+    /// One that sleeps is not forgotten: it may hold a page that another's fill has locked, and wake without a call.
+    fn has_reader(&self, now: Duration, is_meant: impl Fn(u32) -> bool) -> bool {
+        self.forget_readers(now);
+        self.readers.borrow().keys().copied().any(is_meant)
     }
 
     /// A reader keeps its page although that is dropped, and looks at the size only when it gets a processor again.
     fn has_runnable_reader(&self) -> bool {
-        let (now, mut readers) = (os::boottime(), self.readers.borrow_mut());
-        readers.retain(|thread, until| now < *until && processes::is_runnable(*thread));
-        !readers.is_empty()
+        self.has_reader(os::boottime(), processes::is_runnable)
     }
 
     /// Returns when no reader may be about to copy from a page that was dropped.
@@ -79,6 +99,14 @@ impl Padding {
 
     fn below(&self, end: u64) -> Option<u64> {
         self.fills.get().map(|(lowest, _)| lowest).filter(|lowest| *lowest < end)
+    }
+}
+
+impl FilePages {
+    /// Whether a write of this mount may extend the file into a page that is being read. The mount must then know every
+    /// reader, and one that has the attributes of another's `read` would make no call.
+    pub(in crate::fs) fn may_expose_padding(&self, size: u64) -> bool {
+        (1..self.opened.get()).contains(&self.writers.get()) && !size.is_multiple_of(PAGE_BYTES_MIN)
     }
 }
 
@@ -172,11 +200,12 @@ impl ZabFs {
     ) -> T {
         let node = self.pages.get(self.inode(request.node));
         let padding = &node.cached_pages.padding;
+        padding.forget_readers(os::boottime());
         padding.filling.set(padding.filling.get() + 1);
         let answer = fill.await;
-        padding.filling.set(padding.filling.get() - 1);
+        padding.end_fill(os::boottime());
         if self.kernel.device().is_some() {
-            padding.note_reader(request.pid);
+            padding.note_reader(request.pid, os::boottime());
         }
         answer
     }
@@ -194,7 +223,7 @@ impl ZabFs {
             }
         }
         if self.kernel.device().is_some() {
-            padding.note_reader(request.pid);
+            padding.note_reader(request.pid, os::boottime());
         }
     }
 
@@ -258,5 +287,21 @@ impl Drop for Growth<'_> {
                 false => own,
             };
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_that_sleeps_through_the_fill_of_another_counts_when_it_wakes() {
+        let (padding, late) = (Padding::default(), 4 * WAKING_MAX);
+        padding.note_reader(7, Duration::ZERO);
+        padding.filling.set(1);
+        assert!(!padding.has_reader(late, |_| false));
+        padding.end_fill(late);
+        assert!(padding.has_reader(late, |thread| thread == 7));
+        assert!(!padding.has_reader(late + WAKING_MAX, |_| true));
     }
 }
