@@ -69,14 +69,16 @@ fn balance_and_clear(scene: &Scene) -> anyhow::Result<()> {
 
     let planned = balance(&cluster, "--dry-run")?;
     ensure!(
-        moves(&planned) > 2 && settled(&cluster, |_| true)? == before,
+        moves(&planned) > 0 && settled(&cluster, |_| true)? == before,
         "a dry run moves nothing: {planned}"
     );
-    let first = balance(&cluster, "--max-moves 2")?;
-    ensure!(moves(&first) == 2, "the bound holds: {first}");
+    // How many moves it takes depends on the order in which the servers have registered.
+    let bound = moves(&planned).div_ceil(2).min(2);
+    let first = balance(&cluster, &format!("--max-moves {bound}"))?;
+    ensure!(moves(&first) == bound, "the bound holds: {first}");
     settled(&cluster, |groups| *groups != before)?;
     let rest = balance(&cluster, "")?;
-    ensure!(moves(&rest) + 2 == moves(&planned), "the rest moves: {rest}");
+    ensure!(moves(&rest) + bound == moves(&planned), "the rest moves: {rest}");
     let balanced = settled(&cluster, |groups| fullest(groups) <= 17)?;
     let spread: u32 = before.iter().map(|(id, groups)| groups.saturating_sub(balanced[id])).sum();
     ensure!(moves(&planned) <= 2 * spread as usize, "{} replicas moved for {spread}", moves(&planned));

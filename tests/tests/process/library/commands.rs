@@ -23,9 +23,9 @@ is "$(z cat $'/a/line\nbreak' /a/plain)" $'one\ntwo'
 is "$(z get /a/plain -)" two
 z get /a/plain /dev/null && [ -c /dev/null ]
 is "$(z cat /copy/sparse.img 2>&1 | head -c 1 | wc -c)" 1
-z ls -l /a | grep -q '^-rw-r--r--   1     0     0            4 20.*Z plain$'
+z ls -l /a | grep '^-rw-r--r--   1     0     0            4 20.*Z plain$' > /dev/null
 z stat --json /a/plain | grep -q '"size":4'
-z mv /a/plain /a/b && z stat /a/b/plain | grep -qx 'type      file'
+z mv /a/plain /a/b && z stat /a/b/plain | grep -x 'type      file' > /dev/null
 
 # A copy replaces files, merges directories, and keeps owners only on request.
 mkdir -p new/b && echo three > new/b/plain && chown 7:8 new/b/plain && chmod 4755 new/b/plain

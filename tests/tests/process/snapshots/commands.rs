@@ -45,7 +45,7 @@ os.copy_file_range(f, f, 1000, 0, 4500000)' $p/big
         zabfs snapshot create $p two; zabfs snapshot create $p/b one
         is "$(ls $p/b/.snap | xargs)" "one one@$(stat -c %i $p) two"
         is "$(zabfs snapshot diff $p one two | sort | xargs)" '+ f - c/ - c/fifo M ./ M b/ M b/a/ M b/small M big R a/ b/a/ R a/b/ b/'
-        zabfs snapshot usage $p one --json | grep -q '"bytes": 12451'
+        zabfs snapshot usage $p one --json | grep '"bytes": 12451' > /dev/null
 
         zabfs snapshot restore $p one; same $other/$d $d.copy
         is "$(cat $s/before-restore-*/f)" out
@@ -60,12 +60,12 @@ os.copy_file_range(f, f, 1000, 0, 4500000)' $p/big
         zabfs quota remove $p; zabfs quota set $p/a --inodes 50; zabfs snapshot create $p three; cp -a $p/a $d.three
         mv $p/a/b/small $p/a/b/moved; mkdir $p/a/new; mv $p/a/b $p/a/new/
         zabfs snapshot restore $p three; same $p/a $d.three
-        zabfs snapshot restore $p three a; same $p/a $d.three; zabfs quota get $p/a | grep -q ' 50 '
+        zabfs snapshot restore $p three a; same $p/a $d.three; zabfs quota get $p/a | grep ' 50 ' > /dev/null
 
-        zabfs snapshot schedule $p --keep 'Daily = 2' | grep -q daily=2
+        zabfs snapshot schedule $p --keep 'Daily = 2' | grep daily=2 > /dev/null
         fails 'the periods are' zabfs snapshot schedule $p --keep yearly=1
         until ls $s/daily-* > /dev/null 2>&1; do sleep 0.1; done
-        rm -r $p; zabfs snapshot list $p | grep -q ready,removed
+        rm -r $p; zabfs snapshot list $p | grep ready,removed > /dev/null
         zabfs snapshot restore $p one; same $other/$d $d.copy
         zabfs snapshot create $p last; exec 3< $s/last/big; zabfs snapshot delete $p last
         fails Stale dd bs=1 count=1 <&3
