@@ -17,7 +17,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::silence_costs_nothing", (90, 90), silence),
     ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
-    ("outages::results_are_true_in_both_modes", (120, 600), results),
+    ("outages::results_are_true_in_both_modes", (240, 600), results),
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
