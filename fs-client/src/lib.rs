@@ -47,6 +47,7 @@ pub mod special;
 pub mod status_text;
 #[cfg(test)]
 mod testing;
+mod threads;
 mod watch;
 mod weak_table;
 

@@ -26,6 +26,11 @@ pub(crate) fn all() -> Vec<u32> {
     numbered_entries("/proc")
 }
 
+/// The threads of a process.
+pub(crate) fn threads(pid: u32) -> Vec<u32> {
+    numbered_entries(&format!("/proc/{pid}/task"))
+}
+
 /// The process's descriptors of files on `device`.
 pub(crate) fn descriptors(pid: u32, device: Device) -> Vec<(u32, InodeId)> {
     let directory = format!("/proc/{pid}/fd");
@@ -134,13 +139,6 @@ fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
     Some(statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::SIZE).ok()?.stx_size)
 }
 
-/// Whether a thread runs, or waits for a processor.
-pub(crate) fn is_runnable(thread: u32) -> bool {
-    // Unlike `stat`, this takes no lock that a thread in `exec` holds.
-    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"State:\tR"))
-}
-
 /// What a system call does with the name that it looks up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
@@ -221,6 +219,14 @@ pub(crate) fn shared_mappings(pid: u32, device: Device) -> Option<BTreeSet<Inode
     }
 }
 
+/// Whether the thread's process is known to have no mapping of the file.
+pub(crate) fn lacks_mapping(thread: u32, inode: InodeId, device: Device) -> bool {
+    let maps = std::fs::read(format!("/proc/{thread}/maps"));
+    maps.is_ok_and(|maps| {
+        parse_mappings(&String::from_utf8_lossy(&maps), device).all(|(mapped, _)| mapped != inode)
+    })
+}
+
 /// Whether the thread has `CAP_SYS_ADMIN` in this process's user namespace; `None` if it cannot be seen.
 pub(crate) fn is_administrator(thread: u32) -> Option<bool> {
     const CAP_SYS_ADMIN: u64 = 1 << 21;
@@ -252,14 +258,19 @@ fn inode_on(device: Device, directory: impl AsFd, path: impl rustix::path::Arg) 
     ((found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
 }
 
-/// proc_pid_maps(5): `address permissions offset major:minor inode path`.
-fn parse_shared_mappings(maps: &str, (major, minor): Device) -> BTreeSet<InodeId> {
+fn parse_shared_mappings(maps: &str, device: Device) -> BTreeSet<InodeId> {
+    parse_mappings(maps, device).filter(|(_, is_shared)| *is_shared).map(|(inode, _)| inode).collect()
+}
+
+/// proc_pid_maps(5): `address permissions offset major:minor inode path`. Gives each file, and whether it is shared.
+fn parse_mappings(maps: &str, (major, minor): Device) -> impl Iterator<Item = (InodeId, bool)> {
     let device = format!("{major:02x}:{minor:02x}");
-    let inode = |line: &str| match line.split_whitespace().take(5).collect::<Vec<_>>()[..] {
-        [_, permissions, _, on, inode] if permissions.ends_with('s') && on == device => inode.parse().ok(),
+    maps.lines().filter_map(move |line| match line.split_whitespace().take(5).collect::<Vec<_>>()[..] {
+        [_, permissions, _, on, inode] if on == device => {
+            Some((InodeId(inode.parse().ok()?), permissions.ends_with('s')))
+        }
         _ => None,
-    };
-    maps.lines().filter_map(inode).map(InodeId).collect()
+    })
 }
 
 #[cfg(test)]
@@ -293,6 +304,7 @@ mod tests {
         assert!(all().contains(&own));
         assert_eq!(shared_mappings(u32::MAX, device), Some(BTreeSet::new()), "it is gone");
         assert_eq!(shared_mappings(0, device), None, "it is in another pid namespace");
+        assert!(lacks_mapping(own, InodeId(metadata.ino()), device) && !lacks_mapping(0, InodeId(1), device));
         assert_eq!(is_administrator(0), None);
     }
 }

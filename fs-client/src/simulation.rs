@@ -20,6 +20,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub use crate::core::padding::Activity;
+
 /// The caller of the requests that a simulated mount causes itself.
 pub const DAEMON_PID: u32 = u32::MAX;
 
@@ -84,6 +86,14 @@ pub trait Kernel {
         _patience: Duration,
     ) -> LocalFuture<Option<u64>> {
         Box::pin(std::future::ready(None))
+    }
+    /// What a caller is doing.
+    fn activity(&self, _thread: u32) -> Activity {
+        Activity::Asleep
+    }
+    /// The callers that have a descriptor of the node.
+    fn threads_with_descriptor(&self, _node: u64) -> Vec<u32> {
+        Vec::new()
     }
 }
 

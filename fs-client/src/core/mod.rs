@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`cache`] | read leases, and what is cached under them here and in the kernel | `meta::caching` |
 //! | [`behind`] | write-behind leases, and the changes that are deferred under them | `meta::behind` |
+//! | [`padding`] | when the kernel may have a larger size without showing zeros | `fs::kernel::pages` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
 //! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
@@ -12,6 +13,7 @@
 
 pub(crate) mod behind;
 pub(crate) mod cache;
+pub(crate) mod padding;
 pub(crate) mod prefetch;
 pub(crate) mod removers;
 pub(crate) mod write_buffers;

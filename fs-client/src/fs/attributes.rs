@@ -102,7 +102,7 @@ impl ZabFs {
             self.outlast_changes(node).await;
         }
         let attr = self.engine.namespace.set_attr(begun, (self.inode(node), open), wanted(change)).await?;
-        self.names.lending.note_size(node, attr.size);
+        let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
     }

@@ -8,7 +8,7 @@ use super::handles::Handle;
 use super::{Answer, ZabFs};
 use crate::core::cache::Listed;
 use crate::engine::is_alias;
-use crate::fuse::{Directory, DirectoryEntry, Reply};
+use crate::fuse::{Directory, DirectoryEntry, Reply, RequestHeader};
 use protocol::{Errno, FileKind, InodeId};
 
 const AFTER_DOT: u64 = 1;
@@ -18,9 +18,17 @@ const ENTRY_BYTES_PLAIN: u32 = 32;
 const ENTRY_BYTES_PLUS: u32 = 160;
 
 impl ZabFs {
-    pub(super) async fn readdir(&self, node: u64, handle: u64, offset: u64, size: u32, plus: bool) -> Answer {
+    pub(super) async fn readdir(
+        &self,
+        request: RequestHeader,
+        handle: u64,
+        offset: u64,
+        size: u32,
+        plus: bool,
+    ) -> Answer {
         let Some(Handle::Directory(open)) = self.handles.get(handle) else { return Err(Errno::EBADF) };
-        let (inode, namespace, mut reply) = (self.inode(node), &self.engine.namespace, Directory::new(size));
+        let (inode, namespace, mut reply) =
+            (self.inode(request.node), &self.engine.namespace, Directory::new(size));
         let cursor = namespace.seek(&open.listing, offset.checked_sub(AFTER_DOTS)).await;
         let parent = if inode == self.config.root { inode } else { cursor.parent };
         if offset >= AFTER_DOTS || list_dots((inode, parent), offset, plus, &mut reply) {
@@ -29,7 +37,7 @@ impl ZabFs {
             // meanwhile.
             namespace
                 .list(&open.listing, cursor, (limit, plus && !is_alias(inode)), |entry| {
-                    self.list(inode, entry, plus, &mut reply)
+                    self.list((request.pid, inode), entry, plus, &mut reply)
                 })
                 .await?;
         }
@@ -37,7 +45,13 @@ impl ZabFs {
     }
 
     /// `false`: the answer is full.
-    fn list(&self, directory: InodeId, entry: &Listed, plus: bool, listing: &mut Directory) -> bool {
+    fn list(
+        &self,
+        (thread, directory): (u32, InodeId),
+        entry: &Listed,
+        plus: bool,
+        listing: &mut Directory,
+    ) -> bool {
         let (inode, kind, _) = entry.target;
         let shown =
             DirectoryEntry { inode: inode.0, offset: offset_after(entry), kind, name: entry.name.as_bytes() };
@@ -49,7 +63,11 @@ impl ZabFs {
         }
         let shown_entry = |attr| match is_alias(directory) {
             true => self.snapshot_entry(directory, attr),
-            false => self.entry(attr, Some((directory, &entry.name))),
+            false => {
+                let entry = self.entry(attr, Some((directory, &entry.name)));
+                self.offer_entry(thread, &entry);
+                entry
+            }
         };
         listing.push_plus(&shown, entry.attr.map(shown_entry).as_ref())
     }

@@ -160,6 +160,7 @@ impl ZabFs {
         file.is_in_view.set(true);
         file.is_cached.set(false);
         file.reads_pages.set(false);
+        file.count_reader();
         Opened { flags: FILE_FLAGS, ..opened }
     }
 

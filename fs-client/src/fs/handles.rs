@@ -30,6 +30,8 @@ pub(crate) struct FileHandle {
     pub(crate) is_cached: Cell<bool>,
     /// At least `read` goes through the page cache.
     pub(super) reads_pages: Cell<bool>,
+    /// It counts among the file's cached readers.
+    is_reader: Cell<bool>,
     /// It was opened below `.zabfs/fenced`, where the file has pages of its own.
     pub(crate) is_in_view: Cell<bool>,
     /// The mount's count of filled pages when it was opened.
@@ -51,6 +53,7 @@ impl FileHandle {
             users: Cell::default(),
             is_cached: Cell::new(false),
             reads_pages: Cell::new(false),
+            is_reader: Cell::new(false),
             is_in_view: Cell::new(false),
             opened_at_fill: Cell::new(0),
             dropped_pages: Cell::new(false),
@@ -69,6 +72,13 @@ impl FileHandle {
         {
             count.update(|count| count.strict_add_signed(step * i32::from(applies)));
         }
+    }
+
+    /// Brings the file's count of cached readers up to date.
+    pub(super) fn count_reader(&self) {
+        let is_reader = self.reads_pages.get() && !self.is_cached.get();
+        let step = i32::from(is_reader) - i32::from(self.is_reader.replace(is_reader));
+        self.pages.readers.update(|count| count.strict_add_signed(step));
     }
 
     pub(crate) fn inode(&self) -> InodeId {

@@ -255,6 +255,7 @@ impl ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Answer {
+        self.note_call(request, &operation);
         if let Operation::Ioctl { handle, command: HANDLE_IOCTL, .. } = operation {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
         }
@@ -325,15 +326,13 @@ impl ZabFs {
         }
         match operation {
             Operation::Lookup { name } => self.lookup(request, name, &interrupt).await,
-            Operation::GetAttr { handle: Some(handle) } => {
-                let attr = self.stat_to_read(request, handle).await?;
+            Operation::GetAttr { handle } => {
+                let attr = self.stat_for_kernel(request, handle).await?;
                 Ok(Reply::Attributes(attr, self.attr_timeout(&attr)))
             }
-            Operation::GetAttr { .. } => {
-                self.stat(request).await.map(|attr| Reply::Attributes(attr, self.attr_timeout(&attr)))
-            }
             Operation::Statx { .. } => {
-                self.stat(request).await.map(|attr| Reply::Statx(attr, self.attr_timeout(&attr)))
+                let attr = self.stat_for_kernel(request, None).await?;
+                Ok(Reply::Statx(attr, self.attr_timeout(&attr)))
             }
             Operation::SetAttr(change) => Box::pin(self.setattr(request, change, &interrupt)).await,
             Operation::ReadLink => {
@@ -351,7 +350,7 @@ impl ZabFs {
             Operation::Rename { name, new_parent, new_name, flags } => {
                 Box::pin(self.rename(request, name, (new_parent, new_name), flags, &interrupt)).await
             }
-            Operation::Link { source, name } => Box::pin(self.link(source, node, name, &interrupt)).await,
+            Operation::Link { source, name } => Box::pin(self.link(request, source, name, &interrupt)).await,
             Operation::Open { flags, kill_suid_gid } => {
                 let opening = Opening { request, flags, kill_suid_gid, caller: &interrupt };
                 Box::pin(self.open(node, opening)).await.map(Reply::Opened)
@@ -368,13 +367,7 @@ impl ZabFs {
                 match lock_owner {
                     Some(_) => Box::pin(self.read(node, handle, offset, size)).await.map(Reply::DataParts),
                     // The kernel names one unless it reads for its page cache.
-                    None => {
-                        self.count_fill(
-                            request,
-                            Box::pin(self.read_pages(request, handle, offset, size, &interrupt)),
-                        )
-                        .await
-                    }
+                    None => Box::pin(self.read_pages(request, handle, offset, size, &interrupt)).await,
                 }
             }
             Operation::Write(write) => {
@@ -383,15 +376,20 @@ impl ZabFs {
                 let end =
                     offset.filter(|_| is_append).map(|offset| offset.saturating_add(write.data.len() as u64));
                 // The kernel has locked the pages of a cached descriptor's write, and fills them itself.
-                let is_direct = !self.handles.file(write.handle).is_ok_and(|file| file.is_cached.get());
+                let file = self.handles.file(write.handle).ok();
+                let is_direct = !file.as_ref().is_some_and(|file| file.is_cached.get());
+                let is_in_view = file.is_some_and(|file| file.is_in_view.get());
                 let reply = Box::pin(self.write(node, write, &interrupt)).await?;
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;
                 }
                 if let Some(growth) = growth.as_ref().filter(|_| is_direct) {
-                    growth.drop_padding(true, &interrupt).await;
+                    Box::pin(growth.await_turn(&interrupt)).await;
                 }
-                self.note_written(node, offset, &reply);
+                // Otherwise the size that rises, if any, is not this node's.
+                if let Some(offset) = offset.filter(|_| !is_in_view && !interrupt.is_abandoned()) {
+                    self.note_written(node, offset, &reply);
+                }
                 Ok(reply)
             }
             Operation::StatFs => self.statfs(self.inode(node)).await,
@@ -400,9 +398,7 @@ impl ZabFs {
                 Ok(Reply::Done)
             }
             Operation::Flush { handle, lock_owner } => {
-                self.names
-                    .lending
-                    .amend(node, |given| given.size_min = given.size_min.max(given.written_end));
+                self.note_writes_taken(node);
                 self.flush(node, handle, lock_owner).await
             }
             Operation::Fsync { handle, .. } => Box::pin(self.fsync(handle)).await,
@@ -420,7 +416,7 @@ impl ZabFs {
             }
             Operation::OpenDir { flags } => Ok(self.opendir(node, flags)),
             Operation::ReadDir { handle, offset, size, plus } => {
-                Box::pin(self.readdir(node, handle, offset, size, plus)).await
+                Box::pin(self.readdir(request, handle, offset, size, plus)).await
             }
             Operation::ReleaseDir { handle, .. } => {
                 self.handles.remove(handle);
@@ -430,10 +426,11 @@ impl ZabFs {
             Operation::GetLock(lock) => self.getlk(node, lock).await,
             Operation::SetLock { lock, wait } => Box::pin(self.setlk(request, lock, wait, interrupt)).await,
             Operation::Fallocate { handle, offset, length, mode } => {
+                let _suspended = self.suspend_sizes(growth.as_ref());
                 let reply =
                     Box::pin(self.fallocate(request, handle, offset, length, mode, &interrupt)).await?;
                 if let Some(growth) = &growth {
-                    growth.drop_padding(false, &interrupt).await;
+                    Box::pin(growth.drop_padding(&interrupt)).await;
                 }
                 Ok(reply)
             }
@@ -453,11 +450,12 @@ impl ZabFs {
                 length,
                 ..
             } => {
+                let _suspended = self.suspend_sizes(growth.as_ref());
                 let to = Cursor { node: target_node, handle: target_handle, offset: target_offset };
                 let cursors = (Cursor { node, handle, offset }, to);
                 let reply = Box::pin(self.copy_range(request, cursors, length, &interrupt)).await?;
                 if let Some(growth) = &growth {
-                    growth.drop_padding(false, &interrupt).await;
+                    Box::pin(growth.drop_padding(&interrupt)).await;
                 }
                 Ok(reply)
             }

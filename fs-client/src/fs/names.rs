@@ -33,6 +33,7 @@ impl ZabFs {
             return Ok(Reply::Entry(twin));
         }
         let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
+        self.offer_entry(request.pid, &entry);
         if let Some(name) = name {
             self.note_lookup((request, caller), (name, &attr), known_parent);
         }
@@ -100,12 +101,19 @@ impl ZabFs {
         Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
     }
 
-    pub(super) async fn link(&self, source: u64, parent: u64, name: Vec<u8>, caller: &Interrupt) -> Answer {
+    pub(super) async fn link(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        source: u64,
+        name: Vec<u8>,
+        caller: &Interrupt,
+    ) -> Answer {
         if special::is_local(source) {
             return Err(self.special.refusal(source));
         }
-        let (change, place) = (self.engine.begin(caller)?, self.new_name(parent, name)?);
+        let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let attr = self.engine.namespace.link(change, self.inode(source), place.clone()).await?;
+        let attr = self.impose_size(request.pid, attr, false, caller).await;
         Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
     }
 

@@ -64,8 +64,12 @@ impl ZabFs {
     ) -> Result<Opened, Errno> {
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
+        let truncates = truncation.is_some();
         let truncation = truncation.map(|change| (change, opening.kill_suid_gid));
         let file = self.engine.open(self.inode(node), opening.mode(), truncation).await?;
+        if truncates {
+            self.names.lending.amend(node, |given| (given.size_min, given.written_end) = (0, 0));
+        }
         let mut opened = self.register(opening, file.clone());
         if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
             self.engine.contents.expect_read(&file);
@@ -75,10 +79,19 @@ impl ZabFs {
         {
             opened.flags &= !fopen::KEEP_CACHE;
         }
+        if opened.flags & fopen::DIRECT_IO == 0 {
+            let (pages, keeps_pages) = (self.pages.get(file.inode()), opened.flags & fopen::KEEP_CACHE != 0);
+            self.note_cached_open(opening.request.pid, &pages, keeps_pages).await;
+        }
         Ok(opened)
     }
 
-    pub(super) async fn create(&self, name: Vec<u8>, mode: (u32, u32), opening: Opening<'_>) -> Answer {
+    pub(super) async fn create(
+        self: &Rc<Self>,
+        name: Vec<u8>,
+        mode: (u32, u32),
+        opening: Opening<'_>,
+    ) -> Answer {
         let change = self.engine.begin(opening.caller)?;
         let (parent, name) = self.new_name(opening.request.node, name)?;
         for _ in 0..RACES_MAX {
@@ -103,7 +116,12 @@ impl ZabFs {
     }
 
     /// Another mount made the name between the kernel's lookup and this creation.
-    async fn open_raced(&self, name: EntryName, opening: Opening<'_>, change: Change<'_>) -> Answer {
+    async fn open_raced(
+        self: &Rc<Self>,
+        name: EntryName,
+        opening: Opening<'_>,
+        change: Change<'_>,
+    ) -> Answer {
         let Opening { request, flags, .. } = opening;
         let attr = self.meta.lookup(self.inode(request.node), name.clone()).await?;
         self.pages.usages.note_name(attr.inode, name.as_bytes());
@@ -120,9 +138,10 @@ impl ZabFs {
         if truncate && self.names.vanished.comes_first(request.pid) {
             return Err(Errno::ESTALE);
         }
-        let opening = self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change));
-        let opened = Box::pin(opening).await?;
+        let opened =
+            Box::pin(self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change))).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
+        let attr = Box::pin(self.impose_size(request.pid, attr, false, opening.caller)).await;
         Ok(Reply::Created(self.made(attr, None), opened))
     }
 
@@ -148,11 +167,12 @@ impl ZabFs {
         file.opened_at_fill.set(self.fill_clock());
         let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
         file.reads_pages.set(flags & fopen::DIRECT_IO == 0);
+        file.count_reader();
         self.handles.insert(number, Handle::File(file));
         Opened { handle: number, flags }
     }
 
-    /// With `cache=full`, a read-only descriptor of a file that no other mount is changing uses the page cache.
+    /// With `cache=full`, a read-only descriptor of a file that nobody is changing uses the page cache.
     fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
         let node = &file.pages;
         if !self.meta.writes_behind()
@@ -167,7 +187,9 @@ impl ZabFs {
         let is_inline = self.engine.files.was_inline(node.inode);
         let was_resized =
             self.names.lending.given(self.node_id(node.inode)).is_some_and(|given| given.was_resized);
-        if is_inline && was_resized && !self.kernel.limitations().no_shared_mappings {
+        // Beside a writer it would wait for its turn, and nothing shows when an unseen reader has let go of a page.
+        let is_unfit = node.writers.get() > 0 || !self.kernel.sees_threads(file.users.get()[0]);
+        if (is_inline && was_resized || is_unfit) && !self.kernel.limitations().no_shared_mappings {
             return None;
         }
         let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();
@@ -194,6 +216,11 @@ impl ZabFs {
         }
         self.send_gathered(&file.pages);
         file.count(-1);
+        file.reads_pages.set(false);
+        file.count_reader();
+        if file.open.may_write() && file.pages.writers.get() == 0 {
+            self.note_writers_gone(&file.pages);
+        }
         self.release_pages(&file.pages);
         self.names.references.check_soon(file.inode());
         self.lift_fence(number);

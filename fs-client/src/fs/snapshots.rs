@@ -64,7 +64,7 @@ impl ZabFs {
             }
             Operation::OpenDir { flags } => Ok(self.opendir(node, flags)),
             Operation::ReadDir { handle, offset, size, plus } => {
-                self.readdir(node, handle, offset, size, plus).await
+                self.readdir(request, handle, offset, size, plus).await
             }
             Operation::ReleaseDir { handle, .. } => {
                 self.handles.remove(handle);

@@ -144,6 +144,24 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant("suspension-goes-unnoticed", "caching: kernel", SIM, "timeouts that stood still are left to run"),
     mutant("absent-names-get-a-timeout", "caching: kernel", SIM, "the kernel may cache an absent name"),
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
+    mutant(
+        "padding-has-no-grace-period",
+        "caching: padding",
+        LOSSES,
+        "the size rises as soon as a padded page is dropped",
+    ),
+    mutant(
+        "late-zeros-are-forgotten",
+        "caching: padding",
+        LOSSES,
+        "the size rises while a caller has yet to zero a page",
+    ),
+    mutant(
+        "threads-run-by-the-clock",
+        "caching: padding",
+        LOSSES,
+        "a runnable thread is awaited for 250 ms only",
+    ),
     mutant("fsync-leaves-deferred-changes", "caching: deferral", LOSSES, "fsync of a file commits nothing"),
     mutant(
         "deferral-has-no-window",

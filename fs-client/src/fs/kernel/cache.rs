@@ -1,6 +1,7 @@
 //! What the kernel caches under this mount's read leases: its inodes, and the timeouts in replies.
 
-use super::pages::{FilePages, Untaken};
+use super::pages::FilePages;
+use crate::core::padding::Watch;
 use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::Entry;
 use crate::os;
@@ -25,7 +26,6 @@ pub(in crate::fs) struct Given {
     pub(in crate::fs) size_min: u64,
     /// The kernel raises the size to this when the writers have taken their replies.
     pub(in crate::fs) written_end: u64,
-    pub(in crate::fs) untaken: Untaken,
     /// It has had a size that no write through this kernel gave it.
     pub(in crate::fs) was_resized: bool,
 }
@@ -197,9 +197,9 @@ impl ZabFs {
             return UNCACHED;
         }
         let now = self.names.lending.begin(attr.inode);
-        // `fstat` has to come here and wait until stale pages are dropped.
+        // `fstat` has to come here and wait until stale pages are dropped. The readers of a growing file must be known.
         let must_ask =
-            |node: Rc<FilePages>| node.cached_pages.are_stale() || node.may_expose_padding(attr.size);
+            |node: Rc<FilePages>| node.cached_pages.are_stale() || node.padding().watch() != Watch::Off;
         if self.pages.find(attr.inode).is_some_and(must_ask) {
             UNCACHED
         } else {

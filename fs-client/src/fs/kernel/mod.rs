@@ -19,12 +19,13 @@ mod removals;
 mod stop;
 
 use crate::backoff::Backoff;
+use crate::core::padding::Activity;
 use crate::fuse::init::Limitations;
 use crate::fuse::notify::Known;
 use crate::fuse::watchdog::Watchdog;
 use crate::fuse::{Mount, Notifier, fatal, mountinfo};
 use crate::processes::{self, Device};
-use crate::simulation;
+use crate::{simulation, threads};
 use protocol::InodeId;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
@@ -38,6 +39,10 @@ use tokio::time::timeout;
 
 /// A kernel that sends requests without a pause for so long has handed over those that were queued at the start.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// `/proc` does not show a process during its `exec`, which may be waiting for the mount.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
+/// The same for a search of all processes.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Empty until the file system is mounted.
 #[derive(Default)]
@@ -154,6 +159,56 @@ impl Kernel {
     /// Whether [`Self::correct_size`] can reach the files that a caller has open.
     pub(in crate::fs) fn reaches_files_of(&self, caller: u32) -> bool {
         self.opens_by_handle.get() || self.sees(caller)
+    }
+
+    /// Whether the progress of a caller can be seen.
+    pub(in crate::fs) fn sees_threads(&self, caller: u32) -> bool {
+        caller != 0 && (self.model.get().is_some() || self.device().is_some())
+    }
+
+    /// What a caller is doing, as far as that is known without a wait.
+    pub(in crate::fs) fn activity(&self, thread: u32) -> Activity {
+        match self.model.get() {
+            _ if !self.sees_threads(thread) => Activity::Unseen,
+            Some(model) => model.activity(thread),
+            None => threads::activity(thread),
+        }
+    }
+
+    /// The same, and a wait for a page is told from other uninterruptible ones.
+    pub(in crate::fs) async fn examine(&self, thread: u32) -> Activity {
+        let activity = self.activity(thread);
+        if activity != Activity::AwaitsPage || self.model.get().is_some() {
+            return activity;
+        }
+        // Timed from its start: the pool may have no thread or processor for it at first.
+        let (started, start) = tokio::sync::oneshot::channel();
+        let looking = spawn_blocking(move || started.send(()).is_ok() && threads::awaits_page(thread));
+        let _ = start.await;
+        match timeout(EXEC_TIMEOUT, looking).await {
+            Ok(Ok(true)) => activity,
+            _ => Activity::Asleep,
+        }
+    }
+
+    /// Whether a fill is known not to be for a fault of this caller.
+    pub(in crate::fs) async fn lacks_mapping(&self, caller: u32, inode: InodeId) -> bool {
+        let Some(device) = self.device() else { return false };
+        let looking = spawn_blocking(move || processes::lacks_mapping(caller, inode, device));
+        timeout(EXEC_TIMEOUT, looking).await.is_ok_and(|lacks| lacks.unwrap_or(false))
+    }
+
+    /// The threads that may be reading the file.
+    pub(in crate::fs) async fn threads_with_descriptor(&self, inode: InodeId) -> Vec<u32> {
+        if let Some(model) = self.model.get() {
+            return model.threads_with_descriptor(inode.0);
+        }
+        let Some(device) = self.device() else { return Vec::new() };
+        self.start_watchdog();
+        match timeout(SEARCH_TIMEOUT, spawn_blocking(move || threads::with_descriptor(inode, device))).await {
+            Ok(Ok(found)) => found,
+            _ => spawn_blocking(threads::awake).await.unwrap_or_default(),
+        }
     }
 
     /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it

@@ -105,19 +105,14 @@ impl CacheObserver for ZabFs {
     fn pages_dropped(self: Rc<Self>, inode: InodeId) -> LocalFuture<()> {
         Box::pin(async move {
             if let Some(node) = self.pages.find(inode) {
-                node.cached_pages.wait_fresh().await;
+                self.outwait_recall(&node).await;
             }
         })
     }
 
     fn drop_pages(self: Rc<Self>, inode: InodeId) {
         if let Some(node) = self.pages.find(inode).filter(|node| node.cached_pages.are_there()) {
-            node.cached_pages.begin_stale();
-            let dropping = self.invalidate(node.clone(), WHOLE_FILE);
-            spawn_local(async move {
-                let _ = dropping.await;
-                node.cached_pages.end_stale().await;
-            });
+            self.drop_recalled_pages(node);
         }
     }
 }

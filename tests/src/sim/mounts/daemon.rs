@@ -63,8 +63,9 @@ impl Machine for Clock {
         u128::from(self.env.below(u64::MAX)) << 64 | u128::from(self.env.below(u64::MAX))
     }
 
-    fn status_field(&self, _: u32, _: &str) -> Option<String> {
-        None
+    fn status_field(&self, thread: u32, field: &str) -> Option<String> {
+        (field == "Tgid:" && super::scheduler::is_of_daemon(thread))
+            .then(|| simulation::DAEMON_PID.to_string())
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fs_client::fuse::abi::{ROOT_NODE, opcode};
 use fs_client::fuse::notify::Known;
 use fs_client::fuse::{Operation, Reply, RequestHeader};
-use fs_client::simulation::{self, LocalFuture};
+use fs_client::simulation::{self, Activity, LocalFuture};
 use fs_client::snapshot::SnapshotReader;
 use protocol::{Attr, Errno, Timestamp};
 use tokio::sync::{Mutex, RwLock, oneshot};
@@ -22,6 +22,7 @@ use super::env::Env;
 use super::executor::Executor;
 use super::invariant::Invariant;
 use super::library::Library;
+use super::scheduler::Scheduler;
 
 pub(super) const PAGE: u64 = 4096;
 /// Timeouts are rounded up to timer ticks.
@@ -44,6 +45,9 @@ pub(super) enum Message {
     /// A command that runs in the daemon's session.
     Command(Box<dyn FnOnce(SnapshotReader) -> LocalFuture<()>>),
 }
+
+/// A reader keeps a page that is dropped.
+pub(super) type Page = Rc<RefCell<Vec<u8>>>;
 
 type Queue = Rc<RefCell<VecDeque<Message>>>;
 
@@ -107,7 +111,7 @@ pub(super) struct Inode {
     pub(super) children: RefCell<BTreeMap<String, Rc<Dentry>>>,
     /// Held during the first lookup of a name.
     pub(super) in_lookup: RefCell<BTreeMap<String, Rc<Mutex<()>>>>,
-    pub(super) pages: RefCell<BTreeMap<u64, Vec<u8>>>,
+    pub(super) pages: RefCell<BTreeMap<u64, Page>>,
     /// The page that is being read, and its lock.
     pub(super) filling: Cell<Option<u64>>,
     pub(super) page_lock: Mutex<()>,
@@ -158,6 +162,7 @@ pub(super) struct Kernel {
     pub(super) is_full: bool,
     pub(super) clock: Rc<Clock>,
     pub(super) executor: Executor,
+    pub(super) scheduler: Scheduler,
     pub(super) queue: Queue,
     pub(super) root: Rc<Inode>,
     inodes: RefCell<BTreeMap<u64, Weak<Inode>>>,
@@ -181,6 +186,7 @@ impl Kernel {
             is_full,
             clock,
             executor: Executor::default(),
+            scheduler: Scheduler::default(),
             queue,
             inodes: RefCell::new([(ROOT_NODE, Rc::downgrade(&root))].into()),
             root,
@@ -220,7 +226,8 @@ impl Kernel {
         let receiver = self.send(caller, node, operation);
         let unique = self.last_unique.get();
         self.in_flight.set(self.in_flight.get() + 1);
-        let reply = receiver.await.unwrap_or(Reply::Error(Errno(libc::ENOTCONN)));
+        let reply =
+            self.scheduler.await_reply(caller, receiver).await.unwrap_or(Reply::Error(Errno(libc::ENOTCONN)));
         self.in_flight.set(self.in_flight.get() - 1);
         // Most of all where it hurts: when a recall could overtake a timeout.
         let has_timeout =
@@ -229,7 +236,7 @@ impl Kernel {
         let delay = if is_late { CONSUMPTION_MS_MAX } else { self.scheduling_delay() };
         self.env
             .log(|| format!("kernel {} #{unique} is consumed in {delay} ms: {}", self.mount, brief(&reply)));
-        self.executor.sleep(delay).await;
+        self.wait_for_processor(caller, delay).await;
         match reply {
             Reply::Error(errno) => {
                 self.env.exercise(Invariant::AbsentNamesAreNotCached, errno == Errno::ENOENT);
@@ -307,6 +314,51 @@ impl Kernel {
                 let inode = inode.clone();
                 self.executor.spawn(async move { inode.drop_pages(0..u64::MAX).await });
             }
+        }
+    }
+
+    /// The same. On an overloaded machine it takes Linux's steps one by one: the size, the zeros after it, the pages.
+    pub(super) async fn take_attributes(
+        &self,
+        caller: Caller,
+        inode: &Rc<Inode>,
+        (stat, valid): (Stat, Duration),
+        asked_at: Option<u64>,
+    ) {
+        let is_ignored = asked_at.is_some_and(|version| inode.has_changed_since(version));
+        if is_ignored || !self.scheduler.is_overloaded.get() || inode.stat.get().size == stat.size {
+            return self.set_attributes(inode, stat, valid, asked_at);
+        }
+        inode.stat.set(stat);
+        self.set_attributes(inode, stat, valid, asked_at);
+        if self.env.chance(250) {
+            self.starve(caller).await;
+        }
+        // `truncate_pagecache`
+        let last = stat.size / PAGE;
+        if inode.filling.get().is_some_and(|page| page >= last) {
+            drop(self.scheduler.await_page(caller, inode.page_lock.lock()).await);
+        }
+        let is_data_lost = inode.pages.borrow().get(&last).is_some_and(|page| {
+            let tail = &mut page.borrow_mut()[(stat.size % PAGE) as usize..];
+            let has_data = tail.iter().any(|byte| *byte != 0);
+            tail.fill(0);
+            has_data
+        });
+        // Most of all where it hurts.
+        if is_data_lost {
+            self.starve(caller).await;
+        }
+        self.preempt(caller).await;
+        self.scheduler.await_page(caller, inode.drop_pages(0..u64::MAX)).await;
+    }
+
+    /// On an overloaded machine: a direct write drops its pages before its request, and after it.
+    pub(super) async fn drop_written_pages(&self, caller: Caller, inode: &Inode, bytes: Range<u64>) {
+        if self.scheduler.is_overloaded.get() {
+            self.preempt(caller).await;
+            self.scheduler.await_page(caller, inode.drop_pages(bytes)).await;
+            self.preempt(caller).await;
         }
     }
 
@@ -423,9 +475,7 @@ impl simulation::Kernel for Notifier {
                 *(if *wanted.start() == 0 { &mut counts.lowered } else { &mut counts.raised }) += 1;
                 let (asking, inode, has_asked) = (kernel.clone(), inode.clone(), has_asked.clone());
                 kernel.executor.spawn(async move {
-                    let _ = asking
-                        .ask_attributes(Caller { pid: simulation::DAEMON_PID, gid: 0 }, &inode, None)
-                        .await;
+                    let _ = asking.ask_attributes(asking.scheduler.new_daemon_thread(), &inode, None).await;
                     has_asked.set(true);
                 });
             }
@@ -439,6 +489,15 @@ impl simulation::Kernel for Notifier {
             let _ = sender.send(inode.stat.get().size);
         });
         Box::pin(async move { size.await.ok() })
+    }
+
+    fn activity(&self, thread: u32) -> Activity {
+        self.0.scheduler.activity(thread)
+    }
+
+    fn threads_with_descriptor(&self, node: u64) -> Vec<u32> {
+        let descriptors = self.0.scheduler.descriptors.borrow();
+        descriptors.values().filter(|(open, _)| *open == node).map(|(_, thread)| *thread).collect()
     }
 
     fn invalidate_attributes(&self, node: u64) -> Known {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `host`, `daemon`, `executor` | a machine; the client on its paused runtime; what runs the kernel and the processes |
 //! | `link`, `routing` | the client's connections, and how their messages reach the servers |
-//! | `kernel`, `syscalls`, `listing` | the kernel's caches and notifications; system calls; decoding of listings |
+//! | `kernel`, `scheduler`, `syscalls`, `listing` | the kernel's caches and notifications; its threads; system calls; decoding of listings |
 //! | `library` | the same calls on a machine that has the client library in place of a mount |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
@@ -34,6 +34,7 @@ mod operator;
 mod process;
 mod resizes;
 mod routing;
+mod scheduler;
 mod silence;
 mod snapshots;
 mod syscalls;

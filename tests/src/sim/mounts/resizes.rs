@@ -1,4 +1,5 @@
-//! One mount follows a file through its page cache while another cuts and extends it, in a cluster that has healed.
+//! One mount follows a file through its page cache while it or another cuts and extends it, in a cluster that has healed.
+//! Often the first is overloaded, and has processes that write to the file and examine it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,14 +13,26 @@ use super::syscalls::{File, Path};
 use super::workloads::files::{filled, words_of};
 use crate::sim::world::World;
 
-const RESIZES: u64 = 24;
+const RESIZES: u64 = 40;
 const WORDS_MAX: u64 = 12;
+/// Sometimes the file rests for so long, while starved readers catch up.
+const REST_MS_MAX: u64 = 500;
 const READERS: usize = 2;
+const WRITES_MAX: u64 = 48;
+
+#[derive(Clone, Copy)]
+enum Part {
+    Resizer,
+    Reader,
+    Appender,
+    Overwriter,
+    Examiner,
+}
 
 /// A file that never holds a zero.
 struct Log {
     path: Path,
-    /// Its sizes in words, each noted before the call that sets it.
+    /// Its sizes in words without the other writers, each noted before the call that sets it.
     sizes: RefCell<Vec<u64>>,
     /// The index of the last size whose call has returned.
     settled: Cell<usize>,
@@ -49,23 +62,39 @@ impl World {
         // A descriptor uses the page cache only if the file is at rest when it is opened.
         self.run_until(self.time + 2_500)?;
         for _ in 0..READERS {
-            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), libc::O_RDONLY));
+            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), Part::Reader));
         }
         self.step_mount(ids[1])?;
         self.run_until(self.time + 8 * log.pause_ms)?;
-        self.host(ids[0]).spawn(|process| take_part(process, log.clone(), libc::O_RDWR));
-        self.step_mount(ids[0])?;
-        self.wait_for_idle_mounts()
+        let env = self.mounts.env.clone();
+        self.host(ids[1]).set_overloaded(env.chance(750));
+        for part in [Part::Appender, Part::Overwriter, Part::Examiner].into_iter().filter(|_| env.chance(500))
+        {
+            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), part));
+        }
+        self.step_mount(ids[1])?;
+        let resizing = ids[usize::from(env.chance(250))];
+        self.host(resizing).spawn(|process| take_part(process, log.clone(), Part::Resizer));
+        self.step_mount(resizing)?;
+        self.wait_for_idle_mounts()?;
+        self.host(ids[1]).set_overloaded(false);
+        Ok(())
     }
 }
 
-async fn take_part(process: Process, log: Rc<Log>, flags: i32) {
+async fn take_part(process: Process, log: Rc<Log>, part: Part) {
     let (Process { kernel, caller, status, .. }, _active) = (&process, process.activate());
-    let (losses, writes) = (status.losses(), flags == libc::O_RDWR);
+    let losses = status.losses();
+    let flags = if matches!(part, Part::Reader | Part::Examiner) { libc::O_RDONLY } else { libc::O_RDWR };
     let work = async {
         let file = kernel.open(*caller, &log.path, flags).await?;
-        let result =
-            if writes { log.resize(&process, &file).await } else { log.follow(&process, &file).await };
+        let result = match part {
+            Part::Resizer => log.resize(&process, &file).await,
+            Part::Reader => log.follow(&process, &file).await,
+            Part::Appender => log.write(&process, &file, None).await,
+            Part::Overwriter => log.write(&process, &file, Some(0)).await,
+            Part::Examiner => log.examine(&process).await,
+        };
         kernel.close(*caller, file).await;
         result
     };
@@ -90,16 +119,37 @@ impl Log {
             }
             size = next;
             self.settled.update(|index| index + 1);
-            process.sleep(env.below(env.pick(&[1, self.pause_ms]))).await;
+            process.sleep(env.below(env.pick(&[1, self.pause_ms, REST_MS_MAX]))).await;
         }
         kernel.fsync(*caller, file).await
+    }
+
+    async fn write(&self, process: &Process, file: &File, offset: Option<u64>) -> Result<(), Errno> {
+        let (Process { env, kernel, caller, .. }, mut writes) = (process, 0);
+        while !self.is_finished.get() {
+            if writes < WRITES_MAX {
+                kernel.write(*caller, file, offset, filled(1, u64::MAX)).await?;
+                writes += 1;
+            }
+            process.sleep(1 + env.below(self.pause_ms)).await;
+        }
+        kernel.fsync(*caller, file).await
+    }
+
+    async fn examine(&self, process: &Process) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        while !self.is_finished.get() {
+            kernel.stat(*caller, &self.path).await?;
+            process.sleep(1 + env.below(self.pause_ms)).await;
+        }
+        Ok(())
     }
 
     async fn follow(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
         while !self.is_finished.get() {
             let settled = self.settled.get();
-            let words = words_of(&kernel.pread(*caller, file, 0, WORDS_MAX * WORD).await?);
+            let words = words_of(&kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await?);
             let sizes = self.sizes.borrow()[settled..].to_vec();
             if words.contains(&0) || sizes.iter().all(|size| *size > words.len() as u64) {
                 let details = format!("a read found {words:x?} in a file without zeros of {sizes:?} words");

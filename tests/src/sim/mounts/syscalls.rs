@@ -1,7 +1,7 @@
 //! System calls on the [kernel model](super::kernel), with the locks and requests of Linux's VFS and `fs/fuse`.
 //! On a machine without a mount each goes to the [library](super::library) instead.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use fs_client::fuse::{Opened, Operation, Reply};
 use protocol::Errno;
 
 use super::invariant::Invariant;
-use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Stat};
+use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Page, Stat};
 use super::listing::{self, Listed};
 
 /// A name in a directory, whose path from the root has its components separated by slashes.
@@ -224,7 +224,7 @@ impl Kernel {
         else {
             return Err(EPROTO);
         };
-        self.set_attributes(inode, attr.into(), valid, Some(version));
+        self.take_attributes(caller, inode, (attr.into(), valid), Some(version)).await;
         Ok(attr.into())
     }
 
@@ -261,7 +261,7 @@ impl Kernel {
         else {
             return Err(EPROTO);
         };
-        self.set_attributes(inode, attr.into(), valid, None);
+        self.take_attributes(caller, inode, (attr.into(), valid), None).await;
         Ok(())
     }
 
@@ -577,6 +577,7 @@ impl Kernel {
             if opened.flags & fopen::KEEP_CACHE == 0 {
                 dentry.inode.drop_pages(0..u64::MAX).await;
             }
+            self.scheduler.descriptors.borrow_mut().insert(opened.handle, (dentry.inode.node, caller.pid));
             Ok(self.opened(dentry, opened, flags))
         })
         .await
@@ -605,6 +606,7 @@ impl Kernel {
         let (node, handle) = (file.dentry.inode.node, file.handle);
         let flushed =
             self.request(caller, node, Operation::Flush { handle, lock_owner: caller.pid.into() }).await;
+        self.scheduler.descriptors.borrow_mut().remove(&handle);
         let (flags, flock_unlock) = (file.flags as u32, file.has_flock.get());
         let released = self.send(
             caller,
@@ -651,12 +653,19 @@ impl Kernel {
         self.env.counts.borrow_mut().cached_reads += 1;
         let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
         loop {
+            self.preempt(caller).await;
             let at = offset + bytes.len() as u64;
             if at >= end() {
                 return Ok(bytes);
             }
-            let page = self.page(caller, file, at / PAGE).await?;
-            bytes.extend(page[(at % PAGE) as usize..].iter().take(end().saturating_sub(at) as usize));
+            let page = self.take_page(caller, file, at / PAGE).await?;
+            self.preempt(caller).await;
+            let length = end().saturating_sub(at).min(PAGE - at % PAGE) as usize;
+            self.preempt(caller).await;
+            bytes.extend(&page.borrow()[(at % PAGE) as usize..][..length]);
+            if at + (length as u64) < (at / PAGE + 1) * PAGE {
+                return Ok(bytes);
+            }
         }
     }
 
@@ -668,8 +677,12 @@ impl Kernel {
                 .await
                 .map(|bytes| [bytes, vec![0; PAGE as usize]].concat()[..PAGE as usize].to_vec());
         }
+        Ok(self.take_page(caller, file, page).await?.borrow().clone())
+    }
+
+    async fn take_page(&self, caller: Caller, file: &File, page: u64) -> Result<Page, Errno> {
         let inode = &file.dentry.inode;
-        let _lock = inode.page_lock.lock().await;
+        let _lock = self.scheduler.await_page(caller, inode.page_lock.lock()).await;
         if let Some(bytes) = inode.pages.borrow().get(&page) {
             return Ok(bytes.clone());
         }
@@ -688,6 +701,7 @@ impl Kernel {
         // Pages past the end of the file cannot be mapped.
         let exists = !bytes.is_empty();
         bytes.resize(PAGE as usize, 0);
+        let bytes = Rc::new(RefCell::new(bytes));
         inode.pages.borrow_mut().extend(exists.then(|| (page, bytes.clone())));
         Ok(bytes)
     }
@@ -713,7 +727,9 @@ impl Kernel {
             (file.handle, offset.unwrap_or(inode.stat.get().size), Some(caller.pid.into()));
         let write =
             Write { handle, offset, data, flags, lock_owner, from_cache: false, kill_suid_gid: false };
+        self.drop_written_pages(caller, inode, offset..offset + length).await;
         let reply = self.request(caller, inode.node, Operation::Write(write)).await;
+        self.drop_written_pages(caller, inode, offset..offset + length).await;
         // `fuse_write_update_attr`
         self.bump_version(inode);
         inode.expire();

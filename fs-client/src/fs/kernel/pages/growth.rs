@@ -1,240 +1,242 @@
-//! Sizes that the kernel takes by itself: when a writer wakes with its reply, it raises the size to the end of the write.
+//! Answers that change the size which the kernel has. None may raise it into a page's padding.
 //!
-//! Another mount may have cut the file before that, so that the end lies in a page's padding. Therefore such a write is
-//! answered only when the kernel has no padded page below its end, and no `read` is under way. The next one
-//! begins when the writer has woken.
+//! Most are offers, which an invalidation voids. But a writer raises the size to the end of its write when it wakes, even if
+//! another mount has cut the file meanwhile. Therefore such an operation is answered only when there is no padding below its
+//! end, and no page is padded there until its caller has woken.
 
 use super::FilePages;
-use crate::backoff::Backoff;
+use super::truncations::Truncating;
+use crate::core::padding::{Sizing, Watch};
 use crate::fs::ZabFs;
-use crate::fuse::{Interrupt, Operation, RequestHeader};
-use crate::{os, processes};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use crate::fs::kernel::cache::Given;
+use crate::fuse::{Entry, Interrupt, Operation, Reply, RequestHeader};
+use crate::os;
+use protocol::{Attr, FileKind};
+use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
 
-/// A writer that gives no other sign has woken so long after its reply.
-const WAKING_MAX: Duration = Duration::from_millis(250);
-/// How long an operation waits for the reads under way. The faults of a mapping may never pause.
-const READS_END_MAX: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The smallest size of a page.
-const PAGE_BYTES_MIN: u64 = 4096;
+/// Rounds of dropping padded pages beside one for each reader. Only faults and `sendfile` bring them back more often.
+const CLEARINGS_MAX: usize = 3;
 
-/// Answered operations whose callers may still be asleep.
-#[derive(Clone, Copy, Default)]
-pub(in crate::fs) struct Untaken {
-    end: u64,
-    until: Duration,
-    /// The caller, or 0 for several and unknown ones.
-    thread: u32,
-    /// It is one append, so only its caller gives the kernel this very size.
-    is_append: bool,
-    /// It has had more time, because its caller may have waited for the page of a fill.
-    is_extended: bool,
-}
-
-/// The padded pages of one file.
-#[derive(Default)]
-pub(in crate::fs) struct Padding {
-    /// Short fills whose pages the kernel may have: the lowest end, and the number of the last.
-    fills: Cell<Option<(u64, u64)>>,
-    /// Operations that are about to be answered. No `read` begins until then.
-    answering: Cell<u32>,
-    /// Fills that are not answered.
-    filling: Cell<u32>,
-    /// Threads that were lately answered within a `read` and have made no call since: when, and until when they may be in it.
-    readers: RefCell<BTreeMap<u32, (Duration, Duration)>>,
-}
-
-impl Padding {
-    pub(in crate::fs) fn note(&self, end: u64, fill: u64) {
-        let (lowest, last) = self.fills.get().unwrap_or((end, fill));
-        self.fills.set(Some((lowest.min(end), last.max(fill))));
-    }
-
-    fn note_reader(&self, thread: u32, now: Duration) {
-        self.forget_readers(now);
-        self.readers.borrow_mut().insert(thread, (now, now + WAKING_MAX));
-    }
-
-    /// While a fill is under way, any of them may be waiting for its page.
-    fn forget_readers(&self, now: Duration) {
-        let is_filling = self.filling.get() > 0;
-        let may_read = |(since, until)| now < until || (is_filling && now < since + READS_END_MAX);
-        self.readers.borrow_mut().retain(|_, times| may_read(*times));
-    }
-
-    fn end_fill(&self, now: Duration) {
-        self.filling.set(self.filling.get() - 1);
-        for (since, until) in self.readers.borrow_mut().values_mut() {
-            *until = now.min(*since + READS_END_MAX) + WAKING_MAX;
-        }
-    }
-
-    /// One that sleeps is not forgotten: it may hold a page that another's fill has locked, and wake without a call.
-    fn has_reader(&self, now: Duration, is_meant: impl Fn(u32) -> bool) -> bool {
-        self.forget_readers(now);
-        self.readers.borrow().keys().copied().any(is_meant)
-    }
-
-    /// A reader keeps its page although that is dropped, and looks at the size only when it gets a processor again.
-    fn has_runnable_reader(&self) -> bool {
-        self.has_reader(os::boottime(), processes::is_runnable)
-    }
-
-    /// Returns when no reader may be about to copy from a page that was dropped.
-    pub(in crate::fs) async fn outwait_readers(&self) {
-        let until = os::boottime() + WAKING_MAX;
-        while self.has_runnable_reader() && os::boottime() < until {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// An invalidation from `start` on has ended, which began after `fills` fills had.
-    pub(in crate::fs) fn dropped(&self, start: u64, fills: u64) {
-        self.fills.set(self.fills.get().filter(|(lowest, last)| *lowest < start || *last > fills));
-    }
-
-    fn below(&self, end: u64) -> Option<u64> {
-        self.fills.get().map(|(lowest, _)| lowest).filter(|lowest| *lowest < end)
-    }
-}
-
-impl FilePages {
-    /// Whether a write of this mount may extend the file into a page that is being read. The mount must then know every
-    /// reader, and one that has the attributes of another's `read` would make no call.
-    pub(in crate::fs) fn may_expose_padding(&self, size: u64) -> bool {
-        (1..self.opened.get()).contains(&self.writers.get()) && !size.is_multiple_of(PAGE_BYTES_MIN)
-    }
-}
-
-/// An operation after which the kernel raises the size. It is kept until the operation is answered.
+/// An operation that forces a size on the kernel. It is kept until the operation is answered.
 pub(in crate::fs) struct Growth<'a> {
     fs: &'a Rc<ZabFs>,
     node: u64,
     end: u64,
     thread: u32,
+    sizing: Cell<Sizing>,
     is_append: bool,
 }
 
 impl ZabFs {
+    /// A request shows what its thread has left behind.
+    pub(in crate::fs) fn note_call(&self, request: RequestHeader, operation: &Operation) {
+        let exclusive = match operation {
+            // The kernel sends these in the background.
+            Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
+            Operation::Write(write) if write.from_cache => return,
+            Operation::Write(write) => {
+                Some(request.node).filter(|_| write.flags as i32 & libc::O_APPEND != 0)
+            }
+            Operation::Fallocate { .. } | Operation::SetAttr(_) => Some(request.node),
+            Operation::CopyFileRange { target_node, .. } => Some(*target_node),
+            _ => None,
+        };
+        let mut answers = self.pages.answers.borrow_mut();
+        answers.note_call(request.pid);
+        exclusive.into_iter().for_each(|node| answers.note_exclusive(node));
+        if let Some(node) = self.pages.find(self.inode(request.node)) {
+            node.padding().note_call(request.pid);
+            node.turns.called.notify_waiters();
+        }
+    }
+
     pub(in crate::fs) fn note_growth(
         self: &Rc<Self>,
         request: RequestHeader,
         operation: &Operation,
     ) -> Option<Growth<'_>> {
-        let id = request.node;
-        // An exclusive lock of the inode shows that earlier writers have woken, and so does their next call.
-        let (range, is_exclusive) = match operation {
+        let (node, offset, length) = match operation {
             Operation::Write(write) if !write.from_cache => {
-                (Some((id, write.offset, write.data.len() as u64)), write.flags as i32 & libc::O_APPEND != 0)
+                (request.node, write.offset, write.data.len() as u64)
             }
-            Operation::Fallocate { offset, length, .. } => (Some((id, *offset, *length)), true),
+            Operation::Fallocate { offset, length, mode, .. }
+                if *mode as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 =>
+            {
+                (request.node, *offset, *length)
+            }
             Operation::CopyFileRange { target_node, target_offset, length, .. } => {
-                (Some((*target_node, *target_offset, *length)), true)
-            }
-            Operation::SetAttr(_) => (None, true),
-            Operation::Flush { .. } | Operation::Read { .. } | Operation::GetAttr { .. } => {
-                if let Some(node) = self.pages.find(self.inode(id)) {
-                    node.cached_pages.padding.readers.borrow_mut().remove(&request.pid);
-                }
-                (None, false)
+                (*target_node, *target_offset, *length)
             }
             _ => return None,
         };
-        self.names.lending.amend(range.map_or(id, |(node, ..)| node), |given| {
-            if is_exclusive || (request.pid != 0 && given.untaken.thread == request.pid) {
-                given.untaken = Untaken::default();
-            }
-        });
-        let (node, offset, length) = range?;
-        let is_append = is_exclusive && matches!(operation, Operation::Write(_));
-        let growth =
-            Growth { fs: self, node, end: offset.saturating_add(length), thread: request.pid, is_append };
+        let is_append =
+            matches!(operation, Operation::Write(write) if write.flags as i32 & libc::O_APPEND != 0);
+        let (end, thread) = (offset.saturating_add(length), request.pid);
+        let growth = Growth { fs: self, node, end, thread, sizing: Cell::new(Sizing::Raises), is_append };
         growth.note();
         Some(growth)
     }
 
-    fn untaken(&self, node: u64) -> Option<Untaken> {
-        self.names
-            .lending
-            .given(node)
-            .map(|given| given.untaken)
-            .filter(|untaken| os::boottime() < untaken.until)
+    /// While the kernel extends a file for this operation, it takes no other size. So cached reads wait as for a truncation.
+    pub(in crate::fs) fn suspend_sizes(&self, growth: Option<&Growth<'_>>) -> Option<Truncating> {
+        let is_read = |node: Rc<FilePages>| node.readers.get() > 0;
+        let growth = growth.filter(|growth| self.pages.find(self.inode(growth.node)).is_some_and(is_read))?;
+        let is_inside =
+            self.names.lending.given(growth.node).is_some_and(|given| growth.end <= given.size_min);
+        (!is_inside).then(|| self.pages.truncations.begin(growth.node, growth.thread))
+    }
+
+    /// A write at `offset` has this answer.
+    pub(in crate::fs) fn note_written(&self, node: u64, offset: u64, reply: &Reply) {
+        if let Reply::Written(length @ 1..) = reply {
+            let end = offset.saturating_add((*length).into());
+            self.names.lending.amend(node, |given| given.written_end = given.written_end.max(end));
+        }
+    }
+
+    /// The kernel has at least the size up to which it has written, if all writers have woken.
+    pub(in crate::fs) fn note_writes_taken(&self, node: u64) {
+        if self.untaken_end(node) == 0 {
+            self.names.lending.amend(node, |given| given.size_min = given.size_min.max(given.written_end));
+        }
     }
 
     /// The largest size that the kernel may yet take from an answered operation.
-    pub(in crate::fs) fn untaken_end(&self, node: u64) -> u64 {
-        self.untaken(node).map_or(0, |untaken| untaken.end)
+    pub(super) fn untaken_end(&self, node: u64) -> u64 {
+        self.pages.answers.borrow().forced_size(node)
     }
 
-    /// Returns when the operations that are answered by now raise the size above `end` no more. False if only time says so.
-    pub(in crate::fs) async fn outwait_growth(&self, request: RequestHeader, end: u64) -> bool {
-        let (id, mut backoff) =
-            (request.node, Backoff::new(Duration::from_millis(1), Duration::from_millis(20)));
-        let Some(awaited) = self.untaken(id).filter(|untaken| untaken.end > end) else { return true };
-        let is_awaited = |untaken: Untaken| (untaken.end, untaken.until) == (awaited.end, awaited.until);
-        while os::boottime() < awaited.until {
-            let believed =
-                self.kernel.correct_size(self.inode(id), request.pid, 0..=u64::MAX, Duration::ZERO).await;
-            self.names.lending.amend(id, |given| {
-                if is_awaited(given.untaken) && awaited.is_append && believed == Some(awaited.end) {
-                    given.untaken = Untaken::default();
-                }
-            });
-            if self.names.lending.given(id).is_none_or(|given| given.untaken.end <= end) {
-                return true;
-            }
-            backoff.wait().await;
+    /// Whether the kernel is known to have exactly this size.
+    pub(super) fn has_size(&self, node: u64, size: u64) -> bool {
+        let is_exact =
+            self.names.lending.given(node).is_none_or(|given| [given.size_min, given.size_max] == [size; 2]);
+        is_exact && self.pages.find(self.inode(node)).is_none_or(|node| !node.cached_pages.is_corrected())
+    }
+
+    /// The thread is sent these attributes, in a reply that follows without a wait.
+    pub(in crate::fs) fn note_offer(&self, thread: u32, attr: &Attr) {
+        let node = self.node_id(attr.inode);
+        if attr.kind == FileKind::File && !self.has_size(node, attr.size) {
+            self.note_answer(thread, (node, attr.size), Sizing::Offers);
         }
-        false
     }
 
-    /// Runs a fill for this caller.
-    pub(in crate::fs) async fn count_fill<T>(
-        &self,
-        request: RequestHeader,
-        fill: impl Future<Output = T>,
-    ) -> T {
-        let node = self.pages.get(self.inode(request.node));
-        let padding = &node.cached_pages.padding;
-        padding.forget_readers(os::boottime());
-        padding.filling.set(padding.filling.get() + 1);
-        let answer = fill.await;
-        padding.end_fill(os::boottime());
-        if self.kernel.device().is_some() {
-            padding.note_reader(request.pid, os::boottime());
+    /// The same for an entry, which cannot wait. If its size might show padding the kernel is made to discard it, and to ask.
+    pub(in crate::fs) fn offer_entry(&self, thread: u32, entry: &Entry) {
+        let is_early = |node: Rc<FilePages>| {
+            let is_moving = node.turns.answering.get() > 0 || node.cached_pages.are_stale();
+            node.readers.get() > 0
+                && (node.padding().below(entry.attr.size).is_some()
+                    || (is_moving && !self.has_size(entry.node, entry.attr.size)))
+        };
+        if self.pages.find(entry.attr.inode).is_some_and(is_early) {
+            self.kernel.invalidate_attributes(entry.node);
+        } else {
+            self.note_offer(thread, &entry.attr);
         }
-        answer
     }
 
-    /// Returns when a `read` of a file of `size` may begin. Here the reader holds no page that a writer could wait for.
-    pub(in crate::fs) async fn admit_reader(&self, request: RequestHeader, padding: &Padding, size: u64) {
-        let until = os::boottime() + 2 * READS_END_MAX;
-        while os::boottime() < until {
-            if padding.answering.get() > 0 {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            } else if self.untaken_end(request.node) > size {
-                self.outwait_growth(request, size).await;
+    /// Returns the attributes for a reply that the kernel takes in any case, and that must follow without a wait.
+    pub(in crate::fs) async fn impose_size(
+        self: &Rc<Self>,
+        thread: u32,
+        mut attr: Attr,
+        is_truncation: bool,
+        caller: &Interrupt,
+    ) -> Attr {
+        let id = self.node_id(attr.inode);
+        self.names.lending.note_size(id, attr.size);
+        if attr.kind != FileKind::File || self.has_size(id, attr.size) && !is_truncation {
+            return attr;
+        }
+        let mut growth = Growth {
+            fs: self,
+            node: id,
+            end: attr.size,
+            thread,
+            sizing: Cell::new(Sizing::Sets),
+            is_append: false,
+        };
+        let Some(node) = self.pages.find(attr.inode).filter(|node| node.readers.get() > 0) else {
+            return attr;
+        };
+        if is_truncation {
+            self.prepare_truncation(&node, attr.size).await;
+            return attr;
+        }
+        let _turn = node.turns.lock.lock().await;
+        // A `read` may have had a larger size put in place meanwhile.
+        attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
+        self.names.lending.note_size(id, attr.size);
+        growth.end = attr.size;
+        growth.drop_padding(caller).await;
+        attr
+    }
+
+    /// Until it has the answer the kernel writes no page back and takes no size, so nothing here waits for a page for long.
+    async fn prepare_truncation(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
+        let (id, _answering) = (self.node_id(node.inode), Answering::begin(node));
+        node.turns.cuts.update(|cuts| cuts + 1);
+        node.turns.unpadded_end.update(|end| end.max(size));
+        if node.padding().below(size).is_some() {
+            // Once other mounts' changes are out of the cache, padding is what an extension adds.
+            node.cached_pages.wait_fresh().await;
+            self.outwait_holders(node).await;
+        }
+        if node.cached_pages.is_corrected()
+            || self.names.lending.given(id).is_some_and(|given| given.size_max > size)
+        {
+            self.drop_end(node, size).await;
+        }
+    }
+
+    /// The last writable descriptor of the file was released.
+    pub(in crate::fs) fn note_writers_gone(&self, node: &FilePages) {
+        let id = self.node_id(node.inode);
+        self.pages.answers.borrow_mut().note_closed(id);
+        self.note_writes_taken(id);
+    }
+
+    /// A cached descriptor is about to be returned. Its file may have padding from a time when the mount did not care.
+    pub(in crate::fs) async fn note_cached_open(&self, thread: u32, node: &FilePages, keeps_pages: bool) {
+        let id = self.node_id(node.inode);
+        if keeps_pages && let Some(Given { size_min, .. }) = self.names.lending.given(id) {
+            let size = match self.has_size(id, size_min) {
+                true => size_min,
+                false => self.engine.namespace.attr(node.inode).await.map_or(0, |attr| attr.size),
+            };
+            node.padding().note(size);
+        }
+        if node.padding().watch() != Watch::Off {
+            node.padding().adopt(thread);
+        }
+        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(|answer| answer.zeroes()).collect();
+        for answer in zeroing {
+            if answer.is_taken(self.kernel.activity(answer.thread), os::boottime()) {
+                self.pages.answers.borrow_mut().take(&answer);
             } else {
-                break;
+                node.padding().note(answer.size);
+                self.kernel.invalidate_attributes(id);
             }
-        }
-        if self.kernel.device().is_some() {
-            padding.note_reader(request.pid, os::boottime());
         }
     }
 
-    /// A fill ends that has waited in vain. Before it raises the size, a writer drops its pages, and may have waited for that.
-    pub(in crate::fs) fn extend_growth(&self, node: u64) {
-        self.names.lending.amend(node, |given| {
-            if !std::mem::replace(&mut given.untaken.is_extended, true) {
-                given.untaken.until = os::boottime() + WAKING_MAX;
+    fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
+        if sizing.zeroes()
+            && let Some(node) = self.pages.find(self.inode(id)).filter(|node| node.readers.get() > 0)
+        {
+            node.padding().note(size);
+        }
+        let now = os::boottime();
+        let others = self.pages.answers.borrow_mut().note(now, thread, (id, size), sizing);
+        // This thread sleeps until it has the reply.
+        for other in others.iter().filter(|other| other.thread != thread || thread == 0) {
+            let activity = self.kernel.activity(other.thread);
+            if other.is_taken(activity, now) {
+                self.pages.answers.borrow_mut().take(other);
             }
-            given.size_max = given.size_max.max(given.untaken.end);
-        });
+        }
     }
 }
 
@@ -243,34 +245,58 @@ impl Growth<'_> {
         self.fs.names.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
     }
 
-    /// Returns when no reader has a padded page below the end. The reply must follow without a wait.
-    pub(in crate::fs) async fn drop_padding(&self, is_write: bool, caller: &Interrupt) {
+    /// As [`drop_padding`](Self::drop_padding) for a write, which takes turns with cached reads if it may change the size.
+    pub(in crate::fs) async fn await_turn(&self, caller: &Interrupt) {
         let Some(node) = self.fs.pages.find(self.fs.inode(self.node)) else { return };
-        let padding = &node.cached_pages.padding;
-        // The other operations keep the kernel from taking the size that a fill may wait for.
-        let is_read = || (is_write && padding.filling.get() > 0) || padding.has_runnable_reader();
-        if padding.below(self.end).is_none() && padding.readers.borrow().is_empty() && !is_read() {
+        let is_inside =
+            self.fs.names.lending.given(self.node).is_some_and(|given| self.end <= given.size_min);
+        let is_contested = node.turns.is_contested.get();
+        let is_read = node.padding().watch() != Watch::Off || node.cached_pages.is_corrected();
+        let is_padded = node.padding().below(self.end).is_some();
+        if !(is_padded || is_contested || is_read && (self.is_append || !is_inside)) {
+            self.sizing.set(Sizing::Overwrites);
             return;
         }
-        // From here on every `read` asks for attributes first.
-        self.fs.kernel.invalidate_attributes(self.node);
-        padding.answering.set(padding.answering.get() + 1);
-        let until = os::boottime() + READS_END_MAX;
-        while os::boottime() < until && !caller.is_abandoned() {
-            // A reader that sleeps may have just asked for a page.
-            let was_read = is_read();
-            self.fs.kernel.drain_requests().await;
-            match padding.below(self.end) {
-                _ if was_read || is_read() => tokio::time::sleep(POLL_INTERVAL).await,
-                Some(start) => tokio::select! {
-                    biased;
-                    _ = self.fs.invalidate(node.clone(), start..u64::MAX) => {}
-                    () = caller.abandoned() => {}
-                },
-                None => break,
+        let waiting = async {
+            let turn = node.turns.lock.lock().await;
+            let _answering = Answering::begin(&node);
+            // A short fill that is under way would wait for this writer, and the writer for its page.
+            drop(node.cached_pages.correction.lock().await);
+            if node.readers.get() > 0 {
+                self.fs.watch_reads(&node).await;
+                self.fs.outwait_reads(&node).await;
             }
+            self.clear(&node).await;
+            drop(turn);
+        };
+        tokio::select! {
+            biased;
+            () = waiting => {}
+            () = caller.abandoned() => {}
         }
-        padding.answering.set(padding.answering.get() - 1);
+    }
+
+    /// Returns when no reader has a padded page below the end. The reply must follow without a wait.
+    pub(in crate::fs) async fn drop_padding(&self, caller: &Interrupt) {
+        let Some(node) = self.fs.pages.find(self.fs.inode(self.node)) else { return };
+        let _answering = Answering::begin(&node);
+        tokio::select! {
+            biased;
+            () = self.clear(&node) => {}
+            () = caller.abandoned() => {}
+        }
+    }
+
+    async fn clear(&self, node: &Rc<FilePages>) {
+        let (mut round, mut is_last) = (0, false);
+        while !is_last && node.padding().below(self.end).is_some() {
+            round += 1;
+            is_last = round >= CLEARINGS_MAX + node.padding().readers().count();
+            if is_last {
+                node.turns.unpadded_end.update(|end| end.max(self.end));
+            }
+            self.fs.clear_padding(node, self.end).await;
+        }
     }
 }
 
@@ -278,30 +304,26 @@ impl Drop for Growth<'_> {
     fn drop(&mut self) {
         // Again, as a correction may have come in between.
         self.note();
-        let now = os::boottime();
-        self.fs.names.lending.amend(self.node, |given| {
-            let Self { end, thread, is_append, .. } = *self;
-            let own = Untaken { end, until: now + WAKING_MAX, thread, is_append, is_extended: false };
-            given.untaken = match now < given.untaken.until {
-                true => Untaken { end: given.untaken.end.max(end), thread: 0, is_append: false, ..own },
-                false => own,
-            };
-        });
+        self.fs.note_answer(self.thread, (self.node, self.end), self.sizing.get());
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Counts an operation that is about to be answered.
+struct Answering<'a>(&'a FilePages);
 
-    #[test]
-    fn a_reader_that_sleeps_through_the_fill_of_another_counts_when_it_wakes() {
-        let (padding, late) = (Padding::default(), 4 * WAKING_MAX);
-        padding.note_reader(7, Duration::ZERO);
-        padding.filling.set(1);
-        assert!(!padding.has_reader(late, |_| false));
-        padding.end_fill(late);
-        assert!(padding.has_reader(late, |thread| thread == 7));
-        assert!(!padding.has_reader(late + WAKING_MAX, |_| true));
+impl<'a> Answering<'a> {
+    fn begin(node: &'a FilePages) -> Self {
+        node.turns.answering.update(|count| count + 1);
+        Self(node)
+    }
+}
+
+impl Drop for Answering<'_> {
+    fn drop(&mut self) {
+        let turns = &self.0.turns;
+        turns.answering.update(|count| count - 1);
+        if turns.answering.get() == 0 {
+            turns.unpadded_end.set(0);
+        }
     }
 }

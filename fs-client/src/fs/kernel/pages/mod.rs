@@ -11,17 +11,20 @@
 //! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
 
 mod baselines;
+mod corrections;
 mod ends;
 mod gather;
+mod grace;
 mod growth;
+mod recalls;
 mod sharing;
 mod truncations;
 mod write_back;
 
-pub(in crate::fs) use growth::Untaken;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
+use crate::core::padding::Answers;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::processes;
@@ -64,6 +67,7 @@ pub(in crate::fs) struct PageCache {
     files: InodeTable<FilePages>,
     mappings: Mappings,
     page_room: write_back::PageRoom,
+    answers: RefCell<Answers>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: truncations::Truncations,
 }
@@ -90,6 +94,9 @@ pub(crate) struct FilePages {
     pub(in crate::fs) opened: Cell<u32>,
     pub(in crate::fs) writers: Cell<u32>,
     pub(in crate::fs) mappers: Cell<u32>,
+    /// Those that read through the page cache beside writers that bypass it.
+    pub(in crate::fs) readers: Cell<u32>,
+    turns: grace::Turns,
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
@@ -140,12 +147,13 @@ pub(crate) struct CachedPages {
     /// Invalidations after a recall: those that have not ended, and all.
     stale: Cell<u32>,
     recalls: Cell<u64>,
+    /// Recalls whose own invalidation has not returned.
+    recalling: Cell<u32>,
     fresh: Notify,
     /// Held by the fill that corrects the size which the kernel has.
     correction: tokio::sync::Mutex<()>,
     /// Held by the `read` that raises it.
     raising: tokio::sync::Mutex<()>,
-    padding: growth::Padding,
 }
 
 impl CachedPages {
@@ -166,7 +174,7 @@ impl CachedPages {
         self.stale.get() > 0
     }
 
-    pub(in crate::fs) fn begin_stale(&self) {
+    fn begin_stale(&self) {
         self.stale.set(self.stale.get() + 1);
         self.recalls.set(self.recalls.get() + 1);
     }
@@ -176,9 +184,12 @@ impl CachedPages {
         self.recalls.get()
     }
 
-    /// The pages are dropped. The next size would show their padding to a reader that still has one.
-    pub(in crate::fs) async fn end_stale(&self) {
-        self.padding.outwait_readers().await;
+    /// Whether the mount may be asking the kernel for its size. The bounds of that say nothing meanwhile.
+    fn is_corrected(&self) -> bool {
+        self.correction.try_lock().is_err() || self.raising.try_lock().is_err()
+    }
+
+    fn end_stale(&self) {
         self.stale.set(self.stale.get() - 1);
         if !self.are_stale() {
             self.fresh.notify_waiters();
@@ -442,9 +453,6 @@ impl ZabFs {
             let (pages, _thread) = (&node.cached_pages, fs.pages.mappings.threads.acquire().await);
             let fills = pages.fills.get();
             let result = fs.kernel.invalidate(fs.node_id(node.inode), range.clone()).await;
-            if result.is_ok() && range.end == u64::MAX {
-                pages.padding.dropped(range.start, fills);
-            }
             match &result {
                 Ok(()) if range == WHOLE_FILE => pages.dropped.set(pages.dropped.get().max(fills)),
                 Ok(()) => {}

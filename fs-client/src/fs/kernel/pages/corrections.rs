@@ -1,0 +1,245 @@
+//! Putting a size in place in the kernel, before a `read` through the page cache relies on it.
+//!
+//! The kernel discards the size in a reply if other attributes of the inode arrived or were invalidated meanwhile. A `read`
+//! would then end early, or run into a page's padding. So the mount has the kernel ask again, from a thread of its own, and
+//! watches until the size is in place.
+
+use super::{FilePages, WHOLE_FILE};
+use crate::backoff::Backoff;
+use crate::core::padding::Sizing;
+use crate::fs::ZabFs;
+use crate::fuse::RequestHeader;
+use crate::os;
+use protocol::{Attr, Errno, mutant};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long the first correction may take. Each further one gets twice as long, up to the second value.
+const PATIENCE_MIN: Duration = Duration::from_millis(20);
+const PATIENCE_MAX: Duration = Duration::from_secs(1);
+/// After this many the fill fails. That frees its pages for a call which keeps the kernel from taking sizes.
+pub(super) const CORRECTIONS_MAX: u32 = 10;
+
+pub(super) fn patience(round: u32) -> Duration {
+    Backoff::new(PATIENCE_MIN, PATIENCE_MAX).nth(round)
+}
+
+impl ZabFs {
+    /// The attributes for a GETATTR or STATX, in a reply that follows without a wait.
+    pub(in crate::fs) async fn stat_for_kernel(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        handle: Option<u64>,
+    ) -> Result<Attr, Errno> {
+        let mut attr = self.stat(request).await?;
+        let reads = handle.is_some_and(|handle| self.reads_pages(handle));
+        if let Some(node) = self.pages.find(attr.inode).filter(|node| reads || node.readers.get() > 0) {
+            attr = Box::pin(self.agree_on_size(request, &node, attr, reads)).await?;
+            if reads {
+                self.note_reading(&node, request.pid);
+            }
+        }
+        self.note_offer(request.pid, &attr);
+        Ok(attr)
+    }
+
+    pub(super) fn reads_pages(&self, handle: u64) -> bool {
+        self.handles.file(handle).is_ok_and(|file| file.reads_pages.get())
+    }
+
+    /// The attributes at a moment when the kernel would neither take the file for shorter, nor show padding.
+    async fn agree_on_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Rc<FilePages>,
+        mut attr: Attr,
+        reads: bool,
+    ) -> Result<Attr, Errno> {
+        let id = request.node;
+        if !reads && self.has_size(id, attr.size) && node.padding().below(attr.size).is_none() {
+            return Ok(attr);
+        }
+        if node.cached_pages.is_corrected() && os::is_own(request.pid) {
+            // Whoever waits for this may have the turn, or the lock of a page.
+            let may_be_cut = self.pages.answers.borrow().of(id).any(|answer| answer.sizing == Sizing::Sets);
+            if may_be_cut || !node.padding().lowers(attr.size) {
+                self.clear_padding(node, attr.size).await;
+            }
+            return Ok(attr);
+        }
+        if reads && node.readers.get() > 0 && node.cached_pages.are_stale() {
+            // A recall is held up by one page, and has left those after it. `stat` goes on, but a `read` would show them.
+            let _ = self.invalidate(node.clone(), WHOLE_FILE).await;
+        }
+        let (_turn, mut is_old) = match node.turns.lock.try_lock() {
+            Ok(turn) => (turn, false),
+            Err(_) => (node.turns.lock.lock().await, true),
+        };
+        is_old |= reads && self.outwait_writers(node, attr.size).await;
+        if is_old {
+            attr = self.stat(request).await?;
+        }
+        self.note_writes_taken(id);
+        if reads {
+            attr = self.forget_larger_size(request, node, attr).await?;
+        } else {
+            self.drop_stale_end(node, attr.size).await;
+        }
+        match self.raise_size(request, node, attr.size).await {
+            Ok(cut) => Ok(cut.unwrap_or(attr)),
+            Err(errno) if reads => {
+                tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
+                Err(errno)
+            }
+            // The caller takes its result from the reply, whatever the kernel keeps.
+            Err(_) => {
+                self.kernel.invalidate_attributes(id);
+                Ok(attr)
+            }
+        }
+    }
+
+    /// If the kernel discards the answer and the file grows, a `read` would end at a size from before a truncation.
+    async fn forget_larger_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Rc<FilePages>,
+        mut attr: Attr,
+    ) -> Result<Attr, Errno> {
+        let id = request.node;
+        for round in 0..CORRECTIONS_MAX {
+            let exceeds = |size| self.names.lending.given(id).is_some_and(|given| given.size_max > size);
+            if !exceeds(attr.size) || self.untaken_end(id) > attr.size {
+                break;
+            }
+            let correcting = node.cached_pages.correction.lock().await;
+            let believed = self.lower_size(request, node, attr.size, round).await;
+            drop(correcting);
+            attr = self.stat(request).await?;
+            if believed.is_none() {
+                break;
+            }
+        }
+        Ok(attr)
+    }
+
+    /// Returns when the kernel believes at least `size`, and has no padding below it. If the file is cut meanwhile, that holds
+    /// for the attributes that are returned.
+    async fn raise_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Rc<FilePages>,
+        mut size: u64,
+    ) -> Result<Option<Attr>, Errno> {
+        let (id, mut cut) = (request.node, None);
+        let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
+        for round in 0..CORRECTIONS_MAX {
+            if node.readers.get() > 0 {
+                self.clear_padding(node, size).await;
+            }
+            // One at a time: meanwhile `size_min` says nothing.
+            let raising = node.cached_pages.raising.lock().await;
+            let before = size_min();
+            if before >= size || mutant!("reads-end-at-an-old-size") {
+                return Ok(cut);
+            }
+            self.names.lending.amend(id, |given| given.size_min = u64::MAX);
+            let believed =
+                self.kernel.correct_size(node.inode, request.pid, size..=u64::MAX, patience(round)).await;
+            self.names
+                .lending
+                .amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
+            drop(raising);
+            match believed {
+                None if !self.kernel.sees(request.pid) => break,
+                Some(believed) if believed < size => {}
+                _ => return Ok(cut),
+            }
+            self.outwait_forced(node).await;
+            let attr = self.stat(request).await?;
+            if attr.size < size {
+                (size, cut) = (attr.size, Some(attr));
+            } else if node.readers.get() > 0 {
+                // The next attempt gives the kernel this size.
+                self.clear_padding(node, attr.size).await;
+            }
+        }
+        Err(Errno::EIO)
+    }
+
+    /// A recall's invalidation may be held up by a fill, and leave the page in which another mount has cut the file.
+    async fn drop_stale_end(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
+        if node.readers.get() > 0 && node.cached_pages.are_stale() {
+            self.drop_end(node, size).await;
+        }
+    }
+
+    /// Drops the page in which the file now ends. The kernel would cut it in place, while a reader may be copying it.
+    pub(super) async fn drop_end(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
+        let end = size..size.saturating_add(1);
+        let is_locked = || node.padding().is_filling(end.clone());
+        if !is_locked() {
+            let mut dropping = self.invalidate(node.clone(), end.clone());
+            // A fill that has the page by now may be waiting for the caller, and so may all threads that invalidate.
+            let waiting =
+                async { while timeout(PATIENCE_MIN, &mut dropping).await.is_err() && !is_locked() {} };
+            let _ = timeout(PATIENCE_MAX, waiting).await;
+        }
+    }
+
+    /// One attempt to have the kernel believe at most `end`, under the lock `correction`. Returns what it believes.
+    pub(super) async fn lower_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Rc<FilePages>,
+        end: u64,
+        round: u32,
+    ) -> Option<u64> {
+        let id = request.node;
+        self.drop_stale_end(node, end).await;
+        let before = self.names.lending.given(id).map_or(0, |given| given.size_max);
+        // The kernel discards the attributes that are on their way to it.
+        let untaken = self.untaken_end(id);
+        self.names.lending.amend(id, |given| given.size_max = untaken);
+        self.kernel.invalidate_attributes(id);
+        let since = node.padding().mark();
+        let mut believed =
+            self.kernel.correct_size(node.inode, request.pid, 0..=u64::MAX, Duration::ZERO).await;
+        if let Some(size) = believed.filter(|size| *size > end) {
+            node.padding().set_lowering(Some((size, since)));
+            believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
+            node.padding().set_lowering(None);
+        }
+        self.names.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+        believed
+    }
+
+    /// An append has taken effect, which the kernel takes to end at `end`. If other mounts have appended too, that is a size
+    /// which the file never had, and cached reads would end there.
+    pub(in crate::fs) async fn correct_append(self: &Rc<Self>, request: RequestHeader, end: u64) {
+        let node = self.pages.get(self.inode(request.node));
+        if node.readers.get() == 0 {
+            return;
+        }
+        let (committed, size) = self.engine.files.last_sizes(node.inode);
+        if size > end {
+            // The bytes are written, whatever becomes of this.
+            let _ = self.raise_size(request, &node, size).await;
+        } else if committed.is_some() && size < end {
+            // The file was cut. No fill may reach up to the pages that the writer drops when it wakes, unless it ends there.
+            let correcting = node.cached_pages.correction.lock().await;
+            self.lower_size(request, &node, size, 0).await;
+            drop(correcting);
+            node.padding().note(size);
+        }
+    }
+
+    /// Whether a GETATTR is that of a correction. It must not wait for pages, which wait for it.
+    pub(in crate::fs) fn is_correcting_size(&self, request: RequestHeader) -> bool {
+        self.pages
+            .find(self.inode(request.node))
+            .is_some_and(|node| node.cached_pages.correction.try_lock().is_err())
+            && os::is_own(request.pid)
+    }
+}

@@ -1,0 +1,240 @@
+//! Grace periods: waiting until the threads that may have a padded page, or an untaken size, have run.
+//!
+//! [`core::padding`](crate::core::padding) has the reasons and the state.
+
+use super::{FilePages, WHOLE_FILE};
+use crate::backoff::Backoff;
+use crate::core::padding::{Activity, Padding, Progress, Sizing, Untaken, Verdict, Watch};
+use crate::fs::ZabFs;
+use crate::os;
+use std::cell::{Cell, RefCell, RefMut};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::timeout;
+
+/// A thread that waits for a page so long, while nothing here has one locked, waits for another file.
+const BLOCKED_MAX: Duration = Duration::from_millis(100);
+/// A writer that waits for a page so long waits for the fill that waits for it.
+const DEADLOCK_MAX: Duration = Duration::from_millis(5);
+/// How long a write waits for fills that cannot show padding.
+const FILLS_END_MAX: Duration = Duration::from_secs(2);
+/// Threads that are examined in one turn of the mount.
+const LOOKS_PER_TURN: usize = 16;
+
+/// How the reads of one file and the changes of its size take turns.
+#[derive(Default)]
+pub(in crate::fs) struct Turns {
+    padding: RefCell<Padding>,
+    /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
+    pub(super) lock: Mutex<()>,
+    /// Operations that force a size on the kernel and are about to be answered.
+    pub(super) answering: Cell<u32>,
+    /// One of them drops no more pages: below this, only a mapping gets a padded one.
+    pub(super) unpadded_end: Cell<u64>,
+    /// Another mount has changed the file while it was read and written here.
+    pub(super) is_contested: Cell<bool>,
+    /// Truncations through this mount.
+    pub(super) cuts: Cell<u64>,
+    /// A thread has made a call.
+    pub(super) called: Notify,
+}
+
+/// A thread that has to run.
+#[derive(Clone, Copy)]
+enum Awaited {
+    Reader(u32),
+    Caller(Untaken),
+}
+
+impl FilePages {
+    pub(in crate::fs) fn padding(&self) -> RefMut<'_, Padding> {
+        self.turns.padding.borrow_mut()
+    }
+}
+
+impl ZabFs {
+    /// The thread is answered within a `read`, or a fault.
+    pub(super) fn note_reading(&self, node: &FilePages, thread: u32) {
+        if self.kernel.sees_threads(thread) {
+            let known = node.padding().note_reading(thread);
+            for gone in known.into_iter().filter(|other| self.kernel.activity(*other) == Activity::Gone) {
+                node.padding().forget(gone);
+            }
+        }
+    }
+
+    /// Returns when the kernel may have a file of `size`, as far as the padding goes that there is now.
+    pub(super) async fn clear_padding(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
+        let Some(start) = node.padding().below(size) else { return };
+        self.watch_reads(node).await;
+        let begun = node.padding().mark();
+        let zeroing = || self.callers(node, |answer| answer.zeroes() && node.readers.get() > 0);
+        let is_locked = |_| node.padding().is_filling(start..u64::MAX);
+        self.outwait(node, zeroing(), is_locked).await;
+        let _ = self.invalidate(node.clone(), start..u64::MAX).await;
+        let readers: Vec<_> = node.padding().readers().map(Awaited::Reader).collect();
+        self.outwait(node, readers, is_locked).await;
+        node.padding().cleared(start, begun);
+    }
+
+    /// A grace period that leaves the pages where they are.
+    pub(super) async fn outwait_holders(&self, node: &FilePages) {
+        self.watch_reads(node).await;
+        self.outwait(node, self.callers(node, Untaken::zeroes), |_| false).await;
+        let readers = node.padding().readers().map(Awaited::Reader).collect();
+        self.outwait(node, readers, |_| false).await;
+    }
+
+    /// Another mount is about to change the file, and may cut it. From now on all writes take turns with the cached reads.
+    pub(super) fn note_contest(&self, node: &FilePages) {
+        if node.readers.get() > 0 && node.writers.get() > 0 {
+            node.turns.is_contested.set(true);
+        }
+    }
+
+    /// The file's pages were dropped for another mount. Returns when that may go on.
+    pub(super) async fn outwait_users(&self, node: &FilePages) {
+        if node.turns.is_contested.get() {
+            self.outwait_forced(node).await;
+        } else if node.readers.get() == 0 && node.padding().below(u64::MAX).is_some() {
+            // A mapping or `sendfile`. With cached descriptors the wait is left to whoever raises the size.
+            let readers = node.padding().active_readers().map(Awaited::Reader).collect();
+            self.outwait(node, readers, |_| false).await;
+        }
+    }
+
+    /// Returns when the reads that were let in have had their fills. One that came later might have to fail.
+    pub(super) async fn outwait_reads(&self, node: &FilePages) {
+        let (until, mut backoff) = (os::boottime() + FILLS_END_MAX, pauses());
+        loop {
+            let readers = node.padding().active_readers().map(Awaited::Reader).collect();
+            self.outwait(node, readers, |now| now < until && node.padding().is_filling(WHOLE_FILE)).await;
+            // One that sleeps may have just asked for a page.
+            self.kernel.drain_requests().await;
+            let is_filling = node.padding().is_filling(WHOLE_FILE);
+            if os::boottime() >= until || !(is_filling || node.padding().active_readers().next().is_some()) {
+                return;
+            }
+            if is_filling {
+                backoff.wait().await;
+            }
+        }
+    }
+
+    /// Returns when the callers that were answered by now force no size above `size` on the kernel any more. False if one
+    /// waits for a page instead, which may be that of a fill that waits for this.
+    pub(super) async fn outwait_growth(&self, node: &FilePages, size: u64) -> bool {
+        let callers = self.callers(node, |answer| answer.is_forced() && answer.size > size);
+        self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
+    }
+
+    /// Returns when the kernel takes sizes again, which it does not until the caller of a truncation or extension has woken.
+    pub(super) async fn outwait_forced(&self, node: &FilePages) {
+        self.outwait(node, self.callers(node, Untaken::is_forced), |_| false).await;
+    }
+
+    /// Returns when a `read` of a file of `size` may begin. Here it holds no page that a writer could wait for, as its fill
+    /// would if another mount cut the file. False if there was nothing to wait for.
+    pub(super) async fn outwait_writers(&self, node: &FilePages, size: u64) -> bool {
+        let (was_answering, mut backoff) = (node.turns.answering.get() > 0, pauses());
+        while node.turns.answering.get() > 0 {
+            backoff.wait().await;
+        }
+        let is_watched = node.padding().watch() != Watch::Off;
+        let callers = self.callers(node, |answer| {
+            answer.is_forced() && (answer.size > size || is_watched && answer.sizing != Sizing::Overwrites)
+        });
+        let is_awaited = !callers.is_empty();
+        self.outwait(node, callers, |_| false).await;
+        was_answering || is_awaited
+    }
+
+    fn callers(&self, node: &FilePages, is_meant: impl Fn(&Untaken) -> bool) -> Vec<Awaited> {
+        self.pages
+            .answers
+            .borrow()
+            .of(self.node_id(node.inode))
+            .filter(is_meant)
+            .map(Awaited::Caller)
+            .collect()
+    }
+
+    /// From its return on, the mount knows every thread that reads the file through the page cache.
+    pub(super) async fn watch_reads(&self, node: &FilePages) {
+        if node.readers.get() == 0 || node.padding().watch() == Watch::AllReads {
+            return;
+        }
+        node.padding().widen_watch(Watch::NewReads);
+        self.kernel.invalidate_attributes(self.node_id(node.inode));
+        let threads = self.kernel.threads_with_descriptor(node.inode).await;
+        let mut padding = node.padding();
+        threads.into_iter().for_each(|thread| padding.adopt(thread));
+        padding.widen_watch(Watch::AllReads);
+    }
+
+    async fn outwait(&self, node: &FilePages, threads: Vec<Awaited>, is_locked: impl Fn(Duration) -> bool) {
+        self.outwait_unless_blocked(node, threads, BLOCKED_MAX, is_locked).await;
+    }
+
+    /// Returns when these threads have run. False if some wait for a page instead, for `patience` and although `is_locked`
+    /// says that none is.
+    async fn outwait_unless_blocked(
+        &self,
+        node: &FilePages,
+        threads: Vec<Awaited>,
+        patience: Duration,
+        is_locked: impl Fn(Duration) -> bool,
+    ) -> bool {
+        let (begun, begun_at, mut backoff) = (node.padding().mark(), os::boottime(), pauses());
+        let mut waits: Vec<_> = threads.into_iter().map(|awaited| (awaited, Progress::default())).collect();
+        let mut moved_at = begun_at;
+        loop {
+            let (mut left, mut is_running) = (Vec::new(), false);
+            for (index, (awaited, mut progress)) in waits.into_iter().enumerate() {
+                if (index + 1) % LOOKS_PER_TURN == 0 {
+                    tokio::task::yield_now().await;
+                }
+                let (thread, since, has_called) = match awaited {
+                    Awaited::Reader(thread) => (thread, begun_at, node.padding().has_called(thread, begun)),
+                    Awaited::Caller(answer) => {
+                        (answer.thread, answer.sent, !self.pages.answers.borrow().is_untaken(&answer))
+                    }
+                };
+                if has_called {
+                    continue;
+                }
+                let activity = self.kernel.examine(thread).await;
+                match (progress.judge(activity, os::boottime().saturating_sub(since)), awaited) {
+                    (Verdict::Passed, Awaited::Caller(answer)) => {
+                        self.pages.answers.borrow_mut().take(&answer)
+                    }
+                    (Verdict::Passed, _) if activity == Activity::Gone => node.padding().forget(thread),
+                    (Verdict::Passed, _) => node.padding().note_progress(thread, begun),
+                    (verdict, _) => {
+                        is_running |= verdict == Verdict::Running;
+                        left.push((awaited, progress));
+                    }
+                }
+            }
+            let now = os::boottime();
+            if is_running || is_locked(now) {
+                moved_at = now;
+            }
+            if left.is_empty() || now >= moved_at + patience {
+                for (awaited, _) in &left {
+                    if let Awaited::Reader(thread) = awaited {
+                        node.padding().note_progress(*thread, begun);
+                    }
+                }
+                return left.is_empty();
+            }
+            waits = left;
+            let _ = timeout(backoff.step(), node.turns.called.notified()).await;
+        }
+    }
+}
+
+fn pauses() -> Backoff {
+    Backoff::new(Duration::from_millis(1), Duration::from_millis(20)).slowed_by(8)
+}
