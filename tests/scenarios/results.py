@@ -4,11 +4,14 @@ import ctypes
 import mmap
 import multiprocessing
 import os
+import re
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
-from scenario import Actor, expect, in_parallel, main, outcome, sized
+from scenario import Actor, expect, in_parallel, main, outcome, sized, wait_until
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
@@ -51,6 +54,21 @@ def reads_beside_truncations_show_no_zeros(a, b):
 
 
 def reads_beside_a_cut_log_show_no_zeros(a, b):
+    read_beside_cuts(a, b, sized(30, 600), lambda fd: os.pread(fd, MIB, 0))
+
+
+def sendfile_beside_a_cut_log_shows_no_zeros(a, b):
+    def send(fd):
+        source, sink = os.pipe()
+        with open(source, "rb") as pipe:
+            with open(sink, "wb"):
+                os.sendfile(sink, fd, 0, 16384)
+            return pipe.read()
+
+    read_beside_cuts(a, b, sized(8, 60), send)
+
+
+def read_beside_cuts(a, b, cuts, get_bytes):
     """The appender's kernel goes on counting from the size before each cut."""
     (a / "f").write_bytes(b"x" * 3000)
     readers = [os.open(a / "f", os.O_RDONLY) for _ in range(2)]
@@ -63,7 +81,7 @@ def reads_beside_a_cut_log_show_no_zeros(a, b):
 
     def cut():
         try:
-            for _ in range(sized(30, 600)):
+            for _ in range(cuts):
                 while os.stat(b / "f").st_size < 200:
                     pass
                 os.truncate(b / "f", 100)
@@ -72,9 +90,61 @@ def reads_beside_a_cut_log_show_no_zeros(a, b):
 
     def read(fd):
         while not done.is_set():
-            expect(os.pread(fd, MIB, 0).count(0), 0, "zeros in a read")
+            expect(get_bytes(fd).count(0), 0, "zeros in a read")
 
     in_parallel((append,), (cut,), *((read, fd) for fd in readers))
+
+
+def a_mapped_file_is_resized_beside_its_reader(a, b):
+    """The kernel writes no dirty page back during a truncation, so the mount must not wait for one."""
+    (a / "f").write_bytes(b"x" * 100)
+    with open(a / "f", "rb", buffering=0) as reader, open(a / "f", "r+b", buffering=0) as writer:
+        wanted = b"x" * 100
+        for size in (200, 5000, 150):
+            expect(os.pread(reader.fileno(), MIB, 0), wanted, "the bytes")
+            with mmap.mmap(writer.fileno(), len(wanted)) as pages:
+                pages[-1:] = b"y"
+                writer.truncate(size)
+            wanted = (wanted[:-1] + b"y").ljust(size, b"\0")[:size]
+        expect(os.pread(reader.fileno(), MIB, 0), wanted, "the last bytes")
+    expect((b / "f").read_bytes(), wanted, "the bytes on the other mount")
+
+
+def a_stuck_read_leaves_no_old_page_for_others(a, b, data_server):
+    """The kernel drops pages in ascending order, and stops at one that is being read."""
+    (b / "f").write_bytes(b"x" * 3 * MIB)
+    stuck, other = (os.open(a / "f", os.O_RDONLY) for _ in range(2))
+    for fd in (stuck, other):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+    expect(os.pread(other, 4, 2 * MIB), b"xxxx", "the bytes before")
+
+    def waits(operation):
+        """For how long such requests for the file have waited."""
+        waiting = (a.parent / ".zabfs/waiting").read_text()
+        return [float(seconds) for seconds in re.findall(rf"{operation} inode {inode} .* for ([0-9.]+) s", waiting)]
+
+    def is_second_read_waiting():
+        """For longer than `stat` does."""
+        return sum(seconds > 3 for seconds in waits("READ") + waits("GETATTR")) >= 2
+
+    inode = os.fstat(other).st_ino
+    with ThreadPoolExecutor() as threads:
+        os.kill(int(data_server), signal.SIGSTOP)
+        try:
+            wait_until("the server stops", lambda: "State:\tT" in Path(f"/proc/{data_server}/status").read_text())
+            threads.submit(os.pread, stuck, 4, 0)
+            wait_until("the first read waits", lambda: waits("READ"))
+            os.truncate(b / "f", MIB)
+            os.truncate(b / "f", 3 * MIB)
+            # Whoever brings the new mtime waits for the pages in the kernel.
+            looking = threads.submit(os.fstat, other)
+            wait_until("stat asks", lambda: looking.done() or waits("GETATTR"))
+            wait_until("stat is answered", lambda: not waits("GETATTR"))
+            reading = threads.submit(os.pread, other, 4, 2 * MIB)
+            wait_until("the read ends or waits", lambda: reading.done() or is_second_read_waiting())
+        finally:
+            os.kill(int(data_server), signal.SIGCONT)
+        expect(reading.result(), bytes(4), "the bytes after the truncation")
 
 
 def a_read_sees_an_append_that_has_returned(a, b):

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use cluster_tests::harness::Options;
+use cluster_tests::harness::{Options, Server, Target};
 use cluster_tests::programs::zabfs_binary;
 
 use crate::Row;
@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
     ("outages::results_are_true_in_both_modes", (240, 600), results),
+    ("outages::cached_pages_show_the_file", (240, 600), pages),
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
@@ -74,6 +75,16 @@ fn syncs(scene: &Scene) -> anyhow::Result<()> {
         binary.display()
     );
     scene.bash(40, &script).map(drop)
+}
+
+fn pages(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "rw")?;
+    let server = stage.pid(&Target::Server(Server::data(1)))?;
+    stage.play("results", "a_stuck_read_leaves_no_old_page_for_others", &[&server])?;
+    stage.play("results", "a_mapped_file_is_resized_beside_its_reader", &[])?;
+    // `sendfile` uses the page cache even where `read` does not.
+    stage.mounts.reverse();
+    stage.play("results", "sendfile_beside_a_cut_log_shows_no_zeros", &[])
 }
 
 fn results(scene: &Scene) -> anyhow::Result<()> {

@@ -206,7 +206,7 @@ impl Stage {
         Ok(pids?.join(","))
     }
 
-    fn pid(&self, target: &Target) -> anyhow::Result<String> {
+    pub(crate) fn pid(&self, target: &Target) -> anyhow::Result<String> {
         Ok(self.cluster.find(target)?.1.pid().to_string())
     }
 }
