@@ -153,15 +153,17 @@ fn backups(site: &Site<'_>) -> anyhow::Result<()> {
     node1.run("zabfs umount /mnt; touch written; zabfs config set metadata_backup_keep 2; zabfs config set metadata_backup_interval 1s")?;
     node1.wait("[ $(find /var/lib/zabfs/backups -name '*.bak' -newer written | wc -l) = 2 ] && [ $(ls /var/lib/zabfs/backups | wc -l) = 2 ]")?;
     node1.run("zabfs config set metadata_backup_interval 1d")?;
-    node1.wait("grep '\"1d\"' /etc/zabfs/settings.json && ! ls -A /var/lib/zabfs/backups | grep partial")?;
+    node1.wait("grep '\"1d\"' /etc/zabfs/settings.json && touch unchanged")?;
     client.run(&format!("zabfs join {token} --role client; zabfs fs mkdir /forgotten"))?;
 
     node1.refuses("zabfs machine restore --latest", "--force")?;
     node1.refuses("zabfs machine restore --latest --force", "other metadata servers run")?;
     node2.run("zabfs machine restore --follow")?;
     // The server's disk is lost, with its certificate.
+    node1.run("pkill -KILL -f '^[^ ]*zabfs metadata-server'; rm -r /var/lib/zabfs/metadata-1")?;
+    // A backup that had begun before the interval changed may know the client.
     node1.run(
-        "pkill -KILL -f '^[^ ]*zabfs metadata-server'; rm -r /var/lib/zabfs/metadata-1; zabfs machine restore --latest",
+        "find /var/lib/zabfs/backups -name '*.bak' -newer unchanged -delete; zabfs machine restore --latest",
     )?;
     node1.wait("zabfs metadata list | grep 'observer.*node2' && zabfs status --check")?;
     verify(&node1)?;
