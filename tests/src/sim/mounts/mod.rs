@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `host`, `daemon`, `executor` | a machine; the client on its paused runtime; what runs the kernel and the processes |
 //! | `link`, `routing` | the client's connections, and how their messages reach the servers |
-//! | `kernel`, `scheduler`, `syscalls`, `listing` | the kernel's caches and notifications; its threads; system calls; decoding of listings |
+//! | `kernel`, `scheduler`, `syscalls`, `reads`, `listing` | the kernel's caches and notifications; its threads; system calls; reads and the page cache; decoding of listings |
 //! | `library` | the same calls on a machine that has the client library in place of a mount |
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
@@ -32,6 +32,7 @@ mod models;
 mod mtimes;
 mod operator;
 mod process;
+mod reads;
 mod resizes;
 mod routing;
 mod scheduler;

@@ -1,7 +1,7 @@
 //! System calls on the [kernel model](super::kernel), with the locks and requests of Linux's VFS and `fs/fuse`.
 //! On a machine without a mount each goes to the [library](super::library) instead.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use fs_client::fuse::{Opened, Operation, Reply};
 use protocol::Errno;
 
 use super::invariant::Invariant;
-use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Page, Stat};
+use super::kernel::{Caller, Dentry, Found, Inode, Kernel, PAGE, Stat};
 use super::listing::{self, Listed};
 
 /// A name in a directory, whose path from the root has its components separated by slashes.
@@ -39,9 +39,9 @@ pub(super) struct Cached {
 
 /// An open file.
 pub(super) struct File {
-    dentry: Rc<Dentry>,
+    pub(super) dentry: Rc<Dentry>,
     pub(super) handle: u64,
-    flags: i32,
+    pub(super) flags: i32,
     /// FOPEN_DIRECT_IO: `read` bypasses the page cache.
     pub(super) is_direct: bool,
     has_flock: Cell<bool>,
@@ -72,7 +72,7 @@ async fn retrying<T>(call: impl AsyncFn(bool) -> Result<T, Errno>) -> Result<T, 
     }
 }
 
-fn bytes_of(reply: Reply) -> Result<Vec<u8>, Errno> {
+pub(super) fn bytes_of(reply: Reply) -> Result<Vec<u8>, Errno> {
     match reply {
         Reply::Data(bytes) => Ok(bytes.into()),
         Reply::DataParts(parts) => Ok(parts.concat()),
@@ -200,7 +200,7 @@ impl Kernel {
 
     // ---- attributes -----------------------------------------------------------------------------------------------
 
-    async fn attributes(
+    pub(super) async fn attributes(
         &self,
         caller: Caller,
         inode: &Rc<Inode>,
@@ -618,92 +618,6 @@ impl Kernel {
             drop(file);
         });
         flushed.map(drop)
-    }
-
-    async fn request_bytes(
-        &self,
-        caller: Caller,
-        file: &File,
-        offset: u64,
-        size: u64,
-        is_direct: bool,
-    ) -> Result<Vec<u8>, Errno> {
-        let (handle, flags, lock_owner) =
-            (file.handle, file.flags as u32, is_direct.then_some(caller.pid.into()));
-        let operation = Operation::Read { handle, offset, size: size as u32, flags, lock_owner };
-        bytes_of(self.request(caller, file.dentry.inode.node, operation).await?)
-    }
-
-    pub(super) async fn pread(
-        &self,
-        caller: Caller,
-        file: &File,
-        offset: u64,
-        size: u64,
-    ) -> Result<Vec<u8>, Errno> {
-        if let Some(library) = self.library(caller) {
-            return library.pread(file, offset, size).await;
-        }
-        if file.is_direct {
-            return self.request_bytes(caller, file, offset, size, true).await;
-        }
-        // `fuse_cache_read_iter` with AUTO_INVAL_DATA. It uses the inode's size, also if it has ignored the reply.
-        let inode = &file.dentry.inode;
-        self.attributes(caller, inode, Some(file.handle)).await?;
-        self.env.counts.borrow_mut().cached_reads += 1;
-        let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
-        loop {
-            self.preempt(caller).await;
-            let at = offset + bytes.len() as u64;
-            if at >= end() {
-                return Ok(bytes);
-            }
-            let page = self.take_page(caller, file, at / PAGE).await?;
-            self.preempt(caller).await;
-            let length = end().saturating_sub(at).min(PAGE - at % PAGE) as usize;
-            self.preempt(caller).await;
-            bytes.extend(&page.borrow()[(at % PAGE) as usize..][..length]);
-            if at + (length as u64) < (at / PAGE + 1) * PAGE {
-                return Ok(bytes);
-            }
-        }
-    }
-
-    /// A page through the page cache, as a mapping or `sendfile` reads it.
-    pub(super) async fn page(&self, caller: Caller, file: &File, page: u64) -> Result<Vec<u8>, Errno> {
-        if let Some(library) = self.library(caller) {
-            return library
-                .pread(file, page * PAGE, PAGE)
-                .await
-                .map(|bytes| [bytes, vec![0; PAGE as usize]].concat()[..PAGE as usize].to_vec());
-        }
-        Ok(self.take_page(caller, file, page).await?.borrow().clone())
-    }
-
-    async fn take_page(&self, caller: Caller, file: &File, page: u64) -> Result<Page, Errno> {
-        let inode = &file.dentry.inode;
-        let _lock = self.scheduler.await_page(caller, inode.page_lock.lock()).await;
-        if let Some(bytes) = inode.pages.borrow().get(&page) {
-            return Ok(bytes.clone());
-        }
-        inode.filling.set(Some(page));
-        let version = self.version.get();
-        let read = self.request_bytes(caller, file, page * PAGE, PAGE, false).await;
-        inode.filling.set(None);
-        let mut bytes = read?;
-        let (stat, end) = (inode.stat.get(), page * PAGE + bytes.len() as u64);
-        // `fuse_read_update_size`. If it keeps the size, the reader gets the padding.
-        if end < stat.size.min((page + 1) * PAGE) && !inode.has_changed_since(version) {
-            self.bump_version(inode);
-            inode.stat.set(Stat { size: end, ..stat });
-            inode.expire();
-        }
-        // Pages past the end of the file cannot be mapped.
-        let exists = !bytes.is_empty();
-        bytes.resize(PAGE as usize, 0);
-        let bytes = Rc::new(RefCell::new(bytes));
-        inode.pages.borrow_mut().extend(exists.then(|| (page, bytes.clone())));
-        Ok(bytes)
     }
 
     /// Appends if there is no offset.
