@@ -17,12 +17,24 @@ pub(crate) fn suspended() -> Duration {
 }
 
 fn clock(id: libc::clockid_t) -> Duration {
+    read_clock(id).expect("CLOCK_BOOTTIME exists since Linux 2.6.39")
+}
+
+fn read_clock(id: libc::clockid_t) -> Option<Duration> {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     #[allow(unsafe_code, reason = "clock_gettime(2) has no safe wrapper in our dependencies")]
     // SAFETY: the pointer is to a live timespec.
     let status = unsafe { libc::clock_gettime(id, &raw mut now) };
-    debug_assert_eq!(status, 0, "CLOCK_BOOTTIME exists since Linux 2.6.39");
-    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
+    (status == 0).then(|| Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32))
+}
+
+/// The processor time of all threads of a process; `None` if it is gone.
+pub(crate) fn processor_time(pid: u32) -> Option<Duration> {
+    let mut id = 0;
+    #[allow(unsafe_code, reason = "clock_getcpuclockid(3) has no safe wrapper in our dependencies")]
+    // SAFETY: the pointer is to a live clockid_t.
+    let status = unsafe { libc::clock_getcpuclockid(pid as libc::pid_t, &raw mut id) };
+    (status == 0).then(|| read_clock(id))?
 }
 
 /// Random bits that nobody can guess.

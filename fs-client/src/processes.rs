@@ -21,6 +21,9 @@ pub(crate) type Device = (u32, u32);
 /// `_IOR('z', 1, __u64)`: the mount answers with the number of the descriptor's handle.
 pub(crate) const HANDLE_IOCTL: u32 = 0x8008_7a01;
 
+/// An extended attribute that no file has. The kernel checks no permission for its namespace, so it asks for no attributes.
+pub const KNOCK: &str = "system.zabfs.knock";
+
 /// Every process.
 pub(crate) fn all() -> Vec<u32> {
     numbered_entries("/proc")
@@ -77,13 +80,33 @@ pub(crate) fn refer_to(
     reader: u32,
     (mountpoint, device): (&Path, Device),
 ) -> Option<OwnedFd> {
-    let through = |(fd, _): (u32, InodeId)| {
-        openat(CWD, format!("/proc/{reader}/fd/{fd}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
-    };
-    let found = descriptors(reader, device).into_iter().find(|(_, open)| *open == inode).and_then(through);
-    found
+    refer_through(reader, inode, device)
         .or_else(|| open_by_number(mountpoint, inode))
         .filter(|file| inode_on(device, file, "") == Some(inode))
+}
+
+/// The same by its file handle, or else through any process that has a descriptor.
+pub(crate) fn refer_through_any(inode: InodeId, (mountpoint, device): (&Path, Device)) -> Option<OwnedFd> {
+    let is_it = |file: &OwnedFd| inode_on(device, file, "") == Some(inode);
+    let search = || all().into_iter().filter_map(|pid| refer_through(pid, inode, device)).find(is_it);
+    open_by_number(mountpoint, inode).filter(is_it).or_else(search)
+}
+
+fn refer_through(pid: u32, inode: InodeId, device: Device) -> Option<OwnedFd> {
+    let (fd, _) = descriptors(pid, device).into_iter().find(|(_, open)| *open == inode)?;
+    openat(CWD, format!("/proc/{pid}/fd/{fd}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+}
+
+/// Has the kernel take the file's lock and send the mount a REMOVEXATTR of [`KNOCK`]. False if it refuses before that.
+pub(crate) fn knock(file: &OwnedFd) -> bool {
+    rustix::fs::removexattr(format!("/proc/self/fd/{}", file.as_raw_fd()), KNOCK)
+        == Err(rustix::io::Errno::NODATA)
+}
+
+/// Whether this process may not follow the descriptors of another.
+pub(crate) fn is_hidden(pid: u32) -> bool {
+    let link = std::fs::read_link(format!("/proc/{pid}/cwd"));
+    link.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Whether this process may open files by their handles: it has `CAP_DAC_READ_SEARCH` outside any user namespace.

@@ -21,6 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub use crate::core::padding::Activity;
+pub use crate::processes::KNOCK;
 
 /// The caller of the requests that a simulated mount causes itself.
 pub const DAEMON_PID: u32 = u32::MAX;
@@ -90,6 +91,14 @@ pub trait Kernel {
     /// What a caller is doing.
     fn activity(&self, _thread: u32) -> Activity {
         Activity::Asleep
+    }
+    /// A REMOVEXATTR of [`KNOCK`] by the mount itself. Resolves to whether it was sent.
+    fn knock(&self, _node: u64) -> LocalFuture<bool> {
+        Box::pin(std::future::ready(false))
+    }
+    /// Whether a caller is known to map no file.
+    fn lacks_mapping(&self, _thread: u32) -> bool {
+        false
     }
     /// The callers that have a descriptor of the node.
     fn threads_with_descriptor(&self, _node: u64) -> Vec<u32> {

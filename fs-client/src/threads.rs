@@ -3,6 +3,7 @@
 use crate::core::padding::Activity;
 use crate::processes::{self, Device};
 use protocol::InodeId;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// What a thread is doing. Any uninterruptible sleep counts as a wait for a page; see [`awaits_page`].
@@ -13,17 +14,20 @@ pub(crate) fn activity(thread: u32) -> Activity {
     let state = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"State:\t")?.first());
     match state {
         None | Some(b'Z' | b'X') => Activity::Gone,
-        Some(b'R') => processor_time(thread).map_or(Activity::Unseen, Activity::Runnable),
+        Some(b'R') => processor_time(thread).map_or(Activity::Gone, Activity::Runnable),
         Some(b'D') => Activity::AwaitsPage,
         Some(_) => Activity::Asleep,
     }
 }
 
-/// A kernel without `CONFIG_SCHED_INFO` does not tell, and some that keep no statistics show zeros.
 fn processor_time(thread: u32) -> Option<Duration> {
     let figures = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;
-    let nanoseconds = figures.split_whitespace().next()?.parse().ok()?;
-    (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds))
+    figures.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
+}
+
+/// A kernel without `CONFIG_SCHED_INFO` does not tell, and some that keep no statistics show zeros.
+pub(crate) fn show_processor_time() -> bool {
+    processor_time(std::process::id()).is_some_and(|time| !time.is_zero())
 }
 
 /// Whether a thread that slept uninterruptibly may be waiting for a page. This can block.
@@ -36,34 +40,44 @@ fn may_await_page(function: &str) -> bool {
     function == "0" || ["folio", "page"].iter().any(|word| function.contains(word))
 }
 
-/// The threads of the other processes that have a descriptor of the file. This can block.
-pub(crate) fn with_descriptor(inode: InodeId, device: Device) -> Vec<u32> {
-    let has_file = |pid: u32| processes::descriptors(pid, device).iter().any(|(_, open)| *open == inode);
-    let of_holder = |pid: u32| {
-        let threads = processes::threads(pid);
-        // A first thread that has ended shows no descriptors.
-        if has_file(pid) || threads.last().is_some_and(|last| is_hollow(pid) && has_file(*last)) {
-            threads
-        } else {
-            Vec::new()
+/// Finds the threads of other processes that neither sleep nor have ended.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Census {
+    /// The processes that slept at the last search, and their processor time. While that stays, one system call tells of each.
+    sleepers: BTreeMap<u32, Duration>,
+}
+
+impl Census {
+    /// By process. The mount reads none of its files, and would always find itself running.
+    pub(crate) fn awake(&mut self) -> Vec<Vec<u32>> {
+        let (before, mut found) = (std::mem::take(&mut self.sleepers), Vec::new());
+        for pid in processes::all().into_iter().filter(|pid| *pid != std::process::id()) {
+            let time = crate::os::processor_time(pid);
+            let mut threads = Vec::new();
+            if time.is_none() || time != before.get(&pid).copied() {
+                threads = processes::threads(pid);
+                threads.retain(|thread| !matches!(activity(*thread), Activity::Gone | Activity::Asleep));
+            }
+            if threads.is_empty() {
+                self.sleepers.extend(time.map(|time| (pid, time)));
+            } else {
+                found.push(threads);
+            }
         }
-    };
-    others().flat_map(of_holder).collect()
+        found
+    }
 }
 
-/// The mount reads none of its files, and would always find itself running.
-fn others() -> impl Iterator<Item = u32> {
-    processes::all().into_iter().filter(|pid| *pid != std::process::id())
-}
-
-fn is_hollow(pid: u32) -> bool {
-    activity(pid) == Activity::Gone
-}
-
-/// The threads of the machine that may be in the middle of a `read` of any file.
-pub(crate) fn awake() -> Vec<u32> {
-    let all = others().flat_map(processes::threads);
-    all.filter(|thread| !matches!(activity(*thread), Activity::Gone | Activity::Asleep)).collect()
+/// Whether one process has a descriptor of the file, as these threads of it show; `None` if they hide that. This can block.
+pub(crate) fn have_descriptor(threads: &[u32], inode: InodeId, device: Device) -> Option<bool> {
+    for thread in threads {
+        let has_it = processes::descriptors(*thread, device).iter().any(|(_, open)| *open == inode);
+        // One that has ended shows none.
+        if has_it || activity(*thread) != Activity::Gone {
+            return (has_it || !processes::is_hidden(*thread)).then_some(has_it);
+        }
+    }
+    Some(false)
 }
 
 #[cfg(test)]
@@ -73,17 +87,24 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_child_is_found_by_the_descriptor_that_it_inherits() {
+    fn a_child_that_wakes_is_found_with_the_descriptor_that_it_inherits() {
         let file = tempfile::tempfile().unwrap();
         let metadata = file.metadata().unwrap();
         let device = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
-        let mut cat = Command::new("cat");
-        let mut child = cat.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn().unwrap();
-        let found = with_descriptor(InodeId(metadata.ino()), device);
-        assert!(found.contains(&child.id()) && !found.contains(&std::process::id()), "{found:?}");
-        while activity(child.id()) != Activity::Asleep {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "read line; while :; do :; done"]);
+        let mut child = shell.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn().unwrap();
+        let (mut census, threads) = (Census::default(), vec![child.id()]);
+        while !census.sleepers.contains_key(&child.id()) {
+            assert!(!census.awake().concat().contains(&std::process::id()));
+        }
+        drop(child.stdin.take());
+        while !census.awake().contains(&threads) {
             std::thread::yield_now();
         }
+        let has = |inode| have_descriptor(&threads, InodeId(inode), device);
+        assert_eq!([has(metadata.ino()), has(u64::MAX)], [Some(true), Some(false)]);
+        child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(activity(child.id()), Activity::Gone);
     }

@@ -32,6 +32,8 @@ pub(crate) struct FileHandle {
     pub(super) reads_pages: Cell<bool>,
     /// It counts among the file's cached readers.
     is_reader: Cell<bool>,
+    /// The mount can see the thread that opened it, and reach the file.
+    pub(super) is_seen: Cell<bool>,
     /// It was opened below `.zabfs/fenced`, where the file has pages of its own.
     pub(crate) is_in_view: Cell<bool>,
     /// The mount's count of filled pages when it was opened.
@@ -54,6 +56,7 @@ impl FileHandle {
             is_cached: Cell::new(false),
             reads_pages: Cell::new(false),
             is_reader: Cell::new(false),
+            is_seen: Cell::new(false),
             is_in_view: Cell::new(false),
             opened_at_fill: Cell::new(0),
             dropped_pages: Cell::new(false),

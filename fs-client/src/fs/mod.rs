@@ -48,7 +48,7 @@ use crate::engine::{Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
-use crate::processes::HANDLE_IOCTL;
+use crate::processes::{HANDLE_IOCTL, KNOCK};
 use crate::special::Special;
 use bytes::Bytes;
 use contents::Cursor;
@@ -258,6 +258,9 @@ impl ZabFs {
         self.note_call(request, &operation);
         if let Operation::Ioctl { handle, command: HANDLE_IOCTL, .. } = operation {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
+        }
+        if matches!(&operation, Operation::RemoveXattr { name } if name == KNOCK.as_bytes()) {
+            return Err(Errno(libc::ENODATA));
         }
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;

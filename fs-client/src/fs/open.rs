@@ -81,7 +81,7 @@ impl ZabFs {
         }
         if opened.flags & fopen::DIRECT_IO == 0 {
             let (pages, keeps_pages) = (self.pages.get(file.inode()), opened.flags & fopen::KEEP_CACHE != 0);
-            self.note_cached_open(opening.request.pid, &pages, keeps_pages).await;
+            self.note_cached_open(&pages, keeps_pages).await;
         }
         Ok(opened)
     }
@@ -138,6 +138,10 @@ impl ZabFs {
         if truncate && self.names.vanished.comes_first(request.pid) {
             return Err(Errno::ESTALE);
         }
+        // It takes the size in this reply in any case, and without the file's lock.
+        if self.is_unseen_user(request.pid, attr.inode) && self.is_guarded(attr.inode) {
+            return Err(Errno::ESTALE);
+        }
         let opened =
             Box::pin(self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change))).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
@@ -163,6 +167,7 @@ impl ZabFs {
         let is_cached = self.kernel.limitations().no_shared_mappings && usage.is_on_one_machine();
         let file = FileHandle::new(open, node, flags);
         file.users.set([request.pid; 2]);
+        file.is_seen.set(self.note_opener(&file.pages, request));
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
         let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
@@ -179,17 +184,15 @@ impl ZabFs {
             || self.names.lending.is_off()
             || file.open.may_write()
             || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0
-            || !self.kernel.reaches_files_of(file.users.get()[0])
+            || !file.is_seen.get()
         {
             return None;
         }
-        // A small file that was resized is likely to be again, and then every cached read would need a correction.
-        let is_inline = self.engine.files.was_inline(node.inode);
-        let was_resized =
-            self.names.lending.given(self.node_id(node.inode)).is_some_and(|given| given.was_resized);
-        // Beside a writer it would wait for its turn, and nothing shows when an unseen reader has let go of a page.
-        let is_unfit = node.writers.get() > 0 || !self.kernel.sees_threads(file.users.get()[0]);
-        if (is_inline && was_resized || is_unfit) && !self.kernel.limitations().no_shared_mappings {
+        let given = self.names.lending.given(self.node_id(node.inode)).unwrap_or_default();
+        // A small file that was resized is likely to be again, and then every cached read would need a correction. Beside a
+        // writer it would wait for its turn.
+        let is_slow = self.engine.files.was_inline(node.inode) && given.was_resized || node.writers.get() > 0;
+        if given.has_unseen_user || is_slow && !self.kernel.limitations().no_shared_mappings {
             return None;
         }
         let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();
@@ -216,6 +219,9 @@ impl ZabFs {
         }
         self.send_gathered(&file.pages);
         file.count(-1);
+        if file.is_seen.get() {
+            file.pages.openers.note_closed();
+        }
         file.reads_pages.set(false);
         file.count_reader();
         if file.open.may_write() && file.pages.writers.get() == 0 {

@@ -32,6 +32,8 @@ pub(crate) struct Untaken {
     pub(crate) size: u64,
     pub(crate) sizing: Sizing,
     pub(crate) sent: Duration,
+    /// A larger size was sent later, so its zeros would replace bytes of the file.
+    pub(crate) is_overtaken: bool,
     number: u64,
 }
 
@@ -44,9 +46,13 @@ impl Untaken {
         self.sizing.zeroes()
     }
 
-    /// Whether one look at the thread shows that.
-    pub(crate) fn is_taken(&self, activity: Activity, now: Duration) -> bool {
-        Progress::default().judge(activity, now.saturating_sub(self.sent)) == Verdict::Passed
+    /// What one look at the thread shows.
+    pub(crate) fn judge(&self, activity: Activity, now: Duration) -> Verdict {
+        Progress::default().judge(activity, now.saturating_sub(self.sent))
+    }
+
+    fn key(&self) -> (u32, u64, bool) {
+        (self.thread, self.node, self.is_forced())
     }
 }
 
@@ -69,8 +75,12 @@ impl Answers {
         sizing: Sizing,
     ) -> Vec<Untaken> {
         self.count += 1;
-        let mut answer = Untaken { thread, node, size, sizing, sent: now, number: self.count };
-        let key = (thread, node, answer.is_forced());
+        for earlier in self.untaken.values_mut().filter(|earlier| earlier.node == node) {
+            earlier.is_overtaken |= earlier.zeroes() && earlier.size < size;
+        }
+        let mut answer =
+            Untaken { thread, node, size, sizing, sent: now, is_overtaken: false, number: self.count };
+        let key = answer.key();
         // Parts of one asynchronous write, or unseen threads.
         if let Some(earlier) = self.untaken.get(&key) {
             answer.size = if answer.is_forced() { size.max(earlier.size) } else { size.min(earlier.size) };
@@ -91,9 +101,13 @@ impl Answers {
         }
     }
 
-    /// A caller has the inode's lock for itself, which earlier writers kept until they had taken their answers.
-    pub(crate) fn note_exclusive(&mut self, node: u64) {
-        self.untaken.remove(&(0, node, true));
+    /// A caller has the inode's lock. Those who force a size keep it until they have taken their answers, and only writers
+    /// share it.
+    pub(crate) fn note_lock(&mut self, node: u64, is_exclusive: bool) {
+        let key = (0, node, true);
+        if self.untaken.get(&key).is_some_and(|answer| is_exclusive || answer.zeroes()) {
+            self.untaken.remove(&key);
+        }
     }
 
     /// The file has no writable descriptor any more.
@@ -102,12 +116,12 @@ impl Answers {
     }
 
     pub(crate) fn is_untaken(&self, answer: &Untaken) -> bool {
-        self.untaken.get(&(answer.thread, answer.node, answer.is_forced())) == Some(answer)
+        self.untaken.get(&answer.key()).is_some_and(|latest| latest.number == answer.number)
     }
 
     pub(crate) fn take(&mut self, answer: &Untaken) {
         if self.is_untaken(answer) {
-            self.untaken.remove(&(answer.thread, answer.node, answer.is_forced()));
+            self.untaken.remove(&answer.key());
         }
     }
 
@@ -138,8 +152,32 @@ mod tests {
         assert_eq!(answers.forced_size(5), 20);
         [7, 0].into_iter().for_each(|thread| answers.note_call(thread));
         assert_eq!(answers.forced_size(5), 10, "any unseen thread may have called");
-        answers.note_exclusive(5);
-        assert_eq!(answers.forced_size(5), 0);
+    }
+
+    #[test]
+    fn a_lock_shows_that_unseen_callers_have_woken_unless_they_may_share_it() {
+        for (sizing, is_exclusive, left) in
+            [(Sizing::Raises, false, 10), (Sizing::Raises, true, 0), (Sizing::Sets, false, 0)]
+        {
+            let mut answers = Answers::default();
+            answers.note(NOW, 0, (5, 10), sizing);
+            answers.note_lock(6, true);
+            assert_eq!(answers.forced_size(5), 10);
+            answers.note_lock(5, is_exclusive);
+            assert_eq!(answers.forced_size(5), left, "{sizing:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_larger_size_of_its_file_overtakes_an_offer() {
+        let mut answers = Answers::default();
+        answers.note(NOW, 7, (5, 10), Sizing::Offers);
+        let offer = answers.of(5).next().unwrap();
+        for (node, size, is_overtaken) in [(6, 20, false), (5, 10, false), (5, 11, true)] {
+            answers.note(NOW, 8, (node, size), Sizing::Raises);
+            assert_eq!(answers.of(5).next().unwrap().is_overtaken, is_overtaken);
+        }
+        assert!(answers.is_untaken(&offer));
     }
 
     #[test]

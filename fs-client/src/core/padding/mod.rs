@@ -9,13 +9,16 @@
 //! | this one | [`Padding`]: those offsets in one file, and its readers |
 //! | `answers` | sizes that callers were sent, and may not have put in place |
 //! | `progress` | what shows that a thread has run |
+//! | `turns` | which writes wait for the readers |
 
 mod answers;
 mod progress;
+mod turns;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
 pub use progress::Activity;
 pub(crate) use progress::{Progress, Verdict};
+pub(crate) use turns::{Extent, Turns};
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,18 +32,6 @@ const SWEEP_STEP: usize = 2;
 /// Orders the events of one file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(u64);
-
-/// What the mount knows of those who read the file through the page cache.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Watch {
-    /// The kernel caches attributes, so any thread with a descriptor may read without a call.
-    #[default]
-    Off,
-    /// Each `read` that begins asks for attributes.
-    NewReads,
-    /// The threads that were reading before that are known too.
-    AllReads,
-}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Reader {
@@ -60,7 +51,6 @@ pub(crate) struct Padding {
     lowering: Option<(u64, Moment)>,
     /// The fills that are not answered.
     fills: Vec<Range<u64>>,
-    watch: Watch,
     readers: BTreeMap<u32, Reader>,
     swept: u32,
 }
@@ -119,15 +109,7 @@ impl Padding {
         self.fills.iter().any(|fill| fill.start < bytes.end && bytes.start < fill.end)
     }
 
-    pub(crate) fn watch(&self) -> Watch {
-        self.watch
-    }
-
-    pub(crate) fn widen_watch(&mut self, watch: Watch) {
-        self.watch = self.watch.max(watch);
-    }
-
-    /// The thread has a descriptor.
+    /// The thread is awake and has a descriptor.
     pub(crate) fn adopt(&mut self, thread: u32) {
         self.readers.entry(thread).or_default();
     }
@@ -159,7 +141,7 @@ impl Padding {
         self.readers.remove(&thread);
     }
 
-    /// Every thread that may hold a page. One that has run is among them: `sendfile` takes pages without a call.
+    /// The threads that are known to use the pages. One that has run is among them: `sendfile` takes pages without a call.
     pub(crate) fn readers(&self) -> impl Iterator<Item = u32> {
         self.readers.keys().copied()
     }

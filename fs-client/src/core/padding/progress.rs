@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Those steps take microseconds of processor time.
 const STEPS_MAX: Duration = Duration::from_millis(1);
-/// A thread that the mount cannot see is taken to have run after this time.
+/// How long a thread that the mount cannot see is worth waiting for.
 const UNSEEN_MAX: Duration = Duration::from_millis(250);
 
 /// What a thread is doing.
@@ -30,6 +30,15 @@ pub(crate) enum Verdict {
     Running,
     /// It gets there when a page is unlocked.
     Blocked,
+    /// Nothing shows it, and the thread may be waiting for whoever waits for it.
+    Unproven,
+}
+
+impl Verdict {
+    /// No proof is needed for a file whose pages no visible thread uses.
+    pub(crate) fn unless_guarded(self, is_guarded: bool) -> Self {
+        if self == Self::Unproven && !is_guarded { Self::Passed } else { self }
+    }
 }
 
 /// The looks at one thread during one wait.
@@ -50,7 +59,7 @@ impl Progress {
                 *self = Self::default();
                 Verdict::Blocked
             }
-            Activity::Unseen if waited >= UNSEEN_MAX => Verdict::Passed,
+            Activity::Unseen if waited >= UNSEEN_MAX => Verdict::Unproven,
             Activity::Unseen => Verdict::Running,
             Activity::Runnable(ran) => {
                 let is_current = *self.first.get_or_insert(ran) != ran;
@@ -96,9 +105,9 @@ mod tests {
     }
 
     #[test]
-    fn only_time_tells_of_an_unseen_thread() {
+    fn time_proves_nothing_of_an_unseen_thread() {
         let mut progress = Progress::default();
         let seen = [Duration::ZERO, UNSEEN_MAX].map(|waited| progress.judge(Activity::Unseen, waited));
-        assert_eq!(seen, [Verdict::Running, Verdict::Passed]);
+        assert_eq!(seen, [Verdict::Running, Verdict::Unproven]);
     }
 }

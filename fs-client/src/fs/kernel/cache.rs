@@ -1,7 +1,6 @@
 //! What the kernel caches under this mount's read leases: its inodes, and the timeouts in replies.
 
 use super::pages::FilePages;
-use crate::core::padding::Watch;
 use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::Entry;
 use crate::os;
@@ -28,6 +27,8 @@ pub(in crate::fs) struct Given {
     pub(in crate::fs) written_end: u64,
     /// It has had a size that no write through this kernel gave it.
     pub(in crate::fs) was_resized: bool,
+    /// A thread that the mount cannot see may put a size in place at any time.
+    pub(in crate::fs) has_unseen_user: bool,
 }
 
 impl Given {
@@ -198,8 +199,7 @@ impl ZabFs {
         }
         let now = self.names.lending.begin(attr.inode);
         // `fstat` has to come here and wait until stale pages are dropped. The readers of a growing file must be known.
-        let must_ask =
-            |node: Rc<FilePages>| node.cached_pages.are_stale() || node.padding().watch() != Watch::Off;
+        let must_ask = |node: Rc<FilePages>| node.cached_pages.are_stale() || node.turns().is_watched();
         if self.pages.find(attr.inode).is_some_and(must_ask) {
             UNCACHED
         } else {

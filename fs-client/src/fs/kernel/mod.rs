@@ -27,10 +27,11 @@ use crate::fuse::{Mount, Notifier, fatal, mountinfo};
 use crate::processes::{self, Device};
 use crate::{simulation, threads};
 use protocol::InodeId;
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::{Range, RangeInclusive};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -53,6 +54,8 @@ pub(crate) struct Kernel {
     device: Cell<Option<Device>>,
     mountpoint: OnceCell<PathBuf>,
     sees_processes: Cell<bool>,
+    sees_processor_time: Cell<bool>,
+    census: RefCell<threads::Census>,
     opens_by_handle: Cell<bool>,
     limitations: Cell<Limitations>,
     watchdog: OnceCell<Option<Watchdog>>,
@@ -73,6 +76,7 @@ impl Kernel {
         self.device.set(Some(mount.device_number()));
         let _ = self.mountpoint.set(mount.mountpoint().to_owned());
         self.sees_processes.set(fatal::proc_is_ours());
+        self.sees_processor_time.set(threads::show_processor_time());
         self.opens_by_handle.set(processes::opens_by_handle());
         self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
@@ -163,7 +167,8 @@ impl Kernel {
 
     /// Whether the progress of a caller can be seen.
     pub(in crate::fs) fn sees_threads(&self, caller: u32) -> bool {
-        caller != 0 && (self.model.get().is_some() || self.device().is_some())
+        caller != 0
+            && (self.model.get().is_some() || self.device().is_some() && self.sees_processor_time.get())
     }
 
     /// What a caller is doing, as far as that is known without a wait.
@@ -193,22 +198,61 @@ impl Kernel {
 
     /// Whether a fill is known not to be for a fault of this caller.
     pub(in crate::fs) async fn lacks_mapping(&self, caller: u32, inode: InodeId) -> bool {
+        if let Some(model) = self.model.get() {
+            return model.lacks_mapping(caller);
+        }
         let Some(device) = self.device() else { return false };
         let looking = spawn_blocking(move || processes::lacks_mapping(caller, inode, device));
         timeout(EXEC_TIMEOUT, looking).await.is_ok_and(|lacks| lacks.unwrap_or(false))
     }
 
-    /// The threads that may be reading the file.
-    pub(in crate::fs) async fn threads_with_descriptor(&self, inode: InodeId) -> Vec<u32> {
+    /// The threads that may be in the middle of reading the file. `with_hidden`: also those that hide their descriptors.
+    pub(in crate::fs) async fn awake_users(&self, inode: InodeId, with_hidden: bool) -> Vec<u32> {
         if let Some(model) = self.model.get() {
-            return model.threads_with_descriptor(inode.0);
+            let mut threads = model.threads_with_descriptor(inode.0);
+            threads
+                .retain(|thread| self.sees_threads(*thread) && model.activity(*thread) != Activity::Asleep);
+            return threads;
         }
-        let Some(device) = self.device() else { return Vec::new() };
+        let Some(device) = self.device().filter(|_| self.sees_processor_time.get()) else {
+            return Vec::new();
+        };
         self.start_watchdog();
-        match timeout(SEARCH_TIMEOUT, spawn_blocking(move || threads::with_descriptor(inode, device))).await {
-            Ok(Ok(found)) => found,
-            _ => spawn_blocking(threads::awake).await.unwrap_or_default(),
+        let mut census = self.census.borrow().clone();
+        let Ok((awake, census)) = spawn_blocking(move || (census.awake(), census)).await else {
+            return Vec::new();
+        };
+        self.census.replace(census);
+        let all = awake.concat();
+        if all.is_empty() {
+            return all;
         }
+        let is_user =
+            move |threads: &Vec<u32>| threads::have_descriptor(threads, inode, device).unwrap_or(with_hidden);
+        let searching = spawn_blocking(move || awake.into_iter().filter(is_user).flatten().collect());
+        timeout(SEARCH_TIMEOUT, searching).await.ok().and_then(Result::ok).unwrap_or(all)
+    }
+
+    /// An `O_PATH` descriptor of the file, for a caller whose own descriptors are hidden.
+    async fn refer_through_any(&self, inode: InodeId) -> Option<OwnedFd> {
+        let (device, mountpoint) = self.device().zip(self.mountpoint.get().cloned())?;
+        let (started, start) = tokio::sync::oneshot::channel();
+        let searching = spawn_blocking(move || {
+            started.send(()).ok()?;
+            processes::refer_through_any(inode, (&mountpoint, device))
+        });
+        start.await.ok()?;
+        timeout(SEARCH_TIMEOUT, searching).await.ok()?.ok()?
+    }
+
+    /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
+    pub(in crate::fs) async fn knock(&self, inode: InodeId) -> bool {
+        if let Some(model) = self.model.get() {
+            return model.knock(inode.0).await;
+        }
+        self.start_watchdog();
+        let Some(file) = self.refer_through_any(inode).await else { return false };
+        spawn_blocking(move || processes::knock(&file)).await.unwrap_or(false)
     }
 
     /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it
@@ -225,12 +269,10 @@ impl Kernel {
         }
         let (device, mountpoint) = self.device.get().zip(self.mountpoint.get().cloned())?;
         self.start_watchdog();
+        let found = if self.reaches_files_of(reader) { None } else { self.refer_through_any(inode).await };
         let correct = move || {
-            processes::correct_size(
-                processes::refer_to(inode, reader, (&mountpoint, device))?,
-                &wanted,
-                patience,
-            )
+            let file = found.or_else(|| processes::refer_to(inode, reader, (&mountpoint, device)))?;
+            processes::correct_size(file, &wanted, patience)
         };
         spawn_blocking(correct).await.ok()?
     }

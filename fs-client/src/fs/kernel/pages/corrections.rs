@@ -34,8 +34,13 @@ impl ZabFs {
     ) -> Result<Attr, Errno> {
         let mut attr = self.stat(request).await?;
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
-        if let Some(node) = self.pages.find(attr.inode).filter(|node| reads || node.readers.get() > 0) {
-            attr = Box::pin(self.agree_on_size(request, &node, attr, reads)).await?;
+        if let Some(node) = self.pages.find(attr.inode).filter(|node| reads || node.is_guarded()) {
+            match Box::pin(self.agree_on_size(request, &node, attr, reads)).await {
+                Ok(agreed) => attr = agreed,
+                Err(errno) if handle.is_some() && (reads || errno == Errno::EINTR) => return Err(errno),
+                // `stat` takes its result from the reply, whatever the kernel keeps.
+                Err(_) => _ = self.kernel.invalidate_attributes(request.node),
+            }
             if reads {
                 self.note_reading(&node, request.pid);
             }
@@ -57,14 +62,19 @@ impl ZabFs {
         reads: bool,
     ) -> Result<Attr, Errno> {
         let id = request.node;
-        if !reads && self.has_size(id, attr.size) && node.padding().below(attr.size).is_none() {
+        let is_unseen = !self.kernel.sees_threads(request.pid);
+        // Without a cached descriptor, a visible caller may put the size in place itself.
+        let is_settled = self.has_size(id, attr.size) || node.readers.get() == 0 && !is_unseen;
+        if !reads && is_settled && node.padding().below(attr.size).is_none() {
+            self.note_writes_taken(id);
             return Ok(attr);
         }
         if node.cached_pages.is_corrected() && os::is_own(request.pid) {
             // Whoever waits for this may have the turn, or the lock of a page.
             let may_be_cut = self.pages.answers.borrow().of(id).any(|answer| answer.sizing == Sizing::Sets);
-            if may_be_cut || !node.padding().lowers(attr.size) {
-                self.clear_padding(node, attr.size).await;
+            let lowers = !may_be_cut && node.padding().lowers(attr.size);
+            if !lowers && !self.clear_padding(node, attr.size).await {
+                self.kernel.invalidate_attributes(id);
             }
             return Ok(attr);
         }
@@ -72,32 +82,25 @@ impl ZabFs {
             // A recall is held up by one page, and has left those after it. `stat` goes on, but a `read` would show them.
             let _ = self.invalidate(node.clone(), WHOLE_FILE).await;
         }
-        let (_turn, mut is_old) = match node.turns.lock.try_lock() {
+        let (_turn, mut is_old) = match node.grace.turn.try_lock() {
             Ok(turn) => (turn, false),
-            Err(_) => (node.turns.lock.lock().await, true),
+            Err(_) => (node.grace.turn.lock().await, true),
         };
         is_old |= reads && self.outwait_writers(node, attr.size).await;
         if is_old {
             attr = self.stat(request).await?;
         }
         self.note_writes_taken(id);
-        if reads {
+        if reads || is_unseen {
             attr = self.forget_larger_size(request, node, attr).await?;
         } else {
             self.drop_stale_end(node, attr.size).await;
         }
-        match self.raise_size(request, node, attr.size).await {
-            Ok(cut) => Ok(cut.unwrap_or(attr)),
-            Err(errno) if reads => {
-                tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
-                Err(errno)
-            }
-            // The caller takes its result from the reply, whatever the kernel keeps.
-            Err(_) => {
-                self.kernel.invalidate_attributes(id);
-                Ok(attr)
-            }
+        let raised = self.raise_size(request, node, attr.size).await;
+        if reads && raised == Err(Errno::EIO) {
+            tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
         }
+        Ok(raised?.unwrap_or(attr))
     }
 
     /// If the kernel discards the answer and the file grows, a `read` would end at a size from before a truncation.
@@ -135,8 +138,8 @@ impl ZabFs {
         let (id, mut cut) = (request.node, None);
         let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
         for round in 0..CORRECTIONS_MAX {
-            if node.readers.get() > 0 {
-                self.clear_padding(node, size).await;
+            if node.is_guarded() && !self.clear_padding(node, size).await {
+                return Err(node.openers.refusal());
             }
             // One at a time: meanwhile `size_min` says nothing.
             let raising = node.cached_pages.raising.lock().await;
@@ -160,7 +163,7 @@ impl ZabFs {
             let attr = self.stat(request).await?;
             if attr.size < size {
                 (size, cut) = (attr.size, Some(attr));
-            } else if node.readers.get() > 0 {
+            } else if node.is_guarded() {
                 // The next attempt gives the kernel this size.
                 self.clear_padding(node, attr.size).await;
             }

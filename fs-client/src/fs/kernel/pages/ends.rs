@@ -66,9 +66,9 @@ impl ZabFs {
     ) -> Result<Vec<Bytes>, Errno> {
         let mut parts = Vec::new();
         for _ in 0..CORRECTIONS_MAX {
-            let cuts = node.turns.cuts.get();
+            let cuts = node.grace.cuts.get();
             parts = self.read(self.node_id(node.inode), handle, offset, size).await?;
-            if node.turns.cuts.get() == cuts || node.readers.get() == 0 {
+            if node.grace.cuts.get() == cuts || !node.is_guarded() {
                 break;
             }
         }
@@ -85,11 +85,14 @@ impl ZabFs {
         let id = request.node;
         let may_exceed = |end: u64| self.names.lending.given(id).is_some_and(|given| given.size_max > end);
         // The kernel repeats a failed read-ahead by itself. Only a mapping may show zeros after the end.
+        let may_fail =
+            async || self.reads_pages(handle) || self.kernel.lacks_mapping(request.pid, node.inode).await;
+        if !self.outwait_overtaken(node, request.pid).await && may_fail().await {
+            return Err(Errno::EINTR);
+        }
         let padded = async |parts, end, is_doomed: bool| {
-            if (is_doomed || end < node.turns.unpadded_end.get())
-                && (self.reads_pages(handle) || self.kernel.lacks_mapping(request.pid, node.inode).await)
-            {
-                return Err(Errno::EINTR);
+            if (is_doomed || !node.turns().may_pad(end)) && may_fail().await {
+                return Err(node.openers.refusal());
             }
             node.padding().note(end);
             Ok(parts)

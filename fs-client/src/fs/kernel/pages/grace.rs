@@ -4,7 +4,7 @@
 
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
-use crate::core::padding::{Activity, Padding, Progress, Sizing, Untaken, Verdict, Watch};
+use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Verdict};
 use crate::fs::ZabFs;
 use crate::os;
 use std::cell::{Cell, RefCell, RefMut};
@@ -22,18 +22,13 @@ const FILLS_END_MAX: Duration = Duration::from_secs(2);
 /// Threads that are examined in one turn of the mount.
 const LOOKS_PER_TURN: usize = 16;
 
-/// How the reads of one file and the changes of its size take turns.
+/// What the waits of one file share.
 #[derive(Default)]
-pub(in crate::fs) struct Turns {
+pub(super) struct Grace {
     padding: RefCell<Padding>,
+    turns: RefCell<Turns>,
     /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
-    pub(super) lock: Mutex<()>,
-    /// Operations that force a size on the kernel and are about to be answered.
-    pub(super) answering: Cell<u32>,
-    /// One of them drops no more pages: below this, only a mapping gets a padded one.
-    pub(super) unpadded_end: Cell<u64>,
-    /// Another mount has changed the file while it was read and written here.
-    pub(super) is_contested: Cell<bool>,
+    pub(super) turn: Mutex<()>,
     /// Truncations through this mount.
     pub(super) cuts: Cell<u64>,
     /// A thread has made a call.
@@ -49,7 +44,11 @@ enum Awaited {
 
 impl FilePages {
     pub(in crate::fs) fn padding(&self) -> RefMut<'_, Padding> {
-        self.turns.padding.borrow_mut()
+        self.grace.padding.borrow_mut()
+    }
+
+    pub(in crate::fs) fn turns(&self) -> RefMut<'_, Turns> {
+        self.grace.turns.borrow_mut()
     }
 }
 
@@ -64,48 +63,60 @@ impl ZabFs {
         }
     }
 
-    /// Returns when the kernel may have a file of `size`, as far as the padding goes that there is now.
-    pub(super) async fn clear_padding(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
-        let Some(start) = node.padding().below(size) else { return };
-        self.watch_reads(node).await;
+    /// Returns when the kernel may have a file of `size`, as far as the padding goes that there is now. False if an unseen caller
+    /// may yet add some: the lock that would tell may be held by someone who waits for this.
+    pub(super) async fn clear_padding(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) -> bool {
+        let Some(start) = node.padding().below(size) else { return true };
+        self.watch_reads(node);
         let begun = node.padding().mark();
-        let zeroing = || self.callers(node, |answer| answer.zeroes() && node.readers.get() > 0);
         let is_locked = |_| node.padding().is_filling(start..u64::MAX);
-        self.outwait(node, zeroing(), is_locked).await;
+        let zeroing = self.callers(node, |answer| answer.zeroes() && node.is_guarded());
+        self.outwait(node, zeroing.clone(), is_locked).await;
+        if zeroing.iter().any(|awaited| self.is_unproven(awaited)) {
+            return false;
+        }
         let _ = self.invalidate(node.clone(), start..u64::MAX).await;
-        let readers: Vec<_> = node.padding().readers().map(Awaited::Reader).collect();
-        self.outwait(node, readers, is_locked).await;
+        self.outwait(node, self.holders(node).await, is_locked).await;
         node.padding().cleared(start, begun);
+        true
     }
 
     /// A grace period that leaves the pages where they are.
-    pub(super) async fn outwait_holders(&self, node: &FilePages) {
-        self.watch_reads(node).await;
+    pub(super) async fn outwait_holders(self: &Rc<Self>, node: &Rc<FilePages>) {
+        self.watch_reads(node);
         self.outwait(node, self.callers(node, Untaken::zeroes), |_| false).await;
-        let readers = node.padding().readers().map(Awaited::Reader).collect();
-        self.outwait(node, readers, |_| false).await;
+        self.outwait(node, self.holders(node).await, |_| false).await;
+    }
+
+    /// The threads that may have taken a page by now. They are sought each time: `sendfile` makes no call for a cached page.
+    async fn holders(&self, node: &FilePages) -> Vec<Awaited> {
+        let awake = self.kernel.awake_users(node.inode, node.openers.has_stranger.get()).await;
+        let mut padding = node.padding();
+        awake.into_iter().for_each(|thread| padding.adopt(thread));
+        padding.readers().map(Awaited::Reader).collect()
     }
 
     /// Another mount is about to change the file, and may cut it. From now on all writes take turns with the cached reads.
     pub(super) fn note_contest(&self, node: &FilePages) {
         if node.readers.get() > 0 && node.writers.get() > 0 {
-            node.turns.is_contested.set(true);
+            node.turns().contest();
         }
     }
 
     /// The file's pages were dropped for another mount. Returns when that may go on.
-    pub(super) async fn outwait_users(&self, node: &FilePages) {
-        if node.turns.is_contested.get() {
+    pub(super) async fn outwait_users(self: &Rc<Self>, node: &Rc<FilePages>) {
+        let (is_contested, is_padded) =
+            (node.turns().is_contested(), node.padding().below(u64::MAX).is_some());
+        if is_contested {
             self.outwait_forced(node).await;
-        } else if node.readers.get() == 0 && node.padding().below(u64::MAX).is_some() {
-            // A mapping or `sendfile`. With cached descriptors the wait is left to whoever raises the size.
-            let readers = node.padding().active_readers().map(Awaited::Reader).collect();
-            self.outwait(node, readers, |_| false).await;
+        } else if is_padded && !node.is_guarded() {
+            // Otherwise the wait is left to whoever raises the size.
+            self.outwait(node, self.holders(node).await, |_| false).await;
         }
     }
 
     /// Returns when the reads that were let in have had their fills. One that came later might have to fail.
-    pub(super) async fn outwait_reads(&self, node: &FilePages) {
+    pub(super) async fn outwait_reads(self: &Rc<Self>, node: &Rc<FilePages>) {
         let (until, mut backoff) = (os::boottime() + FILLS_END_MAX, pauses());
         loop {
             let readers = node.padding().active_readers().map(Awaited::Reader).collect();
@@ -124,27 +135,32 @@ impl ZabFs {
 
     /// Returns when the callers that were answered by now force no size above `size` on the kernel any more. False if one
     /// waits for a page instead, which may be that of a fill that waits for this.
-    pub(super) async fn outwait_growth(&self, node: &FilePages, size: u64) -> bool {
+    pub(super) async fn outwait_growth(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) -> bool {
         let callers = self.callers(node, |answer| answer.is_forced() && answer.size > size);
         self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
     }
 
+    /// Returns when no other thread than `reader` will zero bytes of the file. It can have got its size before the file had pages.
+    /// False as above.
+    pub(super) async fn outwait_overtaken(self: &Rc<Self>, node: &Rc<FilePages>, reader: u32) -> bool {
+        let callers =
+            self.callers(node, |answer| answer.is_overtaken && ![0, reader].contains(&answer.thread));
+        callers.is_empty() || self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
+    }
+
     /// Returns when the kernel takes sizes again, which it does not until the caller of a truncation or extension has woken.
-    pub(super) async fn outwait_forced(&self, node: &FilePages) {
+    pub(super) async fn outwait_forced(self: &Rc<Self>, node: &Rc<FilePages>) {
         self.outwait(node, self.callers(node, Untaken::is_forced), |_| false).await;
     }
 
     /// Returns when a `read` of a file of `size` may begin. Here it holds no page that a writer could wait for, as its fill
     /// would if another mount cut the file. False if there was nothing to wait for.
-    pub(super) async fn outwait_writers(&self, node: &FilePages, size: u64) -> bool {
-        let (was_answering, mut backoff) = (node.turns.answering.get() > 0, pauses());
-        while node.turns.answering.get() > 0 {
+    pub(super) async fn outwait_writers(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) -> bool {
+        let (was_answering, mut backoff) = (node.turns().is_answering(), pauses());
+        while node.turns().is_answering() {
             backoff.wait().await;
         }
-        let is_watched = node.padding().watch() != Watch::Off;
-        let callers = self.callers(node, |answer| {
-            answer.is_forced() && (answer.size > size || is_watched && answer.sizing != Sizing::Overwrites)
-        });
+        let callers = self.callers(node, |answer| node.turns().precedes_read(answer, size));
         let is_awaited = !callers.is_empty();
         self.outwait(node, callers, |_| false).await;
         was_answering || is_awaited
@@ -160,28 +176,32 @@ impl ZabFs {
             .collect()
     }
 
-    /// From its return on, the mount knows every thread that reads the file through the page cache.
-    pub(super) async fn watch_reads(&self, node: &FilePages) {
-        if node.readers.get() == 0 || node.padding().watch() == Watch::AllReads {
-            return;
-        }
-        node.padding().widen_watch(Watch::NewReads);
-        self.kernel.invalidate_attributes(self.node_id(node.inode));
-        let threads = self.kernel.threads_with_descriptor(node.inode).await;
-        let mut padding = node.padding();
-        threads.into_iter().for_each(|thread| padding.adopt(thread));
-        padding.widen_watch(Watch::AllReads);
+    fn is_unproven(&self, awaited: &Awaited) -> bool {
+        matches!(awaited, Awaited::Caller(answer)
+            if !self.kernel.sees_threads(answer.thread) && self.pages.answers.borrow().is_untaken(answer))
     }
 
-    async fn outwait(&self, node: &FilePages, threads: Vec<Awaited>, is_locked: impl Fn(Duration) -> bool) {
+    /// From now on, each cached `read` of the file begins with a call.
+    pub(super) fn watch_reads(&self, node: &FilePages) {
+        if node.readers.get() > 0 && node.turns().watch() {
+            self.kernel.invalidate_attributes(self.node_id(node.inode));
+        }
+    }
+
+    async fn outwait(
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
+        threads: Vec<Awaited>,
+        is_locked: impl Fn(Duration) -> bool,
+    ) {
         self.outwait_unless_blocked(node, threads, BLOCKED_MAX, is_locked).await;
     }
 
     /// Returns when these threads have run. False if some wait for a page instead, for `patience` and although `is_locked`
-    /// says that none is.
+    /// says that none is, or if nothing shows it.
     async fn outwait_unless_blocked(
-        &self,
-        node: &FilePages,
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
         threads: Vec<Awaited>,
         patience: Duration,
         is_locked: impl Fn(Duration) -> bool,
@@ -205,7 +225,11 @@ impl ZabFs {
                     continue;
                 }
                 let activity = self.kernel.examine(thread).await;
-                match (progress.judge(activity, os::boottime().saturating_sub(since)), awaited) {
+                if activity == Activity::Unseen {
+                    self.knock(node);
+                }
+                let verdict = progress.judge(activity, os::boottime().saturating_sub(since));
+                match (verdict.unless_guarded(node.is_guarded()), awaited) {
                     (Verdict::Passed, Awaited::Caller(answer)) => {
                         self.pages.answers.borrow_mut().take(&answer)
                     }
@@ -218,7 +242,8 @@ impl ZabFs {
                 }
             }
             let now = os::boottime();
-            if is_running || is_locked(now) {
+            let is_blocked = left.iter().any(|(awaited, _)| !self.is_unproven(awaited));
+            if is_running || is_blocked && is_locked(now) {
                 moved_at = now;
             }
             if left.is_empty() || now >= moved_at + patience {
@@ -230,7 +255,7 @@ impl ZabFs {
                 return left.is_empty();
             }
             waits = left;
-            let _ = timeout(backoff.step(), node.turns.called.notified()).await;
+            let _ = timeout(backoff.step(), node.grace.called.notified()).await;
         }
     }
 }

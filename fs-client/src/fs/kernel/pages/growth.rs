@@ -6,7 +6,7 @@
 
 use super::FilePages;
 use super::truncations::Truncating;
-use crate::core::padding::{Sizing, Watch};
+use crate::core::padding::{Extent, Sizing, Untaken, Verdict};
 use crate::fs::ZabFs;
 use crate::fs::kernel::cache::Given;
 use crate::fuse::{Entry, Interrupt, Operation, Reply, RequestHeader};
@@ -31,23 +31,31 @@ pub(in crate::fs) struct Growth<'a> {
 impl ZabFs {
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(&self, request: RequestHeader, operation: &Operation) {
-        let exclusive = match operation {
+        let locked = match operation {
             // The kernel sends these in the background.
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
             Operation::Write(write) if write.from_cache => return,
             Operation::Write(write) => {
-                Some(request.node).filter(|_| write.flags as i32 & libc::O_APPEND != 0)
+                let end = write.offset.saturating_add(write.data.len() as u64);
+                let is_append = write.flags as i32 & libc::O_APPEND != 0;
+                Some((request.node, is_append || request.pid == 0 && self.is_beyond_size(request.node, end)))
             }
-            Operation::Fallocate { .. } | Operation::SetAttr(_) => Some(request.node),
-            Operation::CopyFileRange { target_node, .. } => Some(*target_node),
+            Operation::Fallocate { .. } | Operation::SetAttr(_) | Operation::RemoveXattr { .. } => {
+                Some((request.node, true))
+            }
+            Operation::CopyFileRange { target_node: node, .. } | Operation::Link { source: node, .. } => {
+                Some((*node, true))
+            }
             _ => None,
         };
         let mut answers = self.pages.answers.borrow_mut();
         answers.note_call(request.pid);
-        exclusive.into_iter().for_each(|node| answers.note_exclusive(node));
+        if let Some((node, is_exclusive)) = locked {
+            answers.note_lock(node, is_exclusive);
+        }
         if let Some(node) = self.pages.find(self.inode(request.node)) {
             node.padding().note_call(request.pid);
-            node.turns.called.notify_waiters();
+            node.grace.called.notify_waiters();
         }
     }
 
@@ -107,26 +115,40 @@ impl ZabFs {
         self.pages.answers.borrow().forced_size(node)
     }
 
+    /// Whether the kernel is known to have a smaller size than `end`.
+    fn is_beyond_size(&self, node: u64, end: u64) -> bool {
+        self.names.lending.given(node).is_some_and(|given| given.size_max < end) && !self.is_corrected(node)
+    }
+
+    fn is_corrected(&self, node: u64) -> bool {
+        self.pages.find(self.inode(node)).is_some_and(|node| node.cached_pages.is_corrected())
+    }
+
     /// Whether the kernel is known to have exactly this size.
     pub(super) fn has_size(&self, node: u64, size: u64) -> bool {
         let is_exact =
             self.names.lending.given(node).is_none_or(|given| [given.size_min, given.size_max] == [size; 2]);
-        is_exact && self.pages.find(self.inode(node)).is_none_or(|node| !node.cached_pages.is_corrected())
+        is_exact && !self.is_corrected(node)
     }
 
     /// The thread is sent these attributes, in a reply that follows without a wait.
     pub(in crate::fs) fn note_offer(&self, thread: u32, attr: &Attr) {
         let node = self.node_id(attr.inode);
-        if attr.kind == FileKind::File && !self.has_size(node, attr.size) {
+        if attr.kind != FileKind::File || self.has_size(node, attr.size) {
+            return;
+        }
+        if !self.is_unseen_user(thread, attr.inode) {
             self.note_answer(thread, (node, attr.size), Sizing::Offers);
+        } else if self.is_guarded(attr.inode) {
+            self.kernel.invalidate_attributes(node);
         }
     }
 
     /// The same for an entry, which cannot wait. If its size might show padding the kernel is made to discard it, and to ask.
     pub(in crate::fs) fn offer_entry(&self, thread: u32, entry: &Entry) {
         let is_early = |node: Rc<FilePages>| {
-            let is_moving = node.turns.answering.get() > 0 || node.cached_pages.are_stale();
-            node.readers.get() > 0
+            let is_moving = node.turns().is_answering() || node.cached_pages.are_stale();
+            node.is_guarded()
                 && (node.padding().below(entry.attr.size).is_some()
                     || (is_moving && !self.has_size(entry.node, entry.attr.size)))
         };
@@ -147,7 +169,7 @@ impl ZabFs {
     ) -> Attr {
         let id = self.node_id(attr.inode);
         self.names.lending.note_size(id, attr.size);
-        if attr.kind != FileKind::File || self.has_size(id, attr.size) && !is_truncation {
+        if attr.kind != FileKind::File {
             return attr;
         }
         let mut growth = Growth {
@@ -158,14 +180,18 @@ impl ZabFs {
             sizing: Cell::new(Sizing::Sets),
             is_append: false,
         };
-        let Some(node) = self.pages.find(attr.inode).filter(|node| node.readers.get() > 0) else {
+        let Some(node) = self.pages.find(attr.inode).filter(|node| node.is_guarded()) else {
             return attr;
         };
         if is_truncation {
             self.prepare_truncation(&node, attr.size).await;
             return attr;
         }
-        let _turn = node.turns.lock.lock().await;
+        if self.has_size(id, attr.size) && !node.turns().is_answering() {
+            return attr;
+        }
+        let _turn = node.grace.turn.lock().await;
+        let _answering = self.await_reads(&node).await;
         // A `read` may have had a larger size put in place meanwhile.
         attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
         self.names.lending.note_size(id, attr.size);
@@ -174,19 +200,30 @@ impl ZabFs {
         attr
     }
 
+    /// For an operation that has the turn. A short fill that is under way would wait for its caller, and that for the page.
+    async fn await_reads<'a>(self: &Rc<Self>, node: &'a Rc<FilePages>) -> Answering<'a> {
+        let answering = Answering::begin(node);
+        drop(node.cached_pages.correction.lock().await);
+        if node.readers.get() > 0 {
+            self.watch_reads(node);
+            self.outwait_reads(node).await;
+        }
+        answering
+    }
+
     /// Until it has the answer the kernel writes no page back and takes no size, so nothing here waits for a page for long.
     async fn prepare_truncation(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) {
         let (id, _answering) = (self.node_id(node.inode), Answering::begin(node));
-        node.turns.cuts.update(|cuts| cuts + 1);
-        node.turns.unpadded_end.update(|end| end.max(size));
+        node.grace.cuts.update(|cuts| cuts + 1);
+        node.turns().forbid_padding(size);
         if node.padding().below(size).is_some() {
             // Once other mounts' changes are out of the cache, padding is what an extension adds.
             node.cached_pages.wait_fresh().await;
             self.outwait_holders(node).await;
         }
-        if node.cached_pages.is_corrected()
-            || self.names.lending.given(id).is_some_and(|given| given.size_max > size)
-        {
+        let is_cut = node.cached_pages.is_corrected()
+            || self.names.lending.given(id).is_some_and(|given| given.size_max > size);
+        if is_cut && node.readers.get() > 0 {
             self.drop_end(node, size).await;
         }
     }
@@ -199,7 +236,7 @@ impl ZabFs {
     }
 
     /// A cached descriptor is about to be returned. Its file may have padding from a time when the mount did not care.
-    pub(in crate::fs) async fn note_cached_open(&self, thread: u32, node: &FilePages, keeps_pages: bool) {
+    pub(in crate::fs) async fn note_cached_open(&self, node: &FilePages, keeps_pages: bool) {
         let id = self.node_id(node.inode);
         if keeps_pages && let Some(Given { size_min, .. }) = self.names.lending.given(id) {
             let size = match self.has_size(id, size_min) {
@@ -208,14 +245,16 @@ impl ZabFs {
             };
             node.padding().note(size);
         }
-        if node.padding().watch() != Watch::Off {
-            node.padding().adopt(thread);
-        }
-        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(|answer| answer.zeroes()).collect();
+        self.adopt_answers(node);
+    }
+
+    /// The file is about to have pages, which the callers of earlier answers may yet zero.
+    pub(super) fn adopt_answers(&self, node: &FilePages) {
+        let id = self.node_id(node.inode);
+        let is_meant = |answer: &Untaken| answer.zeroes() && self.kernel.sees_threads(answer.thread);
+        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(is_meant).collect();
         for answer in zeroing {
-            if answer.is_taken(self.kernel.activity(answer.thread), os::boottime()) {
-                self.pages.answers.borrow_mut().take(&answer);
-            } else {
+            if !self.sweep(&answer) {
                 node.padding().note(answer.size);
                 self.kernel.invalidate_attributes(id);
             }
@@ -223,20 +262,27 @@ impl ZabFs {
     }
 
     fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
+        self.is_unseen_user(thread, self.inode(id));
         if sizing.zeroes()
-            && let Some(node) = self.pages.find(self.inode(id)).filter(|node| node.readers.get() > 0)
+            && let Some(node) = self.pages.find(self.inode(id)).filter(|node| node.is_guarded())
         {
             node.padding().note(size);
         }
-        let now = os::boottime();
-        let others = self.pages.answers.borrow_mut().note(now, thread, (id, size), sizing);
+        let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         // This thread sleeps until it has the reply.
         for other in others.iter().filter(|other| other.thread != thread || thread == 0) {
-            let activity = self.kernel.activity(other.thread);
-            if other.is_taken(activity, now) {
-                self.pages.answers.borrow_mut().take(other);
-            }
+            self.sweep(other);
         }
+    }
+
+    /// Forgets an answer if one look shows that it is taken, and says so.
+    fn sweep(&self, answer: &Untaken) -> bool {
+        let verdict = answer.judge(self.kernel.activity(answer.thread), os::boottime());
+        let is_taken = verdict.unless_guarded(self.is_guarded(self.inode(answer.node))) == Verdict::Passed;
+        if is_taken {
+            self.pages.answers.borrow_mut().take(answer);
+        }
+        is_taken
     }
 }
 
@@ -250,22 +296,15 @@ impl Growth<'_> {
         let Some(node) = self.fs.pages.find(self.fs.inode(self.node)) else { return };
         let is_inside =
             self.fs.names.lending.given(self.node).is_some_and(|given| self.end <= given.size_min);
-        let is_contested = node.turns.is_contested.get();
-        let is_read = node.padding().watch() != Watch::Off || node.cached_pages.is_corrected();
+        let extent = if is_inside && !self.is_append { Extent::Inside } else { Extent::Beyond };
         let is_padded = node.padding().below(self.end).is_some();
-        if !(is_padded || is_contested || is_read && (self.is_append || !is_inside)) {
+        if !(is_padded || node.turns().holds_up(extent, node.cached_pages.is_corrected())) {
             self.sizing.set(Sizing::Overwrites);
             return;
         }
         let waiting = async {
-            let turn = node.turns.lock.lock().await;
-            let _answering = Answering::begin(&node);
-            // A short fill that is under way would wait for this writer, and the writer for its page.
-            drop(node.cached_pages.correction.lock().await);
-            if node.readers.get() > 0 {
-                self.fs.watch_reads(&node).await;
-                self.fs.outwait_reads(&node).await;
-            }
+            let turn = node.grace.turn.lock().await;
+            let _answering = self.fs.await_reads(&node).await;
             self.clear(&node).await;
             drop(turn);
         };
@@ -293,7 +332,7 @@ impl Growth<'_> {
             round += 1;
             is_last = round >= CLEARINGS_MAX + node.padding().readers().count();
             if is_last {
-                node.turns.unpadded_end.update(|end| end.max(self.end));
+                node.turns().forbid_padding(self.end);
             }
             self.fs.clear_padding(node, self.end).await;
         }
@@ -313,17 +352,13 @@ struct Answering<'a>(&'a FilePages);
 
 impl<'a> Answering<'a> {
     fn begin(node: &'a FilePages) -> Self {
-        node.turns.answering.update(|count| count + 1);
+        node.turns().begin_answer();
         Self(node)
     }
 }
 
 impl Drop for Answering<'_> {
     fn drop(&mut self) {
-        let turns = &self.0.turns;
-        turns.answering.update(|count| count - 1);
-        if turns.answering.get() == 0 {
-            turns.unpadded_end.set(0);
-        }
+        self.0.turns().end_answer();
     }
 }

@@ -1,4 +1,4 @@
-//! The kernel's page cache, which only mappings and `sendfile` use: what is in it, and when it is flushed and dropped.
+//! The kernel's page cache, which mappings, `sendfile` and cached descriptors use: what is in it, and when it is flushed and dropped.
 //!
 //! | event | pages that are written back and dropped |
 //! |---|---|
@@ -19,6 +19,7 @@ mod growth;
 mod recalls;
 mod sharing;
 mod truncations;
+mod unseen;
 mod write_back;
 
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
@@ -96,7 +97,8 @@ pub(crate) struct FilePages {
     pub(in crate::fs) mappers: Cell<u32>,
     /// Those that read through the page cache beside writers that bypass it.
     pub(in crate::fs) readers: Cell<u32>,
-    turns: grace::Turns,
+    pub(in crate::fs) openers: unseen::Openers,
+    grace: grace::Grace,
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
@@ -212,6 +214,9 @@ impl CachedPages {
 impl ZabFs {
     /// The kernel is about to fill pages of the file.
     pub(in crate::fs) async fn begin_fill(&self, node: &FilePages) {
+        if node.cached_pages.fills() == 0 {
+            self.adopt_answers(node);
+        }
         if node.mappers.get() > 0 && !node.cached_pages.are_there() {
             // The file counts as having blocks from now on.
             self.kernel.invalidate_attributes(self.node_id(node.inode));

@@ -1,0 +1,81 @@
+//! Callers whose progress `/proc` does not show: those in another pid namespace, which all have the number 0.
+//!
+//! They get no cached descriptor, but may change the size beside others who have one.
+//!
+//! | their answer | what keeps it from coming late |
+//! |---|---|
+//! | offers a size | the mount puts that in place itself, and has the kernel discard the answer |
+//! | forces one | they keep the inode's lock until they have taken it, so the mount *knocks*: it makes a call that needs the lock |
+
+use super::FilePages;
+use crate::fs::ZabFs;
+use crate::fuse::RequestHeader;
+use crate::os;
+use protocol::{Errno, InodeId};
+use std::cell::Cell;
+use std::rc::Rc;
+use tokio::task::spawn_local;
+
+/// Who has opened one file.
+#[derive(Default)]
+pub(in crate::fs) struct Openers {
+    /// Descriptors of threads that the mount can see, and through which it reaches the file.
+    seen: Cell<u32>,
+    /// One was opened by another user, whose descriptors may be hidden.
+    pub(super) has_stranger: Cell<bool>,
+    is_knocking: Cell<bool>,
+    /// The last knock was refused: the mount reaches the file only through a read-only bind mount, or not at all.
+    is_out_of_reach: Cell<bool>,
+}
+
+impl Openers {
+    pub(in crate::fs) fn note_closed(&self) {
+        self.seen.update(|count| count - 1);
+    }
+
+    /// The error of a read that could only show padding. Programs repeat it at once after `EINTR`.
+    pub(super) fn refusal(&self) -> Errno {
+        if self.is_out_of_reach.get() { Errno::EIO } else { Errno::EINTR }
+    }
+}
+
+impl FilePages {
+    /// Whether the mount keeps the size from rising into padding: a thread that it can see may be using the pages.
+    pub(super) fn is_guarded(&self) -> bool {
+        self.readers.get() > 0 || self.cached_pages.fills() > 0 && self.openers.seen.get() > 0
+    }
+}
+
+impl ZabFs {
+    /// Counts a new descriptor. Returns whether its thread is seen.
+    pub(in crate::fs) fn note_opener(&self, node: &FilePages, request: RequestHeader) -> bool {
+        let is_seen = self.kernel.sees_threads(request.pid) && self.kernel.reaches_files_of(request.pid);
+        node.openers.seen.update(|count| count + u32::from(is_seen));
+        node.openers.has_stranger.update(|has| has || request.uid != os::own_ids().0);
+        is_seen
+    }
+
+    pub(in crate::fs) fn is_guarded(&self, inode: InodeId) -> bool {
+        self.pages.find(inode).is_some_and(|node| node.is_guarded())
+    }
+
+    /// The thread is about to get a size. If it is unseen, the file gets no cached descriptor until the kernel forgets it.
+    pub(in crate::fs) fn is_unseen_user(&self, thread: u32, inode: InodeId) -> bool {
+        let is_unseen = !self.kernel.sees_threads(thread);
+        if is_unseen {
+            self.names.lending.amend(self.node_id(inode), |given| given.has_unseen_user = true);
+        }
+        is_unseen
+    }
+
+    /// Has a request arrive as soon as the file's lock is free.
+    pub(super) fn knock(self: &Rc<Self>, node: &Rc<FilePages>) {
+        if !node.openers.is_knocking.replace(true) {
+            let (fs, node) = (self.clone(), node.clone());
+            spawn_local(async move {
+                node.openers.is_out_of_reach.set(!fs.kernel.knock(node.inode).await);
+                node.openers.is_knocking.set(false);
+            });
+        }
+    }
+}
