@@ -19,6 +19,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
     ("outages::results_are_true_in_both_modes", (240, 600), results),
     ("outages::cached_pages_show_the_file", (240, 600), pages),
+    ("outages::unseen_callers_uncover_no_padding", (240, 600), unseen),
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
@@ -85,6 +86,13 @@ fn pages(scene: &Scene) -> anyhow::Result<()> {
     // `sendfile` uses the page cache even where `read` does not.
     stage.mounts.reverse();
     stage.play("results", "sendfile_beside_a_cut_log_shows_no_zeros", &[])
+}
+
+fn unseen(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    stage.play("unseen", "a_descriptor_beside_a_writer_is_direct", &[])?;
+    stage.play("unseen", "sizes_agree", &[&command(&stage)?])?;
+    stage.play("unseen", "a_starved_writer_uncovers_no_padding", &[&command(&stage)?])
 }
 
 fn results(scene: &Scene) -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fs_client::fuse::abi::{ROOT_NODE, opcode};
 use fs_client::fuse::notify::Known;
 use fs_client::fuse::{Operation, Reply, RequestHeader};
-use fs_client::simulation::{self, Activity, LocalFuture};
+use fs_client::simulation::{self, Activity, KNOCK, LocalFuture};
 use fs_client::snapshot::SnapshotReader;
 use protocol::{Attr, Errno, Timestamp};
 use tokio::sync::{Mutex, RwLock, oneshot};
@@ -489,6 +489,21 @@ impl simulation::Kernel for Notifier {
             let _ = sender.send(inode.stat.get().size);
         });
         Box::pin(async move { size.await.ok() })
+    }
+
+    fn knock(&self, node: u64) -> LocalFuture<bool> {
+        let (kernel, (sender, answered)) = (self.0.clone(), oneshot::channel());
+        self.0.executor.spawn(async move {
+            let Some(inode) = kernel.inode(node) else { return };
+            let (_lock, caller) = (inode.lock.write().await, kernel.scheduler.new_daemon_thread());
+            let reply = kernel.request(caller, node, Operation::RemoveXattr { name: KNOCK.into() }).await;
+            let _ = sender.send(reply == Err(Errno(libc::ENODATA)));
+        });
+        Box::pin(async move { answered.await.unwrap_or(false) })
+    }
+
+    fn lacks_mapping(&self, thread: u32) -> bool {
+        self.0.scheduler.senders.borrow().contains(&thread)
     }
 
     fn activity(&self, thread: u32) -> Activity {

@@ -1,6 +1,7 @@
 //! Reads on the [kernel model](super::kernel): direct ones, and those through its page cache.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 
 use fs_client::fuse::Operation;
@@ -41,7 +42,23 @@ impl Kernel {
         let inode = &file.dentry.inode;
         self.attributes(caller, inode, Some(file.handle)).await?;
         self.env.counts.borrow_mut().cached_reads += 1;
-        let (mut bytes, end) = (Vec::new(), || (offset + size).min(inode.stat.get().size));
+        self.copy_pages(caller, file, offset..offset + size, true).await
+    }
+
+    /// `filemap_splice_read`, which asks for no attributes. The receiver takes the bytes at once.
+    pub(super) async fn sendfile(&self, caller: Caller, file: &File, size: u64) -> Result<Vec<u8>, Errno> {
+        self.scheduler.senders.borrow_mut().insert(caller.pid);
+        self.copy_pages(caller, file, 0..size, false).await
+    }
+
+    async fn copy_pages(
+        &self,
+        caller: Caller,
+        file: &File,
+        Range { start: offset, end }: Range<u64>,
+        may_copy_late: bool,
+    ) -> Result<Vec<u8>, Errno> {
+        let (mut bytes, end) = (Vec::new(), || end.min(file.last_stat().size));
         loop {
             self.preempt(caller).await;
             let at = offset + bytes.len() as u64;
@@ -51,7 +68,9 @@ impl Kernel {
             let page = self.take_page(caller, file, at / PAGE).await?;
             self.preempt(caller).await;
             let length = end().saturating_sub(at).min(PAGE - at % PAGE) as usize;
-            self.preempt(caller).await;
+            if may_copy_late {
+                self.preempt(caller).await;
+            }
             bytes.extend(&page.borrow()[(at % PAGE) as usize..][..length]);
             if at + (length as u64) < (at / PAGE + 1) * PAGE {
                 return Ok(bytes);

@@ -1,5 +1,6 @@
 //! One mount follows a file through its page cache while it or another cuts and extends it, in a cluster that has healed.
-//! Often the first is overloaded, and has processes that write to the file and examine it.
+//! Often the first is overloaded, and has processes that write to the file, examine it and send it. Some of those may be in
+//! another pid namespace.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,6 +8,7 @@ use std::rc::Rc;
 use protocol::Errno;
 
 use super::invariant::Invariant;
+use super::kernel::Caller;
 use super::models::WORD;
 use super::process::Process;
 use super::syscalls::{File, Path};
@@ -27,6 +29,10 @@ enum Part {
     Appender,
     Overwriter,
     Examiner,
+    /// It changes the mode, and the kernel takes the size with that.
+    Toucher,
+    /// It uses `sendfile`, from a new thread each time.
+    Sender,
 }
 
 /// A file that never holds a zero.
@@ -38,6 +44,8 @@ struct Log {
     settled: Cell<usize>,
     is_finished: Cell<bool>,
     pause_ms: u64,
+    /// The mount cannot see some of those who change the size.
+    has_unseen: Cell<bool>,
 }
 
 impl World {
@@ -50,6 +58,7 @@ impl World {
             settled: Cell::new(0),
             is_finished: Cell::new(false),
             pause_ms: 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms + 1,
+            has_unseen: Cell::new(false),
         });
         let made = log.clone();
         self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
@@ -61,20 +70,27 @@ impl World {
         })?;
         // A descriptor uses the page cache only if the file is at rest when it is opened.
         self.run_until(self.time + 2_500)?;
+        let env = self.mounts.env.clone();
+        let mut part = env.pick(&[Part::Reader, Part::Reader, Part::Reader, Part::Sender]);
         for _ in 0..READERS {
-            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), Part::Reader));
+            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), part));
+            part = env.pick(&[part, part, part, Part::Sender]);
         }
         self.step_mount(ids[1])?;
         self.run_until(self.time + 8 * log.pause_ms)?;
-        let env = self.mounts.env.clone();
         self.host(ids[1]).set_overloaded(env.chance(750));
-        for part in [Part::Appender, Part::Overwriter, Part::Examiner].into_iter().filter(|_| env.chance(500))
-        {
-            self.host(ids[1]).spawn(|process| take_part(process, log.clone(), part));
+        log.has_unseen.set(env.chance(350));
+        let place = |process: Process| match log.has_unseen.get() && env.chance(750) {
+            true => Process { caller: Caller { pid: 0, ..process.caller }, ..process },
+            false => process,
+        };
+        let others = [Part::Appender, Part::Overwriter, Part::Examiner, Part::Toucher];
+        for part in others.into_iter().filter(|_| env.chance(500)) {
+            self.host(ids[1]).spawn(|process| take_part(place(process), log.clone(), part));
         }
         self.step_mount(ids[1])?;
         let resizing = ids[usize::from(env.chance(250))];
-        self.host(resizing).spawn(|process| take_part(process, log.clone(), Part::Resizer));
+        self.host(resizing).spawn(|process| take_part(place(process), log.clone(), Part::Resizer));
         self.step_mount(resizing)?;
         self.wait_for_idle_mounts()?;
         self.host(ids[1]).set_overloaded(false);
@@ -85,7 +101,8 @@ impl World {
 async fn take_part(process: Process, log: Rc<Log>, part: Part) {
     let (Process { kernel, caller, status, .. }, _active) = (&process, process.activate());
     let losses = status.losses();
-    let flags = if matches!(part, Part::Reader | Part::Examiner) { libc::O_RDONLY } else { libc::O_RDWR };
+    let writes = matches!(part, Part::Resizer | Part::Appender | Part::Overwriter);
+    let flags = if writes { libc::O_RDWR } else { libc::O_RDONLY };
     let work = async {
         let file = kernel.open(*caller, &log.path, flags).await?;
         let result = match part {
@@ -94,6 +111,8 @@ async fn take_part(process: Process, log: Rc<Log>, part: Part) {
             Part::Appender => log.write(&process, &file, None).await,
             Part::Overwriter => log.write(&process, &file, Some(0)).await,
             Part::Examiner => log.examine(&process).await,
+            Part::Toucher => log.touch(&process).await,
+            Part::Sender => log.send(&process, &file).await,
         };
         kernel.close(*caller, file).await;
         result
@@ -145,11 +164,43 @@ impl Log {
         Ok(())
     }
 
+    async fn touch(&self, process: &Process) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        while !self.is_finished.get() {
+            kernel.chmod(*caller, &self.path, env.pick(&[0o644, 0o664])).await?;
+            process.sleep(1 + env.below(REST_MS_MAX)).await;
+        }
+        Ok(())
+    }
+
+    async fn send(&self, process: &Process, file: &File) -> Result<(), Errno> {
+        let Process { env, kernel, .. } = process;
+        while !self.is_finished.get() {
+            let caller = kernel.hand_over(file);
+            if env.chance(300) {
+                kernel.fstat(caller, file).await?;
+            }
+            let words = match kernel.sendfile(caller, file, (WORDS_MAX + WRITES_MAX) * WORD).await {
+                Err(Errno::EINTR) => Vec::new(),
+                bytes => words_of(&bytes?),
+            };
+            if words.contains(&0) {
+                let details = format!("sendfile found {words:x?} in a file without zeros");
+                process.fail(Invariant::ReadsEndWithTheFile, &details);
+            }
+            process.sleep(1 + env.below(self.pause_ms)).await;
+        }
+        Ok(())
+    }
+
     async fn follow(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
         while !self.is_finished.get() {
             let settled = self.settled.get();
-            let words = words_of(&kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await?);
+            let words = match kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await {
+                Err(Errno::EINTR) if self.has_unseen.get() => continue,
+                bytes => words_of(&bytes?),
+            };
             let sizes = self.sizes.borrow()[settled..].to_vec();
             if words.contains(&0) || sizes.iter().all(|size| *size > words.len() as u64) {
                 let details = format!("a read found {words:x?} in a file without zeros of {sizes:?} words");

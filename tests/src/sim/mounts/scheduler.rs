@@ -1,7 +1,7 @@
 //! The threads of the [kernel model](super::kernel): what each is doing, as `/proc` would show it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use fs_client::simulation::{Activity, DAEMON_PID};
 use tokio::sync::oneshot;
 
 use super::kernel::{Caller, Kernel};
+use super::syscalls::File;
 
 /// The daemon's threads have so many ids below its own.
 const DAEMON_THREADS: u32 = 1 << 20;
@@ -33,8 +34,10 @@ pub(super) struct Scheduler {
     count: Cell<u32>,
     /// Threads are preempted between the steps in which they use pages and sizes.
     pub(super) is_overloaded: Cell<bool>,
-    /// The node and the opener of each handle.
+    /// The node of each handle, and the thread that has it.
     pub(super) descriptors: RefCell<BTreeMap<u64, (u64, u32)>>,
+    /// Threads that map no file.
+    pub(super) senders: RefCell<BTreeSet<u32>>,
 }
 
 /// A state that ends when this is dropped.
@@ -96,6 +99,13 @@ impl Kernel {
     pub(super) async fn wait_for_processor(&self, caller: Caller, ms: u64) {
         let _runnable = self.scheduler.enter(caller, State::Runnable);
         self.executor.sleep(ms).await;
+    }
+
+    /// Passes the descriptor to a new thread, of which the daemon hears nothing.
+    pub(super) fn hand_over(&self, file: &File) -> Caller {
+        let heir = Caller { pid: self.env.fresh_value() as u32, gid: 0 };
+        self.scheduler.descriptors.borrow_mut().insert(file.handle, (file.dentry.inode.node, heir.pid));
+        heir
     }
 
     pub(super) async fn starve(&self, caller: Caller) {

@@ -1,0 +1,132 @@
+"""A mount in a pid namespace of its own, whose files are read from within and changed from without."""
+
+import ctypes
+import mmap
+import multiprocessing
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+from scenario import expect, in_parallel, main, sized
+
+LIBC = ctypes.CDLL(None, use_errno=True)
+MIB = 1 << 20
+
+
+def is_cached(fd):
+    """Whether `read` brings the file's first page into the page cache."""
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    os.pread(fd, 1, 0)
+    with mmap.mmap(fd, 1, mmap.MAP_PRIVATE) as page:
+        resident = ctypes.c_ubyte()
+        expect(LIBC.mincore(ctypes.byref(ctypes.c_char.from_buffer(page)), 1, ctypes.byref(resident)), 0, "mincore")
+        return bool(resident.value & 1)
+
+
+def inside(mountpoint, file, command):
+    """Mounts, opens the file, and answers each line of its input."""
+    program, cluster = command.split(",")
+    mounting = [program, "mount", mountpoint, "-o", "cache=full,nofuseblk"]
+    subprocess.run(mounting, env={**os.environ, "ZABFS_DIR": cluster}, stdout=sys.stderr, check=True)
+    fd = os.open(mountpoint / file, os.O_RDONLY)
+    print(is_cached(fd), flush=True)
+    for line in sys.stdin:
+        if line == "open\n":
+            other = os.open(mountpoint / file, os.O_RDONLY)
+            print(is_cached(other), flush=True)
+            os.close(other)
+        else:
+            found = os.pread(fd, MIB, 0)
+            print(len(found), found.count(0), flush=True)
+
+
+@contextmanager
+def container(b, command, *wrapper):
+    """The path of `b`/f as seen through the container's mount, and a function that asks its reader."""
+    mountpoint, file = b.parent.parent / f"inner-{b.name}", Path(b.name) / "f"
+    mountpoint.mkdir()
+    (b / "f").write_bytes(b"x" * 3000)
+    unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    program = [*unshare, *wrapper, sys.executable, "-B", __file__, "inside", mountpoint, file, command]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
+
+        def ask(line="read"):
+            print(line, file=reader.stdin, flush=True)
+            return reader.stdout.readline().strip()
+
+        expect(reader.stdout.readline(), "True\n", "the reader uses the page cache")
+        yield Path(f"/proc/{reader.pid}/root{mountpoint}") / file, ask
+    expect(reader.returncode, 0, "the reader's exit status")
+
+
+def sizes_agree(_, b, command):
+    """Without CAP_DAC_READ_SEARCH the mount reaches the file only through the reader's descriptor."""
+    with container(b, command, "setpriv", "--bounding-set=-dac_read_search") as (path, ask):
+        with open(path, "rb", buffering=0) as outsider:
+            expect(is_cached(outsider.fileno()), False, "an unseen process uses the page cache")
+            for size in (3500, 2000, 2500):
+                resize(b / "f", size)
+                expect(outsider.seek(0, os.SEEK_END), size, "the end for an unseen process")
+                expect(ask(), f"{size} 0", "bytes and zeros after another mount's change")
+        with open(path, "ab", buffering=0) as log:
+            log.write(b"y" * 10)
+            os.truncate(b / "f", 100)
+            expect(ask(), "100 0", "bytes and zeros beside an idle writer")
+        path.chmod(0o600)
+        resize(b / "f", 200)
+        expect(ask(), "200 0", "bytes and zeros after chmod")
+        expect(ask("open"), "False", "a file that an unseen process has resized is cached")
+
+
+def resize(path, size):
+    with open(path, "ab") as file:
+        if size < file.tell():
+            file.truncate(size)
+        else:
+            file.write(b"y" * (size - file.tell()))
+
+
+def a_starved_writer_uncovers_no_padding(_, b, command):
+    done, processor = multiprocessing.Event(), {max(os.sched_getaffinity(0))}
+
+    def spin():
+        os.sched_setaffinity(0, processor)
+        while not done.is_set():
+            sum(range(100_000))
+
+    def write(path):
+        with open(path, "ab", buffering=0) as log:
+            os.sched_setaffinity(0, processor)
+            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+            while not done.is_set():
+                log.write(b"y" * 100)
+
+    def cut():
+        try:
+            for _ in range(sized(8, 100)):
+                while os.stat(b / "f").st_size < 200:
+                    pass
+                os.truncate(b / "f", 100)
+        finally:
+            done.set()
+
+    def read(ask):
+        while not done.is_set():
+            expect(ask().split()[1], "0", "zeros in a read")
+
+    with container(b, command) as (path, ask):
+        in_parallel((cut,), (write, path), (read, ask), (spin,), (spin,))
+
+
+def a_descriptor_beside_a_writer_is_direct(a, b):
+    (b / "f").write_bytes(b"x" * 3000)
+    with open(a / "f", "rb") as first:
+        expect(is_cached(first.fileno()), True, "the first descriptor is cached")
+    with open(a / "f", "ab"), open(a / "f", "rb") as second:
+        expect(is_cached(second.fileno()), False, "one beside a writer is cached")
+
+
+if __name__ == "__main__":
+    main(globals())
