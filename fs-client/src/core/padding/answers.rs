@@ -75,9 +75,6 @@ impl Answers {
         sizing: Sizing,
     ) -> Vec<Untaken> {
         self.count += 1;
-        for earlier in self.untaken.values_mut().filter(|earlier| earlier.node == node) {
-            earlier.is_overtaken |= earlier.zeroes() && earlier.size < size;
-        }
         let mut answer =
             Untaken { thread, node, size, sizing, sent: now, is_overtaken: false, number: self.count };
         let key = answer.key();
@@ -90,6 +87,13 @@ impl Answers {
             return Vec::new();
         }
         next_to_sweep(&self.untaken, &mut self.swept).iter().map(|key| self.untaken[key]).collect()
+    }
+
+    /// The kernel is sent `size` without a wait for earlier answers.
+    pub(crate) fn overtake(&mut self, node: u64, size: u64) {
+        for earlier in self.untaken.values_mut().filter(|earlier| earlier.node == node) {
+            earlier.is_overtaken |= earlier.zeroes() && earlier.size < size;
+        }
     }
 
     /// A thread that makes a call has taken its earlier answers.
@@ -174,7 +178,7 @@ mod tests {
         answers.note(NOW, 7, (5, 10), Sizing::Offers);
         let offer = answers.of(5).next().unwrap();
         for (node, size, is_overtaken) in [(6, 20, false), (5, 10, false), (5, 11, true)] {
-            answers.note(NOW, 8, (node, size), Sizing::Raises);
+            answers.overtake(node, size);
             assert_eq!(answers.of(5).next().unwrap().is_overtaken, is_overtaken);
         }
         assert!(answers.is_untaken(&offer));

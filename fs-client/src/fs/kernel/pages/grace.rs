@@ -67,7 +67,7 @@ impl ZabFs {
     /// may yet add some: the lock that would tell may be held by someone who waits for this.
     pub(super) async fn clear_padding(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) -> bool {
         let Some(start) = node.padding().below(size) else { return true };
-        self.watch_reads(node);
+        self.watch_reads(node).await;
         let begun = node.padding().mark();
         let is_locked = |_| node.padding().is_filling(start..u64::MAX);
         let zeroing = self.callers(node, |answer| answer.zeroes() && node.is_guarded());
@@ -83,14 +83,14 @@ impl ZabFs {
 
     /// A grace period that leaves the pages where they are.
     pub(super) async fn outwait_holders(self: &Rc<Self>, node: &Rc<FilePages>) {
-        self.watch_reads(node);
+        self.watch_reads(node).await;
         self.outwait(node, self.callers(node, Untaken::zeroes), |_| false).await;
         self.outwait(node, self.holders(node).await, |_| false).await;
     }
 
     /// The threads that may have taken a page by now. They are sought each time: `sendfile` makes no call for a cached page.
     async fn holders(&self, node: &FilePages) -> Vec<Awaited> {
-        let awake = self.kernel.awake_users(node.inode, node.openers.has_stranger.get()).await;
+        let awake = self.awake_users(node).await;
         let mut padding = node.padding();
         awake.into_iter().for_each(|thread| padding.adopt(thread));
         padding.readers().map(Awaited::Reader).collect()
@@ -117,6 +117,7 @@ impl ZabFs {
 
     /// Returns when the reads that were let in have had their fills. One that came later might have to fail.
     pub(super) async fn outwait_reads(self: &Rc<Self>, node: &Rc<FilePages>) {
+        self.watch_reads(node).await;
         let (until, mut backoff) = (os::boottime() + FILLS_END_MAX, pauses());
         loop {
             let readers = node.padding().active_readers().map(Awaited::Reader).collect();
@@ -181,11 +182,18 @@ impl ZabFs {
             if !self.kernel.sees_threads(answer.thread) && self.pages.answers.borrow().is_untaken(answer))
     }
 
-    /// From now on, each cached `read` of the file begins with a call.
-    pub(super) fn watch_reads(&self, node: &FilePages) {
+    /// From now on, each cached `read` of the file begins with a call. Those that have begun count as let in.
+    async fn watch_reads(&self, node: &FilePages) {
         if node.readers.get() > 0 && node.turns().watch() {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
+            for thread in self.awake_users(node).await {
+                self.note_reading(node, thread);
+            }
         }
+    }
+
+    async fn awake_users(&self, node: &FilePages) -> Vec<u32> {
+        self.kernel.awake_users(node.inode, node.openers.has_stranger.get()).await
     }
 
     async fn outwait(

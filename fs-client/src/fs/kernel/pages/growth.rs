@@ -205,7 +205,6 @@ impl ZabFs {
         let answering = Answering::begin(node);
         drop(node.cached_pages.correction.lock().await);
         if node.readers.get() > 0 {
-            self.watch_reads(node);
             self.outwait_reads(node).await;
         }
         answering
@@ -263,10 +262,10 @@ impl ZabFs {
 
     fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
         self.is_unseen_user(thread, self.inode(id));
-        if sizing.zeroes()
-            && let Some(node) = self.pages.find(self.inode(id)).filter(|node| node.is_guarded())
-        {
-            node.padding().note(size);
+        match self.pages.find(self.inode(id)).filter(|node| node.is_guarded()) {
+            Some(node) if sizing.zeroes() => node.padding().note(size),
+            Some(_) => {}
+            None => self.pages.answers.borrow_mut().overtake(id, size),
         }
         let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         // This thread sleeps until it has the reply.

@@ -47,7 +47,8 @@ impl Truncations {
 
     /// Waits until the kernel takes sizes of `node` again.
     pub(in crate::fs) async fn wait(&self, node: u64, asking: u32) {
-        let last = self.0.borrow().get(&node).filter(|last| last.thread != asking).cloned();
+        // All threads that the mount cannot see have the number 0.
+        let last = self.0.borrow().get(&node).filter(|last| last.thread != asking || asking == 0).cloned();
         let Some(Truncation { thread, mut answered }) = last else { return };
         let _ = timeout(TRUNCATION_TIMEOUT, answered.wait_for(Option::is_some)).await;
         let Some(at) = *answered.borrow() else { return };
@@ -77,5 +78,13 @@ mod tests {
         assert_eq!(stat.as_mut().poll(&mut context), Poll::Pending);
         drop(truncating);
         assert!(stat.poll(&mut context).is_ready());
+    }
+
+    #[tokio::test]
+    async fn two_unseen_callers_are_not_taken_for_one_thread() {
+        let truncations = Truncations::default();
+        let _truncating = truncations.begin(5, 0);
+        let stat = std::pin::pin!(truncations.wait(5, 0));
+        assert_eq!(stat.poll(&mut Context::from_waker(Waker::noop())), Poll::Pending);
     }
 }
