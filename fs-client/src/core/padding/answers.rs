@@ -89,8 +89,9 @@ impl Answers {
         next_to_sweep(&self.untaken, &mut self.swept).iter().map(|key| self.untaken[key]).collect()
     }
 
-    /// The kernel is sent `size` without a wait for earlier answers.
+    /// The kernel is sent `size`, without regard to the other answers.
     pub(crate) fn overtake(&mut self, node: u64, size: u64) {
+        let size = size.max(self.forced_size(node));
         for earlier in self.untaken.values_mut().filter(|earlier| earlier.node == node) {
             earlier.is_overtaken |= earlier.zeroes() && earlier.size < size;
         }

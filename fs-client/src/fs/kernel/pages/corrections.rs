@@ -64,7 +64,8 @@ impl ZabFs {
         let id = request.node;
         let is_unseen = !self.kernel.sees_threads(request.pid);
         // Without a cached descriptor, a visible caller may put the size in place itself.
-        let is_settled = self.has_size(id, attr.size) || node.readers.get() == 0 && !is_unseen;
+        let is_settled = self.has_size(id, attr.size)
+            || node.readers.get() == 0 && !is_unseen && self.untaken_end(id) <= attr.size;
         if !reads && is_settled && node.padding().below(attr.size).is_none() {
             self.note_writes_taken(id);
             return Ok(attr);
@@ -86,9 +87,14 @@ impl ZabFs {
             Ok(turn) => (turn, false),
             Err(_) => (node.grace.turn.lock().await, true),
         };
-        is_old |= reads && self.outwait_writers(node, attr.size).await;
+        if reads || self.untaken_end(id) > attr.size {
+            is_old |= self.outwait_writers(node, attr.size).await;
+        }
         if is_old {
             attr = self.stat(request).await?;
+        }
+        if self.unproven_end(node).is_some_and(|end| end > attr.size) && node.is_guarded() {
+            return Err(node.openers.refusal());
         }
         self.note_writes_taken(id);
         if reads || is_unseen {

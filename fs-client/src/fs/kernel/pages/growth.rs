@@ -137,10 +137,15 @@ impl ZabFs {
         if attr.kind != FileKind::File || self.has_size(node, attr.size) {
             return;
         }
-        if !self.is_unseen_user(thread, attr.inode) {
-            self.note_answer(thread, (node, attr.size), Sizing::Offers);
-        } else if self.is_guarded(attr.inode) {
+        // A correction may have found a larger size since these attributes were fetched.
+        self.names.lending.note_size(node, attr.size);
+        // Its zeros might come after a writer has raised the size above them.
+        let is_outrun = self.untaken_end(node) > attr.size;
+        let is_unseen = self.is_unseen_user(thread, attr.inode);
+        if (is_unseen || is_outrun) && self.is_guarded(attr.inode) {
             self.kernel.invalidate_attributes(node);
+        } else if !is_unseen {
+            self.note_answer(thread, (node, attr.size), Sizing::Offers);
         }
     }
 
@@ -261,13 +266,12 @@ impl ZabFs {
     }
 
     fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
-        self.is_unseen_user(thread, self.inode(id));
+        let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         match self.pages.find(self.inode(id)).filter(|node| node.is_guarded()) {
             Some(node) if sizing.zeroes() => node.padding().note(size),
             Some(_) => {}
             None => self.pages.answers.borrow_mut().overtake(id, size),
         }
-        let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         // This thread sleeps until it has the reply.
         for other in others.iter().filter(|other| other.thread != thread || thread == 0) {
             self.sweep(other);
@@ -343,6 +347,12 @@ impl Drop for Growth<'_> {
         // Again, as a correction may have come in between.
         self.note();
         self.fs.note_answer(self.thread, (self.node, self.end), self.sizing.get());
+        let inode = self.fs.inode(self.node);
+        if self.fs.is_unseen_user(self.thread, inode)
+            && let Some(node) = self.fs.pages.find(inode).filter(|node| node.is_guarded())
+        {
+            self.fs.knock_soon(&node);
+        }
     }
 }
 

@@ -213,9 +213,10 @@ impl CachedPages {
 
 impl ZabFs {
     /// The kernel is about to fill pages of the file.
-    pub(in crate::fs) async fn begin_fill(&self, node: &FilePages) {
+    pub(in crate::fs) async fn begin_fill(self: &Rc<Self>, node: &Rc<FilePages>) {
         if node.cached_pages.fills() == 0 {
             self.adopt_answers(node);
+            self.knock_soon(node);
         }
         if node.mappers.get() > 0 && !node.cached_pages.are_there() {
             // The file counts as having blocks from now on.

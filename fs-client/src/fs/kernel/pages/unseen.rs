@@ -14,7 +14,12 @@ use crate::os;
 use protocol::{Errno, InodeId};
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+/// How long after an answer the mount knocks although nobody waits.
+const KNOCK_DELAY: Duration = Duration::from_millis(20);
 
 /// Who has opened one file.
 #[derive(Default)]
@@ -24,6 +29,7 @@ pub(in crate::fs) struct Openers {
     /// One was opened by another user, whose descriptors may be hidden.
     pub(super) has_stranger: Cell<bool>,
     is_knocking: Cell<bool>,
+    is_knock_due: Cell<bool>,
     /// The last knock was refused: the mount reaches the file only through a read-only bind mount, or not at all.
     is_out_of_reach: Cell<bool>,
 }
@@ -66,6 +72,31 @@ impl ZabFs {
             self.names.lending.amend(self.node_id(inode), |given| given.has_unseen_user = true);
         }
         is_unseen
+    }
+
+    /// The largest size that an unseen caller may yet force on the kernel.
+    pub(super) fn unproven_end(&self, node: &FilePages) -> Option<u64> {
+        let answers = self.pages.answers.borrow();
+        let unseen = answers.of(self.node_id(node.inode)).filter(|answer| answer.thread == 0);
+        unseen.map(|answer| answer.size).max()
+    }
+
+    /// Gets the proof ahead of need: `lseek` asks for the size while it has the lock itself.
+    pub(super) fn knock_soon(self: &Rc<Self>, node: &Rc<FilePages>) {
+        if self.unproven_end(node).is_none() || node.openers.is_knock_due.replace(true) {
+            return;
+        }
+        let (fs, node) = (self.clone(), node.clone());
+        spawn_local(async move {
+            sleep(KNOCK_DELAY).await;
+            while node.openers.is_knocking.get() {
+                sleep(KNOCK_DELAY).await;
+            }
+            node.openers.is_knock_due.set(false);
+            if node.is_guarded() && fs.unproven_end(&node).is_some() {
+                fs.knock(&node);
+            }
+        });
     }
 
     /// Has a request arrive as soon as the file's lock is free.
