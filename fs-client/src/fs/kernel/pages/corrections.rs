@@ -87,6 +87,11 @@ impl ZabFs {
             Ok(turn) => (turn, false),
             Err(_) => (node.grace.turn.lock().await, true),
         };
+        if is_unseen && node.cached_pages.correction.try_lock().is_err() {
+            // Discarding this answer would discard the correction's too.
+            drop(node.cached_pages.correction.lock().await);
+            is_old = true;
+        }
         if reads || self.untaken_end(id) > attr.size {
             is_old |= self.outwait_writers(node, attr.size).await;
         }
