@@ -109,5 +109,7 @@ mod tests {
         let mut progress = Progress::default();
         let seen = [Duration::ZERO, UNSEEN_MAX].map(|waited| progress.judge(Activity::Unseen, waited));
         assert_eq!(seen, [Verdict::Running, Verdict::Unproven]);
+        let ends = [true, false].map(|is_guarded| seen[1].unless_guarded(is_guarded));
+        assert_eq!(ends, [Verdict::Unproven, Verdict::Passed]);
     }
 }

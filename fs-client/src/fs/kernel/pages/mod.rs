@@ -18,6 +18,7 @@ mod grace;
 mod growth;
 mod recalls;
 mod sharing;
+mod sizes;
 mod truncations;
 mod unseen;
 mod write_back;
