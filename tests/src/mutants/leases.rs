@@ -162,6 +162,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         LOSSES,
         "a runnable thread is awaited for 250 ms only",
     ),
+    mutant(
+        "senders-are-not-sought",
+        "caching: padding",
+        LOSSES,
+        "a grace period covers only the threads that have made a call",
+    ),
     mutant("fsync-leaves-deferred-changes", "caching: deferral", LOSSES, "fsync of a file commits nothing"),
     mutant(
         "deferral-has-no-window",

@@ -16,6 +16,8 @@ use super::workloads::files::{filled, words_of};
 use crate::sim::world::World;
 
 const RESIZES: u64 = 40;
+/// No further one begins after this time. On a slow network each waits long for the other writers.
+const RESIZING_MS_MAX: u64 = 30_000;
 const WORDS_MAX: u64 = 12;
 /// Sometimes the file rests for so long, while starved readers catch up.
 const REST_MS_MAX: u64 = 500;
@@ -127,7 +129,8 @@ async fn take_part(process: Process, log: Rc<Log>, part: Part) {
 impl Log {
     async fn resize(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let (Process { env, kernel, caller, .. }, mut size) = (process, WORDS_MAX);
-        for _ in 0..RESIZES {
+        let until = env.time.get() + RESIZING_MS_MAX;
+        for _ in (0..RESIZES).take_while(|_| env.time.get() < until) {
             let next =
                 if size < WORDS_MAX && (size == 0 || env.chance(650)) { size + 2 } else { size / 4 * 2 };
             self.sizes.borrow_mut().push(next);
