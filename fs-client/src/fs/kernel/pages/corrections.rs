@@ -44,6 +44,12 @@ impl ZabFs {
             if reads {
                 self.note_reading(&node, request.pid);
             }
+        } else if let Some(node) = self.pages.find(attr.inode)
+            && node.cached_pages.are_stale()
+            && node.padding().below(attr.size).is_some()
+        {
+            // Its users hide their descriptors, and one has kept the recall's grace period from ending.
+            Box::pin(self.outwait_holders(&node)).await;
         }
         self.note_offer(request.pid, &attr);
         Ok(attr)
