@@ -51,12 +51,14 @@ def container(b, command, *wrapper):
     unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
     program = [*unshare, *wrapper, sys.executable, "-B", __file__, "inside", mountpoint, file, command]
     with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
+        answers = reader.stdout
+        assert answers
 
         def ask(line="read"):
             print(line, file=reader.stdin, flush=True)
-            return reader.stdout.readline().strip()
+            return answers.readline().strip()
 
-        expect(reader.stdout.readline(), "True\n", "the reader uses the page cache")
+        expect(answers.readline(), "True\n", "the reader uses the page cache")
         yield Path(f"/proc/{reader.pid}/root{mountpoint}") / file, ask
     expect(reader.returncode, 0, "the reader's exit status")
 

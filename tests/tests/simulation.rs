@@ -136,10 +136,16 @@ fn worlds_keep_every_promise_and_recover() {
 #[test]
 fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
     let worlds = size(12, 40);
-    let (total, _) = LOSSES.total(0..worlds);
+    let (mut total, _) = LOSSES.total(0..worlds);
     let mounts = total.mounts;
     assert!(mounts.audits >= worlds && mounts.lost >= worlds, "mounts lose too little: {mounts:?}");
     assert!(mounts.evictions > 0 && mounts.allowed > 0, "{mounts:?}");
+    // Some situations are so rare that the first worlds may have none.
+    for seed in worlds..4 * worlds {
+        if total.exercised.missing().iter().any(|name| NEED_LOSSES.contains(&name.as_str())) {
+            total.add(&LOSSES.live(seed).counts);
+        }
+    }
     assert_exercised(&total, |name| NEED_LOSSES.contains(&name));
 }
 

@@ -47,6 +47,9 @@ impl Kernel {
 
     /// `filemap_splice_read`, which asks for no attributes. The receiver takes the bytes at once.
     pub(super) async fn sendfile(&self, caller: Caller, file: &File, size: u64) -> Result<Vec<u8>, Errno> {
+        if let Some(library) = self.library(caller) {
+            return library.pread(file, 0, size).await;
+        }
         self.scheduler.senders.borrow_mut().insert(caller.pid);
         self.copy_pages(caller, file, 0..size, false).await
     }
