@@ -37,6 +37,12 @@ def inside(mountpoint, file, command):
             other = os.open(mountpoint / file, os.O_RDONLY)
             print(is_cached(other), flush=True)
             os.close(other)
+        elif line == "map\n":
+            # The module mmap would keep a descriptor.
+            LIBC.mmap.restype = ctypes.c_void_p
+            with open((mountpoint / file).with_name("mapped"), "r+b") as mapped:
+                page = LIBC.mmap(None, 1, mmap.PROT_READ, mmap.MAP_PRIVATE, mapped.fileno(), ctypes.c_long(0))
+            print(ctypes.string_at(page, 1).decode(), flush=True)
         else:
             found = os.pread(fd, MIB, 0)
             print(len(found), found.count(0), flush=True)
@@ -80,6 +86,12 @@ def sizes_agree(_, b, command):
         resize(b / "f", 200)
         expect(ask(), "200 0", "bytes and zeros after chmod")
         expect(ask("open"), "False", "a file that an unseen process has resized is cached")
+        resize(b / "mapped", 3000)
+        with open(path.with_name("mapped"), "rb", buffering=0) as outsider:
+            expect(ask("map"), "y", "the mapped byte")
+            for size in (3500, 2000):
+                resize(b / "mapped", size)
+                expect(outsider.seek(0, os.SEEK_END), size, "the end of a file that is only mapped within")
 
 
 def resize(path, size):

@@ -95,6 +95,13 @@ impl Kernel {
         timeout(SEARCH_TIMEOUT, searching).await.ok()?.ok()?
     }
 
+    /// Whether the mount can make calls on the file.
+    pub(in crate::fs) async fn reaches(&self, inode: InodeId) -> bool {
+        self.model.get().is_some()
+            || self.opens_by_handle.get()
+            || self.refer_through_any(inode).await.is_some()
+    }
+
     /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
     pub(in crate::fs) async fn knock(&self, inode: InodeId) -> bool {
         if let Some(model) = self.model.get() {

@@ -35,9 +35,13 @@ impl ZabFs {
         let mut attr = self.stat(request).await?;
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
         if let Some(node) = self.pages.find(attr.inode).filter(|node| reads || node.is_guarded()) {
+            if node.readers.get() == 0 && Box::pin(self.is_left_to_caller(request.pid, &attr)).await {
+                return Ok(attr);
+            }
             match Box::pin(self.agree_on_size(request, &node, attr, reads)).await {
                 Ok(agreed) => attr = agreed,
-                Err(errno) if handle.is_some() && (reads || errno == Errno::EINTR) => return Err(errno),
+                // `read` and `lseek` would use the size that the kernel keeps.
+                Err(errno) if handle.is_some() => return Err(errno),
                 // `stat` takes its result from the reply, whatever the kernel keeps.
                 Err(_) => _ = self.kernel.invalidate_attributes(request.node),
             }

@@ -11,7 +11,7 @@ use super::FilePages;
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
-use protocol::{Errno, InodeId};
+use protocol::{Attr, Errno, InodeId};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -72,6 +72,13 @@ impl ZabFs {
             self.names.lending.amend(self.node_id(inode), |given| given.has_unseen_user = true);
         }
         is_unseen
+    }
+
+    /// Whether only this unseen caller can put the size in place: no process that the mount sees has a descriptor.
+    pub(super) async fn is_left_to_caller(&self, thread: u32, attr: &Attr) -> bool {
+        !self.has_size(self.node_id(attr.inode), attr.size)
+            && self.is_unseen_user(thread, attr.inode)
+            && !self.kernel.reaches(attr.inode).await
     }
 
     /// The largest size that an unseen caller may yet force on the kernel.
