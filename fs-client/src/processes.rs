@@ -85,11 +85,10 @@ pub(crate) fn refer_to(
         .filter(|file| inode_on(device, file, "") == Some(inode))
 }
 
-/// The same by its file handle, or else through any process that has a descriptor.
-pub(crate) fn refer_through_any(inode: InodeId, (mountpoint, device): (&Path, Device)) -> Option<OwnedFd> {
+/// The same through any process that has a descriptor.
+pub(crate) fn refer_through_any(inode: InodeId, device: Device) -> Option<OwnedFd> {
     let is_it = |file: &OwnedFd| inode_on(device, file, "") == Some(inode);
-    let search = || all().into_iter().filter_map(|pid| refer_through(pid, inode, device)).find(is_it);
-    open_by_number(mountpoint, inode).filter(is_it).or_else(search)
+    all().into_iter().filter_map(|pid| refer_through(pid, inode, device)).find(is_it)
 }
 
 fn refer_through(pid: u32, inode: InodeId, device: Device) -> Option<OwnedFd> {
@@ -170,6 +169,8 @@ pub(crate) enum Intent {
     Rename,
     /// sync(2).
     SyncAll,
+    /// `sendfile`, `splice` or `copy_file_range`.
+    Transfer,
     /// The thread has not gone to sleep yet, so the kernel does not tell.
     Unknown,
     Other,
@@ -204,6 +205,12 @@ fn parse_intent(call: &str) -> Option<Intent> {
         libc::SYS_openat2 | libc::SYS_open_tree | libc::SYS_mount => Some(Intent::Refer),
         libc::SYS_renameat2 => Some(Intent::Rename),
         libc::SYS_sync => Some(Intent::SyncAll),
+        libc::SYS_splice | libc::SYS_copy_file_range => Some(Intent::Transfer),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_sendfile => Some(Intent::Transfer),
+        // `sendfile`, which not every libc crate names there.
+        #[cfg(target_arch = "aarch64")]
+        71 => Some(Intent::Transfer),
         #[cfg(target_arch = "x86_64")]
         libc::SYS_open => has_path_flag(1),
         #[cfg(target_arch = "x86_64")]
@@ -308,6 +315,12 @@ mod tests {
         assert_eq!(open(libc::O_PATH | libc::O_CLOEXEC), Some(Intent::Refer));
         assert_eq!(open(libc::O_RDWR), None);
         assert_eq!(parse_intent("running\n"), Some(Intent::Unknown));
+    }
+
+    #[test]
+    fn a_page_fault_is_no_transfer() {
+        let splice = format!("{} 0x3 0x0 0x5 0x0 0x1000 0x0 0x7ffc10 0x7f0010", libc::SYS_splice);
+        assert_eq!([&splice[..], "-1 0x7ffc10 0x7f0010"].map(parse_intent), [Some(Intent::Transfer), None]);
     }
 
     #[test]

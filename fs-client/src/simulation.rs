@@ -96,7 +96,7 @@ pub trait Kernel {
     fn knock(&self, _node: u64) -> LocalFuture<bool> {
         Box::pin(std::future::ready(false))
     }
-    /// Whether a caller is known to map no file.
+    /// Whether a caller is known to be in no page fault.
     fn lacks_mapping(&self, _thread: u32) -> bool {
         false
     }

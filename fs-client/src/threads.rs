@@ -1,7 +1,7 @@
 //! What `/proc` says about the progress of the mount's callers.
 
-use crate::core::padding::Activity;
-use crate::processes::{self, Device};
+use crate::core::padding::{Activity, STEPS_MAX};
+use crate::processes::{self, Device, Intent};
 use protocol::InodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,9 +35,26 @@ pub(crate) fn awaits_page(thread: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{thread}/wchan")).is_ok_and(|function| may_await_page(&function))
 }
 
-/// The kernel shows 0 if the thread has woken, or is not for this process to examine.
+/// The kernel shows 0 if the thread has woken, or is not for this process to examine. Some show an address.
 fn may_await_page(function: &str) -> bool {
-    function == "0" || ["folio", "page"].iter().any(|word| function.contains(word))
+    function.starts_with('0') || ["folio", "page"].iter().any(|word| function.contains(word))
+}
+
+/// Whether a thread may be waiting for a request of its own within a page fault; `None` if it runs. This can block.
+///
+/// A fault first reads ahead and waits for the page. Only if that fails does it make a request and wait for the answer.
+pub(crate) fn may_be_faulting(thread: u32) -> Option<bool> {
+    let function = std::fs::read_to_string(format!("/proc/{thread}/wchan"));
+    match processes::visible_intent(thread) {
+        Some(Intent::Transfer) => Some(false),
+        Some(Intent::Unknown) => None,
+        _ if matches!(activity(thread), Activity::Runnable(_)) => None,
+        _ => Some(function.ok().is_none_or(|function| may_await_fill(&function))),
+    }
+}
+
+fn may_await_fill(function: &str) -> bool {
+    may_await_page(function) || ["fuse", "request", "answer"].iter().any(|word| function.contains(word))
 }
 
 /// Finds the threads of other processes that neither sleep nor have ended.
@@ -49,7 +66,11 @@ pub(crate) struct Census {
 
 impl Census {
     /// By process. The mount reads none of its files, and would always find itself running.
-    pub(crate) fn awake(&mut self) -> Vec<Vec<u32>> {
+    ///
+    /// The time of one that runs lags until it loses the processor. It is left out only if it has woken after `since`, or has
+    /// run without a break from then until the search. That waits until this is enough for its steps.
+    pub(crate) fn awake(&mut self, since: Duration) -> Vec<Vec<u32>> {
+        std::thread::sleep((since + STEPS_MAX).saturating_sub(crate::os::boottime()));
         let (before, mut found) = (std::mem::take(&mut self.sleepers), Vec::new());
         for pid in processes::all().into_iter().filter(|pid| *pid != std::process::id()) {
             let time = crate::os::processor_time(pid);
@@ -96,10 +117,10 @@ mod tests {
         let mut child = shell.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn().unwrap();
         let (mut census, threads) = (Census::default(), vec![child.id()]);
         while !census.sleepers.contains_key(&child.id()) {
-            assert!(!census.awake().concat().contains(&std::process::id()));
+            assert!(!census.awake(Duration::ZERO).concat().contains(&std::process::id()));
         }
         drop(child.stdin.take());
-        while !census.awake().contains(&threads) {
+        while !census.awake(Duration::ZERO).contains(&threads) {
             std::thread::yield_now();
         }
         let has = |inode| have_descriptor(&threads, InodeId(inode), device);
@@ -107,6 +128,28 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(activity(child.id()), Activity::Gone);
+    }
+
+    #[test]
+    fn a_search_begins_when_a_thread_that_kept_its_processor_is_done() {
+        let since = crate::os::boottime();
+        let mut census = Census::default();
+        census.awake(since + 50 * STEPS_MAX);
+        assert!(crate::os::boottime() >= since + 51 * STEPS_MAX);
+    }
+
+    #[test]
+    fn a_thread_that_sleeps_on_a_pipe_is_not_faulting() {
+        let mut child = Command::new("sh").args(["-c", "read line"]).stdin(Stdio::piped()).spawn().unwrap();
+        let function = || std::fs::read_to_string(format!("/proc/{}/wchan", child.id())).unwrap();
+        while activity(child.id()) != Activity::Asleep {
+            std::thread::yield_now();
+        }
+        assert_eq!(may_be_faulting(child.id()), Some(function() == "0"));
+        assert_eq!(may_be_faulting(u32::MAX), Some(true), "one that cannot be seen");
+        assert!(["request_wait_answer", "folio_wait_bit_common"].into_iter().all(may_await_fill));
+        child.kill().unwrap();
+        child.wait().unwrap();
     }
 
     #[test]

@@ -70,9 +70,12 @@ impl FileHandle {
     /// Adds it to the file's counts of descriptors, or takes it out.
     pub(super) fn count(&self, step: i32) {
         let pages = &self.pages;
-        for (count, applies) in
-            [(&pages.opened, true), (&pages.writers, self.open.may_write()), (&pages.mappers, self.may_map())]
-        {
+        for (count, applies) in [
+            (&pages.opened, true),
+            (&pages.readable, self.flags & libc::O_ACCMODE != libc::O_WRONLY),
+            (&pages.writers, self.open.may_write()),
+            (&pages.mappers, self.may_map()),
+        ] {
             count.update(|count| count.strict_add_signed(step * i32::from(applies)));
         }
     }

@@ -486,6 +486,7 @@ impl Filesystem for ZabFs {
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
         } else if self.names.lending.forget(node, lookups) {
+            self.pages.forget(node);
             self.names.vanished.forget(InodeId(node));
             self.names.moves.forget(InodeId(node));
             if self.stop_referring(InodeId(node)) {

@@ -59,7 +59,7 @@ impl ZabFs {
     ) -> Answer {
         let new =
             NewInode { target, ..NewInode::new(FileKind::Symlink, (0o777, 0), (request.uid, request.gid)) };
-        self.make(request.node, name, new, caller).await
+        self.make(request, name, new, caller).await
     }
 
     pub(super) async fn mknod(
@@ -76,7 +76,7 @@ impl ZabFs {
             Some(kind) => kind,
         };
         let new = NewInode { rdev, ..NewInode::new(kind, mode, (request.uid, request.gid)) };
-        self.make(request.node, name, new, caller).await
+        self.make(request, name, new, caller).await
     }
 
     pub(super) async fn mkdir(
@@ -86,18 +86,14 @@ impl ZabFs {
         mode: (u32, u32),
         caller: &Interrupt,
     ) -> Answer {
-        self.make(
-            request.node,
-            name,
-            NewInode::new(FileKind::Directory, mode, (request.uid, request.gid)),
-            caller,
-        )
-        .await
+        self.make(request, name, NewInode::new(FileKind::Directory, mode, (request.uid, request.gid)), caller)
+            .await
     }
 
-    async fn make(&self, parent: u64, name: Vec<u8>, new: NewInode, caller: &Interrupt) -> Answer {
-        let (change, place) = (self.engine.begin(caller)?, self.new_name(parent, name)?);
+    async fn make(&self, request: RequestHeader, name: Vec<u8>, new: NewInode, caller: &Interrupt) -> Answer {
+        let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let attr = self.engine.namespace.make(change, place.clone(), new).await?;
+        self.note_creation(request, &attr);
         Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
     }
 

@@ -50,14 +50,22 @@ impl Opening<'_> {
 }
 
 impl ZabFs {
-    pub(super) async fn open(&self, node: u64, opening: Opening<'_>) -> Result<Opened, Errno> {
+    pub(super) async fn open(self: &Rc<Self>, node: u64, opening: Opening<'_>) -> Result<Opened, Errno> {
         let change = opening.has(libc::O_TRUNC).then(|| self.engine.begin(opening.caller)).transpose()?;
-        self.open_inode(node, opening, change).await
+        let opened = self.open_inode(node, opening, change).await?;
+        if opening.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY {
+            tokio::select! {
+                biased;
+                () = self.outwait_overtaken(node) => {}
+                () = opening.caller.abandoned() => {}
+            }
+        }
+        Ok(opened)
     }
 
     /// Opens an existing file, and empties it with a `truncation`.
     async fn open_inode(
-        &self,
+        self: &Rc<Self>,
         node: u64,
         opening: Opening<'_>,
         truncation: Option<Change<'_>>,
@@ -98,6 +106,7 @@ impl ZabFs {
             let (place, writes) = ((parent, name.clone()), opening.mode().writes);
             match self.engine.namespace.create(change, place, opening.new_file(mode), writes).await {
                 Ok((attr, file)) => {
+                    self.note_creation(opening.request, &attr);
                     return Ok(Reply::Created(
                         self.made(attr, Some((parent, &name))),
                         self.register(opening, file),
@@ -139,17 +148,23 @@ impl ZabFs {
             return Err(Errno::ESTALE);
         }
         // It takes the size in this reply in any case, and without the file's lock.
-        if self.is_unseen_user(request.pid, attr.inode) && self.is_guarded(attr.inode) {
+        let (node, is_unseen) = (self.node_id(attr.inode), self.is_unseen_user(request.pid, attr.inode));
+        if is_unseen && self.pages.find(attr.inode).is_some_and(|pages| pages.opened.get() > 0)
+            || !self.rivals(&attr).is_empty()
+        {
             return Err(Errno::ESTALE);
         }
-        let opened =
-            Box::pin(self.open_inode(self.node_id(attr.inode), opening, truncate.then_some(change))).await?;
+        let opened = Box::pin(self.open_inode(node, opening, truncate.then_some(change))).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
         let attr = Box::pin(self.impose_size(request.pid, attr, false, opening.caller)).await;
+        if is_unseen {
+            self.note_creation(request, &attr);
+            self.pages.creations.borrow_mut().note_found(node);
+        }
         Ok(Reply::Created(self.made(attr, None), opened))
     }
 
-    pub(super) async fn tmpfile(&self, mode: (u32, u32), opening: Opening<'_>) -> Answer {
+    pub(super) async fn tmpfile(self: &Rc<Self>, mode: (u32, u32), opening: Opening<'_>) -> Answer {
         let (change, parent) = (self.engine.begin(opening.caller)?, self.inode(opening.request.node));
         let (new, writes) = (opening.new_file(mode), opening.mode().writes);
         let (attr, file) = self.engine.namespace.create_unnamed(change, parent, new, writes).await?;
@@ -157,7 +172,7 @@ impl ZabFs {
     }
 
     /// Lists an open file, and chooses how the kernel caches it.
-    fn register(&self, Opening { request, flags, .. }: Opening, open: Rc<OpenFile>) -> Opened {
+    fn register(self: &Rc<Self>, Opening { request, flags, .. }: Opening, open: Rc<OpenFile>) -> Opened {
         let (number, node) = (open.number(), self.pages.get(open.inode()));
         let usage = self.pages.usages.of(node.inode);
         if !node.sharing.is_shared_memory() {

@@ -168,6 +168,31 @@ pub(super) const MUTANTS: &[Mutant] = &[
         LOSSES,
         "a grace period covers only the threads that have made a call",
     ),
+    mutant(
+        "stat-overtakes-a-size",
+        "caching: padding",
+        LOSSES,
+        "a GETATTR does not wait for the callers of earlier answers",
+    ),
+    mutant(
+        "writes-overtake-a-size",
+        "caching: padding",
+        LOSSES,
+        "a write extends a file while a caller has yet to zero a page",
+    ),
+    mutant(
+        "open-forgets-overtaken-sizes",
+        "caching: padding",
+        LOSSES,
+        "an OPEN does not wait for callers that have yet to zero a page",
+    ),
+    mutant("unseen-creators-are-forgotten", "caching: padding", LOSSES, "nobody waits for an unseen creator"),
+    mutant(
+        "unseen-callers-take-sizes",
+        "caching: padding",
+        LOSSES,
+        "an unseen caller puts the size of an unguarded file in place",
+    ),
     mutant("fsync-leaves-deferred-changes", "caching: deferral", LOSSES, "fsync of a file commits nothing"),
     mutant(
         "deferral-has-no-window",

@@ -32,8 +32,6 @@ pub(crate) struct Untaken {
     pub(crate) size: u64,
     pub(crate) sizing: Sizing,
     pub(crate) sent: Duration,
-    /// A larger size was sent later, so its zeros would replace bytes of the file.
-    pub(crate) is_overtaken: bool,
     number: u64,
 }
 
@@ -56,17 +54,24 @@ impl Untaken {
     }
 }
 
+/// The key of the size that unseen threads force on a node.
+fn unseen(node: u64) -> (u32, u64, bool) {
+    (0, node, true)
+}
+
 /// The untaken answers of one mount.
 #[derive(Debug, Default)]
 pub(crate) struct Answers {
     /// By thread, node, and whether they are forced.
     untaken: BTreeMap<(u32, u64, bool), Untaken>,
+    /// Those of unseen threads that have had their time, by node. They count only as rivals, and go with the kernel's inode.
+    parked: BTreeMap<u64, Untaken>,
     swept: (u32, u64, bool),
     count: u64,
 }
 
 impl Answers {
-    /// The thread is sent a size. Returns answers to [`take`](Self::take) if their threads sleep or are gone.
+    /// The thread is sent a size. Returns answers to [`settle`](Self::settle).
     pub(crate) fn note(
         &mut self,
         now: Duration,
@@ -75,9 +80,11 @@ impl Answers {
         sizing: Sizing,
     ) -> Vec<Untaken> {
         self.count += 1;
-        let mut answer =
-            Untaken { thread, node, size, sizing, sent: now, is_overtaken: false, number: self.count };
+        let mut answer = Untaken { thread, node, size, sizing, sent: now, number: self.count };
         let key = answer.key();
+        if key == unseen(node) {
+            self.unpark(node);
+        }
         // Parts of one asynchronous write, or unseen threads.
         if let Some(earlier) = self.untaken.get(&key) {
             answer.size = if answer.is_forced() { size.max(earlier.size) } else { size.min(earlier.size) };
@@ -87,14 +94,6 @@ impl Answers {
             return Vec::new();
         }
         next_to_sweep(&self.untaken, &mut self.swept).iter().map(|key| self.untaken[key]).collect()
-    }
-
-    /// The kernel is sent `size`, without regard to the other answers.
-    pub(crate) fn overtake(&mut self, node: u64, size: u64) {
-        let size = size.max(self.forced_size(node));
-        for earlier in self.untaken.values_mut().filter(|earlier| earlier.node == node) {
-            earlier.is_overtaken |= earlier.zeroes() && earlier.size < size;
-        }
     }
 
     /// A thread that makes a call has taken its earlier answers.
@@ -109,25 +108,71 @@ impl Answers {
     /// A caller has the inode's lock. Those who force a size keep it until they have taken their answers, and only writers
     /// share it.
     pub(crate) fn note_lock(&mut self, node: u64, is_exclusive: bool) {
-        let key = (0, node, true);
-        if self.untaken.get(&key).is_some_and(|answer| is_exclusive || answer.zeroes()) {
-            self.untaken.remove(&key);
+        if self.unproven(node).is_some_and(|answer| is_exclusive || answer.zeroes()) {
+            self.forget(node);
         }
     }
 
     /// The file has no writable descriptor any more.
     pub(crate) fn note_closed(&mut self, node: u64) {
         self.untaken.retain(|_, answer| answer.node != node || answer.zeroes());
+        if self.unproven(node).is_some_and(|answer| !answer.zeroes()) {
+            self.forget(node);
+        }
+    }
+
+    /// No unseen thread is left with an answer for the node.
+    pub(crate) fn forget(&mut self, node: u64) {
+        self.untaken.remove(&unseen(node));
+        self.parked.remove(&node);
+    }
+
+    fn unproven(&self, node: u64) -> Option<&Untaken> {
+        self.untaken.get(&unseen(node)).or_else(|| self.parked.get(&node))
     }
 
     pub(crate) fn is_untaken(&self, answer: &Untaken) -> bool {
-        self.untaken.get(&answer.key()).is_some_and(|latest| latest.number == answer.number)
+        let latest = self.untaken.get(&answer.key()).or_else(|| self.parked.get(&answer.node));
+        latest.is_some_and(|latest| latest.number == answer.number)
     }
 
     pub(crate) fn take(&mut self, answer: &Untaken) {
-        if self.is_untaken(answer) {
-            self.untaken.remove(&answer.key());
+        if self.is_untaken(answer) && self.untaken.remove(&answer.key()).is_none() {
+            self.parked.remove(&answer.node);
         }
+    }
+
+    /// Whether the wait for an answer is over. `needs_proof`: a thread that the mount can see has the file open.
+    pub(crate) fn settle(&mut self, answer: &Untaken, verdict: Verdict, needs_proof: bool) -> bool {
+        let is_overdue = verdict == Verdict::Unproven && !needs_proof;
+        let is_parked = is_overdue && answer.key() == unseen(answer.node) && self.is_untaken(answer);
+        let is_over = is_overdue || verdict == Verdict::Passed;
+        if is_over {
+            self.take(answer);
+        }
+        if is_parked {
+            self.parked.insert(answer.node, *answer);
+        }
+        is_over
+    }
+
+    /// The node's answer needs a proof after all.
+    pub(crate) fn unpark(&mut self, node: u64) {
+        if let Some(answer) = self.parked.remove(&node) {
+            assert!(self.untaken.insert(unseen(node), answer).is_none(), "an answer is in one table");
+        }
+    }
+
+    /// An estimate of what the kernel frees by forgetting inodes.
+    pub(crate) fn parked_bytes(&self) -> usize {
+        2 * self.parked.len() * size_of::<(u64, Untaken)>()
+    }
+
+    /// The answers that must not be on their way together with `size`. Whichever is smaller might zero the file's bytes.
+    pub(crate) fn rivals(&self, node: u64, size: u64) -> impl Iterator<Item = Untaken> {
+        self.of(node).chain(self.parked.get(&node).copied()).filter(move |answer| {
+            answer.size < size && answer.zeroes() || answer.size > size && answer.is_forced()
+        })
     }
 
     pub(crate) fn of(&self, node: u64) -> impl Iterator<Item = Untaken> {
@@ -174,15 +219,30 @@ mod tests {
     }
 
     #[test]
-    fn only_a_larger_size_of_its_file_overtakes_an_offer() {
-        let mut answers = Answers::default();
-        answers.note(NOW, 7, (5, 10), Sizing::Offers);
-        let offer = answers.of(5).next().unwrap();
-        for (node, size, is_overtaken) in [(6, 20, false), (5, 10, false), (5, 11, true)] {
-            answers.overtake(node, size);
-            assert_eq!(answers.of(5).next().unwrap().is_overtaken, is_overtaken);
+    fn rivals_are_smaller_sizes_that_zero_and_larger_ones_that_are_forced() {
+        for (sizing, expected) in
+            [(Sizing::Offers, [0, 0, 1]), (Sizing::Sets, [1, 0, 1]), (Sizing::Raises, [1, 0, 0])]
+        {
+            let mut answers = Answers::default();
+            answers.note(NOW, 7, (5, 10), sizing);
+            assert_eq!([9, 10, 11].map(|size| answers.rivals(5, size).count()), expected, "{sizing:?}");
+            assert_eq!(answers.rivals(6, 11).count(), 0);
         }
-        assert!(answers.is_untaken(&offer));
+    }
+
+    #[test]
+    fn an_overdue_answer_is_a_rival_until_a_lock_proves_it() {
+        let mut answers = Answers::default();
+        answers.note(NOW, 0, (5, 10), Sizing::Sets);
+        let answer = answers.of(5).next().unwrap();
+        assert!(!answers.settle(&answer, Verdict::Unproven, true));
+        assert!(answers.settle(&answer, Verdict::Unproven, false));
+        assert_eq!((answers.forced_size(5), Vec::from_iter(answers.rivals(5, 11))), (0, vec![answer]));
+        answers.unpark(5);
+        assert_eq!(answers.forced_size(5), 10);
+        answers.settle(&answer, Verdict::Unproven, false);
+        answers.note_lock(5, false);
+        assert_eq!((answers.is_untaken(&answer), answers.parked_bytes()), (false, 0));
     }
 
     #[test]

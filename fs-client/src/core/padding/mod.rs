@@ -8,16 +8,19 @@
 //! |---|---|
 //! | this one | [`Padding`]: those offsets in one file, and its readers |
 //! | `answers` | sizes that callers were sent, and may not have put in place |
+//! | `creations` | the same for new files of unseen callers |
 //! | `progress` | what shows that a thread has run |
 //! | `turns` | which writes wait for the readers |
 
 mod answers;
+mod creations;
 mod progress;
 mod turns;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
+pub(crate) use creations::Creations;
 pub use progress::Activity;
-pub(crate) use progress::{Progress, Verdict};
+pub(crate) use progress::{Progress, STEPS_MAX, Verdict};
 pub(crate) use turns::{Extent, Turns};
 
 use std::collections::BTreeMap;

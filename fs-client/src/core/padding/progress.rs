@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Those steps take microseconds of processor time.
-const STEPS_MAX: Duration = Duration::from_millis(1);
+pub(crate) const STEPS_MAX: Duration = Duration::from_millis(1);
 /// How long a thread that the mount cannot see is worth waiting for.
 const UNSEEN_MAX: Duration = Duration::from_millis(250);
 
@@ -32,13 +32,6 @@ pub(crate) enum Verdict {
     Blocked,
     /// Nothing shows it, and the thread may be waiting for whoever waits for it.
     Unproven,
-}
-
-impl Verdict {
-    /// No proof is needed for a file whose pages no visible thread uses.
-    pub(crate) fn unless_guarded(self, is_guarded: bool) -> Self {
-        if self == Self::Unproven && !is_guarded { Self::Passed } else { self }
-    }
 }
 
 /// The looks at one thread during one wait.
@@ -109,7 +102,5 @@ mod tests {
         let mut progress = Progress::default();
         let seen = [Duration::ZERO, UNSEEN_MAX].map(|waited| progress.judge(Activity::Unseen, waited));
         assert_eq!(seen, [Verdict::Running, Verdict::Unproven]);
-        let ends = [true, false].map(|is_guarded| seen[1].unless_guarded(is_guarded));
-        assert_eq!(ends, [Verdict::Unproven, Verdict::Passed]);
     }
 }

@@ -151,6 +151,9 @@ impl ZabFs {
         let has_moved =
             known.is_some_and(|(given, (parent, name))| given.place != place_digest(parent, name));
         let entry = self.made(attr, name);
+        if has_moved || name.is_none() {
+            self.pages.creations.borrow_mut().note_found(entry.node);
+        }
         let needs_getattr = match attr.kind {
             FileKind::Directory => self.names.moves.has_suspects(),
             _ => attr.nlink > 1 || has_moved,

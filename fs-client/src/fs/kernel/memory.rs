@@ -29,7 +29,10 @@ impl ZabFs {
     /// What the kernel can free by forgetting inodes.
     fn known_bytes(&self) -> usize {
         let (directories, name_bytes) = self.names.moves.size();
-        self.names.lending.count() * KNOWN_BYTES + directories * DIRECTORY_BYTES + name_bytes
+        self.names.lending.count() * KNOWN_BYTES
+            + directories * DIRECTORY_BYTES
+            + name_bytes
+            + self.pages.known_bytes()
     }
 
     /// Never ends.

@@ -4,13 +4,14 @@
 //! would then end early, or run into a page's padding. So the mount has the kernel ask again, from a thread of its own, and
 //! watches until the size is in place.
 
+use super::rivals::PROOF_TIMEOUT;
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
 use crate::core::padding::Sizing;
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
-use protocol::{Attr, Errno, mutant};
+use protocol::{Attr, Errno, FileKind, mutant};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -32,9 +33,27 @@ impl ZabFs {
         request: RequestHeader,
         handle: Option<u64>,
     ) -> Result<Attr, Errno> {
+        if self.awaits_creator(request.node) && !os::is_own(request.pid) {
+            let _ = timeout(PROOF_TIMEOUT, Box::pin(self.outwait_creator(request.node))).await;
+        }
         let mut attr = self.stat(request).await?;
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
-        if let Some(node) = self.pages.find(attr.inode).filter(|node| reads || node.is_guarded()) {
+        let may_wait = !reads && !self.is_correcting_size(request);
+        if let rivals @ [_, ..] = &self.rivals(&attr)[..]
+            && may_wait
+        {
+            Box::pin(self.outwait_rivals(attr.inode, rivals)).await;
+        }
+        let is_unproven = attr.kind == FileKind::File
+            && !self.has_size(request.node, attr.size)
+            && self.is_unseen_user(request.pid, attr.inode);
+        if is_unproven && handle.is_some() && !reads && !self.is_guarded(attr.inode) {
+            // `lseek` keeps the file's lock until it has taken the size.
+            self.note_answer(request.pid, (request.node, attr.size), Sizing::Sets);
+            return Ok(attr);
+        }
+        if reads || self.is_guarded(attr.inode) || is_unproven && self.stands_in(attr.inode) {
+            let node = self.pages.get(attr.inode);
             if node.readers.get() == 0 && Box::pin(self.is_left_to_caller(request.pid, &attr)).await {
                 return Ok(attr);
             }
@@ -55,7 +74,11 @@ impl ZabFs {
             // Its users hide their descriptors, and one has kept the recall's grace period from ending.
             Box::pin(self.outwait_holders(&node)).await;
         }
-        self.note_offer(request.pid, &attr);
+        if may_wait && self.is_racing(&attr) {
+            self.kernel.invalidate_attributes(request.node);
+        } else {
+            self.note_offer(request.pid, &attr);
+        }
         Ok(attr)
     }
 

@@ -84,12 +84,10 @@ impl ZabFs {
     ) -> Result<Vec<Bytes>, Errno> {
         let id = request.node;
         let may_exceed = |end: u64| self.names.lending.given(id).is_some_and(|given| given.size_max > end);
-        // The kernel repeats a failed read-ahead by itself. Only a mapping may show zeros after the end.
-        let may_fail =
-            async || self.reads_pages(handle) || self.kernel.lacks_mapping(request.pid, node.inode).await;
-        if !self.outwait_overtaken(node, request.pid).await && may_fail().await {
-            return Err(Errno::EINTR);
-        }
+        // Only a mapping may show zeros after the end.
+        let may_fail = async || {
+            self.reads_pages(handle) || self.kernel.survives_failed_fill(request.pid, node.inode).await
+        };
         let padded = async |parts, end, is_doomed: bool| {
             if (is_doomed || !node.turns().may_pad(end)) && may_fail().await {
                 return Err(node.openers.refusal());

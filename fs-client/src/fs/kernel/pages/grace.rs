@@ -8,6 +8,7 @@ use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Verdict}
 use crate::fs::ZabFs;
 use crate::os;
 use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 const BLOCKED_MAX: Duration = Duration::from_millis(100);
 /// A writer that waits for a page so long waits for the fill that waits for it.
 const DEADLOCK_MAX: Duration = Duration::from_millis(5);
-/// How long a write waits for fills that cannot show padding.
+/// How long an operation waits for fills that cannot show it padding.
 const FILLS_END_MAX: Duration = Duration::from_secs(2);
 /// Threads that are examined in one turn of the mount.
 const LOOKS_PER_TURN: usize = 16;
@@ -76,7 +77,7 @@ impl ZabFs {
             return false;
         }
         let _ = self.invalidate(node.clone(), start..u64::MAX).await;
-        self.outwait(node, self.holders(node).await, is_locked).await;
+        self.outwait_page_users(node, is_locked).await;
         node.padding().cleared(start, begun);
         true
     }
@@ -85,15 +86,18 @@ impl ZabFs {
     pub(super) async fn outwait_holders(self: &Rc<Self>, node: &Rc<FilePages>) {
         self.watch_reads(node).await;
         self.outwait(node, self.callers(node, Untaken::zeroes), |_| false).await;
-        self.outwait(node, self.holders(node).await, |_| false).await;
+        self.outwait_page_users(node, |_| false).await;
     }
 
-    /// The threads that may have taken a page by now. They are sought each time: `sendfile` makes no call for a cached page.
-    async fn holders(&self, node: &FilePages) -> Vec<Awaited> {
-        let awake = self.awake_users(node).await;
-        let mut padding = node.padding();
-        awake.into_iter().for_each(|thread| padding.adopt(thread));
-        padding.readers().map(Awaited::Reader).collect()
+    /// Returns when the threads that may have taken a page by now have run. They are sought each time: `sendfile` makes no
+    /// call for a cached page. The known ones come first, as the search has to wait anyway.
+    async fn outwait_page_users(self: &Rc<Self>, node: &Rc<FilePages>, is_locked: impl Fn(Duration) -> bool) {
+        let (since, known) = (os::boottime(), BTreeSet::from_iter(node.padding().readers()));
+        self.outwait(node, known.iter().copied().map(Awaited::Reader).collect(), &is_locked).await;
+        self.awake_users(node, since).await.into_iter().for_each(|thread| node.padding().adopt(thread));
+        let others =
+            node.padding().readers().filter(|thread| !known.contains(thread)).map(Awaited::Reader).collect();
+        self.outwait(node, others, is_locked).await;
     }
 
     /// Another mount is about to change the file, and may cut it. From now on all writes take turns with the cached reads.
@@ -111,7 +115,7 @@ impl ZabFs {
             self.outwait_forced(node).await;
         } else if is_padded && !node.is_guarded() {
             // Otherwise the wait is left to whoever raises the size.
-            self.outwait(node, self.holders(node).await, |_| false).await;
+            self.outwait_page_users(node, |_| false).await;
         }
     }
 
@@ -141,12 +145,15 @@ impl ZabFs {
         self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
     }
 
-    /// Returns when no other thread than `reader` will zero bytes of the file. It can have got its size before the file had pages.
-    /// False as above.
-    pub(super) async fn outwait_overtaken(self: &Rc<Self>, node: &Rc<FilePages>, reader: u32) -> bool {
-        let callers =
-            self.callers(node, |answer| answer.is_overtaken && ![0, reader].contains(&answer.thread));
-        callers.is_empty() || self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
+    /// Returns when the visible callers among these have taken their answers.
+    pub(super) async fn outwait_seen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
+        let seen = || answers.iter().filter(|answer| self.kernel.sees_threads(answer.thread));
+        let callers = seen().copied().map(Awaited::Caller).collect();
+        // A fill that corrects the size may be waiting for the end of a truncation that waits here.
+        let is_locked = |_| node.padding().is_filling(WHOLE_FILE) && !node.cached_pages.is_corrected();
+        self.outwait(node, callers, is_locked).await;
+        // The rest wait for another file.
+        seen().for_each(|answer| self.pages.answers.borrow_mut().take(answer));
     }
 
     /// Returns when the kernel takes sizes again, which it does not until the caller of a truncation or extension has woken.
@@ -162,8 +169,9 @@ impl ZabFs {
             backoff.wait().await;
         }
         let callers = self.callers(node, |answer| node.turns().precedes_read(answer, size));
-        let is_awaited = !callers.is_empty();
-        self.outwait(node, callers, |_| false).await;
+        let (is_awaited, until) = (!callers.is_empty(), os::boottime() + FILLS_END_MAX);
+        // A writer may be waiting for the fill of a `sendfile`, which takes no turns.
+        self.outwait(node, callers, |now| now < until && node.padding().is_filling(WHOLE_FILE)).await;
         was_answering || is_awaited
     }
 
@@ -186,14 +194,14 @@ impl ZabFs {
     async fn watch_reads(&self, node: &FilePages) {
         if node.readers.get() > 0 && node.turns().watch() {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
-            for thread in self.awake_users(node).await {
+            for thread in self.awake_users(node, os::boottime()).await {
                 self.note_reading(node, thread);
             }
         }
     }
 
-    async fn awake_users(&self, node: &FilePages) -> Vec<u32> {
-        self.kernel.awake_users(node.inode, node.openers.has_stranger.get()).await
+    async fn awake_users(&self, node: &FilePages, since: Duration) -> Vec<u32> {
+        self.kernel.awake_users(node.inode, since, node.openers.has_stranger.get()).await
     }
 
     async fn outwait(
@@ -237,13 +245,13 @@ impl ZabFs {
                     self.knock(node);
                 }
                 let verdict = progress.judge(activity, os::boottime().saturating_sub(since));
-                match (verdict.unless_guarded(node.is_guarded()), awaited) {
-                    (Verdict::Passed, Awaited::Caller(answer)) => {
-                        self.pages.answers.borrow_mut().take(&answer)
+                match awaited {
+                    Awaited::Caller(answer) if self.settle_answer(&answer, verdict) => {}
+                    Awaited::Reader(_) if activity == Activity::Gone => node.padding().forget(thread),
+                    Awaited::Reader(_) if verdict == Verdict::Passed => {
+                        node.padding().note_progress(thread, begun)
                     }
-                    (Verdict::Passed, _) if activity == Activity::Gone => node.padding().forget(thread),
-                    (Verdict::Passed, _) => node.padding().note_progress(thread, begun),
-                    (verdict, _) => {
+                    _ => {
                         is_running |= verdict == Verdict::Running;
                         left.push((awaited, progress));
                     }
@@ -268,6 +276,6 @@ impl ZabFs {
     }
 }
 
-fn pauses() -> Backoff {
+pub(super) fn pauses() -> Backoff {
     Backoff::new(Duration::from_millis(1), Duration::from_millis(20)).slowed_by(8)
 }

@@ -84,9 +84,27 @@ impl ZabFs {
             sizing: Cell::new(Sizing::Sets),
             is_append: false,
         };
-        let Some(node) = self.pages.find(attr.inode).filter(|node| node.is_guarded()) else {
+        let node = self.pages.get(attr.inode);
+        if !node.is_guarded() {
+            let _answering = Answering::begin(&node);
+            loop {
+                self.outwait_zeroing(&node, attr.size).await;
+                // A `stat` may have been given a later size meanwhile.
+                if !is_truncation
+                    && self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size)
+                {
+                    attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
+                    self.names.lending.note_size(id, attr.size);
+                    growth.end = attr.size;
+                }
+                if self.zeroing_below(&node, attr.size).is_empty() {
+                    break;
+                }
+            }
+        }
+        if !node.is_guarded() {
             return attr;
-        };
+        }
         if is_truncation {
             self.prepare_truncation(&node, attr.size).await;
             return attr;
@@ -143,7 +161,8 @@ impl Growth<'_> {
         let is_inside =
             self.fs.names.lending.given(self.node).is_some_and(|given| self.end <= given.size_min);
         let extent = if is_inside && !self.is_append { Extent::Inside } else { Extent::Beyond };
-        let is_padded = node.padding().below(self.end).is_some();
+        let is_padded =
+            node.padding().below(self.end).is_some() || !self.fs.zeroing_below(&node, self.end).is_empty();
         if !(is_padded || node.turns().holds_up(extent, node.cached_pages.is_corrected())) {
             self.sizing.set(Sizing::Overwrites);
             return;
@@ -173,6 +192,7 @@ impl Growth<'_> {
     }
 
     async fn clear(&self, node: &Rc<FilePages>) {
+        self.fs.outwait_zeroing(node, self.end).await;
         let (mut round, mut is_last) = (0, false);
         while !is_last && node.padding().below(self.end).is_some() {
             round += 1;

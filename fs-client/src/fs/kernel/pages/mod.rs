@@ -17,6 +17,7 @@ mod gather;
 mod grace;
 mod growth;
 mod recalls;
+mod rivals;
 mod sharing;
 mod sizes;
 mod truncations;
@@ -26,7 +27,7 @@ mod write_back;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
-use crate::core::padding::Answers;
+use crate::core::padding::{Answers, Creations};
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::processes;
@@ -70,6 +71,7 @@ pub(in crate::fs) struct PageCache {
     mappings: Mappings,
     page_room: write_back::PageRoom,
     answers: RefCell<Answers>,
+    pub(in crate::fs) creations: RefCell<Creations>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: truncations::Truncations,
 }
@@ -86,14 +88,26 @@ impl PageCache {
     pub(in crate::fs) fn all(&self) -> Vec<Rc<FilePages>> {
         self.files.all()
     }
+
+    /// The kernel has dropped this inode, so no caller is left with it.
+    pub(in crate::fs) fn forget(&self, node: u64) {
+        self.answers.borrow_mut().forget(node);
+        self.creations.borrow_mut().forget(node);
+    }
+
+    /// What that can free.
+    pub(in crate::fs) fn known_bytes(&self) -> usize {
+        self.answers.borrow().parked_bytes()
+    }
 }
 
 /// The pages of one file, for as long as it is open or some are on their way.
 #[derive(Default)]
 pub(crate) struct FilePages {
     pub(in crate::fs) inode: InodeId,
-    /// The kernel's descriptors: all, those that may write, and those through which the file can be mapped for writing.
+    /// The kernel's descriptors: all, those that may read, that may write, and through which the file can be mapped for writing.
     pub(in crate::fs) opened: Cell<u32>,
+    pub(in crate::fs) readable: Cell<u32>,
     pub(in crate::fs) writers: Cell<u32>,
     pub(in crate::fs) mappers: Cell<u32>,
     /// Those that read through the page cache beside writers that bypass it.
@@ -217,7 +231,6 @@ impl ZabFs {
     pub(in crate::fs) async fn begin_fill(self: &Rc<Self>, node: &Rc<FilePages>) {
         if node.cached_pages.fills() == 0 {
             self.adopt_answers(node);
-            self.knock_soon(node);
         }
         if node.mappers.get() > 0 && !node.cached_pages.are_there() {
             // The file counts as having blocks from now on.
@@ -300,6 +313,7 @@ impl ZabFs {
 
     /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
+        self.pages.creations.borrow_mut().note_released(self.node_id(node.inode));
         if node.mappers.get() == 0 {
             self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
         }

@@ -21,6 +21,10 @@ impl ZabFs {
                 let is_append = write.flags as i32 & libc::O_APPEND != 0;
                 Some((request.node, is_append || request.pid == 0 && self.is_beyond_size(request.node, end)))
             }
+            // With a direct descriptor, only `lseek` asks for the size.
+            Operation::GetAttr { handle: Some(handle) } if !self.reads_pages(*handle) => {
+                Some((request.node, true))
+            }
             Operation::Fallocate { .. } | Operation::SetAttr(_) | Operation::RemoveXattr { .. } => {
                 Some((request.node, true))
             }
@@ -29,10 +33,12 @@ impl ZabFs {
             }
             _ => None,
         };
-        let mut answers = self.pages.answers.borrow_mut();
-        answers.note_call(request.pid);
+        self.pages.answers.borrow_mut().note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
-            answers.note_lock(node, is_exclusive);
+            self.pages.answers.borrow_mut().note_lock(node, is_exclusive);
+            if request.pid == 0 {
+                self.note_writes_taken(node);
+            }
         }
         if let Some(node) = self.pages.find(self.inode(request.node)) {
             node.padding().note_call(request.pid);
@@ -50,7 +56,7 @@ impl ZabFs {
 
     /// The kernel has at least the size up to which it has written, if all writers have woken.
     pub(in crate::fs) fn note_writes_taken(&self, node: u64) {
-        if self.untaken_end(node) == 0 {
+        if !self.pages.answers.borrow().of(node).any(|answer| answer.is_forced()) {
             self.names.lending.amend(node, |given| given.size_min = given.size_min.max(given.written_end));
         }
     }
@@ -73,7 +79,7 @@ impl ZabFs {
     pub(super) fn has_size(&self, node: u64, size: u64) -> bool {
         let is_exact =
             self.names.lending.given(node).is_none_or(|given| [given.size_min, given.size_max] == [size; 2]);
-        is_exact && !self.is_corrected(node)
+        is_exact && !self.is_corrected(node) && !self.awaits_creator(node)
     }
 
     /// The thread is sent these attributes, in a reply that follows without a wait.
@@ -87,7 +93,7 @@ impl ZabFs {
         // Its zeros might come after a writer has raised the size above them.
         let is_outrun = self.untaken_end(node) > attr.size;
         let is_unseen = self.is_unseen_user(thread, attr.inode);
-        if (is_unseen || is_outrun) && self.is_guarded(attr.inode) {
+        if is_unseen && self.stands_in(attr.inode) || is_outrun && self.is_guarded(attr.inode) {
             self.kernel.invalidate_attributes(node);
         } else if !is_unseen {
             self.note_answer(thread, (node, attr.size), Sizing::Offers);
@@ -102,7 +108,10 @@ impl ZabFs {
                 && (node.padding().below(entry.attr.size).is_some()
                     || (is_moving && !self.has_size(entry.node, entry.attr.size)))
         };
-        if self.pages.find(entry.attr.inode).is_some_and(is_early) {
+        if self.pages.find(entry.attr.inode).is_some_and(is_early)
+            || self.is_racing(&entry.attr)
+            || !self.rivals(&entry.attr).is_empty()
+        {
             self.kernel.invalidate_attributes(entry.node);
         } else {
             self.note_offer(thread, &entry.attr);
@@ -117,7 +126,7 @@ impl ZabFs {
     }
 
     /// A cached descriptor is about to be returned. Its file may have padding from a time when the mount did not care.
-    pub(in crate::fs) async fn note_cached_open(&self, node: &FilePages, keeps_pages: bool) {
+    pub(in crate::fs) async fn note_cached_open(self: &Rc<Self>, node: &Rc<FilePages>, keeps_pages: bool) {
         let id = self.node_id(node.inode);
         if keeps_pages && let Some(Given { size_min, .. }) = self.names.lending.given(id) {
             let size = match self.has_size(id, size_min) {
@@ -130,10 +139,10 @@ impl ZabFs {
     }
 
     /// The file is about to have pages, which the callers of earlier answers may yet zero.
-    pub(super) fn adopt_answers(&self, node: &FilePages) {
+    pub(super) fn adopt_answers(self: &Rc<Self>, node: &Rc<FilePages>) {
         let id = self.node_id(node.inode);
-        let is_meant = |answer: &Untaken| answer.zeroes() && self.kernel.sees_threads(answer.thread);
-        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(is_meant).collect();
+        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(Untaken::zeroes).collect();
+        self.knock_soon(node);
         for answer in zeroing {
             if !self.sweep(&answer) {
                 node.padding().note(answer.size);
@@ -144,10 +153,10 @@ impl ZabFs {
 
     pub(super) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
         let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
-        match self.pages.find(self.inode(id)).filter(|node| node.is_guarded()) {
-            Some(node) if sizing.zeroes() => node.padding().note(size),
-            Some(_) => {}
-            None => self.pages.answers.borrow_mut().overtake(id, size),
+        if let Some(node) =
+            self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())
+        {
+            node.padding().note(size);
         }
         // This thread sleeps until it has the reply.
         for other in others.iter().filter(|other| other.thread != thread || thread == 0) {
@@ -155,13 +164,18 @@ impl ZabFs {
         }
     }
 
-    /// Forgets an answer if one look shows that it is taken, and says so.
+    /// Whether one look ends the wait for an answer.
     fn sweep(&self, answer: &Untaken) -> bool {
-        let verdict = answer.judge(self.kernel.activity(answer.thread), os::boottime());
-        let is_taken = verdict.unless_guarded(self.is_guarded(self.inode(answer.node))) == Verdict::Passed;
-        if is_taken {
-            self.pages.answers.borrow_mut().take(answer);
+        self.settle_answer(answer, answer.judge(self.kernel.activity(answer.thread), os::boottime()))
+    }
+
+    pub(super) fn settle_answer(&self, answer: &Untaken, verdict: Verdict) -> bool {
+        let needs_proof = self.pages.find(self.inode(answer.node)).is_some_and(|node| node.has_seen_user());
+        let mut answers = self.pages.answers.borrow_mut();
+        let is_over = answers.settle(answer, verdict, needs_proof);
+        if is_over && !self.names.lending.is_known(answer.node) {
+            answers.take(answer);
         }
-        is_taken
+        is_over
     }
 }

@@ -4,10 +4,12 @@
 //!
 //! | their answer | what keeps it from coming late |
 //! |---|---|
-//! | offers a size | the mount puts that in place itself, and has the kernel discard the answer |
+//! | offers a size | the mount puts that in place itself, or else has the kernel discard the answer |
 //! | forces one | they keep the inode's lock until they have taken it, so the mount *knocks*: it makes a call that needs the lock |
 
 use super::FilePages;
+use super::grace::pauses;
+use crate::core::padding::Untaken;
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
@@ -16,7 +18,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// How long after an answer the mount knocks although nobody waits.
 const KNOCK_DELAY: Duration = Duration::from_millis(20);
@@ -50,15 +52,32 @@ impl FilePages {
     pub(super) fn is_guarded(&self) -> bool {
         self.readers.get() > 0 || self.cached_pages.fills() > 0 && self.openers.seen.get() > 0
     }
+
+    /// Whether that may come about without another OPEN.
+    pub(super) fn has_seen_user(&self) -> bool {
+        self.readers.get() > 0 || self.openers.seen.get() > 0
+    }
 }
 
 impl ZabFs {
     /// Counts a new descriptor. Returns whether its thread is seen.
-    pub(in crate::fs) fn note_opener(&self, node: &FilePages, request: RequestHeader) -> bool {
+    pub(in crate::fs) fn note_opener(self: &Rc<Self>, node: &Rc<FilePages>, request: RequestHeader) -> bool {
         let is_seen = self.kernel.sees_threads(request.pid) && self.kernel.reaches_files_of(request.pid);
+        let was_guarded = node.is_guarded();
         node.openers.seen.update(|count| count + u32::from(is_seen));
         node.openers.has_stranger.update(|has| has || request.uid != os::own_ids().0);
+        if is_seen {
+            self.pages.answers.borrow_mut().unpark(self.node_id(node.inode));
+        }
+        if node.is_guarded() && !was_guarded {
+            self.adopt_answers(node);
+        }
         is_seen
+    }
+
+    /// Whether the mount puts this file's size in place for unseen callers.
+    pub(super) fn stands_in(&self, inode: InodeId) -> bool {
+        self.kernel.reaches_all_files() || self.pages.find(inode).is_some_and(|node| node.has_seen_user())
     }
 
     pub(in crate::fs) fn is_guarded(&self, inode: InodeId) -> bool {
@@ -88,7 +107,7 @@ impl ZabFs {
         unseen.map(|answer| answer.size).max()
     }
 
-    /// Gets the proof ahead of need: `lseek` asks for the size while it has the lock itself.
+    /// Gets the proof ahead of need: the next holder of the lock may be waiting for a fill.
     pub(super) fn knock_soon(self: &Rc<Self>, node: &Rc<FilePages>) {
         if self.unproven_end(node).is_none() || node.openers.is_knock_due.replace(true) {
             return;
@@ -104,6 +123,24 @@ impl ZabFs {
                 fs.knock(&node);
             }
         });
+    }
+
+    /// Returns when the unseen callers among these have taken their answers, or the file cannot be reached.
+    pub(super) async fn outwait_unseen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
+        let Some(answer) = answers.iter().find(|answer| answer.thread == 0) else { return };
+        let (is_untaken, mut backoff) = (|| self.pages.answers.borrow().is_untaken(answer), pauses());
+        while is_untaken() {
+            self.knock(node);
+            while node.openers.is_knocking.get() && is_untaken() {
+                let _ = timeout(backoff.step(), node.grace.called.notified()).await;
+            }
+            if node.openers.is_out_of_reach.get() {
+                break;
+            }
+        }
+        if !node.is_guarded() {
+            self.pages.answers.borrow_mut().take(answer);
+        }
     }
 
     /// Has a request arrive as soon as the file's lock is free.

@@ -1,0 +1,59 @@
+//! Files that unseen threads have created.
+//!
+//! The caller forces the size in its answer when it wakes, and holds the directory's lock until then instead of the file's.
+//! Meanwhile others can find the file only under another name, or by its handle.
+
+use std::collections::BTreeMap;
+
+#[derive(Clone, Copy, Debug)]
+struct Creation {
+    directory: u64,
+    is_found: bool,
+}
+
+/// Those whose answers may be untaken, by node. There is one at most for each inode that the kernel has.
+#[derive(Debug, Default)]
+pub(crate) struct Creations(BTreeMap<u64, Creation>);
+
+impl Creations {
+    pub(crate) fn note(&mut self, node: u64, directory: u64) {
+        self.0.insert(node, Creation { directory, is_found: false });
+    }
+
+    /// The kernel can reach the node without the name that it is created under.
+    pub(crate) fn note_found(&mut self, node: u64) {
+        self.0.entry(node).and_modify(|creation| creation.is_found = true);
+    }
+
+    /// A descriptor is closed. If there was no other way to it, the creator has woken.
+    pub(crate) fn note_released(&mut self, node: u64) {
+        if self.awaited_directory(node).is_none() {
+            self.forget(node);
+        }
+    }
+
+    /// The directory whose lock must have been free before the node is opened.
+    pub(crate) fn awaited_directory(&self, node: u64) -> Option<u64> {
+        self.0.get(&node).filter(|creation| creation.is_found).map(|creation| creation.directory)
+    }
+
+    pub(crate) fn forget(&mut self, node: u64) {
+        self.0.remove(&node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_creator_is_awaited_only_if_its_file_is_found_before_a_release() {
+        let mut creations = Creations::default();
+        [5, 6].into_iter().for_each(|node| creations.note(node, 2));
+        assert_eq!(creations.awaited_directory(5), None);
+        creations.note_found(5);
+        [5, 6].into_iter().for_each(|node| creations.note_released(node));
+        creations.note_found(6);
+        assert_eq!([5, 6].map(|node| creations.awaited_directory(node)), [Some(2), None]);
+    }
+}
