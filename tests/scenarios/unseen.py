@@ -6,6 +6,8 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import tempfile
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -94,6 +96,19 @@ def sizes_agree(_, b, command):
                 expect(outsider.seek(0, os.SEEK_END), size, "the end of a file that is only mapped within")
 
 
+def the_mount_sets_the_size_for_an_outsider(_, b, command):
+    """Nobody within has this file open. `sendfile` ends at the size that the kernel has."""
+    with container(b, command) as (path, _), tempfile.TemporaryFile() as sink:
+        resize(b / "alone", 3000)
+        with open(path.with_name("alone"), "rb") as outsider, open(b / "alone", "r+b") as other:
+            for size in (9000, 2000, 0, 5000, 100):
+                if size == 5000:
+                    (b / "alone").unlink()
+                other.truncate(size)
+                expect(os.fstat(outsider.fileno()).st_size, size, "the size for an unseen process")
+                expect(os.sendfile(sink.fileno(), outsider.fileno(), 0, MIB), size, "the bytes that it sends")
+
+
 def resize(path, size):
     with open(path, "ab") as file:
         if size < file.tell():
@@ -102,18 +117,24 @@ def resize(path, size):
             file.write(b"y" * (size - file.tell()))
 
 
-def a_starved_writer_uncovers_no_padding(_, b, command):
-    done, processor = multiprocessing.Event(), {max(os.sched_getaffinity(0))}
+def spin(done):
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    while not done.is_set():
+        sum(range(100_000))
 
-    def spin():
-        os.sched_setaffinity(0, processor)
-        while not done.is_set():
-            sum(range(100_000))
+
+def starve():
+    """From now on this process gets only what the spinning ones leave."""
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+
+
+def a_starved_writer_uncovers_no_padding(_, b, command):
+    done = multiprocessing.Event()
 
     def write(path):
         with open(path, "ab", buffering=0) as log:
-            os.sched_setaffinity(0, processor)
-            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+            starve()
             while not done.is_set():
                 log.write(b"y" * 100)
 
@@ -131,7 +152,46 @@ def a_starved_writer_uncovers_no_padding(_, b, command):
             expect(ask().split()[1], "0", "zeros in a read")
 
     with container(b, command) as (path, ask):
-        in_parallel((cut,), (write, path), (read, ask), (spin,), (spin,))
+        in_parallel((cut,), (write, path), (read, ask), (spin, done), (spin, done))
+
+
+def a_starved_chmod_drops_no_mapped_page(a, b, command):
+    with container(b, command) as (path, _):
+        for view in (path.with_name("unseen"), a / "seen"):
+            (b / view.name).write_bytes(bytes(mmap.PAGESIZE))
+            done, touches = multiprocessing.Event(), multiprocessing.RawValue("q")
+            others = [multiprocessing.Process(target=spin, args=(done,), daemon=True) for _ in range(2)]
+            others.append(multiprocessing.Process(target=touch, args=(view, done, touches), daemon=True))
+            for process in others:
+                process.start()
+            try:
+                in_parallel((store_in_new_pages, view, b / view.name, touches))
+            finally:
+                done.set()
+            for process in others:
+                process.join()
+                expect(process.exitcode, 0, "exit code of a parallel process")
+
+
+def touch(path, done, touches):
+    fd = os.open(path, os.O_WRONLY)
+    starve()
+    while not done.is_set():
+        os.fchmod(fd, 0o644)
+        touches.value += 1
+
+
+def store_in_new_pages(path, elsewhere, touches):
+    for _ in range(sized(6, 60)):
+        start = elsewhere.stat().st_size
+        os.truncate(elsewhere, start + mmap.PAGESIZE)
+        with open(path, "r+b") as file, mmap.mmap(file.fileno(), mmap.PAGESIZE, offset=start) as page:
+            page[:6] = b"stored"
+            seen = touches.value
+            while touches.value == seen:
+                time.sleep(0.005)
+            page.flush()
+        expect(elsewhere.read_bytes()[start:][:6], b"stored", f"a store through {path}")
 
 
 def a_descriptor_beside_a_writer_is_direct(a, b):

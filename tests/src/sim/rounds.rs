@@ -53,6 +53,7 @@ impl World {
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_single_claims()?;
             self.demand_shared_objects()?;
+            self.demand_whole_mappings()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
                 self.demand_synced_commits()?;

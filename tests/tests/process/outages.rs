@@ -92,6 +92,8 @@ fn unseen(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     stage.play("unseen", "a_descriptor_beside_a_writer_is_direct", &[])?;
     stage.play("unseen", "sizes_agree", &[&command(&stage)?])?;
+    stage.play("unseen", "the_mount_sets_the_size_for_an_outsider", &[&command(&stage)?])?;
+    stage.play("unseen", "a_starved_chmod_drops_no_mapped_page", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_writer_uncovers_no_padding", &[&command(&stage)?])
 }
 

@@ -14,6 +14,8 @@ pub(super) enum Invariant {
     RenamesSucceedOnce,
     /// Beside another mount's resizes, a cached read neither ends early nor shows the kernel's padding.
     ReadsEndWithTheFile,
+    /// A size that a caller takes late zeroes no mapped byte of a file that only grows.
+    MappingsKeepTheirBytes,
     /// A change whose caller got no result takes effect before its session ends, or never.
     FencedSessionsChangeNothing,
     /// A mapping shows a write soon after it returned, and `sendfile` does after `fstat`.

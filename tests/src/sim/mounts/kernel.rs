@@ -376,7 +376,7 @@ impl Kernel {
         self.queue.borrow_mut().push_back(Message::Forget { node, lookups: 1 });
     }
 
-    fn inode(&self, node: u64) -> Option<Rc<Inode>> {
+    pub(super) fn inode(&self, node: u64) -> Option<Rc<Inode>> {
         self.inodes.borrow().get(&node)?.upgrade()
     }
 

@@ -10,7 +10,7 @@
 //! | `operator` | quotas, the trash and evictions |
 //! | `snapshots` | processes that change a tree, and take, read, mirror and delete its snapshots |
 //! | `invariant` | what must hold |
-//! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims`, `resizes` | the checks that look at more than one call |
+//! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims`, `resizes`, `mappings` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
 mod claims;
@@ -28,6 +28,7 @@ mod library;
 mod link;
 mod listing;
 mod losses;
+mod mappings;
 mod models;
 mod mtimes;
 mod operator;

@@ -92,7 +92,7 @@ impl Kernel {
         Ok(self.take_page(caller, file, page).await?.borrow().clone())
     }
 
-    async fn take_page(&self, caller: Caller, file: &File, page: u64) -> Result<Page, Errno> {
+    pub(super) async fn take_page(&self, caller: Caller, file: &File, page: u64) -> Result<Page, Errno> {
         let inode = &file.dentry.inode;
         let _lock = self.scheduler.await_page(caller, inode.page_lock.lock()).await;
         if let Some(bytes) = inode.pages.borrow().get(&page) {

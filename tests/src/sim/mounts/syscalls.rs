@@ -61,6 +61,9 @@ impl File {
     }
 }
 
+/// On an overloaded machine the creator of a file may wake so late, which is after other mounts have got at the file.
+const CREATION_MS_MAX: u64 = 6_000;
+
 /// A reply of the wrong kind.
 const EPROTO: Errno = Errno(libc::EPROTO);
 
@@ -373,9 +376,19 @@ impl Kernel {
         let (name, flags) = (path.name.clone().into(), (libc::O_CREAT | libc::O_EXCL | libc::O_RDWR) as u32);
         let operation =
             Operation::Create { name, flags, mode: libc::S_IFREG | mode, umask: 0, kill_suid_gid: false };
-        let Reply::Created(entry, opened) = self.request(caller, parent.node, operation).await? else {
+        let Reply::Created(mut entry, opened) = self.request(caller, parent.node, operation).await? else {
             return Err(EPROTO);
         };
+        if self.scheduler.is_overloaded.get() && self.env.chance(500) {
+            let delay = self.env.below(CREATION_MS_MAX);
+            self.wait_for_processor(caller, delay).await;
+            // It may have been found under another name.
+            if let Some(inode) = self.inode(entry.node) {
+                self.take_attributes(caller, &inode, (entry.attr.into(), Duration::ZERO), None).await;
+            }
+            // As in all steps of an overloaded machine, only the size is late. `request` has delayed the timeout.
+            entry.entry_valid = entry.entry_valid.saturating_sub(Duration::from_millis(delay));
+        }
         parent.expire();
         Ok(self.opened(self.add_dentry(parent, &path.name, &entry.into(), None), opened, libc::O_RDWR))
     }

@@ -1,0 +1,153 @@
+//! Processes map a growing file for a moment each, on an overloaded mount in a cluster that has healed. Others there create,
+//! examine and touch it, and take its old sizes late. Any of them may be in another pid namespace.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use protocol::Errno;
+
+use super::invariant::Invariant;
+use super::kernel::Caller;
+use super::models::WORD;
+use super::process::Process;
+use super::syscalls::Path;
+use super::workloads::files::{filled, words_of};
+use crate::sim::world::World;
+
+const APPENDS: u64 = 16;
+/// No further one begins after this time.
+const GROWING_MS_MAX: u64 = 15_000;
+const PAUSE_MS_MAX: u64 = 300;
+
+#[derive(Clone, Copy)]
+enum Part {
+    Creator,
+    /// It gives the file the name that the rest use, and appends to it.
+    Grower,
+    Examiner,
+    Toucher,
+    Mapper,
+}
+
+/// A file that is never cut, and never holds a zero.
+struct Growing {
+    first: Path,
+    path: Path,
+    is_linked: Cell<bool>,
+    is_finished: Cell<bool>,
+}
+
+impl World {
+    /// Where the kernel zeroes a mapped page, it would also drop what a program has stored there.
+    pub(crate) fn demand_whole_mappings(&mut self) -> Result<(), String> {
+        let (ids, env) = (self.mount_ids(), self.mounts.env.clone());
+        if ids.len() < 2 {
+            return Ok(());
+        }
+        let path = |directory| Path::new(&format!("{directory}-{}/file", self.time));
+        let (is_linked, is_finished) = Default::default();
+        let file = Rc::new(Growing { first: path("made"), path: path("mapped"), is_linked, is_finished });
+        let made = file.clone();
+        self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
+            for path in [&made.first, &made.path] {
+                kernel.mkdir(*caller, &path.directory).await?;
+                kernel.fsync_directory(*caller, &path.directory).await?;
+            }
+            Ok(())
+        })?;
+        self.host(ids[1]).set_overloaded(true);
+        let unseen = env.pick(&[0, 500, 1000]);
+        let place = |process: Process| match env.chance(unseen) {
+            true => Process { caller: Caller { pid: 0, ..process.caller }, ..process },
+            false => process,
+        };
+        let others = [Part::Examiner, Part::Toucher, Part::Mapper].into_iter().filter(|_| env.chance(600));
+        for part in [Part::Creator, Part::Mapper].into_iter().chain(others) {
+            self.host(ids[1]).spawn(|process| take_part(place(process), file.clone(), part));
+        }
+        self.step_mount(ids[1])?;
+        let growing = ids[usize::from(env.chance(350))];
+        self.host(growing).spawn(|process| take_part(place(process), file.clone(), Part::Grower));
+        self.step_mount(growing)?;
+        self.wait_for_idle_mounts()?;
+        self.host(ids[1]).set_overloaded(false);
+        Ok(())
+    }
+}
+
+async fn take_part(process: Process, file: Rc<Growing>, part: Part) {
+    let (_active, losses) = (process.activate(), process.status.losses());
+    if let Err(errno) = file.play(&process, part).await {
+        file.is_finished.set(true);
+        process.check_error("a call on a mapped file", errno, losses);
+    }
+}
+
+impl Growing {
+    async fn play(&self, process: &Process, part: Part) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        while !self.is_finished.get() {
+            match part {
+                Part::Creator => {
+                    let file = kernel.create(*caller, &self.first, 0o644).await?;
+                    return kernel.checked_close(*caller, file).await;
+                }
+                Part::Grower => self.grow(process).await?,
+                _ if !self.is_linked.get() || kernel.library.get().is_some() => {}
+                Part::Examiner => drop(kernel.stat(*caller, &self.path).await?),
+                Part::Toucher => kernel.chmod(*caller, &self.path, env.pick(&[0o644, 0o664])).await?,
+                Part::Mapper => self.map(process).await?,
+            }
+            process.sleep(1 + env.below(PAUSE_MS_MAX)).await;
+        }
+        Ok(())
+    }
+
+    async fn grow(&self, process: &Process) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        match kernel.link(*caller, &self.first, &self.path, |_| ()).await {
+            Err(Errno::ENOENT) => return Ok(()),
+            linked => linked?,
+        }
+        self.is_linked.set(true);
+        let file = kernel.open(*caller, &self.path, libc::O_WRONLY).await?;
+        let until = env.time.get() + GROWING_MS_MAX;
+        let appending = async {
+            for index in (0..APPENDS).take_while(|_| env.time.get() < until) {
+                kernel.write(*caller, &file, Some(index * WORD), filled(1, u64::MAX)).await?;
+                process.sleep(env.below(PAUSE_MS_MAX)).await;
+            }
+            kernel.fsync(*caller, &file).await
+        };
+        let appended = appending.await;
+        kernel.close(*caller, file).await;
+        self.is_finished.set(true);
+        appended
+    }
+
+    async fn map(&self, process: &Process) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        let file = kernel.open(*caller, &self.path, libc::O_RDWR).await?;
+        let watching = async {
+            for _ in 0..=env.below(env.pick(&[2, 2, APPENDS])) {
+                if env.chance(500) {
+                    kernel.fstat(*caller, &file).await?;
+                }
+                let page = kernel.take_page(*caller, &file, 0).await?;
+                let mapped = file.last_stat().size as usize;
+                let before = words_of(&page.borrow()[..mapped]);
+                process.sleep(env.below(PAUSE_MS_MAX)).await;
+                let after = words_of(&page.borrow()[..mapped]);
+                if after != before {
+                    let details = format!("a mapping had {before:x?}, and then {after:x?}");
+                    process.fail(Invariant::MappingsKeepTheirBytes, &details);
+                }
+                env.exercise(Invariant::MappingsKeepTheirBytes, mapped > 0);
+            }
+            Ok(())
+        };
+        let watched = watching.await;
+        kernel.close(*caller, file).await;
+        watched
+    }
+}
