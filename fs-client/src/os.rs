@@ -78,7 +78,8 @@ pub(crate) fn process_of(thread: u32) -> u32 {
 
 /// Whether the thread is one of this process.
 pub(crate) fn is_own(thread: u32) -> bool {
-    process_of(thread) == machine().map_or_else(std::process::id, |_| crate::simulation::DAEMON_PID)
+    crate::threads::own(thread).is_some()
+        || process_of(thread) == machine().map_or_else(std::process::id, |_| crate::simulation::DAEMON_PID)
 }
 
 /// Whether the thread still runs: neither gone nor a zombie.

@@ -63,14 +63,31 @@ pub(crate) fn inodes_in_use(device: Device) -> BTreeSet<InodeId> {
 }
 
 /// Has the kernel look up each directory of `path` below the mount on `device`. It follows no link and enters no other mount.
-pub(crate) fn look_up(mountpoint: &Path, device: Device, path: &[u8]) -> Option<()> {
+pub(crate) fn look_up(mountpoint: &Path, device: Device, path: &[u8]) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut directory = openat(CWD, mountpoint, flags, Mode::empty()).ok()?;
     for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
         inode_on(device, &directory, "")?;
         directory = openat(&directory, name, flags, Mode::empty()).ok()?;
     }
-    Some(())
+    Some(directory)
+}
+
+/// An `O_PATH` descriptor of what has this path below the mount, if that is `inode`.
+pub(crate) fn refer_by_path(
+    mountpoint: &Path,
+    device: Device,
+    path: &[u8],
+    inode: InodeId,
+) -> Option<OwnedFd> {
+    let (parent, name) =
+        path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+    let mut file = look_up(mountpoint, device, parent)?;
+    if !name.is_empty() {
+        inode_on(device, &file, "")?;
+        file = openat(&file, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    }
+    (inode_on(device, &file, "") == Some(inode)).then_some(file)
 }
 
 /// An `O_PATH` descriptor of a file of the mount on `device`: through one that `reader` has, or else by its file handle,
@@ -144,7 +161,9 @@ pub(crate) fn correct_size(file: OwnedFd, wanted: &RangeInclusive<u64>, patience
     }
     // The kernel takes the size, and then waits for the pages of a READ.
     let copy = file.try_clone().ok()?;
-    let asking = std::thread::Builder::new().spawn(move || kernel_size(&copy, true)).ok()?;
+    let asking = std::thread::Builder::new()
+        .spawn(move || crate::threads::watched(|| kernel_size(&copy, true)))
+        .ok()?;
     loop {
         std::thread::sleep(Duration::from_micros(100));
         let is_over = asking.is_finished() || Instant::now() >= deadline;

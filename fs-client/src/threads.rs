@@ -4,7 +4,32 @@ use crate::core::padding::{Activity, STEPS_MAX};
 use crate::processes::{self, Device, Intent};
 use protocol::InodeId;
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+/// The threads of this process that ask for a size, and their numbers in `/proc`, which may be of an outer pid namespace.
+static ASKING: Mutex<BTreeMap<u32, u32>> = Mutex::new(BTreeMap::new());
+
+fn asking() -> MutexGuard<'static, BTreeMap<u32, u32>> {
+    ASKING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs a call on the mount's own files, during which [`own`] knows this thread.
+pub(crate) fn watched<T>(call: impl FnOnce() -> T) -> T {
+    let status = std::fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
+    let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
+    let numbers: Vec<u32> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+    let Some((shown, thread)) = numbers.first().zip(numbers.last()) else { return call() };
+    asking().insert(*thread, *shown);
+    let result = call();
+    asking().remove(thread);
+    result
+}
+
+/// The number in `/proc` of a caller that is in [`watched`].
+pub(crate) fn own(caller: u32) -> Option<u32> {
+    asking().get(&caller).copied()
+}
 
 /// What a thread is doing. Any uninterruptible sleep counts as a wait for a page; see [`awaits_page`].
 ///
@@ -14,7 +39,7 @@ pub(crate) fn activity(thread: u32) -> Activity {
     let state = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"State:\t")?.first());
     match state {
         None | Some(b'Z' | b'X') => Activity::Gone,
-        Some(b'R') => processor_time(thread).map_or(Activity::Gone, Activity::Runnable),
+        Some(b'R') => Activity::Runnable(processor_time(thread).unwrap_or_default()),
         Some(b'D') => Activity::AwaitsPage,
         Some(_) => Activity::Asleep,
     }
@@ -36,8 +61,32 @@ pub(crate) fn awaits_page(thread: u32) -> bool {
 }
 
 /// The kernel shows 0 if the thread has woken, or is not for this process to examine. Some show an address.
+///
+/// The other waits lie between an answer and the last page that it drops, in a listing or for a file's mappings.
 fn may_await_page(function: &str) -> bool {
-    function.starts_with('0') || ["folio", "page"].iter().any(|word| function.contains(word))
+    let words = ["folio", "page", "unmap_mapping", "d_alloc_parallel", "d_wait_lookup", "reclaim"];
+    function.starts_with('0') || words.iter().any(|word| function.contains(word))
+}
+
+/// How often a thread that sleeps uninterruptibly has gone to sleep.
+pub(crate) fn wait_number(thread: u32) -> Option<u64> {
+    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    field("State:").filter(|state| state.starts_with('D'))?;
+    field("voluntary_ctxt_switches:")?.parse().ok()
+}
+
+/// Whether a thread is known to wait for a page, and not while it puts a size in place. This can block.
+pub(crate) fn is_past_sizes(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| shows_other_wait(&stack))
+}
+
+/// A listing has one size for each entry.
+fn shows_other_wait(stack: &str) -> bool {
+    let has = |words: &[&str]| words.iter().any(|word| stack.contains(word));
+    has(&["folio", "page"])
+        && !has(&["truncate_pagecache", "truncate_inode", "unmap_mapping", "fuse_readdir"])
 }
 
 /// Whether a thread may be waiting for a request of its own within a page fault; `None` if it runs. This can block.
@@ -150,6 +199,22 @@ mod tests {
         assert!(["request_wait_answer", "folio_wait_bit_common"].into_iter().all(may_await_fill));
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_thread_of_the_mount_is_known_during_its_call() {
+        let link = std::fs::read_link("/proc/thread-self").unwrap();
+        let thread: u32 = link.file_name().unwrap().to_str().unwrap().parse().unwrap();
+        assert_eq!([watched(|| own(thread)), own(thread)], [Some(thread), None]);
+    }
+
+    #[test]
+    fn a_stack_tells_a_truncation_from_other_waits() {
+        let stack = |caller| format!("[<0>] folio_wait_bit_common+0x13d/0x350\n[<0>] {caller}+0x4f/0x90\n");
+        let callers =
+            ["filemap_fault", "fuse_page_mkwrite", "truncate_inode_pages_range", "fuse_readdir_uncached"];
+        assert_eq!(callers.map(|caller| shows_other_wait(&stack(caller))), [true, true, false, false]);
+        assert_eq!(["", "[<0>] 0xffffffff8134a2b1\n"].map(shows_other_wait), [false; 2]);
     }
 
     #[test]

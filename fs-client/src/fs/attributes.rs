@@ -98,6 +98,9 @@ impl ZabFs {
         if size.is_none() && change.mtime.is_some() {
             self.fetch_mapped_pages(node, caller).await?;
         }
+        if let Some(size) = size {
+            self.admit_size(node, size, caller).await?;
+        }
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;
         }

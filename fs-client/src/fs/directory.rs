@@ -65,7 +65,7 @@ impl ZabFs {
             true => self.snapshot_entry(directory, attr),
             false => {
                 let entry = self.entry(attr, Some((directory, &entry.name)));
-                self.offer_entry(thread, &entry);
+                self.offer_entry(thread, self.node_id(directory), &entry);
                 entry
             }
         };

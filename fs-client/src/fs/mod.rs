@@ -262,6 +262,9 @@ impl ZabFs {
         if matches!(&operation, Operation::RemoveXattr { name } if name == KNOCK.as_bytes()) {
             return Err(Errno(libc::ENODATA));
         }
+        if let Some(node) = kernel::reach::privately_named(request, &operation) {
+            return Box::pin(self.look_up_private(node)).await;
+        }
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
         }
@@ -382,6 +385,10 @@ impl ZabFs {
                 let file = self.handles.file(write.handle).ok();
                 let is_direct = !file.as_ref().is_some_and(|file| file.is_cached.get());
                 let is_in_view = file.is_some_and(|file| file.is_in_view.get());
+                if let Some(offset) = offset.filter(|_| !is_direct) {
+                    let size = offset.saturating_add(write.data.len() as u64);
+                    Box::pin(self.admit_size(node, size, &interrupt)).await?;
+                }
                 let reply = Box::pin(self.write(node, write, &interrupt)).await?;
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;

@@ -33,7 +33,7 @@ impl ZabFs {
             return Ok(Reply::Entry(twin));
         }
         let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
-        self.offer_entry(request.pid, &entry);
+        self.offer_entry(request.pid, request.node, &entry);
         if let Some(name) = name {
             self.note_lookup((request, caller), (name, &attr), known_parent);
         }

@@ -157,8 +157,8 @@ impl ZabFs {
         let opened = Box::pin(self.open_inode(node, opening, truncate.then_some(change))).await?;
         let attr = if truncate { Attr { size: 0, ..attr } } else { attr };
         let attr = Box::pin(self.impose_size(request.pid, attr, false, opening.caller)).await;
+        self.note_creation(request, &attr);
         if is_unseen {
-            self.note_creation(request, &attr);
             self.pages.creations.borrow_mut().note_found(node);
         }
         Ok(Reply::Created(self.made(attr, None), opened))

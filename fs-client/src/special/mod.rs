@@ -52,7 +52,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Name of the directory.
 pub(crate) const NAME: &[u8] = b".zabfs";
 
-const ROOT: u64 = InodeId::LOCAL_BASE;
+pub(crate) const ROOT: u64 = InodeId::LOCAL_BASE;
 
 /// Reads that end, whatever the servers do, within this time.
 const STATUS_PATIENCE: Duration = Duration::from_millis(900);

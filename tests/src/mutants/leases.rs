@@ -181,6 +181,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "a write extends a file while a caller has yet to zero a page",
     ),
     mutant(
+        "truncations-overtake-a-size",
+        "caching: padding",
+        LOSSES,
+        "a truncation extends a file while a caller has yet to zero a page",
+    ),
+    mutant(
+        "blocked-callers-are-dismissed",
+        "caching: padding",
+        LOSSES,
+        "a caller that waits for a page for long is taken to wait for another file",
+    ),
+    mutant(
         "open-forgets-overtaken-sizes",
         "caching: padding",
         LOSSES,

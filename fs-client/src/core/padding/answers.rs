@@ -11,6 +11,8 @@ pub(crate) enum Sizing {
     Offers,
     /// It does so in any case: SETATTR, LINK.
     Sets,
+    /// The same without the inode's lock: CREATE, MKNOD.
+    Creates,
     /// It raises a smaller size: WRITE, FALLOCATE, COPY_FILE_RANGE.
     Raises,
     /// The same, but it has not taken turns with the readers: the size rises only if another mount cuts the file.
@@ -19,7 +21,7 @@ pub(crate) enum Sizing {
 
 impl Sizing {
     pub(crate) fn zeroes(self) -> bool {
-        matches!(self, Self::Offers | Self::Sets)
+        matches!(self, Self::Offers | Self::Sets | Self::Creates)
     }
 }
 
@@ -42,6 +44,11 @@ impl Untaken {
 
     pub(crate) fn zeroes(&self) -> bool {
         self.sizing.zeroes()
+    }
+
+    /// Whether it may drop pages below `size` while another thread has the inode's lock.
+    pub(crate) fn precedes_size(&self, size: u64) -> bool {
+        matches!(self.sizing, Sizing::Offers | Sizing::Creates) && self.size < size
     }
 
     /// What one look at the thread shows.
@@ -88,7 +95,7 @@ impl Answers {
         // Parts of one asynchronous write, or unseen threads.
         if let Some(earlier) = self.untaken.get(&key) {
             answer.size = if answer.is_forced() { size.max(earlier.size) } else { size.min(earlier.size) };
-            answer.sizing = if earlier.zeroes() { earlier.sizing } else { sizing };
+            answer.sizing = if earlier.zeroes() && !sizing.zeroes() { earlier.sizing } else { sizing };
         }
         if self.untaken.insert(key, answer).is_some() {
             return Vec::new();
@@ -215,6 +222,18 @@ mod tests {
             assert_eq!(answers.forced_size(5), 10);
             answers.note_lock(5, is_exclusive);
             assert_eq!(answers.forced_size(5), left, "{sizing:?}");
+        }
+    }
+
+    #[test]
+    fn a_truncation_waits_for_smaller_sizes_that_come_without_the_lock() {
+        for (sizing, precedes) in [(Sizing::Offers, true), (Sizing::Sets, false), (Sizing::Raises, false)] {
+            let mut answers = Answers::default();
+            answers.note(NOW, 7, (5, 10), sizing);
+            let count = |answers: &Answers, size| answers.of(5).filter(|it| it.precedes_size(size)).count();
+            assert_eq!([10, 11].map(|size| count(&answers, size)), [0, precedes.into()], "{sizing:?}");
+            answers.note(NOW, 7, (5, 10), Sizing::Creates);
+            assert_ne!(count(&answers, 11), 0, "a creation that found the file");
         }
     }
 

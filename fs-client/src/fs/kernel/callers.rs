@@ -4,7 +4,6 @@ use super::Kernel;
 use crate::core::padding::{Activity, Progress, Verdict};
 use crate::{processes, threads};
 use protocol::InodeId;
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -12,30 +11,30 @@ use tokio::time::{sleep, timeout};
 /// `/proc` does not show a process during its `exec`, which may be waiting for the mount.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
 /// The same for a search of all processes.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Kernel {
     /// Whether the progress of a caller can be seen.
     pub(in crate::fs) fn sees_threads(&self, caller: u32) -> bool {
-        caller != 0 && self.sees_own_threads()
+        caller != 0 && (self.sees_its_namespace() || threads::own(caller).is_some())
     }
 
-    fn sees_own_threads(&self) -> bool {
+    fn sees_its_namespace(&self) -> bool {
         self.model.get().is_some() || self.device().is_some() && self.sees_processor_time.get()
     }
 
-    /// Whether the mount may make calls on any of its files, and can watch them.
-    pub(in crate::fs) fn reaches_all_files(&self) -> bool {
-        self.sees_own_threads() && (self.model.get().is_some() || self.opens_by_handle.get())
-    }
-
-    /// What a caller is doing, as far as that is known without a wait.
+    /// What a caller is doing, as far as that is known without a wait. It was seen when it called, or else is given as 0.
     pub(in crate::fs) fn activity(&self, thread: u32) -> Activity {
         match self.model.get() {
-            _ if !self.sees_threads(thread) => Activity::Unseen,
+            _ if thread == 0 => Activity::Unseen,
             Some(model) => model.activity(thread),
-            None => threads::activity(thread),
+            None => self.shown(thread).map_or(Activity::Gone, threads::activity),
         }
+    }
+
+    /// Its number in `/proc`.
+    fn shown(&self, thread: u32) -> Option<u32> {
+        if self.sees_its_namespace() { Some(thread) } else { threads::own(thread) }
     }
 
     /// The same, and a wait for a page is told from other uninterruptible ones.
@@ -44,11 +43,26 @@ impl Kernel {
         if activity != Activity::AwaitsPage || self.model.get().is_some() {
             return activity;
         }
-        if look(move || threads::awaits_page(thread)).await == Some(true) {
+        let shown = self.shown(thread);
+        if look(move || shown.is_some_and(threads::awaits_page)).await == Some(true) {
             activity
         } else {
             Activity::Asleep
         }
+    }
+
+    /// A number for the wait for a page that the thread is in. Its next wait has another.
+    pub(in crate::fs) fn wait_number(&self, thread: u32) -> Option<u64> {
+        match self.model.get() {
+            Some(model) => (model.activity(thread) == Activity::AwaitsPage).then_some(0),
+            None => threads::wait_number(self.shown(thread)?),
+        }
+    }
+
+    /// Whether the kernel shows that a thread waits for a page for another reason than a size. It shows that only to root.
+    pub(in crate::fs) async fn is_past_sizes(&self, thread: u32) -> bool {
+        let Some(shown) = self.shown(thread).filter(|_| self.model.get().is_none()) else { return false };
+        look(move || threads::is_past_sizes(shown)).await == Some(true)
     }
 
     /// Whether a fill is known not to be the last attempt for a page fault of this caller, which would end in `SIGBUS`.
@@ -56,9 +70,12 @@ impl Kernel {
         if let Some(model) = self.model.get() {
             return model.lacks_mapping(caller);
         }
-        let Some(device) = self.device().filter(|_| self.sees_threads(caller)) else { return false };
+        let Some(device) = self.device().filter(|_| caller != 0) else { return false };
         if look(move || processes::lacks_mapping(caller, inode, device)).await == Some(true) {
             return true;
+        }
+        if !self.sees_threads(caller) {
+            return false;
         }
         let mut progress = Progress::default();
         loop {
@@ -108,34 +125,6 @@ impl Kernel {
         let searching = spawn_blocking(move || awake.into_iter().filter(is_user).flatten().collect());
         timeout(SEARCH_TIMEOUT, searching).await.ok().and_then(Result::ok).unwrap_or(all)
     }
-
-    /// An `O_PATH` descriptor of the file, for a caller whose own descriptors are hidden.
-    pub(super) async fn refer_through_any(&self, inode: InodeId) -> Option<OwnedFd> {
-        let (device, mountpoint) = self.device().zip(self.mountpoint.get().cloned())?;
-        self.start_watchdog();
-        if self.opens_by_handle.get() {
-            let mountpoint = mountpoint.clone();
-            let opening = spawn_blocking(move || processes::refer_to(inode, 0, (&mountpoint, device)));
-            if let Ok(Some(file)) = opening.await {
-                return Some(file);
-            }
-        }
-        run_within(SEARCH_TIMEOUT, move || processes::refer_through_any(inode, device)).await?
-    }
-
-    /// Whether the mount can make calls on the file.
-    pub(in crate::fs) async fn reaches(&self, inode: InodeId) -> bool {
-        self.model.get().is_some() || self.refer_through_any(inode).await.is_some()
-    }
-
-    /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
-    pub(in crate::fs) async fn knock(&self, inode: InodeId) -> bool {
-        if let Some(model) = self.model.get() {
-            return model.knock(inode.0).await;
-        }
-        let Some(file) = self.refer_through_any(inode).await else { return false };
-        spawn_blocking(move || processes::knock(&file)).await.unwrap_or(false)
-    }
 }
 
 /// Reads what `/proc` shows of one process.
@@ -144,7 +133,7 @@ async fn look<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> O
 }
 
 /// Timed from its start: the pool may have no thread or processor for it at first.
-async fn run_within<T: Send + 'static>(
+pub(super) async fn run_within<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this one | [`Kernel`]: invalidations, and what is known about the mount |
 //! | `callers` | the progress of the threads that use it |
+//! | `reach` | the calls that it makes on its own files |
 //! | `observer`, `cache` | the engine's events; the timeouts that the kernel gets |
 //! | `names` | names that other mounts remove or move while the kernel uses them |
 //! | `pages` | the page cache: mappings, write-back, sizes |
@@ -17,6 +18,7 @@ mod memory;
 pub(super) mod names;
 mod observer;
 pub(super) mod pages;
+pub(super) mod reach;
 mod removals;
 mod stop;
 
@@ -35,7 +37,7 @@ use std::ops::{Range, RangeInclusive};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
 /// A kernel that sends requests without a pause for so long has handed over those that were queued at the start.
@@ -148,7 +150,7 @@ impl Kernel {
             return;
         };
         self.start_watchdog();
-        let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path)).await;
+        let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path).map(drop)).await;
     }
 
     /// Whether the descriptors of a caller can be seen.
@@ -215,6 +217,10 @@ impl Kernel {
 
     /// Returns when the dispatcher has read the requests that the kernel has queued so far.
     pub(crate) async fn drain_requests(&self) {
+        if self.model.get().is_some() {
+            // Each request has a task there, which may not have run yet.
+            return yield_now().await;
+        }
         let Some(notifier) = self.notifier.get() else { return };
         let draining = async {
             let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(4));

@@ -194,7 +194,7 @@ impl ZabFs {
     }
 
     /// `None` if the directory is removed or outside the mount.
-    async fn path_in_mount(&self, directory: InodeId) -> Option<Vec<u8>> {
+    pub(in crate::fs) async fn path_in_mount(&self, directory: InodeId) -> Option<Vec<u8>> {
         let path = async |inode| match self.meta.read(ReadOp::Path(inode)).await {
             Ok(MetaReply::Bytes(path)) => Some(path),
             _ => None,

@@ -52,12 +52,14 @@ impl ZabFs {
             self.note_answer(request.pid, (request.node, attr.size), Sizing::Sets);
             return Ok(attr);
         }
-        if reads || self.is_guarded(attr.inode) || is_unproven && self.stands_in(attr.inode) {
+        if reads || self.is_guarded(attr.inode) || is_unproven {
             let node = self.pages.get(attr.inode);
-            if node.readers.get() == 0 && Box::pin(self.is_left_to_caller(request.pid, &attr)).await {
-                return Ok(attr);
+            let agreed = Box::pin(self.agree_on_size(request, &node, attr, reads)).await;
+            let latest = agreed.unwrap_or(attr);
+            if node.readers.get() == 0 && Box::pin(self.is_left_to_caller(request.pid, &latest)).await {
+                return Ok(latest);
             }
-            match Box::pin(self.agree_on_size(request, &node, attr, reads)).await {
+            match agreed {
                 Ok(agreed) => attr = agreed,
                 // `read` and `lseek` would use the size that the kernel keeps.
                 Err(errno) if handle.is_some() => return Err(errno),
@@ -105,7 +107,8 @@ impl ZabFs {
         }
         if node.cached_pages.is_corrected() && os::is_own(request.pid) {
             // Whoever waits for this may have the turn, or the lock of a page.
-            let may_be_cut = self.pages.answers.borrow().of(id).any(|answer| answer.sizing == Sizing::Sets);
+            let may_be_cut =
+                self.pages.answers.borrow().of(id).any(|answer| answer.is_forced() && answer.zeroes());
             let lowers = !may_be_cut && node.padding().lowers(attr.size);
             if !lowers && !self.clear_padding(node, attr.size).await {
                 self.kernel.invalidate_attributes(id);

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
-/// A thread that waits for a page so long, while nothing here has one locked, waits for another file.
+/// A thread that waits for a page so long, while nothing here has one locked, may be waiting for another file.
 const BLOCKED_MAX: Duration = Duration::from_millis(100);
 /// A writer that waits for a page so long waits for the fill that waits for it.
 const DEADLOCK_MAX: Duration = Duration::from_millis(5);
@@ -41,6 +41,12 @@ pub(super) struct Grace {
 enum Awaited {
     Reader(u32),
     Caller(Untaken),
+}
+
+impl Awaited {
+    fn answer(&self) -> Option<Untaken> {
+        if let Self::Caller(answer) = self { Some(*answer) } else { None }
+    }
 }
 
 impl FilePages {
@@ -76,6 +82,9 @@ impl ZabFs {
         if zeroing.iter().any(|awaited| self.is_unproven(awaited)) {
             return false;
         }
+        let below: Vec<_> =
+            zeroing.iter().filter_map(Awaited::answer).filter(|answer| answer.size < size).collect();
+        self.outwait_dropping(node, &below).await;
         let _ = self.invalidate(node.clone(), start..u64::MAX).await;
         self.outwait_page_users(node, is_locked).await;
         node.padding().cleared(start, begun);
@@ -91,7 +100,11 @@ impl ZabFs {
 
     /// Returns when the threads that may have taken a page by now have run. They are sought each time: `sendfile` makes no
     /// call for a cached page. The known ones come first, as the search has to wait anyway.
-    async fn outwait_page_users(self: &Rc<Self>, node: &Rc<FilePages>, is_locked: impl Fn(Duration) -> bool) {
+    pub(super) async fn outwait_page_users(
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
+        is_locked: impl Fn(Duration) -> bool,
+    ) {
         let (since, known) = (os::boottime(), BTreeSet::from_iter(node.padding().readers()));
         self.outwait(node, known.iter().copied().map(Awaited::Reader).collect(), &is_locked).await;
         self.awake_users(node, since).await.into_iter().for_each(|thread| node.padding().adopt(thread));
@@ -145,15 +158,16 @@ impl ZabFs {
         self.outwait_unless_blocked(node, callers, DEADLOCK_MAX, |_| false).await
     }
 
-    /// Returns when the visible callers among these have taken their answers.
+    /// Returns when the visible callers among these have taken their answers, except writers that wait for a page.
     pub(super) async fn outwait_seen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
-        let seen = || answers.iter().filter(|answer| self.kernel.sees_threads(answer.thread));
-        let callers = seen().copied().map(Awaited::Caller).collect();
-        // A fill that corrects the size may be waiting for the end of a truncation that waits here.
-        let is_locked = |_| node.padding().is_filling(WHOLE_FILE) && !node.cached_pages.is_corrected();
-        self.outwait(node, callers, is_locked).await;
-        // The rest wait for another file.
-        seen().for_each(|answer| self.pages.answers.borrow_mut().take(answer));
+        self.outwait_visible(node, answers).await;
+        self.outwait_dropping(node, answers).await;
+    }
+
+    /// The same, except all that wait for a page.
+    pub(super) async fn outwait_visible(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
+        let seen = answers.iter().filter(|answer| answer.thread != 0);
+        self.outwait(node, seen.copied().map(Awaited::Caller).collect(), |_| false).await;
     }
 
     /// Returns when the kernel takes sizes again, which it does not until the caller of a truncation or extension has woken.
@@ -187,7 +201,7 @@ impl ZabFs {
 
     fn is_unproven(&self, awaited: &Awaited) -> bool {
         matches!(awaited, Awaited::Caller(answer)
-            if !self.kernel.sees_threads(answer.thread) && self.pages.answers.borrow().is_untaken(answer))
+            if answer.thread == 0 && self.pages.answers.borrow().is_untaken(answer))
     }
 
     /// From now on, each cached `read` of the file begins with a call. Those that have begun count as let in.

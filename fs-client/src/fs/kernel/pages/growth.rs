@@ -85,14 +85,13 @@ impl ZabFs {
             is_append: false,
         };
         let node = self.pages.get(attr.inode);
-        if !node.is_guarded() {
+        // A truncation has been admitted.
+        if !node.is_guarded() && !is_truncation {
             let _answering = Answering::begin(&node);
             loop {
                 self.outwait_zeroing(&node, attr.size).await;
                 // A `stat` may have been given a later size meanwhile.
-                if !is_truncation
-                    && self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size)
-                {
+                if self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size) {
                     attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
                     self.names.lending.note_size(id, attr.size);
                     growth.end = attr.size;

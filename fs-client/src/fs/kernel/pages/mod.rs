@@ -11,6 +11,7 @@
 //! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
 
 mod baselines;
+mod blocked;
 mod corrections;
 mod ends;
 mod gather;
@@ -97,7 +98,7 @@ impl PageCache {
 
     /// What that can free.
     pub(in crate::fs) fn known_bytes(&self) -> usize {
-        self.answers.borrow().parked_bytes()
+        self.answers.borrow().parked_bytes() + self.creations.borrow().bytes()
     }
 }
 

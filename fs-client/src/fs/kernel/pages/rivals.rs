@@ -34,10 +34,7 @@ impl ZabFs {
         if attr.kind != FileKind::File || self.has_size(id, attr.size) || self.is_guarded(attr.inode) {
             return Vec::new();
         }
-        let is_meant = |answer: &Untaken| {
-            (answer.is_forced() || self.is_readable(attr.inode))
-                && (answer.thread == 0 || self.kernel.sees_threads(answer.thread))
-        };
+        let is_meant = |answer: &Untaken| answer.is_forced() || self.is_readable(attr.inode);
         self.pages.answers.borrow().rivals(id, attr.size).filter(is_meant).collect()
     }
 
@@ -63,7 +60,7 @@ impl ZabFs {
         if node.readable.get() == 0 || node.is_guarded() {
             return Vec::new();
         }
-        let is_meant = |answer: &Untaken| answer.size < end && self.kernel.sees_threads(answer.thread);
+        let is_meant = |answer: &Untaken| answer.size < end && answer.thread != 0;
         self.pages.answers.borrow().rivals(self.node_id(node.inode), end).filter(is_meant).collect()
     }
 
@@ -94,15 +91,20 @@ impl ZabFs {
 
     /// Returns when that is over. The proof goes on if this is dropped.
     pub(super) async fn outwait_creator(self: &Rc<Self>, id: u64) {
-        let Some(directory) = self.pages.creations.borrow().awaited_directory(id) else { return };
+        if !self.awaits_creator(id) {
+            return;
+        }
         let fs = self.clone();
         let proving = spawn_local(async move {
-            // A directory that the kernel has forgotten is not locked.
-            if fs.names.lending.is_known(directory) || directory == ROOT_NODE {
-                fs.kernel.knock(fs.inode(directory)).await;
+            let awaited = || fs.pages.creations.borrow().awaited_directory(id);
+            while let Some(directory) = awaited() {
+                // A directory that the kernel has forgotten is not locked.
+                if fs.names.lending.is_known(directory) || directory == ROOT_NODE {
+                    fs.knock_at_directory(fs.inode(directory)).await;
+                }
+                fs.pages.creations.borrow_mut().note_proven(id, directory);
+                fs.names.lending.note_size(id, 0);
             }
-            fs.pages.creations.borrow_mut().forget(id);
-            fs.names.lending.note_size(id, 0);
         });
         let _ = proving.await;
     }
@@ -114,8 +116,8 @@ impl ZabFs {
             return;
         }
         if self.kernel.sees_threads(request.pid) {
-            self.note_answer(request.pid, (id, attr.size), Sizing::Sets);
-        } else if self.kernel.reaches_all_files() {
+            self.note_answer(request.pid, (id, attr.size), Sizing::Creates);
+        } else {
             self.pages.creations.borrow_mut().note(id, request.node);
         }
     }

@@ -4,6 +4,7 @@ use super::FilePages;
 use crate::core::padding::{Sizing, Untaken, Verdict};
 use crate::fs::ZabFs;
 use crate::fs::kernel::cache::Given;
+use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
 use protocol::{Attr, FileKind};
@@ -12,6 +13,7 @@ use std::rc::Rc;
 impl ZabFs {
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(&self, request: RequestHeader, operation: &Operation) {
+        let is_unseen = !self.kernel.sees_threads(request.pid);
         let locked = match operation {
             // The kernel sends these in the background.
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
@@ -19,7 +21,7 @@ impl ZabFs {
             Operation::Write(write) => {
                 let end = write.offset.saturating_add(write.data.len() as u64);
                 let is_append = write.flags as i32 & libc::O_APPEND != 0;
-                Some((request.node, is_append || request.pid == 0 && self.is_beyond_size(request.node, end)))
+                Some((request.node, is_append || is_unseen && self.is_beyond_size(request.node, end)))
             }
             // With a direct descriptor, only `lseek` asks for the size.
             Operation::GetAttr { handle: Some(handle) } if !self.reads_pages(*handle) => {
@@ -36,7 +38,7 @@ impl ZabFs {
         self.pages.answers.borrow_mut().note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
             self.pages.answers.borrow_mut().note_lock(node, is_exclusive);
-            if request.pid == 0 {
+            if is_unseen {
                 self.note_writes_taken(node);
             }
         }
@@ -93,15 +95,27 @@ impl ZabFs {
         // Its zeros might come after a writer has raised the size above them.
         let is_outrun = self.untaken_end(node) > attr.size;
         let is_unseen = self.is_unseen_user(thread, attr.inode);
-        if is_unseen && self.stands_in(attr.inode) || is_outrun && self.is_guarded(attr.inode) {
+        if is_unseen || is_outrun && self.is_guarded(attr.inode) {
             self.kernel.invalidate_attributes(node);
-        } else if !is_unseen {
+        } else {
             self.note_answer(thread, (node, attr.size), Sizing::Offers);
         }
     }
 
     /// The same for an entry, which cannot wait. If its size might show padding the kernel is made to discard it, and to ask.
-    pub(in crate::fs) fn offer_entry(&self, thread: u32, entry: &Entry) {
+    pub(in crate::fs) fn offer_entry(&self, thread: u32, directory: u64, entry: &Entry) {
+        if entry.attr.kind == FileKind::File
+            && !self.has_size(entry.node, entry.attr.size)
+            && self.is_unseen_user(thread, entry.attr.inode)
+        {
+            // Two first lookups with different sizes: the kernel has no inode yet that could discard this one.
+            if self.kernel.invalidate_attributes(entry.node) == Known::No {
+                let mut creations = self.pages.creations.borrow_mut();
+                creations.note(entry.node, directory);
+                creations.note_found(entry.node);
+            }
+            return;
+        }
         let is_early = |node: Rc<FilePages>| {
             let is_moving = node.turns().is_answering() || node.cached_pages.are_stale();
             node.is_guarded()
@@ -152,6 +166,7 @@ impl ZabFs {
     }
 
     pub(super) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
+        let thread = if self.kernel.sees_threads(thread) { thread } else { 0 };
         let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
             self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())

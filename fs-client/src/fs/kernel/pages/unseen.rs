@@ -75,11 +75,6 @@ impl ZabFs {
         is_seen
     }
 
-    /// Whether the mount puts this file's size in place for unseen callers.
-    pub(super) fn stands_in(&self, inode: InodeId) -> bool {
-        self.kernel.reaches_all_files() || self.pages.find(inode).is_some_and(|node| node.has_seen_user())
-    }
-
     pub(in crate::fs) fn is_guarded(&self, inode: InodeId) -> bool {
         self.pages.find(inode).is_some_and(|node| node.is_guarded())
     }
@@ -93,7 +88,7 @@ impl ZabFs {
         is_unseen
     }
 
-    /// Whether only this unseen caller can put the size in place: no process that the mount sees has a descriptor.
+    /// Whether only this unseen caller can put the size in place: the mount has not, and cannot reach the file.
     pub(super) async fn is_left_to_caller(&self, thread: u32, attr: &Attr) -> bool {
         !self.has_size(self.node_id(attr.inode), attr.size)
             && self.is_unseen_user(thread, attr.inode)
