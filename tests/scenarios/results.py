@@ -1,6 +1,7 @@
 """Calls whose results were false beside another mount, a mapping or a delay."""
 
 import ctypes
+import errno
 import mmap
 import multiprocessing
 import os
@@ -108,6 +109,64 @@ def a_mapped_file_is_resized_beside_its_reader(a, b):
             wanted = (wanted[:-1] + b"y").ljust(size, b"\0")[:size]
         expect(os.pread(reader.fileno(), MIB, 0), wanted, "the last bytes")
     expect((b / "f").read_bytes(), wanted, "the bytes on the other mount")
+
+
+def a_truncation_ends_beside_a_blocked_flusher(a, b, mount):
+    """The flusher has been given a new size and waits for a page, like one that is dropping pages."""
+    (b / "f").write_bytes(bytes(100))
+    step = multiprocessing.RawValue("i")
+
+    def spin_from(number):
+        """A thread that sleeps is known to have taken its size."""
+        step.value = number
+        while step.value == number:
+            pass
+
+    def flush():
+        with open(a / "f", "r+b") as file, mmap.mmap(file.fileno(), 100) as page:
+            os.truncate(b / "f", 200)
+            expect(os.fstat(file.fileno()).st_size, 200, "the new size")
+            spin_from(1)
+            page[:6] = b"stored"
+            spin_from(3)
+            write_and_wait = 7
+            yield LIBC.sync_file_range(file.fileno(), ctypes.c_long(0), ctypes.c_long(0), write_and_wait)
+
+    def extend():
+        with open(a / "f", "r+b") as file:
+            yield
+            # Otherwise the kernel asks for the file's capabilities before it truncates.
+            os.posix_fallocate(file.fileno(), 0, 1)
+            yield
+            # Python would repeat the call after EINTR.
+            yield [LIBC.ftruncate(file.fileno(), ctypes.c_long(300)) and ctypes.get_errno() for _ in range(2)]
+
+    def waits_in(actor, *words):
+        return any(word in Path(f"/proc/{actor.pid}/wchan").read_text() for word in words)
+
+    extender, flusher = Actor(extend), Actor(flush)
+    extender.step()
+    flusher.begin()
+    wait_until("the flusher has the size", lambda: step.value == 1)
+    extender.step()
+    step.value = 2
+    wait_until("the flusher has stored", lambda: step.value == 3)
+    os.kill(int(mount), signal.SIGSTOP)
+    try:
+        wait_until("the mount stops", lambda: "State:\tT" in Path(f"/proc/{mount}/status").read_text())
+        extender.begin()
+        wait_until("the truncation waits", lambda: waits_in(extender, "request", "fuse"))
+        step.value = 4
+        wait_until("the flusher waits", lambda: waits_in(flusher, "folio", "page") or flusher.pipe.poll())
+        # Before Linux 6.16 a page is copied for its write-back, and free at once.
+        is_refused = not flusher.pipe.poll() and outcome(Path("/proc/self/stack").read_text) != "ok"
+    finally:
+        os.kill(int(mount), signal.SIGCONT)
+    expect(extender.result(), [errno.EINTR if is_refused else 0, 0], "the errors of two truncations")
+    expect(flusher.result(), 0, "sync_file_range")
+    for actor in (flusher, extender):
+        actor.stop()
+    expect((b / "f").read_bytes(), b"stored".ljust(300, b"\0"), "the bytes on the other mount")
 
 
 def a_stuck_read_leaves_no_old_page_for_others(a, b, data_server):

@@ -15,6 +15,7 @@ from scenario import expect, in_parallel, main, sized
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
+NO_HANDLES = ("setpriv", "--bounding-set=-dac_read_search")
 
 
 def is_cached(fd):
@@ -51,12 +52,13 @@ def inside(mountpoint, file, command):
 
 
 @contextmanager
-def container(b, command, *wrapper):
+def container(b, command, *wrapper, has_proc=True):
     """The path of `b`/f as seen through the container's mount, and a function that asks its reader."""
     mountpoint, file = b.parent.parent / f"inner-{b.name}", Path(b.name) / "f"
-    mountpoint.mkdir()
-    (b / "f").write_bytes(b"x" * 3000)
-    unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if not mountpoint.exists():
+        mountpoint.mkdir()
+        (b / "f").write_bytes(b"x" * 3000)
+    unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc" if has_proc else "--mount"]
     program = [*unshare, *wrapper, sys.executable, "-B", __file__, "inside", mountpoint, file, command]
     with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
         answers = reader.stdout
@@ -66,14 +68,14 @@ def container(b, command, *wrapper):
             print(line, file=reader.stdin, flush=True)
             return answers.readline().strip()
 
-        expect(answers.readline(), "True\n", "the reader uses the page cache")
+        expect(answers.readline(), f"{has_proc}\n", "the reader uses the page cache")
         yield Path(f"/proc/{reader.pid}/root{mountpoint}") / file, ask
     expect(reader.returncode, 0, "the reader's exit status")
 
 
 def sizes_agree(_, b, command):
-    """Without CAP_DAC_READ_SEARCH the mount reaches the file only through the reader's descriptor."""
-    with container(b, command, "setpriv", "--bounding-set=-dac_read_search") as (path, ask):
+    """Without CAP_DAC_READ_SEARCH the mount reaches the file through the reader's descriptor."""
+    with container(b, command, *NO_HANDLES) as (path, ask):
         with open(path, "rb", buffering=0) as outsider:
             expect(is_cached(outsider.fileno()), False, "an unseen process uses the page cache")
             for size in (3500, 2000, 2500):
@@ -98,15 +100,23 @@ def sizes_agree(_, b, command):
 
 def the_mount_sets_the_size_for_an_outsider(_, b, command):
     """Nobody within has this file open. `sendfile` ends at the size that the kernel has."""
-    with container(b, command) as (path, _), tempfile.TemporaryFile() as sink:
-        resize(b / "alone", 3000)
-        with open(path.with_name("alone"), "rb") as outsider, open(b / "alone", "r+b") as other:
-            for size in (9000, 2000, 0, 5000, 100):
-                if size == 5000:
-                    (b / "alone").unlink()
-                other.truncate(size)
-                expect(os.fstat(outsider.fileno()).st_size, size, "the size for an unseen process")
-                expect(os.sendfile(sink.fileno(), outsider.fileno(), 0, MIB), size, "the bytes that it sends")
+    for wrapper, has_proc in (((), True), (NO_HANDLES, True), (NO_HANDLES, False)):
+        with container(b, command, *wrapper, has_proc=has_proc) as (path, _):
+            send_while_resized(path.with_name("alone"), b / "alone")
+
+
+def send_while_resized(path, elsewhere):
+    resize(elsewhere, 3000)
+    with open(path, "rb") as outsider, open(elsewhere, "r+b") as other, tempfile.TemporaryFile() as sink:
+        for size in (9000, 2000, 0, 5000, 100):
+            if size == 5000:
+                elsewhere.unlink()
+            other.truncate(size)
+            status = os.fstat(outsider.fileno())
+            expect(status.st_size, size, "the size for an unseen process")
+            expect(os.sendfile(sink.fileno(), outsider.fileno(), 0, MIB), size, "the bytes that it sends")
+        private = path.parent.parent / ".zabfs" / f"inode-{status.st_ino}"
+        expect(os.path.lexists(private), False, "others find the mount's private name")
 
 
 def resize(path, size):
@@ -156,21 +166,26 @@ def a_starved_writer_uncovers_no_padding(_, b, command):
 
 
 def a_starved_chmod_drops_no_mapped_page(a, b, command):
-    with container(b, command) as (path, _):
-        for view in (path.with_name("unseen"), a / "seen"):
-            (b / view.name).write_bytes(bytes(mmap.PAGESIZE))
-            done, touches = multiprocessing.Event(), multiprocessing.RawValue("q")
-            others = [multiprocessing.Process(target=spin, args=(done,), daemon=True) for _ in range(2)]
-            others.append(multiprocessing.Process(target=touch, args=(view, done, touches), daemon=True))
-            for process in others:
-                process.start()
-            try:
-                in_parallel((store_in_new_pages, view, b / view.name, touches))
-            finally:
-                done.set()
-            for process in others:
-                process.join()
-                expect(process.exitcode, 0, "exit code of a parallel process")
+    store_beside_chmod(a / "seen", b)
+    for wrapper, has_proc in (((), True), (NO_HANDLES, False)):
+        with container(b, command, *wrapper, has_proc=has_proc) as (path, _):
+            store_beside_chmod(path.with_name(f"unseen-{has_proc}"), b)
+
+
+def store_beside_chmod(view, b):
+    (b / view.name).write_bytes(bytes(mmap.PAGESIZE))
+    done, touches = multiprocessing.Event(), multiprocessing.RawValue("q")
+    others = [multiprocessing.Process(target=spin, args=(done,), daemon=True) for _ in range(2)]
+    others.append(multiprocessing.Process(target=touch, args=(view, done, touches), daemon=True))
+    for process in others:
+        process.start()
+    try:
+        in_parallel((store_in_new_pages, view, b / view.name, touches))
+    finally:
+        done.set()
+    for process in others:
+        process.join()
+        expect(process.exitcode, 0, "exit code of a parallel process")
 
 
 def touch(path, done, touches):
@@ -182,7 +197,7 @@ def touch(path, done, touches):
 
 
 def store_in_new_pages(path, elsewhere, touches):
-    for _ in range(sized(6, 60)):
+    for _ in range(sized(4, 60)):
         start = elsewhere.stat().st_size
         os.truncate(elsewhere, start + mmap.PAGESIZE)
         with open(path, "r+b") as file, mmap.mmap(file.fileno(), mmap.PAGESIZE, offset=start) as page:

@@ -83,6 +83,8 @@ fn pages(scene: &Scene) -> anyhow::Result<()> {
     let server = stage.pid(&Target::Server(Server::data(1)))?;
     stage.play("results", "a_stuck_read_leaves_no_old_page_for_others", &[&server])?;
     stage.play("results", "a_mapped_file_is_resized_beside_its_reader", &[])?;
+    let mount = stage.pid(&Target::Mount(stage.mounts[0].clone()))?;
+    stage.play("results", "a_truncation_ends_beside_a_blocked_flusher", &[&mount])?;
     // `sendfile` uses the page cache even where `read` does not.
     stage.mounts.reverse();
     stage.play("results", "sendfile_beside_a_cut_log_shows_no_zeros", &[])

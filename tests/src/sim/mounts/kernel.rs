@@ -338,6 +338,8 @@ impl Kernel {
         let last = stat.size / PAGE;
         if inode.filling.get().is_some_and(|page| page >= last) {
             drop(self.scheduler.await_page(caller, inode.page_lock.lock()).await);
+        } else if inode.pages.borrow().contains_key(&last) && self.env.chance(250) {
+            self.await_starved_holder(caller, inode, last).await;
         }
         let is_data_lost = inode.pages.borrow().get(&last).is_some_and(|page| {
             let tail = &mut page.borrow_mut()[(stat.size % PAGE) as usize..];

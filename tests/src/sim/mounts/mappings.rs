@@ -22,14 +22,16 @@ const PAUSE_MS_MAX: u64 = 300;
 #[derive(Clone, Copy)]
 enum Part {
     Creator,
-    /// It gives the file the name that the rest use, and appends to it.
+    /// It gives the file the name that the rest use, and extends it.
     Grower,
     Examiner,
+    /// It examines the file, and then waits for a page of another file system until the end.
+    Bystander,
     Toucher,
     Mapper,
 }
 
-/// A file that is never cut, and never holds a zero.
+/// A file that is never cut or overwritten.
 struct Growing {
     first: Path,
     path: Path,
@@ -61,7 +63,9 @@ impl World {
             true => Process { caller: Caller { pid: 0, ..process.caller }, ..process },
             false => process,
         };
-        let others = [Part::Examiner, Part::Toucher, Part::Mapper].into_iter().filter(|_| env.chance(600));
+        let others = [Part::Examiner, Part::Bystander, Part::Toucher, Part::Mapper]
+            .into_iter()
+            .filter(|_| env.chance(600));
         for part in [Part::Creator, Part::Mapper].into_iter().chain(others) {
             self.host(ids[1]).spawn(|process| take_part(place(process), file.clone(), part));
         }
@@ -95,10 +99,25 @@ impl Growing {
                 Part::Grower => self.grow(process).await?,
                 _ if !self.is_linked.get() || kernel.library.get().is_some() => {}
                 Part::Examiner => drop(kernel.stat(*caller, &self.path).await?),
+                Part::Bystander => self.stand_by(process).await?,
                 Part::Toucher => kernel.chmod(*caller, &self.path, env.pick(&[0o644, 0o664])).await?,
                 Part::Mapper => self.map(process).await?,
             }
             process.sleep(1 + env.below(PAUSE_MS_MAX)).await;
+        }
+        Ok(())
+    }
+
+    async fn stand_by(&self, process: &Process) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        kernel.stat(*caller, &self.path).await?;
+        let stalled = async {
+            while !self.is_finished.get() {
+                process.sleep(PAUSE_MS_MAX).await;
+            }
+        };
+        if env.chance(300) {
+            kernel.scheduler.await_page(*caller, stalled).await;
         }
         Ok(())
     }
@@ -114,7 +133,11 @@ impl Growing {
         let until = env.time.get() + GROWING_MS_MAX;
         let appending = async {
             for index in (0..APPENDS).take_while(|_| env.time.get() < until) {
-                kernel.write(*caller, &file, Some(index * WORD), filled(1, u64::MAX)).await?;
+                if env.chance(250) {
+                    kernel.ftruncate(*caller, &file, (index + 1) * WORD).await?;
+                } else {
+                    kernel.write(*caller, &file, Some(index * WORD), filled(1, u64::MAX)).await?;
+                }
                 process.sleep(env.below(PAUSE_MS_MAX)).await;
             }
             kernel.fsync(*caller, &file).await
@@ -135,6 +158,8 @@ impl Growing {
                 }
                 let page = kernel.take_page(*caller, &file, 0).await?;
                 let mapped = file.last_stat().size as usize;
+                // A store in the holes. The model writes no page back.
+                page.borrow_mut()[..mapped].iter_mut().filter(|byte| **byte == 0).for_each(|byte| *byte = 1);
                 let before = words_of(&page.borrow()[..mapped]);
                 process.sleep(env.below(PAUSE_MS_MAX)).await;
                 let after = words_of(&page.borrow()[..mapped]);

@@ -11,7 +11,7 @@ use fs_client::fuse::Reply;
 use fs_client::simulation::{Activity, DAEMON_PID};
 use tokio::sync::oneshot;
 
-use super::kernel::{Caller, Kernel};
+use super::kernel::{Caller, Inode, Kernel};
 use super::syscalls::File;
 
 /// The daemon's threads have so many ids below its own.
@@ -110,6 +110,20 @@ impl Kernel {
 
     pub(super) async fn starve(&self, caller: Caller) {
         self.wait_for_processor(caller, self.env.below(STARVATION_MS_MAX)).await;
+    }
+
+    /// Waits for the lock of a page, which a starved thread has without a request.
+    pub(super) async fn await_starved_holder(&self, caller: Caller, inode: &Inode, page: u64) {
+        let held = async {
+            let _lock = inode.page_lock.lock().await;
+            inode.filling.set(Some(page));
+            self.executor.sleep(self.env.below(STARVATION_MS_MAX)).await;
+            inode.filling.set(None);
+        };
+        self.env
+            .log(|| format!("kernel {} has pid {} wait for a starved thread's page", self.mount, caller.pid));
+        self.scheduler.await_page(caller, held).await;
+        self.starve(caller).await;
     }
 
     /// A point at which an overloaded machine may take the processor away.
