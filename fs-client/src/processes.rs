@@ -114,8 +114,8 @@ fn refer_through(pid: u32, inode: InodeId, device: Device) -> Option<OwnedFd> {
 }
 
 /// Has the kernel take the file's lock and send the mount a REMOVEXATTR of [`KNOCK`]. False if it refuses before that.
-pub(crate) fn knock(file: &OwnedFd) -> bool {
-    rustix::fs::removexattr(format!("/proc/self/fd/{}", file.as_raw_fd()), KNOCK)
+pub(crate) fn knock(file: OwnedFd) -> bool {
+    rustix::fs::removexattr(format!("/proc/thread-self/fd/{}", file.as_raw_fd()), KNOCK)
         == Err(rustix::io::Errno::NODATA)
 }
 

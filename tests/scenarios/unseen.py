@@ -4,6 +4,7 @@ import ctypes
 import mmap
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -11,7 +12,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from scenario import expect, in_parallel, main, sized
+from scenario import expect, in_parallel, main, outcome, sized, wait_until
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
@@ -207,6 +208,52 @@ def store_in_new_pages(path, elsewhere, touches):
                 time.sleep(0.005)
             page.flush()
         expect(elsewhere.read_bytes()[start:][:6], b"stored", f"a store through {path}")
+
+
+def a_killed_container_leaves_no_hang(_, b, command):
+    """The mount and its watchdog die while a thread of the mount waits for it."""
+
+    def keep_writing():
+        """Without a lease, each request waits for a server."""
+        with open(b / "f", "ab", buffering=0) as log:
+            while True:
+                log.write(b"y")
+
+    def keep_asking(path, stats):
+        while outcome(os.stat, path) == "ok":
+            stats.value += 1
+
+    def own_call(mount):
+        """Whether the stopped mount has such a thread."""
+        os.kill(mount, signal.SIGSTOP)
+        wait_until("the mount stops", lambda: "State:\tT" in Path(f"/proc/{mount}/status").read_text())
+        if any("request" in wchan.read_text() for wchan in Path(f"/proc/{mount}/task").glob("*/wchan")):
+            return True
+        os.kill(mount, signal.SIGCONT)
+        return False
+
+    def children(pid):
+        return [int(child) for child in subprocess.check_output(["pgrep", "-P", str(pid)]).split()]
+
+    with container(b, command) as (path, _):
+        stats = multiprocessing.RawValue("q")
+        writer = multiprocessing.Process(target=keep_writing, daemon=True)
+        asker = multiprocessing.Process(target=keep_asking, args=(path, stats), daemon=True)
+        for process in (writer, asker):
+            process.start()
+        wait_until("the file grows", lambda: stats.value > 2 and (b / "f").stat().st_size > 3020)
+        [first] = children(path.parts[2])
+        [mount] = children(first)
+        wait_until("the mount waits for itself", lambda: own_call(mount))
+        for pid in [*children(mount), mount]:
+            os.kill(pid, signal.SIGKILL)
+        try:
+            wait_until("the caller gets an error", lambda: not asker.is_alive())
+        finally:
+            writer.kill()
+            mountpoint = Path("/", *path.parts[4:-2])
+            abort = ["nsenter", "-m", "-p", "-t", str(first), "umount", "-f", str(mountpoint)]
+            subprocess.run(abort, check=False, capture_output=True)
 
 
 def a_descriptor_beside_a_writer_is_direct(a, b):

@@ -96,6 +96,7 @@ fn unseen(scene: &Scene) -> anyhow::Result<()> {
     stage.play("unseen", "sizes_agree", &[&command(&stage)?])?;
     stage.play("unseen", "the_mount_sets_the_size_for_an_outsider", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_chmod_drops_no_mapped_page", &[&command(&stage)?])?;
+    stage.play("unseen", "a_killed_container_leaves_no_hang", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_writer_uncovers_no_padding", &[&command(&stage)?])
 }
 

@@ -127,18 +127,10 @@ impl Kernel {
     }
 }
 
-/// Reads what `/proc` shows of one process.
+/// Reads what `/proc` shows of one process. Timed from its start: the pool may have no thread or processor for it at first.
 async fn look<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    run_within(EXEC_TIMEOUT, read).await
-}
-
-/// Timed from its start: the pool may have no thread or processor for it at first.
-pub(super) async fn run_within<T: Send + 'static>(
-    limit: Duration,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Option<T> {
     let (started, start) = tokio::sync::oneshot::channel();
-    let working = spawn_blocking(move || started.send(()).ok().map(|()| work()));
+    let working = spawn_blocking(move || started.send(()).ok().map(|()| read()));
     start.await.ok()?;
-    timeout(limit, working).await.ok()?.ok()?
+    timeout(EXEC_TIMEOUT, working).await.ok()?.ok()?
 }

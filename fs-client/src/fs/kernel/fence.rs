@@ -280,7 +280,9 @@ impl Wanted {
         let (mut held, descriptors) = (BTreeSet::new(), processes::descriptors(pid, self.device));
         for (fd, inode) in &descriptors {
             let Some(file) = self.files.get(inode) else { continue };
-            match file.has_others.then(|| processes::handle_of(pid, *fd, self.device)).flatten() {
+            let (fd, device) = (*fd, self.device);
+            let ask = || crate::threads::apart(move || processes::handle_of(pid, fd, device))?;
+            match file.has_others.then(ask).flatten() {
                 Some(handle) => held.extend(file.handles.get(&handle)),
                 None => held.extend(&file.handles),
             }

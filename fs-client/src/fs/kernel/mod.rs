@@ -33,7 +33,7 @@ use protocol::InodeId;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -150,7 +150,10 @@ impl Kernel {
             return;
         };
         self.start_watchdog();
-        let _ = spawn_blocking(move || processes::look_up(&mountpoint, device, &path).map(drop)).await;
+        let _ = spawn_blocking(move || {
+            threads::apart(move || drop(processes::look_up(&mountpoint, device, &path)))
+        })
+        .await;
     }
 
     /// Whether the descriptors of a caller can be seen.
@@ -163,28 +166,6 @@ impl Kernel {
         self.opens_by_handle.get() || self.sees(caller)
     }
 
-    /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it
-    /// believes when that holds, or it has asked in vain, or after `patience`; `None` if the file cannot be reached.
-    pub(in crate::fs) async fn correct_size(
-        &self,
-        inode: InodeId,
-        reader: u32,
-        wanted: RangeInclusive<u64>,
-        patience: Duration,
-    ) -> Option<u64> {
-        if let Some(model) = self.model.get() {
-            return model.correct_size(inode.0, wanted, patience).await;
-        }
-        let (device, mountpoint) = self.device.get().zip(self.mountpoint.get().cloned())?;
-        self.start_watchdog();
-        let found = if self.reaches_files_of(reader) { None } else { self.refer_through_any(inode).await };
-        let correct = move || {
-            let file = found.or_else(|| processes::refer_to(inode, reader, (&mountpoint, device)))?;
-            processes::correct_size(file, &wanted, patience)
-        };
-        spawn_blocking(correct).await.ok()?
-    }
-
     /// Has the kernel forget those of these nodes that nothing uses. It fails before Linux 6.18.
     pub(in crate::fs) async fn prune(&self, nodes: Vec<u64>) -> io::Result<Known> {
         self.notify_blocking(move |notifier| notifier.prune(&nodes)).await
@@ -194,7 +175,7 @@ impl Kernel {
     pub(in crate::fs) async fn inodes_in_use(&self) -> Option<BTreeSet<InodeId>> {
         let device = self.device()?;
         self.start_watchdog();
-        spawn_blocking(move || processes::inodes_in_use(device)).await.ok()
+        spawn_blocking(move || threads::apart(move || processes::inodes_in_use(device))).await.ok()?
     }
 
     /// Says that a polled file may be ready; never blocks.

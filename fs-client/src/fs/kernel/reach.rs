@@ -8,13 +8,17 @@
 //! | the path | a directory, which cannot have a second name |
 
 use super::Kernel;
-use super::callers::{SEARCH_TIMEOUT, run_within};
+use super::callers::SEARCH_TIMEOUT;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Operation, Reply, RequestHeader};
-use crate::{processes, special, threads};
+use crate::processes::{self, Device};
+use crate::{special, threads};
 use protocol::{Errno, FileKind, InodeId};
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::rc::Rc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
@@ -23,71 +27,125 @@ const PRIVATE_NAME: &str = "inode-";
 /// The first lookup of `.zabfs` waits for the lock of the root, which a caller may hold.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Kernel {
-    /// An `O_PATH` descriptor of the file, for a caller whose own descriptors are hidden.
-    pub(super) async fn refer_through_any(&self, inode: InodeId) -> Option<OwnedFd> {
-        self.refer_within(inode, LOOKUP_TIMEOUT).await?
-    }
+enum Way {
+    /// Through this thread's descriptor, or else by the handle.
+    Caller(u32),
+    Search,
+    PrivateName,
+    Path(Vec<u8>),
+}
 
-    /// The same; `None` if the lookup takes longer than `limit`.
-    async fn refer_within(&self, inode: InodeId, limit: Duration) -> Option<Option<OwnedFd>> {
-        let Some((device, mountpoint)) = self.device.get().zip(self.mountpoint.get().cloned()) else {
-            return Some(None);
-        };
-        self.start_watchdog();
-        if self.opens_by_handle.get() {
-            let mountpoint = mountpoint.clone();
-            let opening = spawn_blocking(move || processes::refer_to(inode, 0, (&mountpoint, device)));
-            if let Ok(Some(file)) = opening.await {
-                return Some(Some(file));
+#[derive(PartialEq, Eq)]
+enum Miss {
+    Unreachable,
+    Late,
+}
+
+impl Way {
+    /// An `O_PATH` descriptor. This blocks.
+    fn refer(self, inode: InodeId, mountpoint: &Path, device: Device) -> Option<OwnedFd> {
+        match self {
+            Self::Caller(thread) => processes::refer_to(inode, thread, (mountpoint, device)),
+            Self::Search => processes::refer_through_any(inode, device),
+            Self::Path(path) => processes::refer_by_path(mountpoint, device, &path, inode),
+            Self::PrivateName => {
+                let path = [special::NAME, format!("/{PRIVATE_NAME}{}", inode.0).as_bytes()].concat();
+                let look_up = || processes::refer_by_path(mountpoint, device, &path, inode);
+                let file = threads::watched(look_up)?;
+                // This lookup fails, and so drops the name, which would keep the inode in the kernel.
+                drop(look_up());
+                Some(file)
             }
         }
-        if self.sees_processes.get()
-            && let Some(Some(file)) =
-                run_within(SEARCH_TIMEOUT, move || processes::refer_through_any(inode, device)).await
-        {
-            return Some(Some(file));
+    }
+}
+
+impl Kernel {
+    /// Has the kernel ask for the size of a file that `reader` reads, unless it believes one that is `wanted`. Returns what it
+    /// believes when that holds, or it has asked in vain, or after `patience`; `None` if the file cannot be reached.
+    pub(in crate::fs) async fn correct_size(
+        &self,
+        inode: InodeId,
+        reader: u32,
+        wanted: RangeInclusive<u64>,
+        patience: Duration,
+    ) -> Option<u64> {
+        if let Some(model) = self.model.get() {
+            return model.correct_size(inode.0, wanted, patience).await;
         }
-        let notifier = self.notifier.get()?.clone();
-        let look_up = move || {
-            let name = format!("{PRIVATE_NAME}{}", inode.0).into_bytes();
-            let path = [special::NAME, &name].join(&b'/');
-            let file = threads::watched(|| processes::refer_by_path(&mountpoint, device, &path, inode));
-            // The name would keep the inode in the kernel. This fails only when the mount is gone.
-            let _ = notifier.inval_entry(special::ROOT, &name);
-            file
-        };
-        run_within(limit, look_up).await
+        let correct = move |file| processes::correct_size(file, &wanted, patience);
+        match self.sees(reader) {
+            true => self.call(inode, Way::Caller(reader), Duration::MAX, correct).await.ok()?,
+            false => self.call_somehow(inode, LOOKUP_TIMEOUT, correct).await.ok()?,
+        }
     }
 
     /// Whether the mount can make calls on the file, now or when the root is unlocked.
     pub(in crate::fs) async fn reaches(&self, inode: InodeId) -> bool {
-        self.model.get().is_some() || !matches!(self.refer_within(inode, LOOKUP_TIMEOUT).await, Some(None))
+        self.model.get().is_some()
+            || self.call_somehow(inode, LOOKUP_TIMEOUT, drop).await != Err(Miss::Unreachable)
     }
 
     /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
     pub(in crate::fs) async fn knock(&self, inode: InodeId) -> bool {
-        if let Some(model) = self.model.get() {
-            return model.knock(inode.0).await;
+        match self.model.get() {
+            Some(model) => model.knock(inode.0).await,
+            None => self.call_somehow(inode, Duration::MAX, processes::knock).await == Ok(true),
         }
-        let Some(Some(file)) = self.refer_within(inode, Duration::MAX).await else { return false };
-        spawn_blocking(move || processes::knock(&file)).await.unwrap_or(false)
+    }
+
+    /// Tries each way that needs no caller. `limit` is for the private name.
+    async fn call_somehow<T: Send + 'static>(
+        &self,
+        inode: InodeId,
+        limit: Duration,
+        call: impl FnOnce(OwnedFd) -> T + Clone + Send + 'static,
+    ) -> Result<T, Miss> {
+        let by_handle = self.opens_by_handle.get().then_some((Way::Caller(0), Duration::MAX));
+        let search = self.sees_processes.get().then_some((Way::Search, SEARCH_TIMEOUT));
+        for (way, limit) in by_handle.into_iter().chain(search) {
+            if let Ok(result) = self.call(inode, way, limit, call.clone()).await {
+                return Ok(result);
+            }
+        }
+        self.call(inode, Way::PrivateName, limit, call).await
+    }
+
+    /// Makes the call, if the file is found within `limit`.
+    async fn call<T: Send + 'static>(
+        &self,
+        inode: InodeId,
+        way: Way,
+        limit: Duration,
+        call: impl FnOnce(OwnedFd) -> T + Send + 'static,
+    ) -> Result<T, Miss> {
+        let (device, mountpoint) =
+            self.device.get().zip(self.mountpoint.get().cloned()).ok_or(Miss::Unreachable)?;
+        self.start_watchdog();
+        let work = move || {
+            let (found, finding) = mpsc::sync_channel(0);
+            let calling = threads::spawn_apart(move || {
+                let file = way.refer(inode, &mountpoint, device)?;
+                found.send(()).ok().map(|()| call(file))
+            });
+            let calling = calling.ok_or(Miss::Late)?;
+            match finding.recv_timeout(limit) {
+                Ok(()) => calling.join().ok().flatten().ok_or(Miss::Late),
+                Err(RecvTimeoutError::Timeout) => Err(Miss::Late),
+                Err(RecvTimeoutError::Disconnected) => Err(Miss::Unreachable),
+            }
+        };
+        spawn_blocking(work).await.unwrap_or(Err(Miss::Late))
     }
 }
 
 impl ZabFs {
     /// As [`Kernel::knock`] for a directory.
     pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) {
-        if self.kernel.knock(directory).await {
-            return;
-        }
-        let Some((device, mountpoint)) = self.kernel.device.get().zip(self.kernel.mountpoint.get().cloned())
-        else {
-            return;
-        };
-        if let Some(path) = self.path_in_mount(directory).await {
-            let refer = move || processes::refer_by_path(&mountpoint, device, &path, directory);
-            let _ = spawn_blocking(move || refer().is_some_and(|file| processes::knock(&file))).await;
+        if !self.kernel.knock(directory).await
+            && let Some(path) = self.path_in_mount(directory).await
+        {
+            let _ = self.kernel.call(directory, Way::Path(path), Duration::MAX, processes::knock).await;
         }
     }
 
