@@ -217,10 +217,16 @@ mod tests {
     fn a_thread_that_sleeps_on_a_pipe_is_not_faulting() {
         let mut child = Command::new("sh").args(["-c", "read line"]).stdin(Stdio::piped()).spawn().unwrap();
         let function = || std::fs::read_to_string(format!("/proc/{}/wchan", child.id())).unwrap();
-        while activity(child.id()) != Activity::Asleep {
+        // The kernel shows 0 until the thread has left its run queue.
+        let (shown, is_faulting) = loop {
+            let (is_asleep, shown) = (activity(child.id()) == Activity::Asleep, function());
+            let is_faulting = may_be_faulting(child.id());
+            if is_asleep && shown == function() {
+                break (shown, is_faulting);
+            }
             std::thread::yield_now();
-        }
-        assert_eq!(may_be_faulting(child.id()), Some(function() == "0"));
+        };
+        assert_eq!(is_faulting, Some(shown == "0"));
         assert_eq!(may_be_faulting(u32::MAX), Some(true), "one that cannot be seen");
         assert!(["request_wait_answer", "folio_wait_bit_common"].into_iter().all(may_await_fill));
         child.kill().unwrap();
