@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Machines with a real systemd, for the scripts that source this. `system` names a Debian tree, which is made if it is missing.
+# Machines with a real systemd, for the scripts that source this. `system` names the tree of `scripts/install-tools systemd`.
 : "${system:?}"
 prefix=zs$$
 groups=$(findmnt -nt cgroup2 -o TARGET | head -1)
@@ -62,10 +62,4 @@ boot() {
     await on "$1" systemctl is-active --quiet multi-user.target
 }
 
-if [ ! -d "$system" ]; then
-    rm -rf "$system.new"
-    command -v debootstrap > /dev/null || apt-get install -y -q --no-install-recommends debootstrap > debootstrap.log
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,systemd-container,dbus,ifupdown,iproute2,fuse3 \
-        bookworm "$system.new" > debootstrap.log
-    mv "$system.new" "$system"
-fi
+[ -d "$system" ] || { echo "$system is missing; run scripts/install-tools systemd" >&2; exit 1; }

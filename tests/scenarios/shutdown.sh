@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # shutdown.sh ZABFS SYSTEM ROUNDS: powers machines with a real systemd off while a service writes to their mounts, and counts
-# the files afterwards. SYSTEM is a Debian tree, which is made if it is missing. Run it as root in an empty directory, in a mount
-# namespace of its own.
+# the files afterwards. SYSTEM is as in machines.sh. Run it as root in an empty directory, in a mount namespace of its own.
 set -euo pipefail
 zabfs=$1 system=$2 rounds=$3
 # shellcheck source=machines.sh
