@@ -28,7 +28,9 @@ const ONE_CALL: Duration = Duration::from_secs(1);
 pub(in crate::fs) struct Twins {
     /// What each thread has found last, and when.
     found: RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>,
-    /// The threads for which that was a first twin. If the kernel was only checking an old name, it asks again at once.
+    /// What it found before that, under another name.
+    earlier: RefCell<BTreeMap<u32, (InodeId, Name, Duration)>>,
+    /// The threads for which the last was a first twin. If the kernel was only checking an old name, it asks again at once.
     repeating: RefCell<BTreeSet<u32>>,
     /// The inode of each thread's last twin, and the end of the timeout for its old name.
     doubted: RefCell<BTreeMap<u32, (InodeId, Duration)>>,
@@ -38,6 +40,7 @@ impl Twins {
     /// The thread's lookups so far belong to a rename that has reached the mount.
     pub(in crate::fs) fn end_call(&self, thread: u32) {
         self.found.borrow_mut().remove(&thread);
+        self.earlier.borrow_mut().remove(&thread);
         self.repeating.borrow_mut().remove(&thread);
         self.doubted.borrow_mut().remove(&thread);
     }
@@ -51,16 +54,26 @@ impl Twins {
     }
 
     /// Returns where and when the thread's lookup before this one found the same inode.
+    ///
+    /// If checking an old name finds a new inode, the kernel looks that name up again. The two count as one lookup.
     fn note(&self, thread: u32, inode: InodeId, name: &Name) -> Option<(Name, Duration)> {
         let mut found = self.found.borrow_mut();
         if found.len() >= THREADS_MAX {
             let mut times: Vec<_> = found.values().map(|(.., at)| *at).collect();
             let (_, middle, _) = times.select_nth_unstable(THREADS_MAX / 2);
             found.retain(|_, (.., at)| *at > *middle);
+            self.earlier.borrow_mut().retain(|thread, _| found.contains_key(thread));
             self.repeating.borrow_mut().retain(|thread| found.contains_key(thread));
             self.doubted.borrow_mut().retain(|thread, _| found.contains_key(thread));
         }
-        let (before, place, at) = found.insert(thread, (inode, name.clone(), os::boottime()))?;
+        let (last, mut earlier) =
+            (found.insert(thread, (inode, name.clone(), os::boottime()))?, self.earlier.borrow_mut());
+        if last.1 != *name {
+            earlier.insert(thread, last);
+        } else if last.0 == inode {
+            return None;
+        }
+        let (before, place, at) = earlier.get(&thread)?.clone();
         (before == inode && place != *name).then_some((place, at))
     }
 }
@@ -128,5 +141,20 @@ impl ZabFs {
         self.names.twins.repeating.borrow_mut().insert(request.pid);
         self.names.twins.doubted.borrow_mut().insert(request.pid, (attr.inode, until));
         Some(new_twin())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use protocol::EntryName;
+
+    #[test]
+    fn a_source_is_remembered_across_a_target_that_is_looked_up_twice() {
+        let twins = Twins::default();
+        let [source, target] = ["a", "b"].map(|name| (InodeId::ROOT, EntryName::new(name).unwrap()));
+        let note = |inode, name| twins.note(7, InodeId(inode), name).map(|(place, _)| place);
+        assert_eq!([note(5, &source), note(6, &target)], [None, None]);
+        assert_eq!([note(5, &target), note(5, &target)], [Some(source.clone()), None]);
     }
 }
