@@ -159,6 +159,7 @@ pub(crate) fn serve(
     let mountpoint = config.mountpoint.clone();
     run.user_flags = flags;
     let marked = mountpoint.clone();
+    shutdown::prepare(&marked);
     let served = runtime::block_on_local(async {
         // Before mount(2): a signal's default action would leave a dead mount.
         let mut termination = Termination::catch();

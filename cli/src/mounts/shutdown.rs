@@ -4,12 +4,12 @@
 //! option: mount(8) keeps it in libmount's table of user-space options, and so does this module.
 
 use fs_client::fuse::mountinfo::{MountInfo, top_at};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -17,6 +17,11 @@ use std::process::{Command, Stdio};
 pub(crate) const BY_MOUNT: &str = "ZABFS_RUN_BY_MOUNT";
 
 const TABLE: &str = "/run/mount/utab";
+
+/// Makes the table's lock file, ahead of the mount. systemd needs a moment to begin watching a new one.
+pub(crate) fn prepare(mountpoint: &Path) {
+    unmark(mountpoint);
+}
 
 /// Gives a new mount the option `_netdev`. Only root can.
 pub(crate) fn mark(mountpoint: &Path) {
@@ -63,7 +68,9 @@ fn mangle(field: &[u8]) -> Vec<u8> {
 /// Replaces the lines of a mountpoint, under libmount's lock. systemd reads the table when that is closed.
 fn replace(table: &Path, mountpoint: &Path, line: &[u8]) -> io::Result<()> {
     table.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    let lock = OpenOptions::new().create(true).append(true).mode(0o600).open(table.with_extension("lock"))?;
+    // libmount watches for the close of a descriptor that cannot write.
+    let flags = OFlags::RDONLY | OFlags::CREATE | OFlags::CLOEXEC;
+    let lock = rustix::fs::open(table.with_extension("lock"), flags, Mode::RUSR | Mode::WUSR)?;
     flock(&lock, FlockOperation::LockExclusive)?;
     let old = match std::fs::read(table) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -127,6 +134,19 @@ mod tests {
         std::fs::write(&table, format!("SRC=old TARGET=/a\\040b ROOT=/ OPTS=_netdev\n{other}"))?;
         replace(&table, Path::new("/a b"), b"new\n")?;
         assert_eq!(std::fs::read_to_string(&table)?, format!("{other}new\n"));
+        Ok(())
+    }
+
+    #[test]
+    fn a_change_of_the_table_wakes_those_who_watch_it_like_libmount() -> io::Result<()> {
+        use rustix::fs::inotify;
+        let directory = tempfile::tempdir()?;
+        let table = directory.path().join("utab");
+        replace(&table, Path::new("/a"), b"")?;
+        let events = inotify::init(inotify::CreateFlags::NONBLOCK)?;
+        inotify::add_watch(&events, table.with_extension("lock"), inotify::WatchFlags::CLOSE_NOWRITE)?;
+        replace(&table, Path::new("/a"), b"SRC=x TARGET=/a ROOT=/ OPTS=_netdev\n")?;
+        assert!(rustix::io::read(&events, &mut [0; 256])? > 0);
         Ok(())
     }
 }
