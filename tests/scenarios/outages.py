@@ -87,6 +87,20 @@ def a_loss_stops_the_mount(a, b, mount, command, rescue):
     wait_until("status forgets the stop", lambda: rescue not in zabfs(command, "status").stdout)
 
 
+def attributes_follow_their_files_writes(a, b, mount):
+    files = {name: os.open(a / name, os.O_WRONLY | os.O_CREAT) for name in ("marked", "unmarked")}
+    os.setxattr(files["unmarked"], "user.partial", b"")
+    directory = os.open(a, os.O_RDONLY)
+    for fd in [*files.values()] * 2:
+        os.write(fd, b"part")
+    os.setxattr(files["marked"], "user.whole", b"")
+    os.removexattr(files["unmarked"], "user.partial")
+    os.fsync(directory)
+    with frozen(mount):
+        found = [(os.listxattr(b / name), (b / name).read_bytes()) for name in files]
+    expect(found, [(["user.whole"], b"partpart"), ([], b"partpart")], "the files without their mount")
+
+
 def syncfs_commits(a, b, mount):
     """On a kernel that does not forward syncfs, the mount has to say so."""
     status = (a.parent / ".zabfs/status").read_text()

@@ -27,10 +27,8 @@ impl Namespace {
         if value.len() > XATTR_VALUE_MAX {
             return Err(Errno::E2BIG);
         }
-        if name == Self::CAPABILITY_XATTR {
-            // The commit of an earlier write would take it away again.
-            self.files.settle_inode(inode).await;
-        }
+        // An earlier write must not be lost without this, nor take a capability away again.
+        self.files.settle_inode(inode).await;
         let op = WriteOp::Setxattr { inode, name, value: value.to_vec(), mode };
         let qualifier = clears_setgid.then_some(Qualifier::ClearSetgid);
         self.meta.write_qualified(change.binding, Qualified { op, qualifier }).await?;
@@ -116,6 +114,7 @@ impl Namespace {
         name: Vec<u8>,
     ) -> Result<(), Errno> {
         check_name(&name)?;
+        self.files.settle_inode(inode).await;
         self.meta.write_in(change.binding, WriteOp::Removexattr { inode, name }).await?;
         Ok(())
     }
