@@ -98,7 +98,7 @@ pub(crate) fn refer_to(
     (mountpoint, device): (&Path, Device),
 ) -> Option<OwnedFd> {
     refer_through(reader, inode, device)
-        .or_else(|| open_by_number(mountpoint, inode))
+        .or_else(|| inode_on(device, CWD, mountpoint).and_then(|_| open_by_number(mountpoint, inode)))
         .filter(|file| inode_on(device, file, "") == Some(inode))
 }
 

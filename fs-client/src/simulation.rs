@@ -88,6 +88,10 @@ pub trait Kernel {
     ) -> LocalFuture<Option<u64>> {
         Box::pin(std::future::ready(None))
     }
+    /// Whether the mount can make calls on its own files.
+    fn is_reachable(&self) -> bool {
+        true
+    }
     /// What a caller is doing.
     fn activity(&self, _thread: u32) -> Activity {
         Activity::Asleep

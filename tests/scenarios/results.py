@@ -227,6 +227,27 @@ def a_read_sees_an_append_that_has_returned(a, b):
     in_parallel((look_up,), (follow,))
 
 
+def stat_sees_growth_beside_an_extension(a, b):
+    """Meanwhile the kernel shows no larger size than it has."""
+    (b / "source").write_bytes(b"x" * 100_000)
+    (b / "f").touch()
+    source, fd = os.open(a / "source", os.O_RDONLY), os.open(a / "f", os.O_WRONLY)
+    extensions = [
+        lambda size: os.ftruncate(fd, size + 1),
+        lambda size: os.posix_fallocate(fd, size, 1),
+        lambda size: os.copy_file_range(source, fd, 100_000, 0, size),
+    ]
+    with ThreadPoolExecutor(1) as pool:
+        for turn in range(sized(30, 900)):
+            size = (turn + 1) * MIB
+            os.truncate(b / "f", size)
+            extending = pool.submit(extensions[turn % 3], size)
+            for _ in range(turn % 5):
+                os.stat(a / "source")
+            expect(min(os.fstat(fd).st_size, size), size, f"the size in turn {turn}")
+            extending.result()
+
+
 def dirty_pages_are_data(a, b):
     fd = os.open(a / "f", os.O_RDWR | os.O_CREAT)
     os.ftruncate(fd, 8 * MIB)

@@ -32,7 +32,7 @@ def is_cached(fd):
 def inside(mountpoint, file, command):
     """Mounts, opens the file, and answers each line of its input."""
     program, cluster = command.split(",")
-    mounting = [program, "mount", mountpoint, "-o", "cache=full,nofuseblk"]
+    mounting = [program, "mount", mountpoint, "-o", "cache=full," + os.environ.get("TYPE", "nofuseblk")]
     subprocess.run(mounting, env={**os.environ, "ZABFS_DIR": cluster}, stdout=sys.stderr, check=True)
     fd = os.open(mountpoint / file, os.O_RDONLY)
     print(is_cached(fd), flush=True)
@@ -41,6 +41,8 @@ def inside(mountpoint, file, command):
             other = os.open(mountpoint / file, os.O_RDONLY)
             print(is_cached(other), flush=True)
             os.close(other)
+        elif line.startswith("run "):
+            print(subprocess.run([*line.split()[1:], mountpoint], check=False).returncode, flush=True)
         elif line == "map\n":
             # The module mmap would keep a descriptor.
             LIBC.mmap.restype = ctypes.c_void_p
@@ -106,9 +108,21 @@ def the_mount_sets_the_size_for_an_outsider(_, b, command):
             send_while_resized(path.with_name("alone"), b / "alone")
 
 
-def send_while_resized(path, elsewhere):
+def a_lost_mount_point_is_no_obstacle(_, b, command):
+    """A mount that could not reach the file would refuse to show its growth."""
+    for kind, wrapper, loss in (
+        ("nofuseblk", (), "umount --lazy --internal-only"),
+        ("nofuseblk", NO_HANDLES, "mount -t tmpfs cover"),
+        ("fuseblk", NO_HANDLES, "umount --lazy --internal-only"),
+    ):
+        with container(b, command, "env", f"TYPE={kind}", *wrapper) as (path, ask):
+            send_while_resized(path.with_name("alone"), b / "alone", lambda loss=loss: ask(f"run {loss}"))
+
+
+def send_while_resized(path, elsewhere, prepare=lambda: "0"):
     resize(elsewhere, 3000)
-    with open(path, "rb") as outsider, open(elsewhere, "r+b") as other, tempfile.TemporaryFile() as sink:
+    with open(path, "r+b") as outsider, open(elsewhere, "r+b") as other, tempfile.TemporaryFile() as sink:
+        expect(prepare(), "0", "the exit status of a command within")
         for size in (9000, 2000, 0, 5000, 100):
             if size == 5000:
                 elsewhere.unlink()

@@ -150,6 +150,8 @@ impl ZabFs {
         let (source, target) = (self.handles.file(from.handle)?, self.handles.file(to.handle)?);
         self.outlast_changes(from.node).await;
         self.outlast_changes(to.node).await;
+        let is_awaited = &target.pages.cached_pages.is_size_awaited;
+        is_awaited.set(false);
         let asked = CopyRange {
             source: &source.open,
             source_offset: from.offset,
@@ -158,6 +160,7 @@ impl ZabFs {
             length: if length <= u32::MAX.into() { length.min(SHORT_REPLY_MAX) } else { length },
             // So that it does not meet `-o timeout`.
             deadline: self.state.behavior.get().timeout.map(|timeout| Instant::now() + timeout / 4),
+            is_awaited,
             kill_privileges: request.uid != 0,
             may_buffer: !target.is_cached.get() && target.flags & libc::O_DIRECT == 0,
         };

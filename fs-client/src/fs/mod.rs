@@ -284,7 +284,11 @@ impl ZabFs {
         }
         let named = Named::by(request.node, &operation);
         let losses = self.fence.losses();
+        let extension = kernel::pages::extension(request.node, &operation);
         let answer = self.answer_here(request, operation, interrupt.clone()).await;
+        if let (Some(extension), Ok(reply), false) = (extension, &answer, interrupt.is_abandoned()) {
+            self.note_extended(extension, reply);
+        }
         if let Ok(Reply::Opened(opened) | Reply::Created(_, opened)) = &answer {
             if self.fence.losses() != losses {
                 // The search that followed the loss could not see this descriptor.

@@ -36,6 +36,10 @@ impl Opening<'_> {
         self.flags as i32 & flag != 0
     }
 
+    fn may_map(&self) -> bool {
+        self.flags as i32 & libc::O_ACCMODE == libc::O_RDWR
+    }
+
     fn mode(&self) -> OpenMode {
         OpenMode {
             writes: self.has(libc::O_ACCMODE),
@@ -60,6 +64,9 @@ impl ZabFs {
                 () = opening.caller.abandoned() => {}
             }
         }
+        if opening.may_map() {
+            self.check_mappable(node).inspect_err(|_| self.release(opened.handle, None))?;
+        }
         Ok(opened)
     }
 
@@ -70,6 +77,9 @@ impl ZabFs {
         opening: Opening<'_>,
         truncation: Option<Change<'_>>,
     ) -> Result<Opened, Errno> {
+        if opening.may_map() {
+            self.check_mappable(node)?;
+        }
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         let truncates = truncation.is_some();

@@ -14,6 +14,7 @@
 //! | [`dispatch`], [`waiting`] | the loop: one thread, any number of requests in flight; which those are |
 //! | [`notify`] | invalidations; blocking, for threads that serve no requests |
 //! | `fusermount` | mounts and unmounts for ordinary users |
+//! | `spare` | a second mount, through which the process reaches its own files |
 //! | `stats` | counts completed requests |
 //! | `watchdog` | aborts the connection if the process is killed during an invalidation |
 //! | [`mount`], [`mountinfo`], [`init`] | mount(2), dead mounts, read-ahead, capabilities |
@@ -46,6 +47,7 @@ pub mod notify;
 pub mod operation;
 pub mod parse;
 pub mod reply;
+pub(crate) mod spare;
 mod stats;
 mod submounts;
 pub mod waiting;

@@ -54,6 +54,7 @@ impl World {
             self.demand_single_claims()?;
             self.demand_shared_objects()?;
             self.demand_whole_mappings()?;
+            self.demand_current_sizes()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
                 self.demand_synced_commits()?;

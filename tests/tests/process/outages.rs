@@ -40,7 +40,8 @@ fn command(stage: &Stage) -> anyhow::Result<String> {
 
 fn silence(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
-    stage.play("outages", "silence_costs_nothing", &[&stage.first_mount()?, &command(&stage)?])
+    stage.play("outages", "silence_costs_nothing", &[&stage.first_mount()?, &command(&stage)?])?;
+    stage.play("outages", "attributes_follow_their_files_writes", &[&stage.first_mount()?])
 }
 
 fn loss(scene: &Scene) -> anyhow::Result<()> {
@@ -95,6 +96,7 @@ fn unseen(scene: &Scene) -> anyhow::Result<()> {
     stage.play("unseen", "a_descriptor_beside_a_writer_is_direct", &[])?;
     stage.play("unseen", "sizes_agree", &[&command(&stage)?])?;
     stage.play("unseen", "the_mount_sets_the_size_for_an_outsider", &[&command(&stage)?])?;
+    stage.play("unseen", "a_lost_mount_point_is_no_obstacle", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_chmod_drops_no_mapped_page", &[&command(&stage)?])?;
     stage.play("unseen", "a_killed_container_leaves_no_hang", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_writer_uncovers_no_padding", &[&command(&stage)?])
@@ -108,6 +110,7 @@ fn results(scene: &Scene) -> anyhow::Result<()> {
             "reads_beside_truncations_show_no_zeros",
             "reads_beside_a_cut_log_show_no_zeros",
             "a_read_sees_an_append_that_has_returned",
+            "stat_sees_growth_beside_an_extension",
             "dirty_pages_are_data",
             "writes_without_write_drop_setuid",
             "mtime_is_that_of_the_write",

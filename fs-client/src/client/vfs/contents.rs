@@ -142,6 +142,7 @@ impl<'a> Call<'a> {
             target_offset,
             length,
             deadline,
+            is_awaited: &std::cell::Cell::new(false),
             kill_privileges,
             may_buffer: true,
         };

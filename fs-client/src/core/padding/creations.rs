@@ -32,8 +32,8 @@ impl Creations {
         self.0.entry(node).and_modify(|creation| creation.is_found = true);
     }
 
-    /// A descriptor is closed. If there was no other way to it, the creator has woken.
-    pub(crate) fn note_released(&mut self, node: u64) {
+    /// A descriptor is written or closed. If there was no other way to it, the creator has woken.
+    pub(crate) fn note_used(&mut self, node: u64) {
         if self.awaited_directory(node).is_none() {
             self.forget(node);
         }
@@ -73,7 +73,7 @@ mod tests {
         [5, 6].into_iter().for_each(|node| creations.note(node, 2));
         assert_eq!(creations.awaited_directory(5), None);
         creations.note_found(5);
-        [5, 6].into_iter().for_each(|node| creations.note_released(node));
+        [5, 6].into_iter().for_each(|node| creations.note_used(node));
         creations.note_found(6);
         assert_eq!([5, 6].map(|node| creations.awaited_directory(node)), [Some(2), None]);
     }

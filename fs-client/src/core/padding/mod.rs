@@ -9,16 +9,19 @@
 //! | this one | [`Padding`]: those offsets in one file, and its readers |
 //! | `answers` | sizes that callers were sent, and may not have put in place |
 //! | `creations` | the same for new files of unseen callers |
+//! | `handover` | sizes that only an unseen caller can put in place |
 //! | `progress` | what shows that a thread has run |
 //! | `turns` | which writes wait for the readers |
 
 mod answers;
 mod creations;
+mod handover;
 mod progress;
 mod turns;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
 pub(crate) use creations::Creations;
+pub(crate) use handover::Handover;
 pub use progress::Activity;
 pub(crate) use progress::{Progress, STEPS_MAX, Verdict};
 pub(crate) use turns::{Extent, Turns};

@@ -30,6 +30,8 @@ pub(crate) struct CopyRange<'a> {
     pub(crate) length: u64,
     /// It returns short after this.
     pub(crate) deadline: Option<Instant>,
+    /// Or once this is set: another call waits for it.
+    pub(crate) is_awaited: &'a Cell<bool>,
     /// As in a [`Write`].
     pub(crate) kill_privileges: bool,
     pub(crate) may_buffer: bool,
@@ -54,7 +56,8 @@ impl Copying<'_> {
 
     fn must_stop(&self) -> bool {
         let is_late = self.asked.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        self.change.caller.is_abandoned() || (is_late && self.position > self.bytes.start)
+        let is_due = is_late || self.asked.is_awaited.get();
+        self.change.caller.is_abandoned() || (is_due && self.position > self.bytes.start)
     }
 }
 

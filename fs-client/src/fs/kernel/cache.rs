@@ -7,6 +7,7 @@ use crate::os;
 use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -29,9 +30,16 @@ pub(in crate::fs) struct Given {
     pub(in crate::fs) was_resized: bool,
     /// A thread that the mount cannot see may put a size in place at any time.
     pub(in crate::fs) has_unseen_user: bool,
+    /// One may take an old size at any time, and the mount cannot find out when it has.
+    pub(in crate::fs) has_loose_size: bool,
 }
 
 impl Given {
+    /// The sizes that the kernel may have when no call has the file's lock.
+    pub(in crate::fs) fn sizes(&self) -> RangeInclusive<u64> {
+        self.size_min.max(self.written_end)..=self.size_max
+    }
+
     /// Until when the kernel could reach the node without a lookup under another name than `place`.
     pub(in crate::fs) fn elsewhere_until(&self, place: u64) -> Duration {
         if self.place == place { self.left_until } else { self.named_until.max(self.left_until) }

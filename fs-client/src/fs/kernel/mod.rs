@@ -26,7 +26,7 @@ use crate::backoff::Backoff;
 use crate::fuse::init::Limitations;
 use crate::fuse::notify::Known;
 use crate::fuse::watchdog::Watchdog;
-use crate::fuse::{Mount, Notifier, fatal, mountinfo};
+use crate::fuse::{Mount, Notifier, fatal, mountinfo, spare};
 use crate::processes::{self, Device};
 use crate::{simulation, threads};
 use protocol::InodeId;
@@ -36,6 +36,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
@@ -51,6 +52,7 @@ pub(crate) struct Kernel {
     model: OnceCell<Rc<dyn simulation::Kernel>>,
     device: Cell<Option<Device>>,
     mountpoint: OnceCell<PathBuf>,
+    source: OnceCell<Arc<spare::Source>>,
     sees_processes: Cell<bool>,
     sees_processor_time: Cell<bool>,
     census: RefCell<threads::Census>,
@@ -73,6 +75,7 @@ impl Kernel {
         self.set_notifier(mount.notifier()?);
         self.device.set(Some(mount.device_number()));
         let _ = self.mountpoint.set(mount.mountpoint().to_owned());
+        let _ = self.source.set(Arc::new(spare::Source::of(mount)?));
         self.sees_processes.set(fatal::proc_is_ours());
         self.sees_processor_time.set(threads::show_processor_time());
         self.opens_by_handle.set(processes::opens_by_handle());

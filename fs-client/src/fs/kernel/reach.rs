@@ -6,6 +6,9 @@
 //! | a descriptor in `/proc` | a visible process that has one |
 //! | a private name in `.zabfs` | a regular file. Like any lookup, it voids the sizes that are on their way |
 //! | the path | a directory, which cannot have a second name |
+//!
+//! All but the descriptor begin at the mount point. If that is gone, hidden or read-only, they begin at a
+//! [spare mount](crate::fuse::spare).
 
 use super::Kernel;
 use super::callers::SEARCH_TIMEOUT;
@@ -15,7 +18,7 @@ use crate::processes::{self, Device};
 use crate::{special, threads};
 use protocol::{Errno, FileKind, InodeId};
 use std::ops::RangeInclusive;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -33,6 +36,12 @@ enum Way {
     Search,
     PrivateName,
     Path(Vec<u8>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Mountpoint,
+    Spare,
 }
 
 #[derive(PartialEq, Eq)]
@@ -70,67 +79,100 @@ impl Kernel {
         wanted: RangeInclusive<u64>,
         patience: Duration,
     ) -> Option<u64> {
+        if self.model.get().is_some() || !self.sees(reader) {
+            return self.correct_size_anyhow(inode, reader, wanted, patience).await;
+        }
+        let correct = move |file| processes::correct_size(file, &wanted, patience);
+        self.call(inode, (Start::Mountpoint, Way::Caller(reader)), Duration::MAX, correct).await.ok()
+    }
+
+    /// The same for a caller that may have no descriptor.
+    pub(in crate::fs) async fn correct_size_anyhow(
+        &self,
+        inode: InodeId,
+        caller: u32,
+        wanted: RangeInclusive<u64>,
+        patience: Duration,
+    ) -> Option<u64> {
         if let Some(model) = self.model.get() {
             return model.correct_size(inode.0, wanted, patience).await;
         }
         let correct = move |file| processes::correct_size(file, &wanted, patience);
-        match self.sees(reader) {
-            true => self.call(inode, Way::Caller(reader), Duration::MAX, correct).await.ok()?,
-            false => self.call_somehow(inode, LOOKUP_TIMEOUT, correct).await.ok()?,
-        }
+        self.call_somehow(inode, caller, LOOKUP_TIMEOUT, correct).await.ok()
     }
 
     /// Whether the mount can make calls on the file, now or when the root is unlocked.
     pub(in crate::fs) async fn reaches(&self, inode: InodeId) -> bool {
-        self.model.get().is_some()
-            || self.call_somehow(inode, LOOKUP_TIMEOUT, drop).await != Err(Miss::Unreachable)
+        match self.model.get() {
+            Some(model) => model.is_reachable(),
+            None => self.call_somehow(inode, 0, LOOKUP_TIMEOUT, |_| Some(())).await != Err(Miss::Unreachable),
+        }
     }
 
     /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
     pub(in crate::fs) async fn knock(&self, inode: InodeId) -> bool {
         match self.model.get() {
             Some(model) => model.knock(inode.0).await,
-            None => self.call_somehow(inode, Duration::MAX, processes::knock).await == Ok(true),
+            None => self.call_somehow(inode, 0, Duration::MAX, knock).await.is_ok(),
         }
     }
 
-    /// Tries each way that needs no caller. `limit` is for the private name.
+    /// Tries each way until the call gives a result. `caller` may be 0, and `limit` is for the private name.
     async fn call_somehow<T: Send + 'static>(
         &self,
         inode: InodeId,
+        caller: u32,
         limit: Duration,
-        call: impl FnOnce(OwnedFd) -> T + Clone + Send + 'static,
+        call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
-        let by_handle = self.opens_by_handle.get().then_some((Way::Caller(0), Duration::MAX));
-        let search = self.sees_processes.get().then_some((Way::Search, SEARCH_TIMEOUT));
-        for (way, limit) in by_handle.into_iter().chain(search) {
-            if let Ok(result) = self.call(inode, way, limit, call.clone()).await {
-                return Ok(result);
+        let (has_handles, is_seen) = (self.opens_by_handle.get(), self.sees(caller));
+        let ways = [
+            (has_handles, Start::Mountpoint, Way::Caller(0), Duration::MAX),
+            (is_seen, Start::Mountpoint, Way::Caller(caller), SEARCH_TIMEOUT),
+            (has_handles, Start::Spare, Way::Caller(0), Duration::MAX),
+            (self.sees_processes.get() && !is_seen, Start::Mountpoint, Way::Search, SEARCH_TIMEOUT),
+            (true, Start::Mountpoint, Way::PrivateName, limit),
+            (true, Start::Spare, Way::PrivateName, limit),
+        ];
+        for (_, start, way, limit) in ways.into_iter().filter(|(is_open, ..)| *is_open) {
+            let is_private = matches!(way, Way::PrivateName);
+            match self.call(inode, (start, way), limit, call.clone()).await {
+                Err(Miss::Unreachable) => {}
+                Err(Miss::Late) if !is_private => {}
+                result => return result,
             }
         }
-        self.call(inode, Way::PrivateName, limit, call).await
+        Err(Miss::Unreachable)
     }
 
     /// Makes the call, if the file is found within `limit`.
     async fn call<T: Send + 'static>(
         &self,
         inode: InodeId,
-        way: Way,
+        (start, way): (Start, Way),
         limit: Duration,
-        call: impl FnOnce(OwnedFd) -> T + Send + 'static,
+        call: impl FnOnce(OwnedFd) -> Option<T> + Send + 'static,
     ) -> Result<T, Miss> {
         let (device, mountpoint) =
             self.device.get().zip(self.mountpoint.get().cloned()).ok_or(Miss::Unreachable)?;
+        let source = self.source.get().filter(|_| start == Start::Spare).cloned();
         self.start_watchdog();
         let work = move || {
+            let spare = source.map(|source| source.mount()).transpose().map_err(|_| Miss::Unreachable)?;
+            let root = spare
+                .as_ref()
+                .map_or(mountpoint, |root| format!("/proc/self/fd/{}/", root.as_raw_fd()).into());
             let (found, finding) = mpsc::sync_channel(0);
             let calling = threads::spawn_apart(move || {
-                let file = way.refer(inode, &mountpoint, device)?;
-                found.send(()).ok().map(|()| call(file))
+                let file = way.refer(inode, &root, device)?;
+                found.send(()).ok().and_then(|()| call(file))
             });
             let calling = calling.ok_or(Miss::Late)?;
-            match finding.recv_timeout(limit) {
-                Ok(()) => calling.join().ok().flatten().ok_or(Miss::Late),
+            let finding = { finding }.recv_timeout(limit);
+            // Whoever leaves the file system last waits for this process, so that must be the thread without the device.
+            drop(spare);
+            match finding {
+                Ok(()) => calling.join().map_err(|_| Miss::Late)?.ok_or(Miss::Unreachable),
                 Err(RecvTimeoutError::Timeout) => Err(Miss::Late),
                 Err(RecvTimeoutError::Disconnected) => Err(Miss::Unreachable),
             }
@@ -139,14 +181,28 @@ impl Kernel {
     }
 }
 
+fn knock(file: OwnedFd) -> Option<()> {
+    processes::knock(file).then_some(())
+}
+
 impl ZabFs {
     /// As [`Kernel::knock`] for a directory.
-    pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) {
-        if !self.kernel.knock(directory).await
-            && let Some(path) = self.path_in_mount(directory).await
-        {
-            let _ = self.kernel.call(directory, Way::Path(path), Duration::MAX, processes::knock).await;
+    pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) -> bool {
+        if self.kernel.knock(directory).await {
+            return true;
         }
+        let Some(path) = self.path_in_mount(directory).await else { return false };
+        for start in [Start::Mountpoint, Start::Spare] {
+            if self
+                .kernel
+                .call(directory, (start, Way::Path(path.clone())), Duration::MAX, knock)
+                .await
+                .is_ok()
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// The answer to a LOOKUP of a private name.

@@ -207,6 +207,10 @@ impl Host {
         kernel.executor.next_timer().map_or(daemon, |timer| timer.min(daemon))
     }
 
+    pub(super) fn set_detached(&self, is_detached: bool) {
+        self.mounted.iter().for_each(|mounted| mounted.kernel.is_detached.set(is_detached));
+    }
+
     pub(super) fn set_overloaded(&self, is_overloaded: bool) {
         self.mounted.iter().for_each(|mounted| mounted.kernel.scheduler.is_overloaded.set(is_overloaded));
     }

@@ -14,6 +14,8 @@ pub(super) enum Invariant {
     RenamesSucceedOnce,
     /// Beside another mount's resizes, a cached read neither ends early nor shows the kernel's padding.
     ReadsEndWithTheFile,
+    /// Beside an extension on its own mount, `stat` shows the growth that another mount has finished.
+    StatShowsGrowth,
     /// A size that a caller takes late zeroes no mapped byte of a file that only grows.
     MappingsKeepTheirBytes,
     /// A change whose caller got no result takes effect before its session ends, or never.

@@ -106,6 +106,8 @@ pub(super) struct Inode {
     pub(super) expires: Cell<Duration>,
     /// `attr_version`: replies to requests that were sent before it was drawn are ignored.
     version: Cell<u64>,
+    /// A truncation is extending the file: offered attributes are ignored, and `stat` shows no larger size than this has.
+    pub(super) is_extended: Cell<bool>,
     /// `i_rwsem`
     pub(super) lock: RwLock<()>,
     pub(super) children: RefCell<BTreeMap<String, Rc<Dentry>>>,
@@ -133,6 +135,11 @@ impl Inode {
     /// Whether attributes were set or invalidated after `version` was drawn.
     pub(super) fn has_changed_since(&self, version: u64) -> bool {
         self.version.get() > version
+    }
+
+    /// Whether it ignores the attributes of a request that was sent at this version.
+    fn ignores(&self, asked_at: Option<u64>) -> bool {
+        asked_at.is_some_and(|version| self.has_changed_since(version) || self.is_extended.get())
     }
 
     pub(super) fn expire(&self) {
@@ -172,6 +179,8 @@ pub(super) struct Kernel {
     pub(super) in_flight: Cell<u32>,
     /// On CLOCK_MONOTONIC, as the messages on the network show it.
     pub(super) horizon: Cell<Duration>,
+    /// The daemon can make no call on its own files.
+    pub(super) is_detached: Cell<bool>,
     /// On a machine without a mount, this takes every system call.
     pub(super) library: OnceCell<Library>,
 }
@@ -194,6 +203,7 @@ impl Kernel {
             last_unique: Cell::new(0),
             in_flight: Cell::new(0),
             horizon: Cell::default(),
+            is_detached: Cell::new(false),
             library: OnceCell::new(),
         })
     }
@@ -301,7 +311,7 @@ impl Kernel {
         valid: Duration,
         asked_at: Option<u64>,
     ) {
-        if asked_at.is_some_and(|version| inode.has_changed_since(version)) {
+        if inode.ignores(asked_at) {
             return;
         }
         self.bump_version(inode);
@@ -325,8 +335,10 @@ impl Kernel {
         (stat, valid): (Stat, Duration),
         asked_at: Option<u64>,
     ) {
-        let is_ignored = asked_at.is_some_and(|version| inode.has_changed_since(version));
-        if is_ignored || !self.scheduler.is_overloaded.get() || inode.stat.get().size == stat.size {
+        if inode.ignores(asked_at)
+            || !self.scheduler.is_overloaded.get()
+            || inode.stat.get().size == stat.size
+        {
             return self.set_attributes(inode, stat, valid, asked_at);
         }
         inode.stat.set(stat);
@@ -470,7 +482,7 @@ impl simulation::Kernel for Notifier {
     ) -> LocalFuture<Option<u64>> {
         let (kernel, (sender, size)) = (self.0.clone(), oneshot::channel());
         self.0.executor.spawn(async move {
-            let Some(inode) = kernel.inode(node) else { return };
+            let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
             let has_asked = Rc::new(Cell::new(wanted.contains(&inode.stat.get().size)));
             if !has_asked.get() {
                 let counts = &mut *kernel.env.counts.borrow_mut();
@@ -496,12 +508,16 @@ impl simulation::Kernel for Notifier {
     fn knock(&self, node: u64) -> LocalFuture<bool> {
         let (kernel, (sender, answered)) = (self.0.clone(), oneshot::channel());
         self.0.executor.spawn(async move {
-            let Some(inode) = kernel.inode(node) else { return };
+            let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
             let (_lock, caller) = (inode.lock.write().await, kernel.scheduler.new_daemon_thread());
             let reply = kernel.request(caller, node, Operation::RemoveXattr { name: KNOCK.into() }).await;
             let _ = sender.send(reply == Err(Errno(libc::ENODATA)));
         });
         Box::pin(async move { answered.await.unwrap_or(false) })
+    }
+
+    fn is_reachable(&self) -> bool {
+        !self.0.is_detached.get()
     }
 
     fn lacks_mapping(&self, thread: u32) -> bool {

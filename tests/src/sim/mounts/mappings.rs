@@ -1,5 +1,6 @@
 //! Processes map a growing file for a moment each, on an overloaded mount in a cluster that has healed. Others there create,
-//! examine and touch it, and take its old sizes late. Any of them may be in another pid namespace.
+//! examine and touch it, and take its old sizes late. Any of them may be in another pid namespace. If all are, the mount may
+//! also be unable to reach the file.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -59,6 +60,7 @@ impl World {
         })?;
         self.host(ids[1]).set_overloaded(true);
         let unseen = env.pick(&[0, 500, 1000]);
+        self.host(ids[1]).set_detached(unseen == 1000 && env.chance(300));
         let place = |process: Process| match env.chance(unseen) {
             true => Process { caller: Caller { pid: 0, ..process.caller }, ..process },
             false => process,
@@ -75,15 +77,23 @@ impl World {
         self.step_mount(growing)?;
         self.wait_for_idle_mounts()?;
         self.host(ids[1]).set_overloaded(false);
+        self.host(ids[1]).set_detached(false);
         Ok(())
     }
 }
 
 async fn take_part(process: Process, file: Rc<Growing>, part: Part) {
     let (_active, losses) = (process.activate(), process.status.losses());
-    if let Err(errno) = file.play(&process, part).await {
-        file.is_finished.set(true);
-        process.check_error("a call on a mapped file", errno, losses);
+    while let Err(errno) = file.play(&process, part).await {
+        // Such a mount refuses what it cannot make safe.
+        let is_refused = errno == Errno::ESTALE && process.kernel.is_detached.get();
+        if !is_refused || matches!(part, Part::Creator | Part::Grower) {
+            file.is_finished.set(true);
+        }
+        if !is_refused {
+            return process.check_error("a call on a mapped file", errno, losses);
+        }
+        process.sleep(PAUSE_MS_MAX).await;
     }
 }
 

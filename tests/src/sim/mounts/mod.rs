@@ -18,6 +18,7 @@ mod commits;
 mod daemon;
 mod env;
 mod executor;
+mod extensions;
 mod grants;
 mod history;
 mod host;

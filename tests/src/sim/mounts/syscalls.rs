@@ -227,8 +227,10 @@ impl Kernel {
         else {
             return Err(EPROTO);
         };
+        self.preempt(caller).await;
+        let size = if inode.is_extended.get() { attr.size.min(inode.stat.get().size) } else { attr.size };
         self.take_attributes(caller, inode, (attr.into(), valid), Some(version)).await;
-        Ok(attr.into())
+        Ok(Stat { size, ..attr.into() })
     }
 
     pub(super) async fn stat(&self, caller: Caller, path: &Path) -> Result<Stat, Errno> {
@@ -259,11 +261,13 @@ impl Kernel {
 
     async fn setattr(&self, caller: Caller, inode: &Rc<Inode>, change: SetAttr) -> Result<(), Errno> {
         let _lock = inode.lock.write().await;
-        let Reply::Attributes(attr, valid) =
-            self.request(caller, inode.node, Operation::SetAttr(change)).await?
-        else {
-            return Err(EPROTO);
-        };
+        inode.is_extended.set(change.size.is_some_and(|size| size > inode.stat.get().size));
+        if inode.is_extended.get() {
+            self.preempt(caller).await;
+        }
+        let reply = self.request(caller, inode.node, Operation::SetAttr(change)).await;
+        inode.is_extended.set(false);
+        let Reply::Attributes(attr, valid) = reply? else { return Err(EPROTO) };
         self.take_attributes(caller, inode, (attr.into(), valid), None).await;
         Ok(())
     }

@@ -1,13 +1,15 @@
-//! Putting a size in place in the kernel, before a `read` through the page cache relies on it.
+//! Putting a size in place in the kernel, before a `read` through the page cache or a `stat` relies on it.
 //!
 //! The kernel discards the size in a reply if other attributes of the inode arrived or were invalidated meanwhile. A `read`
-//! would then end early, or run into a page's padding. So the mount has the kernel ask again, from a thread of its own, and
-//! watches until the size is in place.
+//! would then end early, or run into a page's padding. And while a call extends the file, which may begin after the reply, `stat`
+//! shows no larger size than the kernel has. So the mount has the kernel ask again, from a thread of its own, and watches until
+//! the size is in place.
 
+use super::grace::pauses;
 use super::rivals::PROOF_TIMEOUT;
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
-use crate::core::padding::Sizing;
+use crate::core::padding::{Handover, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
@@ -26,6 +28,17 @@ pub(super) fn patience(round: u32) -> Duration {
     Backoff::new(PATIENCE_MIN, PATIENCE_MAX).nth(round)
 }
 
+/// The call for which a size is put in place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asker {
+    /// It goes through the page cache.
+    Read,
+    /// It has the file's lock: `lseek`, or an append.
+    Locker,
+    /// It has no descriptor that the mount knows of.
+    Stat,
+}
+
 impl ZabFs {
     /// The attributes for a GETATTR or STATX, in a reply that follows without a wait.
     pub(in crate::fs) async fn stat_for_kernel(
@@ -38,6 +51,7 @@ impl ZabFs {
         }
         let mut attr = self.stat(request).await?;
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
+        let asker = handle.map_or(Asker::Stat, |_| if reads { Asker::Read } else { Asker::Locker });
         let may_wait = !reads && !self.is_correcting_size(request);
         if let rivals @ [_, ..] = &self.rivals(&attr)[..]
             && may_wait
@@ -52,12 +66,23 @@ impl ZabFs {
             self.note_answer(request.pid, (request.node, attr.size), Sizing::Sets);
             return Ok(attr);
         }
-        if reads || self.is_guarded(attr.inode) || is_unproven {
+        let is_tended = reads || self.is_guarded(attr.inode) || is_unproven;
+        if !is_tended
+            && let Some(node) = self.pages.find(attr.inode)
+            && node.cached_pages.are_stale()
+            && node.padding().below(attr.size).is_some()
+        {
+            // Its users hide their descriptors, and one has kept the recall's grace period from ending.
+            Box::pin(self.outwait_holders(&node)).await;
+        }
+        if is_tended || self.may_hide(request, &attr, asker) {
             let node = self.pages.get(attr.inode);
-            let agreed = Box::pin(self.agree_on_size(request, &node, attr, reads)).await;
+            let agreed = Box::pin(self.agree_on_size(request, &node, attr, asker)).await;
             let latest = agreed.unwrap_or(attr);
-            if node.readers.get() == 0 && Box::pin(self.is_left_to_caller(request.pid, &latest)).await {
-                return Ok(latest);
+            match Box::pin(self.hand_over(request.pid, &node, &latest)).await {
+                Handover::Leave => return Ok(latest),
+                Handover::Refuse => return Err(Errno::ESTALE),
+                Handover::Discard => {}
             }
             match agreed {
                 Ok(agreed) => attr = agreed,
@@ -69,12 +94,6 @@ impl ZabFs {
             if reads {
                 self.note_reading(&node, request.pid);
             }
-        } else if let Some(node) = self.pages.find(attr.inode)
-            && node.cached_pages.are_stale()
-            && node.padding().below(attr.size).is_some()
-        {
-            // Its users hide their descriptors, and one has kept the recall's grace period from ending.
-            Box::pin(self.outwait_holders(&node)).await;
         }
         if may_wait && self.is_racing(&attr) {
             self.kernel.invalidate_attributes(request.node);
@@ -82,6 +101,14 @@ impl ZabFs {
             self.note_offer(request.pid, &attr);
         }
         Ok(attr)
+    }
+
+    /// Whether the caller might be shown a smaller size than this one.
+    fn may_hide(&self, request: RequestHeader, attr: &Attr, asker: Asker) -> bool {
+        asker == Asker::Stat
+            && attr.kind == FileKind::File
+            && self.falls_short(request.node, attr.size)
+            && !os::is_own(request.pid)
     }
 
     pub(super) fn reads_pages(&self, handle: u64) -> bool {
@@ -94,13 +121,16 @@ impl ZabFs {
         request: RequestHeader,
         node: &Rc<FilePages>,
         mut attr: Attr,
-        reads: bool,
+        asker: Asker,
     ) -> Result<Attr, Errno> {
-        let id = request.node;
+        let (id, reads) = (request.node, asker == Asker::Read);
         let is_unseen = !self.kernel.sees_threads(request.pid);
         // Without a cached descriptor, a visible caller may put the size in place itself.
         let is_settled = self.has_size(id, attr.size)
-            || node.readers.get() == 0 && !is_unseen && self.untaken_end(id) <= attr.size;
+            || node.readers.get() == 0
+                && !is_unseen
+                && self.untaken_end(id) <= attr.size
+                && !self.may_hide(request, &attr, asker);
         if !reads && is_settled && node.padding().below(attr.size).is_none() {
             self.note_writes_taken(id);
             return Ok(attr);
@@ -143,7 +173,7 @@ impl ZabFs {
         } else {
             self.drop_stale_end(node, attr.size).await;
         }
-        let raised = self.raise_size(request, node, attr.size).await;
+        let raised = self.raise_size(request, node, attr.size, asker).await;
         if reads && raised == Err(Errno::EIO) {
             tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
         }
@@ -175,16 +205,22 @@ impl ZabFs {
     }
 
     /// Returns when the kernel believes at least `size`, and has no padding below it. If the file is cut meanwhile, that holds
-    /// for the attributes that are returned.
+    /// for the attributes that are returned. A `stat` holds up no other call, and so outwaits any extension.
     async fn raise_size(
         self: &Rc<Self>,
         request: RequestHeader,
         node: &Rc<FilePages>,
         mut size: u64,
+        asker: Asker,
     ) -> Result<Option<Attr>, Errno> {
         let (id, mut cut) = (request.node, None);
         let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
-        for round in 0..CORRECTIONS_MAX {
+        let is_patient = asker == Asker::Stat && !os::is_own(request.pid);
+        let mut backoff = pauses();
+        for round in 0..if is_patient { u32::MAX } else { CORRECTIONS_MAX } {
+            if round >= CORRECTIONS_MAX {
+                backoff.wait().await;
+            }
             if node.is_guarded() && !self.clear_padding(node, size).await {
                 return Err(node.openers.refusal());
             }
@@ -195,8 +231,13 @@ impl ZabFs {
                 return Ok(cut);
             }
             self.names.lending.amend(id, |given| given.size_min = u64::MAX);
-            let believed =
-                self.kernel.correct_size(node.inode, request.pid, size..=u64::MAX, patience(round)).await;
+            let (wanted, patience) = (size..=u64::MAX, patience(round));
+            let believed = match asker {
+                Asker::Stat => {
+                    self.kernel.correct_size_anyhow(node.inode, request.pid, wanted, patience).await
+                }
+                _ => self.kernel.correct_size(node.inode, request.pid, wanted, patience).await,
+            };
             self.names
                 .lending
                 .amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
@@ -205,6 +246,11 @@ impl ZabFs {
                 None if !self.kernel.sees(request.pid) => break,
                 Some(believed) if believed < size => {}
                 _ => return Ok(cut),
+            }
+            // The kernel takes no size during a copy, nor one that a write overtakes.
+            node.cached_pages.is_size_awaited.set(true);
+            if is_patient && round > 0 {
+                node.turns().contest();
             }
             self.outwait_forced(node).await;
             let attr = self.stat(request).await?;
@@ -275,7 +321,7 @@ impl ZabFs {
         let (committed, size) = self.engine.files.last_sizes(node.inode);
         if size > end {
             // The bytes are written, whatever becomes of this.
-            let _ = self.raise_size(request, &node, size).await;
+            let _ = self.raise_size(request, &node, size, Asker::Locker).await;
         } else if committed.is_some() && size < end {
             // The file was cut. No fill may reach up to the pages that the writer drops when it wakes, unless it ends there.
             let correcting = node.cached_pages.correction.lock().await;

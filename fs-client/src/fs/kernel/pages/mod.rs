@@ -26,6 +26,7 @@ mod unseen;
 mod write_back;
 
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
+pub(in crate::fs) use sizes::extension;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
 use crate::core::padding::{Answers, Creations};
@@ -170,8 +171,10 @@ pub(crate) struct CachedPages {
     fresh: Notify,
     /// Held by the fill that corrects the size which the kernel has.
     correction: tokio::sync::Mutex<()>,
-    /// Held by the `read` that raises it.
+    /// Held by the `read` or `stat` that raises it.
     raising: tokio::sync::Mutex<()>,
+    /// That has failed since the last copy into the file began.
+    pub(in crate::fs) is_size_awaited: Cell<bool>,
 }
 
 impl CachedPages {
@@ -314,7 +317,7 @@ impl ZabFs {
 
     /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
-        self.pages.creations.borrow_mut().note_released(self.node_id(node.inode));
+        self.pages.creations.borrow_mut().note_used(self.node_id(node.inode));
         if node.mappers.get() == 0 {
             self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
         }

@@ -43,8 +43,9 @@ impl ZabFs {
         let is_exposed = |node: &Rc<FilePages>| node.readable.get() > 0 && !node.is_guarded();
         self.pages.find(attr.inode).filter(is_exposed).is_some_and(|node| {
             let is_answering = node.turns().is_answering();
-            is_answering && !self.has_size(self.node_id(attr.inode), attr.size)
-                || !self.rivals(attr).is_empty()
+            let id = self.node_id(attr.inode);
+            let is_loose = node.mappers.get() > 0 && self.has_loose_size(id);
+            (is_answering || is_loose) && !self.has_size(id, attr.size) || !self.rivals(attr).is_empty()
         })
     }
 
@@ -99,8 +100,9 @@ impl ZabFs {
             let awaited = || fs.pages.creations.borrow().awaited_directory(id);
             while let Some(directory) = awaited() {
                 // A directory that the kernel has forgotten is not locked.
-                if fs.names.lending.is_known(directory) || directory == ROOT_NODE {
-                    fs.knock_at_directory(fs.inode(directory)).await;
+                let is_known = || fs.names.lending.is_known(directory) || directory == ROOT_NODE;
+                if is_known() && !fs.knock_at_directory(fs.inode(directory)).await && is_known() {
+                    fs.note_loose_size(id);
                 }
                 fs.pages.creations.borrow_mut().note_proven(id, directory);
                 fs.names.lending.note_size(id, 0);

@@ -10,6 +10,20 @@ use crate::os;
 use protocol::{Attr, FileKind};
 use std::rc::Rc;
 
+/// A call that extends a file without a write: its node, and the end that it asks for or the offset that it copies to.
+pub(in crate::fs) fn extension(node: u64, operation: &Operation) -> Option<(u64, u64)> {
+    match operation {
+        Operation::SetAttr(change) => Some((node, change.size?)),
+        Operation::Fallocate { offset, length, mode, .. }
+            if *mode as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 =>
+        {
+            Some((node, offset.saturating_add(*length)))
+        }
+        Operation::CopyFileRange { target_node, target_offset, .. } => Some((*target_node, *target_offset)),
+        _ => None,
+    }
+}
+
 impl ZabFs {
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(&self, request: RequestHeader, operation: &Operation) {
@@ -19,6 +33,7 @@ impl ZabFs {
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
             Operation::Write(write) if write.from_cache => return,
             Operation::Write(write) => {
+                self.pages.creations.borrow_mut().note_used(request.node);
                 let end = write.offset.saturating_add(write.data.len() as u64);
                 let is_append = write.flags as i32 & libc::O_APPEND != 0;
                 Some((request.node, is_append || is_unseen && self.is_beyond_size(request.node, end)))
@@ -54,6 +69,24 @@ impl ZabFs {
             let end = offset.saturating_add((*length).into());
             self.names.lending.amend(node, |given| given.written_end = given.written_end.max(end));
         }
+    }
+
+    /// An [`extension`] has this answer.
+    pub(in crate::fs) fn note_extended(&self, (node, offset): (u64, u64), reply: &Reply) {
+        let end = match reply {
+            Reply::Copied(0) => return,
+            Reply::Copied(length) => offset.saturating_add(*length),
+            Reply::Attributes(attr, _) => attr.size,
+            _ => offset,
+        };
+        self.names.lending.amend(node, |given| given.written_end = given.written_end.max(end));
+    }
+
+    /// Whether the kernel may take the file for shorter, even after the calls that were answered.
+    pub(super) fn falls_short(&self, node: u64, size: u64) -> bool {
+        let is_raising = |node: Rc<FilePages>| node.cached_pages.raising.try_lock().is_err();
+        self.names.lending.given(node).is_some_and(|given| *given.sizes().start() < size)
+            || self.pages.find(self.inode(node)).is_some_and(is_raising)
     }
 
     /// The kernel has at least the size up to which it has written, if all writers have woken.

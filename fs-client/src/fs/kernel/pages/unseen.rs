@@ -9,7 +9,7 @@
 
 use super::FilePages;
 use super::grace::pauses;
-use crate::core::padding::Untaken;
+use crate::core::padding::{Handover, Untaken};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
@@ -88,11 +88,44 @@ impl ZabFs {
         is_unseen
     }
 
-    /// Whether only this unseen caller can put the size in place: the mount has not, and cannot reach the file.
-    pub(super) async fn is_left_to_caller(&self, thread: u32, attr: &Attr) -> bool {
-        !self.has_size(self.node_id(attr.inode), attr.size)
+    /// What becomes of a size that the mount has tried to put in place.
+    pub(super) async fn hand_over(&self, thread: u32, node: &FilePages, attr: &Attr) -> Handover {
+        let id = self.node_id(attr.inode);
+        let is_up_to_caller = node.readers.get() == 0
+            && !self.has_size(id, attr.size)
             && self.is_unseen_user(thread, attr.inode)
-            && !self.kernel.reaches(attr.inode).await
+            && !self.kernel.reaches(attr.inode).await;
+        if !is_up_to_caller {
+            return Handover::Discard;
+        }
+        // Another caller's attempt hides the bounds.
+        drop(node.cached_pages.raising.lock().await);
+        let sizes = self.names.lending.given(id).map_or(attr.size..=attr.size, |given| given.sizes());
+        let handover = Handover::of(attr.size, sizes, node.mappers.get() > 0);
+        match handover {
+            Handover::Leave => self.note_loose_size(id),
+            Handover::Refuse => warn_of_refusal(attr.inode),
+            Handover::Discard => {}
+        }
+        handover
+    }
+
+    /// An unseen caller has a size, and nothing will show that it has taken it.
+    pub(super) fn note_loose_size(&self, id: u64) {
+        self.names.lending.amend(id, |given| given.has_loose_size = true);
+    }
+
+    pub(super) fn has_loose_size(&self, id: u64) -> bool {
+        self.names.lending.given(id).is_some_and(|given| given.has_loose_size)
+    }
+
+    /// Fails if what a mapping stores in the file might be dropped.
+    pub(in crate::fs) fn check_mappable(&self, id: u64) -> Result<(), Errno> {
+        if self.has_loose_size(id) {
+            warn_of_refusal(self.inode(id));
+            return Err(Errno::ESTALE);
+        }
+        Ok(())
     }
 
     /// The largest size that an unseen caller may yet force on the kernel.
@@ -133,7 +166,8 @@ impl ZabFs {
                 break;
             }
         }
-        if !node.is_guarded() {
+        if !node.is_guarded() && is_untaken() {
+            self.note_loose_size(answer.node);
             self.pages.answers.borrow_mut().take(answer);
         }
     }
@@ -148,4 +182,11 @@ impl ZabFs {
             });
         }
     }
+}
+
+fn warn_of_refusal(inode: InodeId) {
+    tracing::warn!(
+        %inode,
+        "a call on a resized file fails: the mount can neither see its caller nor reach the file; mount again"
+    );
 }
