@@ -79,6 +79,7 @@ mod membership;
 mod monitor;
 mod object;
 mod placement;
+mod precedence;
 mod proposal;
 mod purge;
 mod quota;

@@ -118,6 +118,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn submit(&mut self, txn: Txn) -> Result<Zxid, MetaError> {
+        if !self.core.turns.precedence.admits(self.now.ms) {
+            return Err(MetaError::Overloaded);
+        }
         let wire = txn.encode();
         // A look at each row that changes: only where it matters.
         let growth = match self.core.room.is_short() {
@@ -130,12 +133,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
         match self.broadcast(&wire) {
             Ok(zxid) => {
                 self.core.room.note_growth(growth);
+                self.core.turns.precedence.note_proposal();
                 self.core.machine.speculate(txn, wire);
                 self.core.last_proposed = zxid;
                 Ok(zxid)
             }
             Err(ProposeError::NotLeading) => Err(MetaError::NotLeader { leader: None }),
-            Err(ProposeError::Overloaded) => Err(MetaError::Overloaded),
+            Err(ProposeError::Overloaded) => {
+                self.core.turns.precedence.note_refusal(self.now.ms);
+                Err(MetaError::Overloaded)
+            }
             Err(error @ ProposeError::TooLarge { .. }) => {
                 tracing::error!("a change is refused: {error}");
                 Err(Errno::E2BIG.into())

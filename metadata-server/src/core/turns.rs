@@ -12,6 +12,7 @@ use protocol::call::{Call, Request};
 use protocol::meta::MetaRequest;
 
 use super::flow::{Asker, Step};
+use super::precedence::Precedence;
 use super::{Core, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::Paused;
@@ -48,12 +49,14 @@ pub(super) struct Turns<T> {
     pub(super) paused: Option<Box<Paused>>,
     /// Index into [`KINDS`].
     first: usize,
+    pub(super) precedence: Precedence,
 }
 
 impl<T> Default for Turns<T> {
     fn default() -> Self {
         let (budget, entry_bytes) = (u64::MAX, ENTRY_BYTES_DEFAULT);
-        Self { budget, entry_bytes, began: 0, held: VecDeque::new(), paused: None, first: 0 }
+        let precedence = Precedence::default();
+        Self { budget, entry_bytes, began: 0, held: VecDeque::new(), paused: None, first: 0, precedence }
     }
 }
 

@@ -125,7 +125,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn run_item(&mut self, lane: SessionId) {
         let (item, ticket) = self.core.leader.znodes.lanes.take(lane);
+        self.core.turns.precedence.is_lane = true;
         let result = self.attempt(&item.0);
+        self.core.turns.precedence.is_lane = false;
         let (now, lanes) = (self.now.ms, &mut self.core.leader.znodes.lanes);
         match &result {
             Ok(true) => lanes.schedule(lane),
