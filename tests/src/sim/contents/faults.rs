@@ -297,7 +297,17 @@ impl World {
                 }
             }
         }
-        Ok(None)
+        Ok(self.hidden_damage())
+    }
+
+    /// Damage in any other object on the bad disk.
+    fn hidden_damage(&self) -> Option<String> {
+        let groups = self.groups_of(DataServerId(BAD))?;
+        let is_member = |config: &PgConfig| config.member(DataServerId(BAD)).is_some();
+        let held = self.leaders_map()?.pgs.iter().filter(|(_, config)| is_member(config));
+        let mut objects = held.flat_map(|(pg, _)| groups.store.list(pg.to_u64(), None, usize::MAX)).flatten();
+        let error = objects.find_map(|(key, _)| groups.store.verify(key).err())?;
+        Some(format!("data server {BAD} says: {error}"))
     }
 
     /// What all members have at the block's place in an object, if there is one; or the damage that one of them finds there.
