@@ -24,7 +24,7 @@
 //! | `dispatch`, `call` | who may ask what; the first step of every request |
 //! | `session`, `change`, `data_server`, `status` | the other steps |
 //! | `access`, `rights`, `scope`, `growth` | joins and revocation; the roles and limits of clients; more voters and replicas as machines join |
-//! | `proposal` | transactions made and proposed |
+//! | `proposal`, `precedence` | transactions made and proposed; who gets the room in a full window |
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `membership` | who the metadata servers are, and changes of that |
 //! | `monitor` | activity reports, overviews, hosts in maintenance |

@@ -50,6 +50,8 @@ struct Lane {
     ticket: Option<QueueTicket>,
     /// While it is parked: when it goes on.
     due: Option<u64>,
+    /// When its first item became that, by the count of such items.
+    since: u64,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +64,7 @@ pub(super) struct Lanes {
     pub(super) unfinished: Option<SessionId>,
     /// Requests and bytes by the server that forwarded them.
     loads: BTreeMap<MetadataServerId, (usize, usize)>,
+    items: u64,
 }
 
 impl Lanes {
@@ -103,6 +106,12 @@ impl Lanes {
 
     /// Queues a lane, or removes it if it has no work.
     pub(super) fn schedule(&mut self, id: SessionId) {
+        self.items += 1;
+        self.lanes.entry(id).and_modify(|lane| lane.since = self.items);
+        self.queue(id);
+    }
+
+    fn queue(&mut self, id: SessionId) {
         match self.lanes.get(&id).and_then(|lane| lane.work.front()) {
             Some((_, is_bulk)) => self.ready[usize::from(*is_bulk)].push_back(id),
             None => _ = self.lanes.remove(&id),
@@ -139,11 +148,14 @@ impl Lanes {
         self.due.first().map(|(due, _)| *due)
     }
 
-    /// Queues the parked lanes whose time has come.
+    /// Queues the parked lanes whose time has come. There may be room for few, so the one that has waited longest is the first.
     pub(super) fn release_due(&mut self, now: u64) {
-        for (_, id) in self.due.extract_if(..=(now, SWEEPS), |_| true).collect::<Vec<_>>() {
+        let mut released: Vec<_> =
+            self.due.extract_if(..=(now, SWEEPS), |_| true).map(|(_, id)| id).collect();
+        released.sort_by_key(|id| self.lanes.get(id).map(|lane| lane.since));
+        for id in released {
             self.lanes.entry(id).and_modify(|lane| lane.due = None);
-            self.schedule(id);
+            self.queue(id);
         }
     }
 
@@ -152,5 +164,29 @@ impl Lanes {
             let load = self.loads.entry(server).or_default();
             *load = (load.0.strict_add_signed(sign), load.1.strict_add_signed(sign * bytes as isize));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lanes_that_find_no_room_get_it_in_turn() {
+        let (mut lanes, ids) = (Lanes::default(), [1, 2, 3].map(SessionId));
+        ids.repeat(2).into_iter().for_each(|id| lanes.push(id, Work::Sweep, false));
+        let mut served = Vec::new();
+        for now in 0..6 {
+            lanes.release_due(now);
+            let first = lanes.next_ready(false).expect("work is left");
+            lanes.take(first);
+            lanes.schedule(first);
+            served.push(first);
+            while let Some(id) = lanes.next_ready(false) {
+                let (item, _) = lanes.take(id);
+                lanes.put_back(id, item, Some(now + 1));
+            }
+        }
+        assert_eq!(served, ids.repeat(2));
     }
 }
