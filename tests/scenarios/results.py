@@ -230,7 +230,13 @@ def a_read_sees_an_append_that_has_returned(a, b):
 def stat_sees_growth_beside_an_extension(a, b):
     """Meanwhile the kernel shows no larger size than it has."""
     (b / "source").write_bytes(b"x" * 100_000)
-    (b / "f").touch()
+    stat_beside_extensions(a, b)
+    with open(a.parent / ".zabfs/locks" / a.name, "r+") as lock:
+        stat_beside_extensions(a.parent / ".zabfs/fenced" / a.name / lock.read().strip() / a.name, b)
+
+
+def stat_beside_extensions(a, b):
+    (b / "f").write_bytes(b"")
     source, fd = os.open(a / "source", os.O_RDONLY), os.open(a / "f", os.O_WRONLY)
     extensions = [
         lambda size: os.ftruncate(fd, size + 1),
@@ -244,8 +250,10 @@ def stat_sees_growth_beside_an_extension(a, b):
             extending = pool.submit(extensions[turn % 3], size)
             for _ in range(turn % 5):
                 os.stat(a / "source")
-            expect(min(os.fstat(fd).st_size, size), size, f"the size in turn {turn}")
+            expect(min(os.fstat(fd).st_size, size), size, f"the size in turn {turn} at {a}")
             extending.result()
+    for descriptor in (source, fd):
+        os.close(descriptor)
 
 
 def dirty_pages_are_data(a, b):

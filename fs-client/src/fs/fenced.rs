@@ -46,7 +46,7 @@ impl Drop for Passed<'_> {
 }
 
 impl Views {
-    fn check_open(&self, view: u64) -> Result<(), Errno> {
+    pub(in crate::fs) fn check_open(&self, view: u64) -> Result<(), Errno> {
         let is_open = self.open.borrow().get(&view).is_some_and(|view| view.claim.has_session());
         if is_open { Ok(()) } else { Err(Errno::ESTALE) }
     }
@@ -92,8 +92,9 @@ impl ZabFs {
         Ok(number)
     }
 
-    fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
+    pub(in crate::fs) fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
         let node = self.special.lookup(Node::Fenced(view, node));
+        self.lend_in_view(node, &attr);
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 

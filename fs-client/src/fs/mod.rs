@@ -496,6 +496,9 @@ impl Filesystem for ZabFs {
     fn forget(&self, node: u64, lookups: u64) {
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
+            if self.special.node(node).is_none() {
+                self.pages.view_sizes.forget(node);
+            }
         } else if self.names.lending.forget(node, lookups) {
             self.pages.forget(node);
             self.names.vanished.forget(InodeId(node));

@@ -58,14 +58,15 @@ impl ZabFs {
         let change = opening.has(libc::O_TRUNC).then(|| self.engine.begin(opening.caller)).transpose()?;
         let opened = self.open_inode(node, opening, change).await?;
         if opening.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY {
-            tokio::select! {
+            let is_safe = tokio::select! {
                 biased;
-                () = self.outwait_overtaken(node) => {}
-                () = opening.caller.abandoned() => {}
+                is_safe = self.outwait_overtaken(node) => is_safe,
+                () = opening.caller.abandoned() => true,
+            };
+            if !is_safe && opening.may_map() {
+                self.release(opened.handle, None);
+                return Err(self.refuse_stores(node));
             }
-        }
-        if opening.may_map() {
-            self.check_mappable(node).inspect_err(|_| self.release(opened.handle, None))?;
         }
         Ok(opened)
     }
@@ -77,8 +78,8 @@ impl ZabFs {
         opening: Opening<'_>,
         truncation: Option<Change<'_>>,
     ) -> Result<Opened, Errno> {
-        if opening.may_map() {
-            self.check_mappable(node)?;
+        if opening.may_map() && self.has_loose_size(node) {
+            return Err(self.refuse_stores(node));
         }
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;

@@ -137,7 +137,7 @@ impl ZabFs {
         let node = match self.special.node(id) {
             Some(Node::Fenced(view, node)) => {
                 let request = RequestHeader { node, ..request };
-                return Box::pin(self.view_operation(view, request, operation, interrupt)).await;
+                return Box::pin(self.answer_in_view((view, id), request, operation, interrupt)).await;
             }
             Some(Node::Twin(_)) => return Err(Errno::ESTALE),
             Some(node) => node,

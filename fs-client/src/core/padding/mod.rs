@@ -12,12 +12,14 @@
 //! | `handover` | sizes that only an unseen caller can put in place |
 //! | `progress` | what shows that a thread has run |
 //! | `turns` | which writes wait for the readers |
+//! | `views` | the size of a file in a fenced view |
 
 mod answers;
 mod creations;
 mod handover;
 mod progress;
 mod turns;
+mod views;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
 pub(crate) use creations::Creations;
@@ -25,6 +27,7 @@ pub(crate) use handover::Handover;
 pub use progress::Activity;
 pub(crate) use progress::{Progress, STEPS_MAX, Verdict};
 pub(crate) use turns::{Extent, Turns};
+pub(crate) use views::{Outcome, ViewSize};
 
 use std::collections::BTreeMap;
 use std::ops::Range;

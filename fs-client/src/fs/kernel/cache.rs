@@ -26,6 +26,8 @@ pub(in crate::fs) struct Given {
     pub(in crate::fs) size_min: u64,
     /// The kernel raises the size to this when the writers have taken their replies.
     pub(in crate::fs) written_end: u64,
+    /// That is the end of an extension, which hides it from `stat` until then.
+    pub(in crate::fs) is_extended: bool,
     /// It has had a size that no write through this kernel gave it.
     pub(in crate::fs) was_resized: bool,
     /// A thread that the mount cannot see may put a size in place at any time.

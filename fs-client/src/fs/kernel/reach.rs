@@ -34,7 +34,8 @@ enum Way {
     /// Through this thread's descriptor, or else by the handle.
     Caller(u32),
     Search,
-    PrivateName,
+    /// Of this node.
+    PrivateName(u64),
     Path(Vec<u8>),
 }
 
@@ -57,8 +58,8 @@ impl Way {
             Self::Caller(thread) => processes::refer_to(inode, thread, (mountpoint, device)),
             Self::Search => processes::refer_through_any(inode, device),
             Self::Path(path) => processes::refer_by_path(mountpoint, device, &path, inode),
-            Self::PrivateName => {
-                let path = [special::NAME, format!("/{PRIVATE_NAME}{}", inode.0).as_bytes()].concat();
+            Self::PrivateName(node) => {
+                let path = [special::NAME, format!("/{PRIVATE_NAME}{node}").as_bytes()].concat();
                 let look_up = || processes::refer_by_path(mountpoint, device, &path, inode);
                 let file = threads::watched(look_up)?;
                 // This lookup fails, and so drops the name, which would keep the inode in the kernel.
@@ -101,6 +102,26 @@ impl Kernel {
         self.call_somehow(inode, caller, LOOKUP_TIMEOUT, correct).await.ok()
     }
 
+    /// The same for the node of a fenced view, and at least `size`.
+    pub(in crate::fs) async fn raise_view_size(
+        &self,
+        (node, inode): (u64, InodeId),
+        size: u64,
+        patience: Duration,
+    ) -> Option<u64> {
+        if let Some(model) = self.model.get() {
+            return model.correct_size(node, size..=u64::MAX, patience).await;
+        }
+        let correct = move |file| processes::correct_size(file, &(size..=u64::MAX), patience);
+        for start in [Start::Mountpoint, Start::Spare] {
+            match self.call(inode, (start, Way::PrivateName(node)), LOOKUP_TIMEOUT, correct).await {
+                Err(Miss::Unreachable) => {}
+                believed => return believed.ok(),
+            }
+        }
+        None
+    }
+
     /// Whether the mount can make calls on the file, now or when the root is unlocked.
     pub(in crate::fs) async fn reaches(&self, inode: InodeId) -> bool {
         match self.model.get() {
@@ -131,11 +152,11 @@ impl Kernel {
             (is_seen, Start::Mountpoint, Way::Caller(caller), SEARCH_TIMEOUT),
             (has_handles, Start::Spare, Way::Caller(0), Duration::MAX),
             (self.sees_processes.get() && !is_seen, Start::Mountpoint, Way::Search, SEARCH_TIMEOUT),
-            (true, Start::Mountpoint, Way::PrivateName, limit),
-            (true, Start::Spare, Way::PrivateName, limit),
+            (true, Start::Mountpoint, Way::PrivateName(inode.0), limit),
+            (true, Start::Spare, Way::PrivateName(inode.0), limit),
         ];
         for (_, start, way, limit) in ways.into_iter().filter(|(is_open, ..)| *is_open) {
-            let is_private = matches!(way, Way::PrivateName);
+            let is_private = matches!(way, Way::PrivateName(_));
             match self.call(inode, (start, way), limit, call.clone()).await {
                 Err(Miss::Unreachable) => {}
                 Err(Miss::Late) if !is_private => {}
@@ -207,6 +228,9 @@ impl ZabFs {
 
     /// The answer to a LOOKUP of a private name.
     pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, node: u64) -> Answer {
+        if let Some(special::Node::Fenced(view, outside)) = self.special.node(node) {
+            return Ok(Reply::Entry(self.view_entry(view, outside, self.attr(outside).await?)));
+        }
         let attr = self.attr(node).await?;
         if attr.kind != FileKind::File || !self.names.lending.is_known(node) {
             return Err(Errno::ENOENT);

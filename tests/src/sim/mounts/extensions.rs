@@ -1,4 +1,5 @@
 //! One mount extends a file. Then another examines it and begins to extend it further, in a cluster that has healed.
+//! The second may use a fenced view.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,6 +11,7 @@ use super::kernel::Caller;
 use super::models::WORD;
 use super::process::Process;
 use super::syscalls::{File, Path};
+use super::views::View;
 use crate::sim::world::World;
 
 const ROUNDS: u64 = 4;
@@ -55,18 +57,15 @@ impl World {
 
 /// It extends the file whenever the number of words has this parity.
 async fn take_part(process: Process, shared: Rc<Shared>, parity: u64) {
-    let (Process { kernel, caller, status, .. }, _active) = (&process, process.activate());
+    let (Process { env, kernel, status, .. }, _active) = (&process, process.activate());
     let losses = status.losses();
     let work = async {
-        let file = kernel.open(*caller, &shared.path, libc::O_WRONLY).await?;
-        let mut result = Ok(());
-        while result.is_ok() && !shared.is_finished.get() && shared.words.get() <= 2 * ROUNDS {
-            match shared.words.get() % 2 == parity {
-                true => result = shared.extend(&process, &file).await,
-                false => process.sleep(1 + shared.round_trip_ms).await,
-            }
+        if parity == 1 || kernel.library.get().is_some() || env.chance(700) {
+            return shared.take_turns(&process, &shared.path, parity).await;
         }
-        kernel.close(*caller, file).await;
+        let view = View::enter(&process, &shared.path).await?;
+        let result = shared.take_turns(&process, &view.path, parity).await;
+        view.leave(&process).await;
         result
     };
     let result = work.await;
@@ -77,6 +76,19 @@ async fn take_part(process: Process, shared: Rc<Shared>, parity: u64) {
 }
 
 impl Shared {
+    async fn take_turns(&self, process: &Process, path: &Path, parity: u64) -> Result<(), Errno> {
+        let file = process.kernel.open(process.caller, path, libc::O_WRONLY).await?;
+        let mut result = Ok(());
+        while result.is_ok() && !self.is_finished.get() && self.words.get() <= 2 * ROUNDS {
+            match self.words.get() % 2 == parity {
+                true => result = self.extend(process, &file).await,
+                false => process.sleep(1 + self.round_trip_ms).await,
+            }
+        }
+        process.kernel.close(process.caller, file).await;
+        result
+    }
+
     async fn extend(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let (Process { env, kernel, caller, .. }, words) = (process, self.words.get());
         let examiner = Caller { pid: if env.chance(250) { 0 } else { env.fresh_value() as u32 }, ..*caller };

@@ -106,8 +106,8 @@ pub(super) struct Inode {
     pub(super) expires: Cell<Duration>,
     /// `attr_version`: replies to requests that were sent before it was drawn are ignored.
     version: Cell<u64>,
-    /// A truncation is extending the file: offered attributes are ignored, and `stat` shows no larger size than this has.
-    pub(super) is_extended: Cell<bool>,
+    /// The size that a running truncation asks for. Meanwhile offered attributes are ignored.
+    pub(super) truncation: Cell<Option<u64>>,
     /// `i_rwsem`
     pub(super) lock: RwLock<()>,
     pub(super) children: RefCell<BTreeMap<String, Rc<Dentry>>>,
@@ -139,7 +139,14 @@ impl Inode {
 
     /// Whether it ignores the attributes of a request that was sent at this version.
     fn ignores(&self, asked_at: Option<u64>) -> bool {
-        asked_at.is_some_and(|version| self.has_changed_since(version) || self.is_extended.get())
+        asked_at.is_some_and(|version| self.has_changed_since(version) || self.truncation.get().is_some())
+    }
+
+    /// What `stat` shows of an answer: during an extension, no larger size than the inode has.
+    pub(super) fn shown(&self, answer: Stat) -> Stat {
+        let size = self.stat.get().size;
+        let is_extended = self.truncation.get().is_some_and(|wanted| wanted > size);
+        Stat { size: if is_extended { answer.size.min(size) } else { answer.size }, ..answer }
     }
 
     pub(super) fn expire(&self) {

@@ -1,8 +1,8 @@
 //! Processes map a growing file for a moment each, on an overloaded mount in a cluster that has healed. Others there create,
 //! examine and touch it, and take its old sizes late. Any of them may be in another pid namespace. If all are, the mount may
-//! also be unable to reach the file.
+//! also be unable to reach the file. If it extends the file itself, all may use a fenced view.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use protocol::Errno;
@@ -12,6 +12,7 @@ use super::kernel::Caller;
 use super::models::WORD;
 use super::process::Process;
 use super::syscalls::Path;
+use super::views::View;
 use super::workloads::files::{filled, words_of};
 use crate::sim::world::World;
 
@@ -36,7 +37,11 @@ enum Part {
 struct Growing {
     first: Path,
     path: Path,
-    is_linked: Cell<bool>,
+    /// The path that the rest use, once it exists.
+    linked: RefCell<Option<Path>>,
+    is_fenced: Cell<bool>,
+    /// Those who are in a call on that path.
+    users: Cell<u32>,
     is_finished: Cell<bool>,
 }
 
@@ -48,8 +53,15 @@ impl World {
             return Ok(());
         }
         let path = |directory| Path::new(&format!("{directory}-{}/file", self.time));
-        let (is_linked, is_finished) = Default::default();
-        let file = Rc::new(Growing { first: path("made"), path: path("mapped"), is_linked, is_finished });
+        let (linked, is_fenced, users, is_finished) = Default::default();
+        let file = Rc::new(Growing {
+            first: path("made"),
+            path: path("mapped"),
+            linked,
+            is_fenced,
+            users,
+            is_finished,
+        });
         let made = file.clone();
         self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
             for path in [&made.first, &made.path] {
@@ -73,6 +85,7 @@ impl World {
         }
         self.step_mount(ids[1])?;
         let growing = ids[usize::from(env.chance(350))];
+        file.is_fenced.set(growing == ids[1] && env.chance(400));
         self.host(growing).spawn(|process| take_part(place(process), file.clone(), Part::Grower));
         self.step_mount(growing)?;
         self.wait_for_idle_mounts()?;
@@ -101,26 +114,34 @@ impl Growing {
     async fn play(&self, process: &Process, part: Part) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
         while !self.is_finished.get() {
-            match part {
-                Part::Creator => {
+            let linked = self.linked.borrow().clone().filter(|_| kernel.library.get().is_none());
+            match (part, &linked) {
+                (Part::Creator, _) => {
                     let file = kernel.create(*caller, &self.first, 0o644).await?;
                     return kernel.checked_close(*caller, file).await;
                 }
-                Part::Grower => self.grow(process).await?,
-                _ if !self.is_linked.get() || kernel.library.get().is_some() => {}
-                Part::Examiner => drop(kernel.stat(*caller, &self.path).await?),
-                Part::Bystander => self.stand_by(process).await?,
-                Part::Toucher => kernel.chmod(*caller, &self.path, env.pick(&[0o644, 0o664])).await?,
-                Part::Mapper => self.map(process).await?,
+                (Part::Grower, _) => self.grow(process).await?,
+                (_, None) => {}
+                (_, Some(path)) => {
+                    self.users.update(|users| users + 1);
+                    let result = match part {
+                        Part::Bystander => self.stand_by(process, path).await,
+                        Part::Toucher => kernel.chmod(*caller, path, env.pick(&[0o644, 0o664])).await,
+                        Part::Mapper => self.map(process, path).await,
+                        _ => kernel.stat(*caller, path).await.map(drop),
+                    };
+                    self.users.update(|users| users - 1);
+                    result?;
+                }
             }
             process.sleep(1 + env.below(PAUSE_MS_MAX)).await;
         }
         Ok(())
     }
 
-    async fn stand_by(&self, process: &Process) -> Result<(), Errno> {
+    async fn stand_by(&self, process: &Process, path: &Path) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
-        kernel.stat(*caller, &self.path).await?;
+        kernel.stat(*caller, path).await?;
         let stalled = async {
             while !self.is_finished.get() {
                 process.sleep(PAUSE_MS_MAX).await;
@@ -133,13 +154,28 @@ impl Growing {
     }
 
     async fn grow(&self, process: &Process) -> Result<(), Errno> {
-        let Process { env, kernel, caller, .. } = process;
+        let Process { kernel, caller, .. } = process;
         match kernel.link(*caller, &self.first, &self.path, |_| ()).await {
             Err(Errno::ENOENT) => return Ok(()),
             linked => linked?,
         }
-        self.is_linked.set(true);
-        let file = kernel.open(*caller, &self.path, libc::O_WRONLY).await?;
+        if !self.is_fenced.get() || kernel.library.get().is_some() {
+            return self.append(process, &self.path).await;
+        }
+        let view = View::enter(process, &self.path).await?;
+        let appended = self.append(process, &view.path).await;
+        self.is_finished.set(true);
+        while self.users.get() > 0 {
+            process.sleep(PAUSE_MS_MAX).await;
+        }
+        view.leave(process).await;
+        appended
+    }
+
+    async fn append(&self, process: &Process, path: &Path) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        self.linked.replace(Some(path.clone()));
+        let file = kernel.open(*caller, path, libc::O_WRONLY).await?;
         let until = env.time.get() + GROWING_MS_MAX;
         let appending = async {
             for index in (0..APPENDS).take_while(|_| env.time.get() < until) {
@@ -158,9 +194,9 @@ impl Growing {
         appended
     }
 
-    async fn map(&self, process: &Process) -> Result<(), Errno> {
+    async fn map(&self, process: &Process, path: &Path) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
-        let file = kernel.open(*caller, &self.path, libc::O_RDWR).await?;
+        let file = kernel.open(*caller, path, libc::O_RDWR).await?;
         let watching = async {
             for _ in 0..=env.below(env.pick(&[2, 2, APPENDS])) {
                 if env.chance(500) {

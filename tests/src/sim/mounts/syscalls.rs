@@ -227,10 +227,13 @@ impl Kernel {
         else {
             return Err(EPROTO);
         };
-        self.preempt(caller).await;
-        let size = if inode.is_extended.get() { attr.size.min(inode.stat.get().size) } else { attr.size };
+        // A reply with a timeout is taken within the client's margin.
+        if valid.is_zero() {
+            self.preempt(caller).await;
+        }
+        let shown = inode.shown(attr.into());
         self.take_attributes(caller, inode, (attr.into(), valid), Some(version)).await;
-        Ok(Stat { size, ..attr.into() })
+        Ok(shown)
     }
 
     pub(super) async fn stat(&self, caller: Caller, path: &Path) -> Result<Stat, Errno> {
@@ -261,12 +264,12 @@ impl Kernel {
 
     async fn setattr(&self, caller: Caller, inode: &Rc<Inode>, change: SetAttr) -> Result<(), Errno> {
         let _lock = inode.lock.write().await;
-        inode.is_extended.set(change.size.is_some_and(|size| size > inode.stat.get().size));
-        if inode.is_extended.get() {
+        inode.truncation.set(change.size);
+        if change.size.is_some() {
             self.preempt(caller).await;
         }
         let reply = self.request(caller, inode.node, Operation::SetAttr(change)).await;
-        inode.is_extended.set(false);
+        inode.truncation.set(None);
         let Reply::Attributes(attr, valid) = reply? else { return Err(EPROTO) };
         self.take_attributes(caller, inode, (attr.into(), valid), None).await;
         Ok(())

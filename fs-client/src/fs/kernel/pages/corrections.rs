@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// How long the first correction may take. Each further one gets twice as long, up to the second value.
 const PATIENCE_MIN: Duration = Duration::from_millis(20);
 const PATIENCE_MAX: Duration = Duration::from_secs(1);
-/// After this many the fill fails. That frees its pages for a call which keeps the kernel from taking sizes.
+/// After this many a fill fails, or is padded for a page fault. That frees its pages for a call which keeps the kernel from taking sizes.
 pub(super) const CORRECTIONS_MAX: u32 = 10;
 
 pub(super) fn patience(round: u32) -> Duration {
@@ -81,7 +81,7 @@ impl ZabFs {
             let latest = agreed.unwrap_or(attr);
             match Box::pin(self.hand_over(request.pid, &node, &latest)).await {
                 Handover::Leave => return Ok(latest),
-                Handover::Refuse => return Err(Errno::ESTALE),
+                Handover::Refuse => return Err(self.refuse_stores(request.node)),
                 Handover::Discard => {}
             }
             match agreed {
@@ -205,7 +205,7 @@ impl ZabFs {
     }
 
     /// Returns when the kernel believes at least `size`, and has no padding below it. If the file is cut meanwhile, that holds
-    /// for the attributes that are returned. A `stat` holds up no other call, and so outwaits any extension.
+    /// for the attributes that are returned. A `stat` outwaits any extension, as none waits for it.
     async fn raise_size(
         self: &Rc<Self>,
         request: RequestHeader,
@@ -256,6 +256,9 @@ impl ZabFs {
             let attr = self.stat(request).await?;
             if attr.size < size {
                 (size, cut) = (attr.size, Some(attr));
+            } else if is_patient && self.rivals(&attr).iter().any(|rival| rival.thread == 0) {
+                // The lock that would prove that answer may be held by this very caller.
+                break;
             } else if node.is_guarded() {
                 // The next attempt gives the kernel this size.
                 self.clear_padding(node, attr.size).await;

@@ -23,6 +23,7 @@ mod sharing;
 mod sizes;
 mod truncations;
 mod unseen;
+mod views;
 mod write_back;
 
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
@@ -76,6 +77,7 @@ pub(in crate::fs) struct PageCache {
     pub(in crate::fs) creations: RefCell<Creations>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: truncations::Truncations,
+    pub(in crate::fs) view_sizes: views::ViewSizes,
 }
 
 impl PageCache {

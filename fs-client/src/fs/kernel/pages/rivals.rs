@@ -43,9 +43,8 @@ impl ZabFs {
         let is_exposed = |node: &Rc<FilePages>| node.readable.get() > 0 && !node.is_guarded();
         self.pages.find(attr.inode).filter(is_exposed).is_some_and(|node| {
             let is_answering = node.turns().is_answering();
-            let id = self.node_id(attr.inode);
-            let is_loose = node.mappers.get() > 0 && self.has_loose_size(id);
-            (is_answering || is_loose) && !self.has_size(id, attr.size) || !self.rivals(attr).is_empty()
+            is_answering && !self.has_size(self.node_id(attr.inode), attr.size)
+                || !self.rivals(attr).is_empty()
         })
     }
 
@@ -72,17 +71,19 @@ impl ZabFs {
         }
     }
 
-    /// The file has got a descriptor for reading. Returns when no earlier caller will zero its bytes.
-    pub(in crate::fs) async fn outwait_overtaken(self: &Rc<Self>, id: u64) {
+    /// The file has got a descriptor for reading. Returns when no earlier caller will zero its bytes. False if the mount
+    /// cannot find that out.
+    pub(in crate::fs) async fn outwait_overtaken(self: &Rc<Self>, id: u64) -> bool {
         self.outwait_creator(id).await;
         let size = self.names.lending.given(id).map_or(0, |given| given.size_max);
         let overtaken: Vec<_> =
             self.pages.answers.borrow().rivals(id, size).filter(|answer| answer.size < size).collect();
-        if !overtaken.is_empty() {
-            let node = self.pages.get(self.inode(id));
-            self.outwait_seen(&node, &overtaken).await;
-            self.outwait_unseen(&node, &overtaken).await;
+        if overtaken.is_empty() {
+            return !self.has_loose_size(id);
         }
+        let node = self.pages.get(self.inode(id));
+        self.outwait_seen(&node, &overtaken).await;
+        self.outwait_unseen(&node, &overtaken).await && !self.has_loose_size(id)
     }
 
     /// Whether an unseen creator may yet force its size on a file that others can reach.

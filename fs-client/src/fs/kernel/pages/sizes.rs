@@ -67,7 +67,7 @@ impl ZabFs {
     pub(in crate::fs) fn note_written(&self, node: u64, offset: u64, reply: &Reply) {
         if let Reply::Written(length @ 1..) = reply {
             let end = offset.saturating_add((*length).into());
-            self.names.lending.amend(node, |given| given.written_end = given.written_end.max(end));
+            self.note_end(node, end, false);
         }
     }
 
@@ -79,13 +79,23 @@ impl ZabFs {
             Reply::Attributes(attr, _) => attr.size,
             _ => offset,
         };
-        self.names.lending.amend(node, |given| given.written_end = given.written_end.max(end));
+        self.note_end(node, end, true);
     }
 
-    /// Whether the kernel may take the file for shorter, even after the calls that were answered.
+    fn note_end(&self, node: u64, end: u64, is_extended: bool) {
+        self.names.lending.amend(node, |given| {
+            (given.written_end, given.is_extended) = (given.written_end.max(end), is_extended);
+        });
+    }
+
+    /// Whether the kernel may have a smaller size during an extension that runs now or later.
     pub(super) fn falls_short(&self, node: u64, size: u64) -> bool {
+        let is_short = |given: Given| {
+            given.size_min < size
+                && (given.written_end < size || given.is_extended && self.untaken_end(node) > 0)
+        };
         let is_raising = |node: Rc<FilePages>| node.cached_pages.raising.try_lock().is_err();
-        self.names.lending.given(node).is_some_and(|given| *given.sizes().start() < size)
+        self.names.lending.given(node).is_some_and(is_short)
             || self.pages.find(self.inode(node)).is_some_and(is_raising)
     }
 

@@ -102,10 +102,8 @@ impl ZabFs {
         drop(node.cached_pages.raising.lock().await);
         let sizes = self.names.lending.given(id).map_or(attr.size..=attr.size, |given| given.sizes());
         let handover = Handover::of(attr.size, sizes, node.mappers.get() > 0);
-        match handover {
-            Handover::Leave => self.note_loose_size(id),
-            Handover::Refuse => warn_of_refusal(attr.inode),
-            Handover::Discard => {}
+        if handover == Handover::Leave {
+            self.note_loose_size(id);
         }
         handover
     }
@@ -115,17 +113,17 @@ impl ZabFs {
         self.names.lending.amend(id, |given| given.has_loose_size = true);
     }
 
-    pub(super) fn has_loose_size(&self, id: u64) -> bool {
+    pub(in crate::fs) fn has_loose_size(&self, id: u64) -> bool {
         self.names.lending.given(id).is_some_and(|given| given.has_loose_size)
     }
 
-    /// Fails if what a mapping stores in the file might be dropped.
-    pub(in crate::fs) fn check_mappable(&self, id: u64) -> Result<(), Errno> {
-        if self.has_loose_size(id) {
-            warn_of_refusal(self.inode(id));
-            return Err(Errno::ESTALE);
-        }
-        Ok(())
+    /// The error of a call after which a store to a mapping of the file might be dropped.
+    pub(in crate::fs) fn refuse_stores(&self, id: u64) -> Errno {
+        tracing::warn!(
+            inode = %self.inode(id),
+            "a call on a resized file fails: the mount can neither see its callers nor reach the file; mount again"
+        );
+        Errno::ESTALE
     }
 
     /// The largest size that an unseen caller may yet force on the kernel.
@@ -153,9 +151,9 @@ impl ZabFs {
         });
     }
 
-    /// Returns when the unseen callers among these have taken their answers, or the file cannot be reached.
-    pub(super) async fn outwait_unseen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
-        let Some(answer) = answers.iter().find(|answer| answer.thread == 0) else { return };
+    /// Returns when the unseen callers among these have taken their answers. False if the file cannot be reached.
+    pub(super) async fn outwait_unseen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) -> bool {
+        let Some(answer) = answers.iter().find(|answer| answer.thread == 0) else { return true };
         let (is_untaken, mut backoff) = (|| self.pages.answers.borrow().is_untaken(answer), pauses());
         while is_untaken() {
             self.knock(node);
@@ -166,10 +164,7 @@ impl ZabFs {
                 break;
             }
         }
-        if !node.is_guarded() && is_untaken() {
-            self.note_loose_size(answer.node);
-            self.pages.answers.borrow_mut().take(answer);
-        }
+        !is_untaken()
     }
 
     /// Has a request arrive as soon as the file's lock is free.
@@ -182,11 +177,4 @@ impl ZabFs {
             });
         }
     }
-}
-
-fn warn_of_refusal(inode: InodeId) {
-    tracing::warn!(
-        %inode,
-        "a call on a resized file fails: the mount can neither see its caller nor reach the file; mount again"
-    );
 }
