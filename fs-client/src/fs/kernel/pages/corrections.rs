@@ -21,7 +21,8 @@ use tokio::time::timeout;
 /// How long the first correction may take. Each further one gets twice as long, up to the second value.
 const PATIENCE_MIN: Duration = Duration::from_millis(20);
 const PATIENCE_MAX: Duration = Duration::from_secs(1);
-/// After this many a fill fails, or is padded for a page fault. That frees its pages for a call which keeps the kernel from taking sizes.
+/// After this many a fill fails, or is padded for a page fault. That frees its pages for a call which keeps the
+/// kernel from taking sizes. A `stat` gives up its turn, for which such a call may be waiting, and begins again.
 pub(super) const CORRECTIONS_MAX: u32 = 10;
 
 pub(super) fn patience(round: u32) -> Duration {
@@ -77,7 +78,12 @@ impl ZabFs {
         }
         if is_tended || self.may_hide(request, &attr, asker) {
             let node = self.pages.get(attr.inode);
-            let agreed = Box::pin(self.agree_on_size(request, &node, attr, asker)).await;
+            let agreed = loop {
+                match Box::pin(self.agree_on_size(request, &node, attr, asker)).await {
+                    Err(Errno::EAGAIN) if asker == Asker::Stat => attr = self.stat(request).await?,
+                    agreed => break agreed,
+                }
+            };
             let latest = agreed.unwrap_or(attr);
             match Box::pin(self.hand_over(request.pid, &node, &latest)).await {
                 Handover::Leave => return Ok(latest),
@@ -205,7 +211,7 @@ impl ZabFs {
     }
 
     /// Returns when the kernel believes at least `size`, and has no padding below it. If the file is cut meanwhile, that holds
-    /// for the attributes that are returned. A `stat` outwaits any extension, as none waits for it.
+    /// for the attributes that are returned. A `stat` gets `EAGAIN` if the kernel may take the size later.
     async fn raise_size(
         self: &Rc<Self>,
         request: RequestHeader,
@@ -217,10 +223,7 @@ impl ZabFs {
         let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
         let is_patient = asker == Asker::Stat && !os::is_own(request.pid);
         let mut backoff = pauses();
-        for round in 0..if is_patient { u32::MAX } else { CORRECTIONS_MAX } {
-            if round >= CORRECTIONS_MAX {
-                backoff.wait().await;
-            }
+        for round in 0..CORRECTIONS_MAX {
             if node.is_guarded() && !self.clear_padding(node, size).await {
                 return Err(node.openers.refusal());
             }
@@ -243,7 +246,7 @@ impl ZabFs {
                 .amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
             drop(raising);
             match believed {
-                None if !self.kernel.sees(request.pid) => break,
+                None if !self.kernel.sees(request.pid) => return Err(Errno::EIO),
                 Some(believed) if believed < size => {}
                 _ => return Ok(cut),
             }
@@ -258,13 +261,16 @@ impl ZabFs {
                 (size, cut) = (attr.size, Some(attr));
             } else if is_patient && self.rivals(&attr).iter().any(|rival| rival.thread == 0) {
                 // The lock that would prove that answer may be held by this very caller.
-                break;
+                return Err(Errno::EIO);
             } else if node.is_guarded() {
                 // The next attempt gives the kernel this size.
                 self.clear_padding(node, attr.size).await;
             }
+            if is_patient && round > 0 {
+                backoff.wait().await;
+            }
         }
-        Err(Errno::EIO)
+        Err(if is_patient { Errno::EAGAIN } else { Errno::EIO })
     }
 
     /// A recall's invalidation may be held up by a fill, and leave the page in which another mount has cut the file.
