@@ -198,6 +198,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         LOSSES,
         "an OPEN does not wait for callers that have yet to zero a page",
     ),
+    mutant("stat-leaves-the-size", "caching: padding", LOSSES, "a larger size is not put in place for stat"),
+    mutant("views-take-every-size", "caching: padding", LOSSES, "a stat in a view takes a write's size"),
+    mutant(
+        "loose-sizes-are-mapped",
+        "caching: padding",
+        LOSSES,
+        "a mount that cannot reach a mappable file leaves its size to an unseen caller",
+    ),
     mutant("unseen-creators-are-forgotten", "caching: padding", LOSSES, "nobody waits for an unseen creator"),
     mutant(
         "unseen-callers-take-sizes",
