@@ -199,3 +199,11 @@ fn worlds_with_rare_races_keep_every_promise() {
         assert!(report.counts.mounts.calls > 0, "{report:?}");
     }
 }
+
+/// A rename waits across a suspension, in which another mount replaces its source.
+#[test]
+fn a_rename_carries_no_stale_name_to_its_target() {
+    let variant = Variant { caching: Some(sim::Caching::Strict), ..Variant::default() };
+    let report = sim::run(26_700_129, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+    assert!(report.counts.mounts.calls > 0, "{report:?}");
+}

@@ -164,6 +164,9 @@ impl ZabFs {
         let renamed =
             self.engine.namespace.rename(change, &rename, || self.must_yield(request.pid, &places)).await;
         self.end_name_change((request.pid, caller), &places, renamed)?;
+        if places.iter().any(|place| self.names.expiries.has(place)) {
+            self.clone().expire(places.to_vec());
+        }
         let count = if mode == RenameMode::Exchange { 2 } else { 1 };
         for (inode, place) in moved.into_iter().zip(places).take(count) {
             let digest = place_digest(place.0, &place.1);

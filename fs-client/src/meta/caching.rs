@@ -156,6 +156,8 @@ impl MetaClient {
 
     /// A change has its final answer.
     pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
+        // The cache is about to forget the names that it has moved.
+        self.notice_suspension();
         match response {
             _ if !self.writes_behind() => {}
             Ok(Reply::Batched(batched)) => return self.batch_committed(batched, None),

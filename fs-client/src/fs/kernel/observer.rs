@@ -81,13 +81,7 @@ impl CacheObserver for ZabFs {
         if self.kernel.limitations().missing & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0 {
             return;
         }
-        spawn_local(async move {
-            for (parent, name) in names {
-                if self.kernel.expire_entry(self.node_id(parent), name.as_bytes()).await.is_err() {
-                    return;
-                }
-            }
-        });
+        self.expire(names);
     }
 
     fn name_recalled(self: Rc<Self>, inode: InodeId) {

@@ -38,9 +38,9 @@ impl Yielded {
 }
 
 impl ZabFs {
-    /// Whether a queued change of these names has to give way to a recall.
+    /// Whether a queued change of these names has to give way to a recall, or to their expiry.
     pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> bool {
-        names.iter().any(|(parent, _)| self.meta.is_dropping_name_in(*parent))
+        names.iter().any(|name| self.meta.is_dropping_name_in(name.0) || self.names.expiries.has(name))
             && !self.names.vanished.is_retrying(thread)
             && self.names.yielded.begin(thread)
     }
