@@ -200,10 +200,13 @@ fn worlds_with_rare_races_keep_every_promise() {
     }
 }
 
-/// A rename waits across a suspension, in which another mount replaces its source.
+/// In the first, a rename waits across a suspension, in which another mount replaces its source. In the second, a page fault
+/// meets another mount's cut while a truncation waits for servers.
 #[test]
-fn a_rename_carries_no_stale_name_to_its_target() {
-    let variant = Variant { caching: Some(sim::Caching::Strict), ..Variant::default() };
-    let report = sim::run(26_700_129, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-    assert!(report.counts.mounts.calls > 0, "{report:?}");
+fn calls_that_wait_long_leave_the_kernel_right() {
+    for (caching, seed) in [(sim::Caching::Strict, 26_700_129), (sim::Caching::Full, 28_000_115)] {
+        let variant = Variant { caching: Some(caching), ..Variant::default() };
+        let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+        assert!(report.counts.mounts.calls > 0, "{report:?}");
+    }
 }

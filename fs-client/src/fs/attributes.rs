@@ -104,7 +104,11 @@ impl ZabFs {
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;
         }
-        let attr = self.engine.namespace.set_attr(begun, (self.inode(node), open), wanted(change)).await?;
+        let setting = self.engine.namespace.set_attr(begun, (self.inode(node), open), wanted(change));
+        let attr = match size {
+            Some(_) => self.pages.get(self.inode(node)).resize(setting).await?,
+            None => setting.await?,
+        };
         let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))

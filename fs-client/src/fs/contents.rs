@@ -107,8 +107,9 @@ impl ZabFs {
         let (change, allocation) = (self.engine.begin(caller)?, allocation(mode)?);
         self.outlast_changes(request.node).await;
         let (file, keeps) = (self.handles.file(handle)?, || keeps_set_id(request));
-        let allocated =
-            self.engine.contents.allocate(change, &file.open, (offset, length), allocation, keeps).await;
+        let allocating =
+            self.engine.contents.allocate(change, &file.open, (offset, length), allocation, keeps);
+        let allocated = file.pages.resize(allocating).await;
         if allocation.zero {
             // The kernel zeroes parts of pages in place, and their baselines would not know.
             self.refresh_pages(&file.pages, offset..offset.saturating_add(length), caller).await;
@@ -150,8 +151,6 @@ impl ZabFs {
         let (source, target) = (self.handles.file(from.handle)?, self.handles.file(to.handle)?);
         self.outlast_changes(from.node).await;
         self.outlast_changes(to.node).await;
-        let is_awaited = &target.pages.cached_pages.is_size_awaited;
-        is_awaited.set(false);
         let asked = CopyRange {
             source: &source.open,
             source_offset: from.offset,
@@ -160,11 +159,12 @@ impl ZabFs {
             length: if length <= u32::MAX.into() { length.min(SHORT_REPLY_MAX) } else { length },
             // So that it does not meet `-o timeout`.
             deadline: self.state.behavior.get().timeout.map(|timeout| Instant::now() + timeout / 4),
-            is_awaited,
+            is_awaited: &target.pages.resizes.is_awaited,
             kill_privileges: request.uid != 0,
             may_buffer: !target.is_cached.get() && target.flags & libc::O_DIRECT == 0,
         };
-        let copied = self.engine.contents.copy(change, asked, || keeps_set_id(request)).await?;
+        let copied =
+            target.pages.resize(self.engine.contents.copy(change, asked, || keeps_set_id(request))).await?;
         if copied > 0 {
             self.refresh_pages(&target.pages, to.offset..to.offset + copied, caller).await;
             if target.flags & libc::O_DSYNC != 0 {

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 /// How long the first correction may take. Each further one gets twice as long, up to the second value.
 const PATIENCE_MIN: Duration = Duration::from_millis(20);
 const PATIENCE_MAX: Duration = Duration::from_secs(1);
-/// After this many a fill fails, or is padded for a page fault. That frees its pages for a call which keeps the
-/// kernel from taking sizes. A `stat` gives up its turn, for which such a call may be waiting, and begins again.
+/// After this many a fill fails. That frees its pages for a call which keeps the kernel from taking sizes.
+/// A `stat` gives up its turn, for which such a call may be waiting, and begins again.
 pub(super) const CORRECTIONS_MAX: u32 = 10;
 
 pub(super) fn patience(round: u32) -> Duration {
@@ -250,8 +250,8 @@ impl ZabFs {
                 Some(believed) if believed < size => {}
                 _ => return Ok(cut),
             }
-            // The kernel takes no size during a copy, nor one that a write overtakes.
-            node.cached_pages.is_size_awaited.set(true);
+            node.outwait_resizes().await;
+            // The kernel takes no size that a write overtakes.
             if is_patient && round > 0 {
                 node.turns().contest();
             }

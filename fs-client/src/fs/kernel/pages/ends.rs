@@ -133,10 +133,7 @@ impl ZabFs {
             if believed.is_none() || !may_exceed(end) {
                 return padded(parts, end, false).await;
             }
-            if round + 1 == CORRECTIONS_MAX && !may_fail().await {
-                // The kernel takes no size during a truncation, which may wait for servers.
-                return padded(parts, end, false).await;
-            }
+            node.outwait_resizes().await;
             let _ = timeout(patience(round), self.pages.truncations.wait(id, request.pid)).await;
             self.outwait_forced(node).await;
         }

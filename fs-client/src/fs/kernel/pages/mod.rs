@@ -18,6 +18,7 @@ mod gather;
 mod grace;
 mod growth;
 mod recalls;
+mod resizes;
 mod rivals;
 mod sharing;
 mod sizes;
@@ -118,6 +119,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) readers: Cell<u32>,
     pub(in crate::fs) openers: unseen::Openers,
     grace: grace::Grace,
+    pub(in crate::fs) resizes: resizes::Resizes,
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
@@ -175,8 +177,6 @@ pub(crate) struct CachedPages {
     correction: tokio::sync::Mutex<()>,
     /// Held by the `read` or `stat` that raises it.
     raising: tokio::sync::Mutex<()>,
-    /// That has failed since the last copy into the file began.
-    pub(in crate::fs) is_size_awaited: Cell<bool>,
 }
 
 impl CachedPages {

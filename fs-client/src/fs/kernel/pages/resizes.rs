@@ -1,0 +1,44 @@
+//! Truncations, allocations and copies while they wait for servers.
+//!
+//! The kernel takes no size during such a call. In this phase it waits for no page, so a correction can wait for it without a
+//! limit. Giving up would fail a read, or kill a program that maps the file.
+
+use super::FilePages;
+use super::grace::pauses;
+use std::cell::Cell;
+
+/// Those of one file.
+#[derive(Default)]
+pub(in crate::fs) struct Resizes {
+    begun: Cell<u64>,
+    ended: Cell<u64>,
+    /// A correction waits, so a copy returns short.
+    pub(in crate::fs) is_awaited: Cell<bool>,
+}
+
+struct Running<'a>(&'a Resizes);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.ended.update(|ended| ended + 1);
+        self.0.is_awaited.set(false);
+    }
+}
+
+impl FilePages {
+    /// Runs the engine's part of such a call.
+    pub(in crate::fs) async fn resize<T>(&self, call: impl Future<Output = T>) -> T {
+        self.resizes.begun.update(|begun| begun + 1);
+        let _running = Running(&self.resizes);
+        call.await
+    }
+
+    /// Returns when those that run now have ended.
+    pub(super) async fn outwait_resizes(&self) {
+        let (begun, mut backoff) = (self.resizes.begun.get(), pauses());
+        while self.resizes.ended.get() < begun {
+            self.resizes.is_awaited.set(true);
+            backoff.wait().await;
+        }
+    }
+}
