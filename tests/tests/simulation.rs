@@ -210,3 +210,11 @@ fn calls_that_wait_long_leave_the_kernel_right() {
         assert!(report.counts.mounts.calls > 0, "{report:?}");
     }
 }
+
+/// A cached read waits for a page that a starved thread holds, while its mount appends and another cuts the file.
+#[test]
+fn a_blocked_reader_keeps_its_turn() {
+    let variant = Variant { caching: Some(sim::Caching::Full), ..Variant::default() };
+    let report = sim::run_with_contents(30_600_046, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+    assert!(report.counts.mounts.cached_reads > 0, "{report:?}");
+}

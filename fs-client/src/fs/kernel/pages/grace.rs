@@ -138,7 +138,8 @@ impl ZabFs {
         let (until, mut backoff) = (os::boottime() + FILLS_END_MAX, pauses());
         loop {
             let readers = node.padding().active_readers().map(Awaited::Reader).collect();
-            self.outwait(node, readers, |now| now < until && node.padding().is_filling(WHOLE_FILE)).await;
+            // A starved thread can hold a page without a fill.
+            self.outwait(node, readers, |now| now < until).await;
             // One that sleeps may have just asked for a page.
             self.kernel.drain_requests().await;
             let is_filling = node.padding().is_filling(WHOLE_FILE);
