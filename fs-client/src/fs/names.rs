@@ -127,7 +127,7 @@ impl ZabFs {
         let removal =
             self.names.removers.borrow_mut().remove(os::boottime(), (request.pid, place.0), os::process_of);
         let names = [place.clone()];
-        let must_yield = || self.must_yield(request.pid, &names);
+        let must_yield = self.must_yield(request.pid, &names);
         let removed = self.engine.namespace.remove(change, place, (is_directory, removal), must_yield).await;
         self.end_name_change((request.pid, caller), &names, removed)
     }
@@ -162,7 +162,7 @@ impl ZabFs {
         let removal = self.names.removers.borrow_mut().replace();
         let rename = Rename { from, to, mode, expects_target: moved[1].is_some(), whiteout, removal };
         let renamed =
-            self.engine.namespace.rename(change, &rename, || self.must_yield(request.pid, &places)).await;
+            self.engine.namespace.rename(change, &rename, self.must_yield(request.pid, &places)).await;
         self.end_name_change((request.pid, caller), &places, renamed)?;
         if places.iter().any(|place| self.names.expiries.has(place)) {
             self.clone().expire(places.to_vec());

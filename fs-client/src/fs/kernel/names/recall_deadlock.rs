@@ -14,8 +14,9 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A thread that was told ESTALE is taken to be repeating its call for this long, unless it is seen to finish.
-const REPEATS_WITHIN: Duration = Duration::from_secs(10);
+/// A thread that was told ESTALE is taken to be repeating its call until it is seen to finish, which an outage can delay. After
+/// this time it makes room for others.
+const REPEATS_WITHIN: Duration = Duration::from_secs(600);
 /// Most such threads; beyond, requests wait for the timeouts.
 const THREADS_MAX: usize = 1024;
 
@@ -27,7 +28,9 @@ impl Yielded {
     /// Whether the thread may be told ESTALE, as it will be then.
     fn begin(&self, thread: u32) -> bool {
         let mut threads = self.0.borrow_mut();
-        threads.retain(|_, at| at.elapsed() < REPEATS_WITHIN);
+        if threads.len() >= THREADS_MAX {
+            threads.retain(|_, at| at.elapsed() < REPEATS_WITHIN);
+        }
         // All threads of other pid namespaces have the number 0.
         let may = thread != 0 && threads.len() < THREADS_MAX && !threads.contains_key(&thread);
         if may {
@@ -38,11 +41,14 @@ impl Yielded {
 }
 
 impl ZabFs {
-    /// Whether a queued change of these names has to give way to a recall, or to their expiry.
-    pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> bool {
-        names.iter().any(|name| self.meta.is_dropping_name_in(name.0) || self.names.expiries.has(name))
-            && !self.names.vanished.is_retrying(thread)
-            && self.names.yielded.begin(thread)
+    /// For a change of these names that begins now: whether it has to give way to a recall, or to their expiry, while it is queued.
+    pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> impl Fn() -> bool {
+        let is_repeated = self.names.vanished.is_retrying(thread);
+        move || {
+            names.iter().any(|name| self.meta.is_dropping_name_in(name.0) || self.names.expiries.has(name))
+                && !is_repeated
+                && self.names.yielded.begin(thread)
+        }
     }
 
     /// The answer to a removal or rename of these names. `changed` is `Ok(false)` if it has yielded.
@@ -72,5 +78,12 @@ mod tests {
     fn a_call_yields_once() {
         let yielded = Yielded::default();
         assert_eq!([7, 7, 8, 0].map(|thread| yielded.begin(thread)), [true, false, true, false]);
+    }
+
+    #[test]
+    fn a_repetition_that_an_outage_delays_does_not_yield_again() {
+        let yielded = Yielded::default();
+        yielded.0.borrow_mut().insert(7, Instant::now() - Duration::from_secs(15));
+        assert!(!yielded.begin(7));
     }
 }
