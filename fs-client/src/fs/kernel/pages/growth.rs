@@ -5,7 +5,7 @@
 //! end, and no page is padded there until its caller has woken.
 
 use super::FilePages;
-use super::truncations::Truncating;
+use super::resizes::Truncating;
 use crate::core::padding::{Extent, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, Operation, RequestHeader};

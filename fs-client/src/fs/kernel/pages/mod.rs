@@ -22,7 +22,6 @@ mod resizes;
 mod rivals;
 mod sharing;
 mod sizes;
-mod truncations;
 mod unseen;
 mod views;
 mod write_back;
@@ -77,7 +76,7 @@ pub(in crate::fs) struct PageCache {
     answers: RefCell<Answers>,
     pub(in crate::fs) creations: RefCell<Creations>,
     pub(in crate::fs) usages: sharing::Usages,
-    pub(in crate::fs) truncations: truncations::Truncations,
+    pub(in crate::fs) truncations: resizes::Truncations,
     pub(in crate::fs) view_sizes: views::ViewSizes,
 }
 
