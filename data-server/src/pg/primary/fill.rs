@@ -184,6 +184,26 @@ fn send_inode(
     Ok(Step::Sent(0))
 }
 
+/// The first piece of these bytes that is damaged here. Other errors are left to the piece's own turn.
+fn damaged_piece(
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    object: GroupObject,
+    bytes: Range<u32>,
+) -> Option<Range<u32>> {
+    let piece_bytes = g.settings.fill_piece_bytes;
+    for start in bytes.clone().step_by(piece_bytes as usize) {
+        let piece = start..bytes.end.min(start.saturating_add(piece_bytes));
+        if let Err(error @ StoreError::Corrupt { .. }) =
+            cx.store.read(g.copy.key(object), start.into(), piece.len())
+        {
+            g.note("filling a member", error);
+            return Some(piece);
+        }
+    }
+    None
+}
+
 /// Sends the next piece of the current object as it is now. Operations that come between the pieces reach the
 /// member too, so that all pieces together are the object as it is when the last one is sent.
 fn send_piece(
@@ -204,6 +224,13 @@ fn send_piece(
     };
     let size = info.map_or(0, |info| info.size as u32);
     let length = size.saturating_sub(current.offset).min(bytes_max);
+    // The first piece replaces the member's copy, which may have the only valid bytes of a later one.
+    if current.offset == 0
+        && let Some(Range { start, end }) = damaged_piece(g, cx, object, length..size)
+    {
+        fill.put_back();
+        return Ok(Step::Damaged { object, offset: start, length: end - start });
+    }
     let (segments, payload) =
         match without_holes(cx, g.copy.key(object), current.offset..current.offset + length) {
             Ok(read) => read,
