@@ -1,8 +1,8 @@
-//! `stat` beside a truncation on the same mount.
+//! A GETATTR beside a truncation on the same mount.
 //!
 //! From before it sends a truncating SETATTR until its caller has taken the answer, the kernel ignores every other size that it is
-//! told, and `stat` shows the one from before. Another mount may have replaced that long ago. So a GETATTR waits for the
-//! truncation. Nothing tells when the caller has taken its answer: it has if it sleeps again, and very likely after a moment.
+//! told. So a GETATTR waits for the truncation. Nothing tells when the caller has taken its answer: it has if it sleeps again, and
+//! very likely after a moment. The timeouts only save attempts, as a correction checks the size that the kernel has.
 
 use crate::os;
 use crate::watch;
