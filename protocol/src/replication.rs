@@ -332,7 +332,7 @@ pub enum StreamBody {
     },
     /// A piece of an object.
     Push(Push),
-    /// All objects of the inode go; the given chunks are pushed afterwards.
+    /// The given chunks of the inode are pushed afterwards, and its other objects go.
     FillInode {
         /// The inode.
         inode: InodeId,

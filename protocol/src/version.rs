@@ -52,6 +52,8 @@ pub const OBJECTS: u16 = 24;
 /// From this version on a connection carries the requests of [`fleet`](crate::fleet), and a cluster records events, the dates
 /// of certificates and backups, and revocations of whole machines.
 pub const FLEET: u16 = 24;
+/// From this version on a cluster's backfills can copy the checksums of blocks that no replica can read.
+pub const LOST_BLOCKS: u16 = 24;
 
 /// From this version on a connection carries pages of a znode's children, the operations on zxids and
 /// [`Request::ZooKeeper`](crate::monitor::Request::ZooKeeper). A cluster confirms renewals of ZooKeeper's sessions and takes

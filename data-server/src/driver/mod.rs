@@ -31,7 +31,8 @@ use crate::pg::{
     Context, Fences, GroupView, Me, Output, PgStore, Replica, RequestToken, Settings, Tick, stored_groups,
 };
 use crate::store::{
-    Digest, ObjectInfo, ObjectKey, Piece, Placed, Progress, Store, StoreError, Submitted, Ticket, Transaction,
+    Digest, LostBlock, ObjectInfo, ObjectKey, Piece, Placed, Progress, Store, StoreError, Submitted, Ticket,
+    Transaction,
 };
 use admission::Admission;
 use bytes::Bytes;
@@ -107,8 +108,8 @@ pub struct Driver {
     owes_map: Cell<bool>,
     lease_until: Cell<Tick>,
     primary_lease_until: Cell<Tick>,
-    /// The cluster's version says that every data server keeps to its primary lease.
-    all_have_primary_leases: Cell<bool>,
+    /// The cluster's protocol version; 0 before the first primary lease.
+    cluster_version: Cell<u16>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
     next_token: Cell<u64>,
     unsettled: RefCell<Unsettled>,
@@ -177,7 +178,7 @@ impl Driver {
             owes_map: Cell::new(false),
             lease_until: Cell::default(),
             primary_lease_until: Cell::default(),
-            all_have_primary_leases: Cell::default(),
+            cluster_version: Cell::default(),
             waiting: RefCell::default(),
             next_token: Cell::new(1),
             unsettled: RefCell::default(),
@@ -366,7 +367,12 @@ impl Driver {
                 unix_s: unix_s(),
                 store: &mut access,
             };
-            replica.set_primary_lease(self.primary_lease_until.get(), self.all_have_primary_leases.get());
+            let version = self.cluster_version.get();
+            replica.set_primary_lease(
+                self.primary_lease_until.get(),
+                version >= protocol::version::PRIMARY_LEASES,
+            );
+            replica.set_cluster_version(version);
             event(replica, &mut cx);
             // Small transactions are mostly written when they are submitted: no need to wait for a wake-up.
             let Progress { written, durable, .. } = cx.store.progress();
@@ -616,7 +622,19 @@ impl<'a> Access<'a> {
 
 impl PgStore for Access<'_> {
     fn submit(&mut self, transaction: Transaction) -> Result<Submitted, StoreError> {
-        let submitted = self.store.submit(&transaction)?;
+        self.submit_with_lost(transaction, &[])
+    }
+
+    fn checksum(&mut self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
+        self.store.checksum(key, block)
+    }
+
+    fn submit_with_lost(
+        &mut self,
+        transaction: Transaction,
+        lost: &[LostBlock],
+    ) -> Result<Submitted, StoreError> {
+        let submitted = self.store.submit_with_lost(&transaction, lost)?;
         self.submitted = Some(submitted.ticket);
         for op in &transaction.ops {
             if let crate::store::Op::Write { data, .. } = op {

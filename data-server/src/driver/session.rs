@@ -259,7 +259,7 @@ impl Session {
             Ok(call::Reply::PrimaryLease(lease)) => {
                 self.catch_up(driver, rpc, lease.map_epoch).await?;
                 driver.extend_primary_lease(sent);
-                driver.all_have_primary_leases.set(lease.cluster_version >= version::PRIMARY_LEASES);
+                driver.cluster_version.set(lease.cluster_version);
                 Ok(())
             }
             Ok(_) => Err("it answered something else than was asked".to_owned().into()),

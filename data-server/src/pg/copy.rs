@@ -9,6 +9,7 @@
 //! g PG l SEQUENCE   LogRecord
 //! g PG t            TableImage: written whenever the log is trimmed; younger entries are added at load
 //! g PG f            Fill, while the copy is incomplete
+//! g PG d            objects with lost blocks
 //! g PG s            ScrubRecord
 //! g PG n            ExtentRecord
 //! ```
@@ -27,10 +28,12 @@ use super::log::OpLog;
 use super::table::Table;
 use super::types::{Context, PgStore};
 use super::{truncation, versions};
-use crate::store::{ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
+use crate::store::{LostBlock, ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
 
 /// Objects or records listed at once.
 const LIST_BATCH: usize = 1024;
+/// Most objects that are remembered to have lost blocks. A backfill or a deep scrub finds the others.
+const LOST_OBJECTS_MAX: usize = 1024;
 
 /// A log entry on disk. The change of allocated bytes is known only once the entry's own transaction is
 /// submitted, so each record brings its predecessor's.
@@ -98,6 +101,8 @@ pub(super) struct LocalCopy {
     pub(super) table: Table,
     /// Present while the copy does not hold everything that its log says.
     pub(super) fill: Option<Fill>,
+    /// Objects that were sent or received with [lost blocks](super::lost), and not whole since.
+    pub(super) lost: BTreeSet<GroupObject>,
     /// Where the group's scrub is.
     pub(super) scrub: ScrubRecord,
     /// The copy holds the objects whose hash modulo this is the group's number. More than the configuration says between
@@ -130,6 +135,7 @@ impl LocalCopy {
             log: OpLog::default(),
             table: Table::default(),
             fill: None,
+            lost: BTreeSet::new(),
             scrub: ScrubRecord::default(),
             pg_num: 0,
             split_at: Position::default(),
@@ -173,6 +179,9 @@ impl LocalCopy {
         }
         if let Some(value) = store.get_meta(&fill_key(self.pg))? {
             self.fill = Some(decode(self.pg, "fill marker", &value)?);
+        }
+        if let Some(value) = store.get_meta(&lost_key(self.pg))? {
+            self.lost = decode(self.pg, "list of objects with lost blocks", &value)?;
         }
         if let Some(value) = store.get_meta(&scrub_key(self.pg))? {
             self.scrub = decode(self.pg, "scrub record", &value)?;
@@ -294,14 +303,23 @@ impl LocalCopy {
     pub(super) fn submit(
         &mut self,
         cx: &mut Context<'_>,
-        mut ops: Vec<Op>,
+        ops: Vec<Op>,
         use_reserve: bool,
+    ) -> Result<Submitted, StoreError> {
+        self.submit_with_lost(cx, Transaction { ops, use_reserve }, &[])
+    }
+
+    pub(super) fn submit_with_lost(
+        &mut self,
+        cx: &mut Context<'_>,
+        Transaction { mut ops, use_reserve }: Transaction,
+        lost: &[LostBlock],
     ) -> Result<Submitted, StoreError> {
         if !self.exists {
             ops.insert(0, keep_presence(self.pg));
             ops.insert(0, keep_extent(self.pg, self.pg_num, self.split_at));
         }
-        let submitted = cx.store.submit(Transaction { ops, use_reserve })?;
+        let submitted = cx.store.submit_with_lost(Transaction { ops, use_reserve }, lost)?;
         self.exists = true;
         self.last_ticket = submitted.ticket;
         Ok(submitted)
@@ -478,6 +496,11 @@ impl LocalCopy {
             ops.push(Op::PutMeta { key: table_key(child), value: encode(&self.table.image(position)) });
             let scrub = ScrubRecord { run: None, found: 0, repaired: 0, undecided: 0, ..self.scrub };
             ops.push(Op::PutMeta { key: scrub_key(child), value: encode(&scrub) });
+            let lost: BTreeSet<GroupObject> =
+                self.lost.iter().copied().filter(|object| moves(*object)).collect();
+            ops.extend(
+                (!lost.is_empty()).then(|| Op::PutMeta { key: lost_key(child), value: encode(&lost) }),
+            );
             if let Some(fill) = fill.or(self.fill.as_ref()) {
                 let concerns = |unit: &Unit| match unit {
                     Unit::Object(object) => moves(*object),
@@ -606,6 +629,22 @@ impl LocalCopy {
     /// The change that keeps the fill marker durably.
     pub(super) fn keep_fill(&self, fill: &Fill) -> Op {
         Op::PutMeta { key: fill_key(self.pg), value: encode(fill) }
+    }
+
+    /// Records whether an object has lost blocks. Returns whether that is news.
+    pub(super) fn keep_lost(
+        &mut self,
+        cx: &mut Context<'_>,
+        object: GroupObject,
+        has_lost: bool,
+    ) -> Result<bool, StoreError> {
+        if self.lost.contains(&object) == has_lost || (has_lost && self.lost.len() >= LOST_OBJECTS_MAX) {
+            return Ok(false);
+        }
+        let lost = &self.lost ^ &BTreeSet::from([object]);
+        self.submit(cx, vec![Op::PutMeta { key: lost_key(self.pg), value: encode(&lost) }], true)?;
+        self.lost = lost;
+        Ok(true)
     }
 
     /// Keeps where the scrub is.
@@ -760,6 +799,10 @@ fn table_key(pg: PgId) -> Vec<u8> {
 
 fn fill_key(pg: PgId) -> Vec<u8> {
     group_key(pg, b'f')
+}
+
+fn lost_key(pg: PgId) -> Vec<u8> {
+    group_key(pg, b'd')
 }
 
 fn scrub_key(pg: PgId) -> Vec<u8> {

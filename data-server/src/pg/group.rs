@@ -27,6 +27,8 @@ pub(super) struct Group {
     /// See [`super::Replica::set_primary_lease`].
     pub(super) primary_lease_until: Tick,
     pub(super) all_have_primary_leases: bool,
+    /// Every server of the cluster takes pieces with [lost blocks](super::lost).
+    pub(super) copies_lost_blocks: bool,
     /// Servers to which this one has no link.
     pub(super) disconnected: BTreeSet<DataServerId>,
 }

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use protocol::replication::{
     Cursor, Fill, GroupObject, LogEntry, LogOp, PeerMessage, Position, Push, Room, Run, StreamBody, Unit,
 };
-use protocol::{DataServerId, mutant};
+use protocol::{DataServerId, InodeId, mutant};
 
 use super::copy::{OpBytes, Reached, Tail, split_tail};
 use super::group::Group;
 use super::log::LogOutline;
+use super::lost;
 use super::types::Context;
 use super::verify::{Damage, Verify, summaries};
-use crate::store::{Op, StoreError};
+use crate::store::{Op, StoreError, Transaction};
 
 /// Pushed objects after which the list of missing ones is kept again.
 const KEEP_MISSING_EVERY: u32 = 64;
@@ -224,8 +225,7 @@ impl MemberRole {
             }
             StreamBody::Push(push) => self.take_push(g, cx, push, payload),
             StreamBody::FillInode { inode, chunks } => {
-                let (from, to) = ((inode.0, 0), inode.0.checked_add(1).map(|next| (next, 0)));
-                let ops = vec![Op::DeleteRange { pg: g.copy.pg.to_u64(), from, to }];
+                let ops = clear_other_chunks(g, cx, inode, &chunks)?;
                 let chunks = chunks.into_iter().map(|chunk| Unit::Object(GroupObject { inode, chunk }));
                 self.change_fill(g, cx, ops, |fill| {
                     fill.missing.retain(|unit| *unit != Unit::Inode(inode));
@@ -317,7 +317,7 @@ impl MemberRole {
             }
             match g.copy.execute_tail(cx, entries.clone(), &how) {
                 Err(StoreError::Corrupt { key, block }) => {
-                    let object = GroupObject { inode: protocol::InodeId(key.inode), chunk: key.chunk };
+                    let object = GroupObject { inode: InodeId(key.inode), chunk: key.chunk };
                     g.note("executing an operation", StoreError::Corrupt { key, block });
                     if !self.needs.insert(object) {
                         return Err(Problem::Peer("an operation on an object that was already given up"));
@@ -342,12 +342,13 @@ impl MemberRole {
         g: &mut Group,
         cx: &mut Context<'_>,
         push: Push,
-        mut payload: Bytes,
+        payload: Bytes,
     ) -> Result<(), Problem> {
-        if crc32c(&payload) != push.crc && !mutant!("push-not-verified") {
-            return Err(Problem::Peer("a piece whose bytes do not match their checksum"));
-        }
         let (key, truncate_seq, version) = (g.copy.key(push.object), push.truncate_seq, push.changed);
+        let (mut payload, lost) = lost::decode(key, &push, payload).map_err(Problem::Peer)?;
+        if push.first || !lost.is_empty() {
+            g.copy.keep_lost(cx, push.object, !lost.is_empty())?;
+        }
         let mut ops = Vec::new();
         if let Some(after) = push.clear_after {
             g.copy.clear_between(cx, after, Some(push.object), &mut ops)?;
@@ -364,12 +365,16 @@ impl MemberRole {
             ops.push(Op::Write { key, offset: 0, data, crc, truncate_seq, version });
         }
         for (offset, length) in &push.segments {
-            if payload.len() < *length as usize {
-                return Err(Problem::Peer("a piece that is shorter than it says"));
-            }
             let data = payload.split_to(*length as usize);
             let crc = crc32c(&data);
             ops.push(Op::Write { key, offset: u64::from(*offset), data, crc, truncate_seq, version });
+        }
+        if !lost.is_empty() {
+            g.copy.submit_with_lost(
+                cx,
+                Transaction { ops: std::mem::take(&mut ops), use_reserve: true },
+                &lost,
+            )?;
         }
         if push.first && push.advances_cursor && mutant!("fill-cursor-runs-ahead") {
             self.change_fill(g, cx, Vec::new(), |fill| fill.cursor = Cursor::At(push.object))?;
@@ -533,11 +538,31 @@ impl MemberRole {
         };
         let read = read().unwrap_or_else(|error| {
             g.note("reading for another server's repair", error);
-            None
+            // The primary may lack other blocks than this copy does.
+            let (valid, _) = lost::read_around(cx, key, offset..offset.saturating_add(length)).ok()?;
+            Some((None, Vec::new(), valid))
         });
         let (found, stored, payload) = read.unwrap_or_default();
         g.send(to, PeerMessage::Blocks { version, link: number, id, found, stored }, payload);
     }
+}
+
+/// Deletes the inode's objects but `chunks`. Those stay until they are pushed: the primary may need them for a repair.
+fn clear_other_chunks(
+    g: &Group,
+    cx: &mut Context<'_>,
+    inode: InodeId,
+    chunks: &[u32],
+) -> Result<Vec<Op>, StoreError> {
+    let kept: BTreeSet<u32> = chunks.iter().copied().collect();
+    let held: Vec<u32> = g.copy.objects_of(cx, inode.0)?.iter().map(|(key, _)| key.chunk).collect();
+    let runs = held.split(|chunk| kept.contains(chunk)).filter_map(<[u32]>::first);
+    let clear = |first: &u32| {
+        let next_kept = kept.range(first..).find(|chunk| held.binary_search(chunk).is_ok());
+        let to = next_kept.map(|chunk| (inode.0, *chunk)).or(inode.0.checked_add(1).map(|next| (next, 0)));
+        Op::DeleteRange { pg: g.copy.pg.to_u64(), from: (inode.0, *first), to }
+    };
+    Ok(runs.map(clear).collect())
 }
 
 /// The room that there is for this group.

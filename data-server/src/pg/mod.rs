@@ -14,6 +14,7 @@
 //! | `primary/split` | gives half of the objects to another group |
 //! | `member` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
+//! | `lost`, `primary/lost` | blocks that no replica can read, and the backfills that go on without them |
 //! | `survey` | where a file has data |
 //! | `versions`, `primary/versions` | what chunks held at earlier revisions |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
@@ -28,6 +29,7 @@ mod copy;
 mod fences;
 mod group;
 mod log;
+mod lost;
 mod member;
 mod primary;
 mod read;
@@ -125,6 +127,7 @@ impl Replica {
             stalled: false,
             primary_lease_until: Tick(u64::MAX),
             all_have_primary_leases: false,
+            copies_lost_blocks: false,
             disconnected: BTreeSet::new(),
         };
         Replica {
@@ -141,6 +144,11 @@ impl Replica {
     /// `all_have_one`: every server of the cluster keeps to such a lease, so none is waited for any longer.
     pub fn set_primary_lease(&mut self, until: Tick, all_have_one: bool) {
         (self.group.primary_lease_until, self.group.all_have_primary_leases) = (until, all_have_one);
+    }
+
+    /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
+    pub fn set_cluster_version(&mut self, version: u16) {
+        self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
     }
 
     /// The next thing to be done outside.

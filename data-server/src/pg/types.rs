@@ -11,7 +11,8 @@ use protocol::{DataServerId, MapEpoch, PgId, StoreUuid};
 
 use super::fences::Fences;
 use crate::store::{
-    Digest, ObjectInfo, ObjectKey, Piece, Placed, Progress, StoreError, Submitted, Ticket, Transaction,
+    Digest, LostBlock, ObjectInfo, ObjectKey, Piece, Placed, Progress, StoreError, Submitted, Ticket,
+    Transaction,
 };
 
 /// Milliseconds of a clock that never stops, not even in suspend.
@@ -169,6 +170,21 @@ pub trait PgStore {
     fn progress(&self) -> Progress;
     /// How much space is left.
     fn room(&self) -> Room;
+    /// The checksum that a stored block should have. Without it, no backfill gets past a corrupt block.
+    fn checksum(&mut self, _key: ObjectKey, _block: u32) -> Result<Option<u32>, StoreError> {
+        Ok(None)
+    }
+    /// Applies a transaction after which the `lost` blocks, which it has written, read as corrupt.
+    fn submit_with_lost(
+        &mut self,
+        transaction: Transaction,
+        lost: &[LostBlock],
+    ) -> Result<Submitted, StoreError> {
+        match lost {
+            [] => self.submit(transaction),
+            _ => Err(StoreError::Invalid("this store cannot keep lost blocks".to_owned())),
+        }
+    }
 }
 
 /// What a step of the core needs from outside.

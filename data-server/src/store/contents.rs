@@ -77,11 +77,11 @@ impl Contents<'_> {
 
     /// A block, verified against its checksum.
     pub(super) fn block(&self, physical: u64, crc: u32) -> Result<Vec<u8>, BlockError> {
-        if let Some(bytes) = self.in_memory(physical) {
-            return Ok(bytes.to_vec());
-        }
         let mut bytes = vec![0; BLOCK_BYTES];
-        self.extents.read(physical, &mut bytes).map_err(BlockError::Io)?;
+        match self.in_memory(physical) {
+            Some(recent) => bytes.copy_from_slice(&recent),
+            None => self.extents.read(physical, &mut bytes).map_err(BlockError::Io)?,
+        }
         if crc32c(&bytes) == crc || mutant!("merge-not-verified") {
             Ok(bytes)
         } else {

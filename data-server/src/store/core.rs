@@ -24,7 +24,7 @@ use super::{
     prep::{Limits, Prepared, prepare},
     record,
     stage::Below,
-    types::{BLOCK_BYTES, Progress, Space, StoreError, Submitted, Ticket, Transaction},
+    types::{BLOCK_BYTES, LostBlock, Progress, Space, StoreError, Submitted, Ticket, Transaction},
 };
 
 /// Contents of one transaction, at most: two of the largest objects.
@@ -276,7 +276,12 @@ impl Core {
 
     /// Orders a transaction and makes it visible. With `write_now`, one that fits the journal is also written to it by
     /// the caller if nobody else is writing: that saves waking another thread.
-    pub(super) fn submit(&self, transaction: &Transaction, write_now: bool) -> Result<Submitted, StoreError> {
+    pub(super) fn submit(
+        &self,
+        transaction: &Transaction,
+        lost: &[LostBlock],
+        write_now: bool,
+    ) -> Result<Submitted, StoreError> {
         check_size(transaction)?;
         let mut state = self.state();
         state.check()?;
@@ -287,7 +292,7 @@ impl Core {
             return Err(self.busy(&mut state, false));
         }
         let limits = state.limits(&self.config);
-        let prepared = self.prepare(&mut state, transaction, limits)?;
+        let prepared = self.prepare(&mut state, transaction, lost, limits)?;
         let submitted = self.order(&mut state, prepared)?;
         if state.is_due(&self.config) && !state.checkpoint_wanted {
             self.want_checkpoint(&mut state);
@@ -306,12 +311,13 @@ impl Core {
         &self,
         state: &mut State,
         transaction: &Transaction,
+        lost: &[LostBlock],
         limits: Limits,
     ) -> Result<Prepared, StoreError> {
         let State { active, frozen, base, alloc, in_flight, .. } = state;
         let below = Below { active, frozen: frozen.as_deref(), base };
         let contents = Contents { active, frozen: frozen.as_deref(), in_flight, extents: &self.extents };
-        let prepared = prepare(transaction, below, contents, alloc, &self.extents, limits);
+        let prepared = prepare(transaction, lost, below, contents, alloc, &self.extents, limits);
         match prepared {
             Err(StoreError::Busy) => Err(self.busy(state, true)),
             Err(StoreError::Failed(why)) => Err(self.fail_locked(state, why)),

@@ -21,8 +21,8 @@ use super::{
     recover::{self, Opened},
     superblock::{SuperblockFile, VERSIONS_FROM},
     types::{
-        Digest, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket,
-        Transaction,
+        Digest, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted,
+        Ticket, Transaction,
     },
 };
 
@@ -128,11 +128,20 @@ impl Store {
     /// `Full`, `Invalid`, `BadChecksum`: it cannot be done. `Corrupt`: a block to be changed in part does not match its
     /// checksum. `Failed`: the store accepts nothing any more.
     pub fn submit(&self, transaction: &Transaction) -> Result<Submitted, StoreError> {
+        self.submit_with_lost(transaction, &[])
+    }
+
+    /// Submits a transaction after which the `lost` blocks, which have to be stored by then, read as corrupt.
+    pub(crate) fn submit_with_lost(
+        &self,
+        transaction: &Transaction,
+        lost: &[LostBlock],
+    ) -> Result<Submitted, StoreError> {
         if transaction.ops.iter().any(|op| matches!(op, Op::Write { key, .. } if key.inode >= VERSIONS_FROM))
         {
             locked(&self.superblock).raise_format()?;
         }
-        self.core.submit(transaction, self.owns_threads)
+        self.core.submit(transaction, lost, self.owns_threads)
     }
 
     /// Writes records of the server itself, also to a full store, and waits until they are [written](Self::written):
@@ -267,6 +276,11 @@ impl Store {
     /// The fingerprint of an object from the index alone: compares what replicas *should* hold.
     pub fn digest(&self, key: ObjectKey) -> Result<Option<Digest>, StoreError> {
         self.core.digest(key)
+    }
+
+    /// The checksum that the index has for a block; `None` if the block is not stored.
+    pub(crate) fn checksum(&self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
+        self.core.checksum(key, block)
     }
 
     /// Whether an object should hold these bytes from `offset`, the beginning of a block, on: by its checksums, whatever is

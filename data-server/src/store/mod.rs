@@ -52,6 +52,6 @@ pub use disk::{Disk, DiskFile, OsDisk};
 pub use handle::{Store, Threads};
 pub use sim_disk::SimDisk;
 pub use types::{
-    BLOCK_BYTES, Digest, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectInfo, ObjectKey,
-    Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket, Transaction,
+    BLOCK_BYTES, Digest, LostBlock, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectInfo,
+    ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket, Transaction,
 };

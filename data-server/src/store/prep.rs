@@ -16,8 +16,8 @@ use super::{
     record::{Blocks, Change, raw},
     stage::{Below, Stage},
     types::{
-        BLOCK_BYTES, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectKey, Op, StoreError,
-        Transaction,
+        BLOCK_BYTES, LostBlock, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectKey, Op,
+        StoreError, Transaction,
     },
 };
 
@@ -47,6 +47,7 @@ pub(super) struct Prepared {
 /// Prepares a transaction; after an error the allocator is as before.
 pub(super) fn prepare(
     transaction: &Transaction,
+    lost: &[LostBlock],
     below: Below<'_>,
     contents: Contents<'_>,
     alloc: &mut Allocator,
@@ -69,15 +70,14 @@ pub(super) fn prepare(
         changes: Vec::new(),
         writes: Vec::new(),
     };
-    for op in &transaction.ops {
-        if let Err(error) = preparer.op(op) {
-            let Preparer { alloc, taken, .. } = preparer;
-            taken
-                .into_iter()
-                .filter(|_| !mutant!("refused-write-keeps-its-space"))
-                .for_each(|run| alloc.release(run));
-            return Err(error);
-        }
+    let prepared = transaction.ops.iter().try_for_each(|op| preparer.op(op));
+    if let Err(error) = prepared.and_then(|()| lost.iter().try_for_each(|lost| preparer.lose(*lost))) {
+        let Preparer { alloc, taken, .. } = preparer;
+        taken
+            .into_iter()
+            .filter(|_| !mutant!("refused-write-keeps-its-space"))
+            .for_each(|run| alloc.release(run));
+        return Err(error);
     }
     let Preparer { stage, changes, writes, .. } = preparer;
     Ok(Prepared { layer: stage.layer, changes, writes })
@@ -378,6 +378,17 @@ impl Preparer<'_> {
         let run = Run { start: physical, len: 1 };
         let crcs = vec![crc32c(&bytes)];
         self.put_inline(key, (block, &[run], false), (Bytes::from(bytes), crcs), old.size)
+    }
+
+    /// Fills a stored block with zeros, under the checksum of the bytes that it should have.
+    fn lose(&mut self, LostBlock { key, block, crc }: LostBlock) -> Result<(), StoreError> {
+        let object = self.stage.object(key)?.filter(|object| u64::from(block) * BLOCK < object.size);
+        let Some(start) = object.and_then(|object| object.physical(block)) else {
+            return Err(StoreError::Invalid(format!(
+                "block {block} of {key} is not stored, so it cannot be lost"
+            )));
+        };
+        self.put_inline(key, (block, &[Run { start, len: 1 }], false), (Bytes::new(), vec![crc]), 0)
     }
 
     fn unmap(&mut self, key: ObjectKey, block: u32, count: u32) -> Result<(), StoreError> {

@@ -92,6 +92,11 @@ impl Core {
         Ok(snapshot.map(|s| Digest { info: s.object.info(), content: s.object.digest() }))
     }
 
+    pub(super) fn checksum(&self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
+        let Some(Snapshot { object, .. }) = self.snapshot(key, 0, 0)? else { return Ok(None) };
+        Ok(object.physical(block).map(|_| object.crc(block)))
+    }
+
     pub(super) fn fits(&self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError> {
         let snapshot = self.snapshot(key, 0, 0)?;
         Ok(snapshot.is_some_and(|snapshot| snapshot.object.fits((offset / BLOCK) as u32, bytes)))
@@ -285,6 +290,10 @@ impl Snapshot {
             let start = extent.run.start + u64::from(done);
             match self.in_memory.range(start..extent.run.end()).next() {
                 Some((block, bytes)) if *block == start => {
+                    // A lost block is corrupt before it reaches the disk.
+                    if crc32c(bytes) != self.object.crc(extent.block + done) {
+                        return Err((extent.block + done, BlockError::Mismatch));
+                    }
                     out.extend_from_slice(bytes);
                     done += 1;
                 }

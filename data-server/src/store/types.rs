@@ -75,6 +75,15 @@ pub enum Op {
     DeleteMetaRange { from: Vec<u8>, to: Vec<u8> },
 }
 
+/// A block whose checksum is known and whose bytes are not. It reads as corrupt until it is repaired or overwritten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LostBlock {
+    pub key: ObjectKey,
+    pub block: u32,
+    pub crc: u32,
+}
+
 /// Operations that take effect together or not at all, also across power loss.
 #[derive(Clone, Debug, Default)]
 pub struct Transaction {

@@ -12,10 +12,12 @@ use cluster_tests::harness::{Cluster, Server, Signal, Status, Target, wait_until
 use cluster_tests::workload::bytes;
 
 use crate::Row;
+use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("bit_rot::flipped_bytes_are_read_from_another_replica", (120, 120), flipped_bytes),
+    ("bit_rot::rot_in_the_last_replica_stops_no_other_file", (240, 240), last_replica),
     ("bit_rot::a_metadata_leader_whose_state_rots_gets_another", (180, 180), rotten_state),
     ("bit_rot::a_rotten_metadata_server_stays_while_it_is_needed", (240, 240), rotten_and_needed),
 ];
@@ -49,6 +51,44 @@ fn flipped_bytes(scene: &Scene) -> anyhow::Result<()> {
     let log = fs::read_to_string(cluster.layout().log(&victim.name()))?;
     ensure!(log.contains("checksum") || log.contains("corrupt"), "{victim} logged nothing about it");
     Ok(())
+}
+
+fn last_replica(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let run = |words: &[&str]| zabfs(&cluster, words, 2 * LIMIT)?.success();
+    let write_all = |prefix: &str| {
+        (0..FILES).try_for_each(|number| {
+            let path = mnt.join(format!("{prefix}{number}"));
+            fs::write(&path, bytes(number, FILE_BYTES))?;
+            fs::File::open(&path)?.sync_all()
+        })
+    };
+    write_all("rotten")?;
+    flip_bytes_of(&cluster, Server::data(1))?;
+    let lost = [Server::data(2), Server::data(3)];
+    stop(&cluster, lost[0])?;
+    cluster.wait_status("the groups to drop it", LIMIT, |status| match status.data_server(2) {
+        Some(second) if second.groups > 0 => Err(format!("it is in {}", second.groups)),
+        _ => Ok(()),
+    })?;
+    stop(&cluster, lost[1])?;
+    let words = ["data", "lost", "3", "--yes-i-accept-data-loss"];
+    wait_until("a server to count as lost", LIMIT, || run(&words).map_err(|error| format!("{error:#}")))?;
+    run(&["data", "out", "2"])?;
+    [4, 5].into_iter().try_for_each(|id| cluster.start(Server::data(id)))?;
+    write_all("new")?;
+    let fresh = scene.mount(&cluster, "fresh")?;
+    for number in 0..FILES {
+        let (path, right, mut block) =
+            (fresh.join(format!("rotten{number}")), bytes(number, FILE_BYTES), [0; 4096]);
+        let read = fs::read(&path).map(|found| found.len()).map_err(|error| error.raw_os_error());
+        ensure!(read == Err(Some(libc::EIO)), "reading rotten file {number} gives {read:?}");
+        fs::File::open(&path)?.read_exact_at(&mut block, 8192)?;
+        ensure!(block == right[8192..][..4096], "an intact block of file {number} differs");
+        ensure!(fs::read(fresh.join(format!("new{number}")))? == right, "new file {number} differs");
+        fs::remove_file(path)?;
+    }
+    run(&["recovery", "wait"]).map(drop)
 }
 
 /// So short that the metadata servers keep the contents themselves.

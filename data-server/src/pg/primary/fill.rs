@@ -7,19 +7,24 @@ use protocol::{DataServerId, InodeId, mutant};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use super::lost::Unrepaired;
 use super::peer::{CurrentObject, FillProgress, Peer, Stage};
 use super::{Phase, Primary};
 use crate::pg::group::Group;
+use crate::pg::lost;
 use crate::pg::types::{Context, Output};
-use crate::store::{BLOCK_BYTES, ObjectKey, Piece, StoreError};
+use crate::store::{BLOCK_BYTES, LostBlock, ObjectKey, StoreError};
 
 /// Pieces are as long as the credit, in these units: with little of it no client waits behind a long one.
 const PIECE_UNIT_BYTES: u32 = 64 << 10;
+const BLOCK: u32 = BLOCK_BYTES as u32;
 
 /// What one step brought.
 enum Step {
     /// Bytes were sent.
     Sent(usize),
+    /// An object that had lost blocks has none any more.
+    Healed(GroupObject),
     /// Nothing remains.
     Complete,
     /// Nothing but what nobody can read.
@@ -34,10 +39,14 @@ impl Primary {
         if self.phase == Phase::Broken && !mutant!("incomplete-copy-fills-others") {
             return;
         }
-        let mut damaged = Vec::new();
-        let hopeless = self.hopeless();
-        let has_quorum = self.has_quorum(g);
-        for (server, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.stage == Stage::Streaming) {
+        let (mut damaged, mut healed) = (Vec::new(), Vec::new());
+        let (has_quorum, indispensable) = (self.has_quorum(g), self.indispensable(g, cx.now));
+        let is_filled = |(_, peer): &(_, &Peer)| peer.stage == Stage::Streaming && peer.fill.is_some();
+        let filled: Vec<DataServerId> =
+            self.peers.iter().filter(is_filled).map(|(server, _)| *server).collect();
+        for server in &filled {
+            let hopeless = self.unrepaired(*server, indispensable.contains(server));
+            let Some(peer) = self.peers.get_mut(server) else { continue };
             // What clients wait for is not held back for the sake of clients.
             let urgent = peer.needed();
             // The rest of a nearly full disk is for clients: another copy waits until there is room, which it is
@@ -54,6 +63,7 @@ impl Primary {
                 match step(g, cx, peer, &hopeless, allowed.min(g.settings.fill_piece_bytes)) {
                     Ok(Step::Sent(_)) if urgent => {}
                     Ok(Step::Sent(bytes)) => self.credit -= bytes.max(BLOCK_BYTES) as i64,
+                    Ok(Step::Healed(object)) => healed.push(object),
                     Ok(Step::Complete) => complete(g, peer),
                     Ok(Step::Unreadable) => break,
                     Ok(Step::Damaged { object, offset, length }) => {
@@ -67,9 +77,13 @@ impl Primary {
                 }
             }
         }
+        healed.into_iter().for_each(|object| self.replace_lost(object));
         for (server, object, offset, length) in damaged {
             self.begin_repair(g, cx.now, object, offset, length, None);
-            if self.is_hopeless(object) && !mutant!("unreadable-object-ends-the-fill") {
+            if self.is_hopeless(object)
+                && !indispensable.contains(&server)
+                && !mutant!("unreadable-object-ends-the-fill")
+            {
                 self.fill_later(g, server, object);
             }
         }
@@ -114,7 +128,7 @@ fn step(
     g: &mut Group,
     cx: &mut Context<'_>,
     peer: &mut Peer,
-    hopeless: &BTreeSet<GroupObject>,
+    hopeless: &Unrepaired,
     bytes_max: u32,
 ) -> Result<Step, StoreError> {
     let Some(fill) = &mut peer.fill else { return Ok(Step::Complete) };
@@ -145,7 +159,11 @@ fn step(
             },
         }
     }
-    send_piece(g, cx, peer, bytes_max)
+    let sent = send_piece(g, cx, peer, hopeless, bytes_max);
+    if let (Some(fill), Ok(Step::Damaged { .. }) | Err(_)) = (&mut peer.fill, &sent) {
+        fill.put_back();
+    }
+    sent
 }
 
 fn next_behind_cursor(
@@ -162,7 +180,7 @@ fn next_behind_cursor(
     Ok(next.first().map(|(key, _)| GroupObject { inode: InodeId(key.inode), chunk: key.chunk }))
 }
 
-/// Objects of the inode that the member has go; those that exist here become missing one by one.
+/// The inode's objects that exist here become missing one by one, and the member's others go.
 fn send_inode(
     g: &mut Group,
     cx: &mut Context<'_>,
@@ -184,24 +202,50 @@ fn send_inode(
     Ok(Step::Sent(0))
 }
 
-/// The first piece of these bytes that is damaged here. Other errors are left to the piece's own turn.
-fn damaged_piece(
+/// The first of these bytes that are corrupt here and do not count as lost, up to the end of their piece.
+fn to_repair(
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    (fill, hopeless): (&mut FillProgress, &Unrepaired),
+    object: GroupObject,
+    mut bytes: Range<u32>,
+) -> Result<Option<Range<u32>>, StoreError> {
+    loop {
+        bytes.start = bytes.start.max(hopeless.sought_to(fill, object));
+        let piece = bytes.start..bytes.end.min(bytes.start.saturating_add(g.settings.fill_piece_bytes));
+        if piece.is_empty() {
+            return Ok(None);
+        }
+        match cx.store.read(g.copy.key(object), piece.start.into(), piece.len()) {
+            Ok(_) => bytes.start = piece.end,
+            Err(StoreError::Corrupt { block, .. })
+                if hopeless.gives_up(fill, object, piece.start.max(block * BLOCK)) => {}
+            Err(error @ StoreError::Corrupt { block, .. }) => {
+                g.note("filling a member", error);
+                return Ok(Some(block * BLOCK..piece.end));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Reads whole blocks of which some are lost, and records that the object has such.
+fn read_with_lost(
     g: &mut Group,
     cx: &mut Context<'_>,
     object: GroupObject,
-    bytes: Range<u32>,
-) -> Option<Range<u32>> {
-    let piece_bytes = g.settings.fill_piece_bytes;
-    for start in bytes.clone().step_by(piece_bytes as usize) {
-        let piece = start..bytes.end.min(start.saturating_add(piece_bytes));
-        if let Err(error @ StoreError::Corrupt { .. }) =
-            cx.store.read(g.copy.key(object), start.into(), piece.len())
-        {
-            g.note("filling a member", error);
-            return Some(piece);
-        }
+    range: Range<u32>,
+) -> Result<(Bytes, Vec<LostBlock>), StoreError> {
+    let (key, mut lost) = (g.copy.key(object), Vec::new());
+    let (data, corrupt) = lost::read_around(cx, key, range)?;
+    for block in corrupt {
+        let crc = cx.store.checksum(key, block)?.ok_or(StoreError::Corrupt { key, block })?;
+        lost.push(LostBlock { key, block, crc });
     }
-    None
+    if g.copy.keep_lost(cx, object, true)? {
+        tracing::warn!("{key} is copied with its corrupt blocks, so that the group takes writes again");
+    }
+    Ok((data, lost))
 }
 
 /// Sends the next piece of the current object as it is now. Operations that come between the pieces reach the
@@ -210,40 +254,43 @@ fn send_piece(
     g: &mut Group,
     cx: &mut Context<'_>,
     peer: &mut Peer,
+    hopeless: &Unrepaired,
     bytes_max: u32,
 ) -> Result<Step, StoreError> {
     let Some(fill) = &mut peer.fill else { return Ok(Step::Complete) };
     let Some(current) = fill.current else { return Ok(Step::Sent(0)) };
-    let object = current.object;
-    let info = match g.copy.info(cx, object) {
-        Ok(info) => info,
-        Err(error) => {
-            fill.put_back();
-            return Err(error);
-        }
-    };
+    let (object, key) = (current.object, g.copy.key(current.object));
+    let info = g.copy.info(cx, object)?;
     let size = info.map_or(0, |info| info.size as u32);
-    let length = size.saturating_sub(current.offset).min(bytes_max);
+    let mut range = current.offset..current.offset + size.saturating_sub(current.offset).min(bytes_max);
+    let valid = match cx.store.read(key, range.start.into(), range.len()) {
+        Err(StoreError::Corrupt { .. }) => None,
+        read => Some(read?.map(|piece| piece.data).unwrap_or_default()),
+    };
     // The first piece replaces the member's copy, which may have the only valid bytes of a later one.
-    if current.offset == 0
-        && let Some(Range { start, end }) = damaged_piece(g, cx, object, length..size)
-    {
-        fill.put_back();
+    let unchecked = if valid.is_some() { range.end } else { range.start }..if current.offset == 0 {
+        size
+    } else {
+        range.end
+    };
+    if let Some(Range { start, end }) = to_repair(g, cx, (fill, hopeless), object, unchecked)? {
         return Ok(Step::Damaged { object, offset: start, length: end - start });
     }
-    let (segments, payload) =
-        match without_holes(cx, g.copy.key(object), current.offset..current.offset + length) {
-            Ok(read) => read,
-            Err(error) => {
-                fill.put_back();
-                if !matches!(error, StoreError::Corrupt { .. }) {
-                    return Err(error);
-                }
-                g.note("filling a member", error);
-                return Ok(Step::Damaged { object, offset: current.offset, length });
-            }
-        };
-    let end = current.offset + length;
+    let has_lost = hopeless.sought_to(fill, object) > 0;
+    let (data, lost) = match valid {
+        Some(_) if current.offset == 0 && !has_lost && g.copy.keep_lost(cx, object, false)? => {
+            return Ok(Step::Healed(object));
+        }
+        Some(data) => (data, Vec::new()),
+        None if has_lost => {
+            range = range.start / BLOCK * BLOCK..size.min(range.end.next_multiple_of(BLOCK));
+            read_with_lost(g, cx, object, range.clone())?
+        }
+        // The disk has read at the second attempt what it could not at the first.
+        None => return Ok(Step::Damaged { object, offset: range.start, length: range.end - range.start }),
+    };
+    let end = range.end;
+    let (segments, payload) = without_holes(cx, key, range, &data)?;
     let last = (end >= size).then_some(info.map(|_| size));
     let first = current.offset == 0;
     let push = Push {
@@ -260,14 +307,14 @@ fn send_piece(
     if last.is_none() {
         fill.current = Some(CurrentObject { offset: end, ..current });
     } else {
-        fill.current = None;
+        (fill.current, fill.sought) = (None, None);
         fill.pushed += 1;
         if current.advances_cursor {
             fill.cursor = Cursor::At(object);
         }
     }
     let bytes = payload.len();
-    peer.stream(g, StreamBody::Push(push), payload);
+    peer.stream(g, StreamBody::Push(push), lost::encode(payload, &lost));
     g.outputs.push_back(Output::Copied { whole: last.is_some(), bytes });
     Ok(Step::Sent(bytes))
 }
@@ -278,9 +325,11 @@ fn without_holes(
     cx: &mut Context<'_>,
     key: ObjectKey,
     range: Range<u32>,
+    data: &Bytes,
 ) -> Result<(Vec<(u32, u32)>, Bytes), StoreError> {
-    let piece = if range.is_empty() { None } else { cx.store.read(key, range.start.into(), range.len())? };
-    let Some(Piece { data, .. }) = piece else { return Ok(Default::default()) };
+    if data.is_empty() {
+        return Ok(Default::default());
+    }
     let parts = cx.store.stored(key, range.clone())?;
     let of = |part: &Range<u32>| {
         data.slice((part.start - range.start) as usize..(part.end - range.start) as usize)

@@ -18,6 +18,7 @@ mod commit;
 mod confirm;
 mod fill;
 mod leases;
+mod lost;
 mod order;
 mod peer;
 mod repair;
@@ -392,6 +393,8 @@ impl Primary {
             return;
         }
         for peer in peers.values_mut() {
+            let is_probed = matches!(peer.stage, Stage::Probing(_));
+            peer.unanswered_since = peer.unanswered_since.or(Some(cx.now)).filter(|_| is_probed);
             let asked = *fetching == Some((peer.member.server, peer.link));
             let filled = *phase == Phase::TakingOver && peer.fill.is_some();
             let awaited = peer.is_awaited(head) || asked || filled;

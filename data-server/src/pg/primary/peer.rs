@@ -8,6 +8,7 @@ use protocol::mutant;
 use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, Room, StreamBody, Unit};
 
 use super::confirm::Confirmation;
+use super::lost::Unrepaired;
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 
@@ -63,6 +64,8 @@ pub(super) struct FillProgress {
     /// Those of them of which nobody has the bytes: they come last.
     pub(super) unreadable: BTreeSet<GroupObject>,
     pub(super) current: Option<CurrentObject>,
+    /// An object, and the offset up to which its corrupt blocks were sought in vain.
+    pub(super) sought: Option<(GroupObject, u32)>,
     /// Objects pushed, for the estimate of what remains.
     pub(super) pushed: u64,
 }
@@ -77,7 +80,7 @@ pub(super) struct CurrentObject {
 
 impl FillProgress {
     pub(super) fn new(cursor: Cursor, missing: BTreeSet<Unit>) -> Self {
-        FillProgress { cursor, missing, unreadable: BTreeSet::new(), current: None, pushed: 0 }
+        FillProgress { cursor, missing, unreadable: BTreeSet::new(), current: None, sought: None, pushed: 0 }
     }
 
     /// Takes out what is to be copied next of what is missing, if it can be.
@@ -89,8 +92,8 @@ impl FillProgress {
 
     /// Takes out what could not be copied before: it may have been written anew. Not what was `hopeless` a moment ago, as it
     /// would be sent up to the damage each time.
-    pub(super) fn next_unreadable(&mut self, hopeless: &BTreeSet<GroupObject>) -> Option<GroupObject> {
-        let object = *self.unreadable.iter().find(|object| !hopeless.contains(object))?;
+    pub(super) fn next_unreadable(&mut self, hopeless: &Unrepaired) -> Option<GroupObject> {
+        let object = *self.unreadable.iter().find(|object| !hopeless.postpones(**object))?;
         self.unreadable.remove(&object);
         self.missing.remove(&Unit::Object(object));
         Some(object)
@@ -177,6 +180,8 @@ pub(super) struct Peer {
     pub(super) quiet_since: Option<Tick>,
     /// Since when something waits for it without progress.
     pub(super) waiting_since: Option<Tick>,
+    /// Since when it has answered no `Hello`.
+    pub(super) unanswered_since: Option<Tick>,
     pub(super) confirmation: Confirmation,
 }
 
@@ -207,6 +212,7 @@ impl Peer {
             greeted_head: 0,
             quiet_since: None,
             waiting_since: None,
+            unanswered_since: None,
             confirmation: Confirmation::default(),
         }
     }

@@ -9,6 +9,7 @@ use protocol::data::DataError;
 use protocol::replication::{GroupObject, StreamBody};
 use protocol::{DataServerId, mutant};
 
+use super::lost::Unrepaired;
 use super::peer::{Peer, PeerRole, Stage};
 use super::{Primary, Request, order};
 use crate::pg::group::Group;
@@ -137,9 +138,16 @@ impl Primary {
         self.repairs.values().any(|repair| repair.object == object && repair.hopeless.is_some())
     }
 
-    /// All such objects.
-    pub(super) fn hopeless(&self) -> BTreeSet<GroupObject> {
-        self.repairs.values().filter(|repair| repair.hopeless.is_some()).map(|repair| repair.object).collect()
+    /// What that means for the backfill of `server`.
+    pub(super) fn unrepaired(&self, server: DataServerId, is_indispensable: bool) -> Unrepaired {
+        let hopeless = self.repairs.values().filter(|repair| repair.hopeless.is_some());
+        if !is_indispensable {
+            return Unrepaired::Awaited(hopeless.map(|repair| repair.object).collect());
+        }
+        let asked = hopeless.filter(|repair| repair.refused.contains(&server));
+        Unrepaired::Lost(
+            asked.map(|repair| (repair.object, repair.offset..repair.offset + repair.length)).collect(),
+        )
     }
 
     pub(super) fn take_repair_waiters(&mut self) -> Vec<Request> {
@@ -156,6 +164,7 @@ impl Primary {
         let Some(repair) = self.repairs.get_mut(&id) else { return };
         let mut candidates: Vec<&mut Peer> =
             self.peers.values_mut().filter(|peer| !repair.refused.contains(&peer.member.server)).collect();
+        candidates.retain(|peer| !peer.is_absent(g, now));
         if mutant!("only-whole-members-repair") {
             candidates.retain(|peer| peer.role == PeerRole::Certain && peer.fill.is_none());
         }
@@ -174,14 +183,14 @@ impl Primary {
                 run.undecided += 1;
             }
             // No new member is complete without these bytes, so that the group may wait for them in vain.
-            let hint = if self.has_quorum(g) {
+            let hint = if self.has_quorum(g) || g.copies_lost_blocks {
                 ""
             } else {
                 ", after 'zabfs pool set NAME min_size=1', as this group takes no writes before another replica is complete"
             };
             tracing::error!(
-                "placement group {}: no replica has valid bytes of chunk {chunk} of inode {} at {offset}; restore the file \
-                 from a backup, or remove it{hint}",
+                "placement group {}: no replica has valid bytes of chunk {chunk} of inode {} at {offset}; start the data \
+                 servers that are down, or else restore the file from a backup or remove it{hint}",
                 g.copy.pg,
                 inode.0
             );

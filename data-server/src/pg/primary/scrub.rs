@@ -139,6 +139,12 @@ impl Primary {
         self.is_scrubbing(g) && self.scrub.credit <= 0
     }
 
+    /// The object has no lost blocks here any more. Certain members may, and get it anew.
+    pub(super) fn replace_lost(&mut self, object: GroupObject) {
+        let certain = self.peers.values().filter(|peer| peer.role == PeerRole::Certain);
+        self.scrub.replace.extend(certain.map(|peer| (peer.member.server, object)));
+    }
+
     /// Requests for what is being replaced here wait.
     pub(super) fn is_pulling(&self, unit: Unit) -> bool {
         self.scrub.pull.as_ref().is_some_and(|pull| touches(unit, Unit::Object(pull.object)))

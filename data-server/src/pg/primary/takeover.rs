@@ -275,7 +275,7 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
     let Some(status) = peer.status.clone() else { return BroughtUp::OnItsWay };
     let log = &g.copy.log;
     let whole = status.fill.is_none() || mutant!("half-filled-member-is-whole");
-    let prefix = whole && log.contains(status.head);
+    let prefix = whole && log.contains(status.head) && peer.objects_to_recheck(g).is_empty();
     if prefix && status.head == log.head() {
         peer.stage = Stage::Streaming;
         return BroughtUp::OnItsWay;
@@ -345,6 +345,7 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
                 stray.into_iter().chain(log.units_after(common.sequence)).collect();
             let unfinished = status.fill.into_iter().flat_map(|fill| fill.missing);
             missing.extend(unfinished.filter(|_| !mutant!("resumed-fill-forgets-what-is-missing")));
+            missing.extend(peer.objects_to_recheck(g).into_iter().map(Unit::Object));
             match is_list_short(g, cx, &missing) {
                 // What it had beyond the common history was given up after a loss of power.
                 true => {

@@ -19,6 +19,7 @@
 mod check;
 mod clients;
 mod failover;
+mod lost;
 mod masks;
 mod member;
 mod meta;

@@ -1,6 +1,7 @@
 //! A store in memory that can lose what was not synced, refuse for lack of room, and hold damaged objects.
 
 use protocol::crc32c::crc32c;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -9,8 +10,8 @@ use protocol::replication::Room;
 
 use crate::pg::types::PgStore;
 use crate::store::{
-    BLOCK_BYTES, Digest, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, StoreError, Submitted, Ticket,
-    Transaction,
+    BLOCK_BYTES, Digest, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, StoreError,
+    Submitted, Ticket, Transaction,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -302,7 +303,40 @@ fn is_between(place: (u64, u32), from: (u64, u32), to: Option<(u64, u32)>) -> bo
     place >= from && to.is_none_or(|to| place < to)
 }
 
+thread_local! {
+    /// A damaged block keeps its right bytes here, in the place of a checksum. These are the bytes of the checksums given out.
+    static CHECKSUMMED: RefCell<BTreeMap<u32, Bytes>> = RefCell::default();
+}
+
 impl PgStore for SimStore {
+    fn checksum(&mut self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
+        let object = self.now.objects.get(&key);
+        let Some(bytes) = object.and_then(|object| object.data.chunks(BLOCK_BYTES).nth(block as usize))
+        else {
+            return Ok(None);
+        };
+        CHECKSUMMED.with_borrow_mut(|known| known.insert(crc32c(bytes), Bytes::copy_from_slice(bytes)));
+        Ok(Some(crc32c(bytes)))
+    }
+
+    fn submit_with_lost(
+        &mut self,
+        mut transaction: Transaction,
+        lost: &[LostBlock],
+    ) -> Result<Submitted, StoreError> {
+        for &LostBlock { key, block, crc } in lost {
+            let Some(&Op::Write { truncate_seq, version, .. }) = transaction.ops.last() else {
+                panic!("a lost block is written first")
+            };
+            let (offset, data) =
+                (u64::from(block) * BLOCK_BYTES as u64, CHECKSUMMED.with_borrow(|known| known[&crc].clone()));
+            transaction.ops.push(Op::Write { key, offset, data, crc, truncate_seq, version });
+        }
+        let submitted = self.submit(transaction)?;
+        self.damaged.extend(lost.iter().map(|lost| (lost.key, lost.block.into())));
+        Ok(submitted)
+    }
+
     fn submit(&mut self, transaction: Transaction) -> Result<Submitted, StoreError> {
         if self.busy {
             return Err(StoreError::Busy);
@@ -399,7 +433,7 @@ impl PgStore for SimStore {
     /// Zeros are holes here.
     fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
         let Some(object) = self.now.objects.get(&key) else { return Ok(Vec::new()) };
-        let is_hole = object.data[bytes.start as usize..bytes.end as usize].iter().all(|byte| *byte == 0);
+        let is_hole = object.data.iter().skip(bytes.start as usize).take(bytes.len()).all(|byte| *byte == 0);
         Ok((!is_hole).then_some(bytes).into_iter().collect())
     }
 

@@ -230,7 +230,7 @@ pub(super) struct World {
     arrival: BTreeMap<(DataServerId, DataServerId), u64>,
     faults: Faults,
     /// Bytes of recovery per tick: from a burst down to an object in seconds.
-    recovery_credit: i64,
+    pub(super) recovery_credit: i64,
     /// Entries kept of the operation log.
     pub(super) log_max: usize,
     pub(super) fill_objects_max: usize,
@@ -254,6 +254,7 @@ pub(super) struct World {
     pub(super) coverage: Coverage,
     /// Directions in which links are silent, and until when.
     silent: BTreeMap<(DataServerId, DataServerId), u64>,
+    pub(super) cluster_version: u16,
     /// Tell everything (`TRACE=1` in the environment).
     trace: bool,
 }
@@ -312,6 +313,7 @@ impl World {
             digest: 0xcbf2_9ce4_8422_2325,
             coverage: Coverage::default(),
             silent: BTreeMap::new(),
+            cluster_version: protocol::version::NEWEST,
             trace: std::env::var("TRACE").is_ok(),
         };
         for id in 0..servers {
@@ -601,7 +603,7 @@ impl World {
 
     /// Lets a replica do something, and does what it wants.
     fn with(&mut self, server: DataServerId, pg: PgId, act: impl FnOnce(&mut Replica, &mut Context<'_>)) {
-        let now = self.now;
+        let (now, version) = (self.now, self.cluster_version);
         let node = self.node(server);
         let Some(mut replica) = node.replicas.remove(&pg) else { return };
         let mut outputs = Vec::new();
@@ -614,6 +616,7 @@ impl World {
         let short = |replica: &Replica| {
             replica.is_active() && replica.certain_members() < replica.group.view.min_size
         };
+        replica.set_cluster_version(version);
         let before = short(&replica).then(|| replica.position());
         act(&mut replica, &mut cx);
         if before.is_some_and(|before| short(&replica) && replica.position() > before) {

@@ -42,6 +42,32 @@ fn a_flipped_byte_spoils_its_block_and_nothing_else() {
     assert!(store.verify(K).unwrap().is_some());
 }
 
+#[test]
+fn a_lost_block_is_corrupt_in_memory_and_after_a_kill_until_it_is_repaired() {
+    // One goes into the journal, and one to the extents.
+    for len in [3 * 4096, 10 * 4096] {
+        let (disk, data) = (SimDisk::new(1), pattern(len, 1));
+        let (store, right) = (open(&disk, small_config()).unwrap(), &data[4096..8192]);
+        let lost = LostBlock { key: K, block: 1, crc: crc32c(right) };
+        let refused = store.submit_with_lost(&Transaction::default(), &[lost]);
+        assert!(matches!(refused, Err(StoreError::Invalid(_))), "{refused:?}");
+        store.submit_with_lost(&Transaction::new(vec![write(K, 0, &data, 1)]), &[lost]).unwrap();
+        let check = |store: &Store| {
+            let corrupt = StoreError::Corrupt { key: K, block: 1 };
+            assert_eq!(store.read(K, 0, len), Err(corrupt.clone()));
+            assert_eq!(submit(store, vec![write(K, 4097, b"x", 2)]), Err(corrupt));
+            assert_eq!(store.read(K, 8192, len).unwrap().unwrap().data, data[8192..]);
+            assert_eq!((store.checksum(K, 1), store.fits(K, 4096, right)), (Ok(Some(lost.crc)), Ok(true)));
+        };
+        check(&store);
+        while store.step_write() {}
+        let store = open(&disk.process_killed(), small_config()).unwrap();
+        check(&store);
+        submit(&store, vec![write(K, 4096, right, 1)]).unwrap();
+        assert_eq!(store.read(K, 0, len).unwrap().unwrap().data, data);
+    }
+}
+
 /// Counts reads from now on.
 fn count_reads(disk: &SimDisk, reads: &Arc<AtomicU64>) {
     let (again, reads) = (disk.clone(), Arc::clone(reads));

@@ -107,13 +107,17 @@ impl World {
 
     /// Asks the primary for the sweep of a truncation to 0 bytes. The answer is a late one.
     pub(in crate::pg::simulation) fn cut_to_nothing(&mut self, inode: u64) {
+        self.cut_to(inode, 0);
+    }
+
+    pub(in crate::pg::simulation) fn cut_to(&mut self, inode: u64, size: u64) {
         let Some(primary) = self.meta.config().primary else { return };
         let body = DataRequest::TrimInode {
             pg: PG,
             pg_num: self.meta.pg_num,
             inode: protocol::InodeId(inode),
             chunk_size: self.meta.chunk_size,
-            truncations: vec![protocol::Truncation { seq: 1, size: 0 }],
+            truncations: vec![protocol::Truncation { seq: 1, size }],
             floor: 1,
         };
         self.said = None;

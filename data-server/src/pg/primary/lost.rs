@@ -1,0 +1,82 @@
+//! Which backfills go on without the blocks that no reachable replica can read.
+//!
+//! Only those do that the group needs for `min_size`. The others wait, so the group stays below `size`, and a server that
+//! returns with the bytes does not delete its copy as a stray.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use protocol::DataServerId;
+use protocol::replication::GroupObject;
+
+use super::Primary;
+use super::peer::{FillProgress, Peer, PeerRole, Stage};
+use crate::pg::group::Group;
+use crate::pg::types::Tick;
+
+/// A repair waits for a silent member for so many times `grace_ms`, which outlasts a restart.
+const ABSENT_AFTER_GRACES: u64 = 10;
+
+impl Peer {
+    /// Whether repairs have stopped waiting for it. They never do where a group can only write at its full size.
+    pub(super) fn is_absent(&self, g: &Group, now: Tick) -> bool {
+        let timeout_ms = ABSENT_AFTER_GRACES * g.settings.grace_ms;
+        g.copies_lost_blocks
+            && g.view.min_size < g.view.size
+            && matches!(self.stage, Stage::Probing(_))
+            && self.unanswered_since.is_some_and(|since| now.since(since) >= timeout_ms)
+    }
+
+    /// The objects with lost blocks that it must be sent before it may become certain. That asks it for those blocks.
+    pub(super) fn objects_to_recheck(&self, g: &Group) -> Vec<GroupObject> {
+        let may_be_promoted = self.role != PeerRole::Certain && !g.is_undivided();
+        g.copy.lost.iter().copied().filter(|_| may_be_promoted).collect()
+    }
+}
+
+impl Primary {
+    /// The members that are being filled, and without which the group takes no writes.
+    pub(super) fn indispensable(&self, g: &Group, now: Tick) -> BTreeSet<DataServerId> {
+        let is_filled =
+            |peer: &&Peer| g.copies_lost_blocks && peer.stage == Stage::Streaming && peer.fill.is_some();
+        let is_complete = |peer: &&Peer| match peer.role {
+            PeerRole::Certain => peer.fill.is_none() && !peer.is_absent(g, now),
+            PeerRole::Uncertain | PeerRole::Learner => peer.is_whole(),
+        };
+        let lacking = g.view.min_size.saturating_sub(1 + self.peers.values().filter(is_complete).count());
+        let mut filled: Vec<&Peer> = self.peers.values().filter(is_filled).collect();
+        filled.sort_by_key(|peer| (!peer.needed(), peer.waits_for_room()));
+        filled.iter().take(lacking).map(|peer| peer.member.server).collect()
+    }
+}
+
+/// What one member's backfill does about corrupt blocks that repairs have just sought in vain.
+pub(super) enum Unrepaired {
+    /// It leaves these objects for later.
+    Awaited(BTreeSet<GroupObject>),
+    /// It sends the corrupt blocks in these ranges as lost. The member itself was asked for them too.
+    Lost(Vec<(GroupObject, Range<u32>)>),
+}
+
+impl Unrepaired {
+    pub(super) fn postpones(&self, object: GroupObject) -> bool {
+        matches!(self, Self::Awaited(objects) if objects.contains(&object))
+    }
+
+    /// The offset up to which the object need not be checked again.
+    pub(super) fn sought_to(&self, fill: &FillProgress, object: GroupObject) -> u32 {
+        match (self, fill.sought) {
+            (Self::Lost(_), Some((sought, end))) if sought == object => end,
+            _ => 0,
+        }
+    }
+
+    /// Whether the corrupt block at `offset` counts as lost. To be asked in the order of the blocks.
+    pub(super) fn gives_up(&self, fill: &mut FillProgress, object: GroupObject, offset: u32) -> bool {
+        let Self::Lost(ranges) = self else { return false };
+        if let Some((_, range)) = ranges.iter().find(|(of, range)| *of == object && range.contains(&offset)) {
+            fill.sought = Some((object, range.end.max(self.sought_to(fill, object))));
+        }
+        offset < self.sought_to(fill, object)
+    }
+}
