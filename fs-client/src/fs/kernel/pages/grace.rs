@@ -85,6 +85,13 @@ impl ZabFs {
         let below: Vec<_> =
             zeroing.iter().filter_map(Awaited::answer).filter(|answer| answer.size < size).collect();
         self.outwait_dropping(node, &below).await;
+        // Those with larger sizes may still be blocked, and zero a page after this grace period.
+        let is_left = |answer: &Untaken| self.pages.answers.borrow().is_untaken(answer);
+        zeroing
+            .iter()
+            .filter_map(Awaited::answer)
+            .filter(is_left)
+            .for_each(|answer| node.padding().note(answer.size));
         let _ = self.invalidate(node.clone(), start..u64::MAX).await;
         self.outwait_page_users(node, is_locked).await;
         node.padding().cleared(start, begun);
