@@ -108,6 +108,28 @@ pub(crate) fn refer_through_any(inode: InodeId, device: Device) -> Option<OwnedF
     all().into_iter().filter_map(|pid| refer_through(pid, inode, device)).find(is_it)
 }
 
+/// The topmost directory on `device` above one that the thread works in, or has a descriptor of.
+pub(crate) fn root_above(thread: u32, device: Device) -> Option<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let open = descriptors(thread, device).into_iter().map(|(fd, _)| format!("fd/{fd}"));
+    let links = ["cwd", "root"]
+        .map(String::from)
+        .into_iter()
+        .chain(open)
+        .map(|link| format!("/proc/{thread}/{link}"));
+    let mut directory = links
+        .filter(|link| inode_on(device, CWD, link).is_some())
+        .find_map(|link| openat(CWD, link, flags, Mode::empty()).ok())?;
+    loop {
+        let (inode, parent) =
+            (inode_on(device, &directory, "")?, openat(&directory, "..", flags, Mode::empty()).ok()?);
+        if inode_on(device, &parent, "").is_none_or(|above| above == inode) {
+            return Some(directory);
+        }
+        directory = parent;
+    }
+}
+
 fn refer_through(pid: u32, inode: InodeId, device: Device) -> Option<OwnedFd> {
     let (fd, _) = descriptors(pid, device).into_iter().find(|(_, open)| *open == inode)?;
     openat(CWD, format!("/proc/{pid}/fd/{fd}"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
@@ -334,6 +356,16 @@ mod tests {
         assert_eq!(open(libc::O_PATH | libc::O_CLOEXEC), Some(Intent::Refer));
         assert_eq!(open(libc::O_RDWR), None);
         assert_eq!(parse_intent("running\n"), Some(Intent::Unknown));
+    }
+
+    #[test]
+    fn the_root_of_a_file_system_is_found_above_an_open_directory() {
+        let (_open, root) =
+            (std::fs::File::open("/proc/self/task").unwrap(), std::fs::metadata("/proc").unwrap());
+        let device = (rustix::fs::major(root.dev()), rustix::fs::minor(root.dev()));
+        let found = root_above(std::process::id(), device).unwrap();
+        assert_eq!(inode_on(device, found, ""), Some(InodeId(root.ino())));
+        assert!(root_above(std::process::id(), (0, 0)).is_none());
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | the path | a directory, which cannot have a second name |
 //!
 //! All but the descriptor begin at the mount point. If that is gone, hidden or read-only, they begin at a
-//! [spare mount](crate::fuse::spare).
+//! [spare mount](crate::fuse::spare), or else above the directory from which the caller has reached the file.
 
 use super::Kernel;
 use super::callers::SEARCH_TIMEOUT;
@@ -43,6 +43,8 @@ enum Way {
 enum Start {
     Mountpoint,
     Spare,
+    /// Above a directory of this thread.
+    Caller(u32),
 }
 
 #[derive(PartialEq, Eq)]
@@ -106,6 +108,7 @@ impl Kernel {
     pub(in crate::fs) async fn raise_view_size(
         &self,
         (node, inode): (u64, InodeId),
+        caller: u32,
         size: u64,
         patience: Duration,
     ) -> Option<u64> {
@@ -113,7 +116,10 @@ impl Kernel {
             return model.correct_size(node, size..=u64::MAX, patience).await;
         }
         let correct = move |file| processes::correct_size(file, &(size..=u64::MAX), patience);
-        for start in [Start::Mountpoint, Start::Spare] {
+        for start in [Start::Mountpoint, Start::Spare]
+            .into_iter()
+            .chain(self.sees(caller).then_some(Start::Caller(caller)))
+        {
             match self.call(inode, (start, Way::PrivateName(node)), LOOKUP_TIMEOUT, correct).await {
                 Err(Miss::Unreachable) => {}
                 believed => return believed.ok(),
@@ -154,6 +160,8 @@ impl Kernel {
             (self.sees_processes.get() && !is_seen, Start::Mountpoint, Way::Search, SEARCH_TIMEOUT),
             (true, Start::Mountpoint, Way::PrivateName(inode.0), limit),
             (true, Start::Spare, Way::PrivateName(inode.0), limit),
+            (is_seen, Start::Caller(caller), Way::PrivateName(inode.0), limit),
+            (is_seen, Start::Mountpoint, Way::Search, SEARCH_TIMEOUT),
         ];
         for (_, start, way, limit) in ways.into_iter().filter(|(is_open, ..)| *is_open) {
             let is_private = matches!(way, Way::PrivateName(_));
@@ -185,7 +193,17 @@ impl Kernel {
                 .map_or(mountpoint, |root| format!("/proc/self/fd/{}/", root.as_raw_fd()).into());
             let (found, finding) = mpsc::sync_channel(0);
             let calling = threads::spawn_apart(move || {
-                let file = way.refer(inode, &root, device)?;
+                let file = match start {
+                    Start::Mountpoint | Start::Spare => way.refer(inode, &root, device)?,
+                    Start::Caller(thread) => {
+                        let root = processes::root_above(thread, device)?;
+                        way.refer(
+                            inode,
+                            format!("/proc/thread-self/fd/{}/", root.as_raw_fd()).as_ref(),
+                            device,
+                        )?
+                    }
+                };
                 found.send(()).ok().and_then(|()| call(file))
             });
             let calling = calling.ok_or(Miss::Late)?;

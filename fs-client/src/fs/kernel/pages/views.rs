@@ -87,7 +87,7 @@ impl ZabFs {
         }
         match &answer {
             Ok(Reply::Attributes(attr, _) | Reply::Statx(attr, _)) if is_stat => {
-                self.raise_in_view((view, id), attr).await;
+                self.raise_in_view((view, id), request.pid, attr).await;
                 self.views.check_open(view)?;
                 self.offer_in_view(id, attr);
             }
@@ -115,7 +115,7 @@ impl ZabFs {
     }
 
     /// Returns when no extension can hide this size from `stat`, or the view has ended.
-    async fn raise_in_view(self: &Rc<Self>, (view, id): (u64, u64), attr: &Attr) {
+    async fn raise_in_view(self: &Rc<Self>, (view, id): (u64, u64), thread: u32, attr: &Attr) {
         let (sizes, mut wanted, mut backoff) = (&self.pages.view_sizes, attr.size, pauses());
         let mut contends = false;
         for round in (0..).take_while(|_| self.views.check_open(view).is_ok()) {
@@ -127,7 +127,7 @@ impl ZabFs {
             if !falls_short() {
                 break;
             }
-            match self.kernel.raise_view_size((id, attr.inode), wanted, patience(round)).await {
+            match self.kernel.raise_view_size((id, attr.inode), thread, wanted, patience(round)).await {
                 Some(believed) if believed < wanted => {}
                 believed => {
                     // A call that has begun since may have cut the file.
