@@ -8,6 +8,7 @@
 //! | [`padding`] | when the kernel may have a larger size without showing zeros | `fs::kernel::pages` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
 //! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
+//! | [`timeouts`] | kernel timeouts that may outlast their leases | `fs::kernel::timeouts` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
@@ -16,5 +17,6 @@ pub(crate) mod cache;
 pub(crate) mod padding;
 pub(crate) mod prefetch;
 pub(crate) mod removers;
+pub(crate) mod timeouts;
 pub(crate) mod write_buffers;
 pub(crate) mod write_lease;

@@ -263,7 +263,7 @@ impl ZabFs {
             return Err(Errno(libc::ENODATA));
         }
         if let Some(node) = kernel::reach::privately_named(request, &operation) {
-            return Box::pin(self.look_up_private(node)).await;
+            return Box::pin(self.look_up_private(request.pid, node)).await;
         }
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
@@ -338,11 +338,11 @@ impl ZabFs {
             Operation::Lookup { name } => self.lookup(request, name, &interrupt).await,
             Operation::GetAttr { handle } => {
                 let attr = self.stat_for_kernel(request, handle).await?;
-                Ok(Reply::Attributes(attr, self.attr_timeout(&attr)))
+                Ok(Reply::Attributes(attr, self.attr_timeout(request.pid, &attr)))
             }
             Operation::Statx { .. } => {
                 let attr = self.stat_for_kernel(request, None).await?;
-                Ok(Reply::Statx(attr, self.attr_timeout(&attr)))
+                Ok(Reply::Statx(attr, self.attr_timeout(request.pid, &attr)))
             }
             Operation::SetAttr(change) => Box::pin(self.setattr(request, change, &interrupt)).await,
             Operation::ReadLink => {
@@ -488,7 +488,9 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
+        self.end_loan(request.pid);
         let answer = self.clone().answer(request, operation, interrupt).await;
+        self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);
         answer.unwrap_or_else(Reply::Error)
     }
@@ -507,10 +509,6 @@ impl Filesystem for ZabFs {
                 self.meta.forget_nameless(InodeId(node));
             }
         }
-    }
-
-    fn replied(&self) {
-        self.check_timeouts();
     }
 
     async fn unmounting(self: Rc<Self>) {

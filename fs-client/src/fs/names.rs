@@ -32,7 +32,7 @@ impl ZabFs {
         {
             return Ok(Reply::Entry(twin));
         }
-        let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
+        let entry = self.entry(request.pid, attr, name.as_ref().map(|name| (self.inode(request.node), name)));
         self.offer_entry(request.pid, request.node, &entry);
         if let Some(name) = name {
             self.note_lookup((request, caller), (name, &attr), known_parent);
@@ -94,7 +94,7 @@ impl ZabFs {
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let attr = self.engine.namespace.make(change, place.clone(), new).await?;
         self.note_creation(request, &attr);
-        Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
+        Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
     }
 
     pub(super) async fn link(
@@ -110,7 +110,7 @@ impl ZabFs {
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let attr = self.engine.namespace.link(change, self.inode(source), place.clone()).await?;
         let attr = self.impose_size(request.pid, attr, false, caller).await;
-        Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
+        Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
     }
 
     pub(super) async fn remove(
@@ -164,8 +164,9 @@ impl ZabFs {
         let renamed =
             self.engine.namespace.rename(change, &rename, self.must_yield(request.pid, &places)).await;
         self.end_name_change((request.pid, caller), &places, renamed)?;
-        if places.iter().any(|place| self.names.expiries.has(place)) {
-            self.clone().expire(places.to_vec());
+        self.move_timeout(&rename.from, &rename.to);
+        if mode == RenameMode::Exchange {
+            self.move_timeout(&rename.to, &rename.from);
         }
         let count = if mode == RenameMode::Exchange { 2 } else { 1 };
         for (inode, place) in moved.into_iter().zip(places).take(count) {

@@ -100,12 +100,6 @@ impl MetaClient {
         self.cache.borrow().until_horizon(os::boottime())
     }
 
-    /// Timeouts that were given for `inodes` at `given` have reached the kernel only now.
-    pub(crate) fn lent_late(&self, given: Duration, inodes: &[InodeId]) {
-        let stale = self.cache.borrow_mut().delay(given, os::boottime().saturating_sub(given), Some(inodes));
-        self.drop_stale(stale);
-    }
-
     /// Since when a request that is read now may have been waiting.
     pub(crate) fn earliest_request(&self) -> Duration {
         self.cache.borrow().earliest_request(os::boottime())

@@ -144,7 +144,7 @@ impl ZabFs {
             None => return self.release_forgotten(request, operation, interrupt).await,
         };
         match operation {
-            Operation::Lookup { name } => self.special_lookup(id, node, name).await,
+            Operation::Lookup { name } => self.special_lookup(request.pid, id, node, name).await,
             Operation::GetAttr { .. } => Ok(Reply::Attributes(self.special_attr(id, &node).await?, UNCACHED)),
             Operation::Statx { .. } => Ok(Reply::Statx(self.special_attr(id, &node).await?, UNCACHED)),
             Operation::SetAttr(change) => self.special_setattr(id, &node, &change).await,

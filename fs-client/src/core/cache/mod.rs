@@ -27,6 +27,7 @@ mod xattrs;
 
 pub(super) use grant::count_down;
 pub(crate) use revoke::{Recalled, Stale};
+pub(super) use serve::CONSUMED_WITHIN;
 pub(crate) use serve::Listed;
 pub(crate) use targets::{Order, Targets};
 

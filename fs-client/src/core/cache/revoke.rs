@@ -243,7 +243,7 @@ impl Cache {
         if now > checked + STALL_MIN {
             self.stall = checked..now;
         }
-        self.delay(checked, suspended.saturating_sub(before), None)
+        self.delay(checked, suspended.saturating_sub(before))
     }
 
     /// The earliest time at which the kernel may have made a request that is read `now`: this process may have been stopped.
@@ -255,14 +255,13 @@ impl Cache {
         }
     }
 
-    /// Timeouts that were running at `since` were stopped for `pause`: those of `inodes`, or all.
-    pub(crate) fn delay(&mut self, since: Duration, pause: Duration, inodes: Option<&[InodeId]>) -> Stale {
+    /// Timeouts that were running at `since` were stopped for `pause`.
+    pub(super) fn delay(&mut self, since: Duration, pause: Duration) -> Stale {
         let mut stale = Stale::default();
         if pause <= CONSUMED_WITHIN / 2 {
             return stale;
         }
-        for inode in inodes.map_or_else(|| self.entries.keys().copied().collect(), <[InodeId]>::to_vec) {
-            let Some(entry) = self.entries.get_mut(&inode) else { continue };
+        for (&inode, entry) in &mut self.entries {
             if since < entry.attr_until {
                 entry.attr_until += pause;
                 stale.attributes.push(inode);

@@ -6,8 +6,8 @@ use protocol::lease::Target;
 use protocol::{Attr, EntryName, FileView, InodeId, MapEpoch};
 use std::time::Duration;
 
-/// A timeout starts when the kernel consumes the reply. It is taken to have done so this long after it was given.
-pub(super) const CONSUMED_WITHIN: Duration = Duration::from_millis(100);
+/// A timeout starts when the kernel consumes the reply. One that starts later than this is [revoked](crate::core::timeouts).
+pub(in crate::core) const CONSUMED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A directory entry, with its attributes if they are at hand.
 #[derive(Clone, Debug, PartialEq, Eq)]

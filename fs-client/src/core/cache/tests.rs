@@ -182,7 +182,7 @@ fn an_attachment_reasserts_what_the_kernel_has_and_a_late_one_nothing() {
         "the kernel may have started its timeout late"
     );
     assert!(!cache.renew(NOW + TERM, NOW + TERM, TIMEOUT, 0, u32::MAX));
-    let (leases, stale) = cache.attach(NOW + TERM + serve::CONSUMED_WITHIN);
+    let (leases, stale) = cache.attach(NOW + TERM + CONSUMED_WITHIN);
     assert_eq!((leases, stale.pages, cache.usage().bytes), (vec![], vec![FILE], 0));
 }
 
@@ -228,7 +228,7 @@ fn a_suspension_expires_what_the_kernel_has() {
     let mut cache = filled();
     cache.lend_attr(NOW, &attr(FILE.0, 3));
     cache.lend_name(NOW, DIRECTORY, &name("f"), FILE);
-    let stale = cache.delay(NOW, TIMEOUT, None);
+    let stale = cache.delay(NOW, TIMEOUT);
     assert_eq!((stale.attributes, stale.names), (vec![FILE], vec![(DIRECTORY, name("f"))]));
 }
 

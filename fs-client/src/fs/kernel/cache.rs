@@ -73,9 +73,6 @@ pub(in crate::fs) struct Lending {
     /// Nodes whose ACL the kernel has read since their last GETATTR. It drops its copy before a GETATTR, but not before
     /// every LOOKUP, so a LOOKUP must not extend the time in which it uses that copy.
     acl_copies: RefCell<BTreeSet<u64>>,
-    /// Inodes with timeouts in the reply that is being made, and when the first was computed.
-    unwritten: RefCell<Vec<InodeId>>,
-    since: Cell<Duration>,
 }
 
 impl Lending {
@@ -123,18 +120,6 @@ impl Lending {
         }
     }
 
-    /// The time from which a timeout for `inode` in the next reply counts.
-    fn begin(&self, inode: InodeId) -> Duration {
-        let (now, mut unwritten) = (os::boottime(), self.unwritten.borrow_mut());
-        if unwritten.is_empty() {
-            self.since.set(now);
-        }
-        if unwritten.last() != Some(&inode) {
-            unwritten.push(inode);
-        }
-        now
-    }
-
     /// Whether the kernel has forgotten the node altogether.
     pub(in crate::fs) fn forget(&self, node: u64, lookups: u64) -> bool {
         let mut all = self.lookups.borrow_mut();
@@ -154,13 +139,13 @@ impl Lending {
 
 impl ZabFs {
     /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
-    pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+    pub(crate) fn entry(&self, thread: u32, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         // If the inode goes with another name before the kernel consumes this reply, so does what it was told meanwhile. Linux
         // before 6.13 then takes these attributes for current.
         let known = self.names.lending.given(self.node_id(attr.inode)).zip(name);
         let has_moved =
             known.is_some_and(|(given, (parent, name))| given.place != place_digest(parent, name));
-        let entry = self.made(attr, name);
+        let entry = self.made(thread, attr, name);
         if has_moved || name.is_none() {
             self.pages.creations.borrow_mut().note_found(entry.node);
         }
@@ -171,12 +156,17 @@ impl ZabFs {
         if needs_getattr || self.names.lending.acl_copies.borrow().contains(&entry.node) {
             return entry;
         }
-        Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
+        Entry { attr_valid: self.attr_timeout(thread, &entry.attr), ..entry }
     }
 
     /// As [`entry`](Self::entry) for a new name. Its attributes get no timeout: the kernel would take them even if they
     /// are invalidated before it consumes the reply.
-    pub(in crate::fs) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+    pub(in crate::fs) fn made(
+        &self,
+        thread: u32,
+        mut attr: Attr,
+        name: Option<(InodeId, &EntryName)>,
+    ) -> Entry {
         attr.size = self.engine.files.size(attr.inode, attr.size);
         self.names.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
@@ -194,9 +184,9 @@ impl ZabFs {
             }
         }
         let entry_valid = match name.filter(|_| !self.names.lending.is_off.get()) {
-            Some((parent, name)) => {
-                self.meta.lend_name(self.names.lending.begin(attr.inode), parent, name, attr.inode)
-            }
+            Some((parent, name)) => self.lend(thread, (attr.inode, Some((parent, name))), |now| {
+                self.meta.lend_name(now, parent, name, attr.inode)
+            }),
             None => UNCACHED,
         };
         if entry_valid != UNCACHED {
@@ -206,27 +196,18 @@ impl ZabFs {
     }
 
     /// For how long the kernel may use these attributes, in a reply that follows without a wait.
-    pub(in crate::fs) fn attr_timeout(&self, attr: &Attr) -> Duration {
-        if self.names.lending.is_off.get() {
+    pub(in crate::fs) fn attr_timeout(&self, thread: u32, attr: &Attr) -> Duration {
+        if self.names.lending.is_off.get()
+            || attr.kind == FileKind::Directory && self.names.timeouts.may_bar(attr.inode)
+        {
             return UNCACHED;
         }
-        let now = self.names.lending.begin(attr.inode);
         // `fstat` has to come here and wait until stale pages are dropped. The readers of a growing file must be known.
         let must_ask = |node: Rc<FilePages>| node.cached_pages.are_stale() || node.turns().is_watched();
         if self.pages.find(attr.inode).is_some_and(must_ask) {
             UNCACHED
         } else {
-            self.meta.lend_attr(now, attr)
+            self.lend(thread, (attr.inode, None), |now| self.meta.lend_attr(now, attr))
         }
-    }
-
-    /// A timeout starts when the kernel gets the reply, and this process may have been stopped before it wrote that.
-    pub(in crate::fs) fn check_timeouts(&self) {
-        let mut unwritten = self.names.lending.unwritten.take();
-        if !unwritten.is_empty() {
-            self.meta.lent_late(self.names.lending.since.get(), &unwritten);
-            unwritten.clear();
-        }
-        self.names.lending.unwritten.replace(unwritten);
     }
 }

@@ -8,7 +8,6 @@ use crate::fs::ZabFs;
 use crate::fuse::notify::Known;
 use crate::meta::CacheObserver;
 use crate::simulation::LocalFuture;
-use fuser::InitFlags;
 use protocol::{EntryName, InodeId};
 use std::rc::Rc;
 use tokio::task::spawn_local;
@@ -77,10 +76,6 @@ impl CacheObserver for ZabFs {
     }
 
     fn expire_names(self: Rc<Self>, names: Vec<Name>) {
-        // Such a kernel would drop them instead, and detach what is mounted there.
-        if self.kernel.limitations().missing & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0 {
-            return;
-        }
         self.expire(names);
     }
 

@@ -245,7 +245,7 @@ impl ZabFs {
     }
 
     /// The answer to a LOOKUP of a private name.
-    pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, node: u64) -> Answer {
+    pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, thread: u32, node: u64) -> Answer {
         if let Some(special::Node::Fenced(view, outside)) = self.special.node(node) {
             return Ok(Reply::Entry(self.view_entry(view, outside, self.attr(outside).await?)));
         }
@@ -253,7 +253,7 @@ impl ZabFs {
         if attr.kind != FileKind::File || !self.names.lending.is_known(node) {
             return Err(Errno::ENOENT);
         }
-        let entry = self.made(attr, None);
+        let entry = self.made(thread, attr, None);
         // Nobody has waited for this size.
         self.kernel.invalidate_attributes(node);
         Ok(Reply::Entry(entry))

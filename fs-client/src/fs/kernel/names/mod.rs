@@ -5,9 +5,7 @@
 //! | `vanished`, `twins` | a lookup that another mount's rename overtakes |
 //! | `references`, `moves`, `proc_scan` | `O_PATH` and bind mounts; moved directories; finding their users |
 //! | `recall_deadlock` | two mounts that remove each other's cached names |
-//! | `expiries` | names whose timeouts have outlasted their leases |
 
-mod expiries;
 mod moves;
 mod proc_scan;
 mod recall_deadlock;
@@ -30,7 +28,7 @@ pub(in crate::fs) struct Names {
     pub(in crate::fs) references: references::References,
     pub(in crate::fs) moves: moves::Moves,
     pub(in crate::fs) removers: RefCell<Removers>,
-    pub(in crate::fs) expiries: expiries::Expiries,
+    pub(in crate::fs) timeouts: super::timeouts::KernelTimeouts,
     census: proc_scan::Census,
     yielded: recall_deadlock::Yielded,
 }

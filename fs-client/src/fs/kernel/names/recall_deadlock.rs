@@ -45,7 +45,9 @@ impl ZabFs {
     pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> impl Fn() -> bool {
         let is_repeated = self.names.vanished.is_retrying(thread);
         move || {
-            names.iter().any(|name| self.meta.is_dropping_name_in(name.0) || self.names.expiries.has(name))
+            names
+                .iter()
+                .any(|name| self.meta.is_dropping_name_in(name.0) || self.names.timeouts.is_unleased(name))
                 && !is_repeated
                 && self.names.yielded.begin(thread)
         }

@@ -1,0 +1,203 @@
+//! Kernel timeouts that may outlast their leases.
+//!
+//! A timeout begins when its caller wakes, and stands still during a suspension. So each reply with timeouts is a *loan* until
+//! its caller has run, and a late one is revoked. Attributes are dropped at once. Expiring a name waits for its directory's
+//! lock, so meanwhile the directory is *barred*: the GETATTR for the permission check of a path walk waits.
+
+#[cfg(test)]
+mod tests;
+
+use super::cache::{CONSUMED_WITHIN, Name};
+use super::padding::{Activity, Progress, Verdict};
+use protocol::InodeId;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+/// Nothing shows when an unseen caller wakes, so its timeouts are shorter by this.
+pub(crate) const UNSEEN_MARGIN: Duration = Duration::from_secs(1);
+
+/// The timeouts of one reply.
+#[derive(Debug, Default)]
+pub(crate) struct Loan {
+    given: Duration,
+    /// The longest of them.
+    valid: Duration,
+    attributes: Vec<InodeId>,
+    names: Vec<(Name, InodeId)>,
+    progress: Progress,
+    /// Its timeouts should have ended, and its caller has not run.
+    is_overdue: bool,
+    /// Its caller sleeps uninterruptibly, perhaps for a thread that a barred directory would hold up.
+    is_blocked: bool,
+}
+
+impl Loan {
+    pub(crate) fn new(given: Duration) -> Self {
+        Self { given, ..Self::default() }
+    }
+
+    /// Adds a timeout for a name of the inode, or else for its attributes.
+    pub(crate) fn add(&mut self, inode: InodeId, name: Option<Name>, valid: Duration) {
+        self.valid = self.valid.max(valid);
+        match name {
+            Some(name) => self.names.push((name, inode)),
+            None => self.attributes.push(inode),
+        }
+    }
+
+    fn is_late(&self, now: Duration) -> bool {
+        now > self.given + CONSUMED_WITHIN
+    }
+
+    fn overdue_in(&self, directory: InodeId) -> impl Iterator<Item = &(Name, InodeId)> {
+        self.names.iter().take_while(|_| self.is_overdue).filter(move |(name, _)| name.0 == directory)
+    }
+}
+
+/// What the kernel has to be told. Each name is to be reported as [expired](Timeouts::expired).
+#[derive(Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub(crate) struct Revocation {
+    pub(crate) attributes: Vec<InodeId>,
+    pub(crate) names: Vec<Name>,
+    /// When those names time out by themselves.
+    pub(crate) until: Duration,
+}
+
+/// The names of one directory that are being expired.
+#[derive(Debug)]
+struct Expiries {
+    names: BTreeMap<Name, u32>,
+    /// The time in which the kernel may use one of them without a lease.
+    unleased: Range<Duration>,
+}
+
+/// A thread has one loan at most, and the kernel's names bound the expiries.
+#[derive(Debug, Default)]
+pub(crate) struct Timeouts {
+    loans: BTreeMap<u32, Loan>,
+    expiries: BTreeMap<InodeId, Expiries>,
+}
+
+impl Timeouts {
+    /// A reply has been written.
+    pub(crate) fn lend(&mut self, now: Duration, thread: u32, loan: Loan) -> Revocation {
+        let earlier = self.taken(now, thread);
+        self.loans.insert(thread, loan);
+        earlier
+    }
+
+    /// The threads that may not have run since their replies, and the times of those.
+    pub(crate) fn borrowers(&self) -> Vec<(u32, Duration)> {
+        self.loans.iter().map(|(thread, loan)| (*thread, loan.given)).collect()
+    }
+
+    /// The thread has taken its reply by now.
+    pub(crate) fn taken(&mut self, now: Duration, thread: u32) -> Revocation {
+        let Some(loan) = self.loans.remove(&thread).filter(|loan| loan.is_late(now)) else {
+            return Revocation::default();
+        };
+        let names = loan.names.into_iter().map(|(name, _)| name).collect();
+        let mut revocation = self.expire(names, loan.given + loan.valid..now + loan.valid + CONSUMED_WITHIN);
+        revocation.attributes.extend(loan.attributes);
+        revocation
+    }
+
+    /// One of the [borrowers](Self::borrowers) was seen to do this.
+    pub(crate) fn observe(
+        &mut self,
+        now: Duration,
+        (thread, given): (u32, Duration),
+        activity: Activity,
+    ) -> Revocation {
+        let Some(loan) = self.loans.get_mut(&thread).filter(|loan| loan.given == given) else {
+            return Revocation::default();
+        };
+        match loan.progress.judge(activity, now.saturating_sub(given)) {
+            // An unseen caller has its margin, so only the mount's own delay counts.
+            verdict if verdict == Verdict::Passed || activity == Activity::Unseen => {
+                return self.taken(now, thread);
+            }
+            verdict => loan.is_blocked = verdict == Verdict::Blocked,
+        }
+        if loan.is_overdue || now < given + loan.valid || !loan.is_late(now) {
+            return Revocation::default();
+        }
+        // The kernel discards attributes that an invalidation has overtaken. It has no such check for names.
+        loan.is_overdue = true;
+        let mut attributes = directories(loan.names.iter().map(|(name, _)| name));
+        attributes.extend(&loan.attributes);
+        Revocation { attributes, ..Revocation::default() }
+    }
+
+    /// The kernel may use these names without a lease in this time.
+    pub(crate) fn expire(&mut self, names: Vec<Name>, unleased: Range<Duration>) -> Revocation {
+        for name in &names {
+            let new = || Expiries { names: BTreeMap::new(), unleased: unleased.clone() };
+            let all = self.expiries.entry(name.0).or_insert_with(new);
+            all.unleased = all.unleased.start.min(unleased.start)..all.unleased.end.max(unleased.end);
+            *all.names.entry(name.clone()).or_default() += 1;
+        }
+        Revocation { attributes: directories(names.iter()), names, until: unleased.end }
+    }
+
+    pub(crate) fn expired(&mut self, name: &Name) {
+        let all = self.expiries.get_mut(&name.0).filter(|all| all.names.contains_key(name));
+        let names = &mut all.expect("an expiry ends once").names;
+        super::cache::count_down(names, name);
+        if names.is_empty() {
+            self.expiries.remove(&name.0);
+        }
+    }
+
+    /// A rename may move the kernel's entry from one name to another, with its timeout.
+    pub(crate) fn moved(&mut self, from: &Name, to: &Name) -> Revocation {
+        let mut revocation = match self.expiries.get(&from.0).filter(|all| all.names.contains_key(from)) {
+            Some(all) => self.expire(vec![to.clone()], all.unleased.clone()),
+            None => Revocation::default(),
+        };
+        for loan in self.loans.values_mut() {
+            let inode_of =
+                |wanted| loan.names.iter().find(|(name, _)| name == wanted).map(|(_, inode)| *inode);
+            if let (Some(inode), None) = (inode_of(from), inode_of(to)) {
+                loan.names.push((to.clone(), inode));
+                revocation.attributes.extend(loan.is_overdue.then_some(to.0));
+            }
+        }
+        revocation
+    }
+
+    /// Whether the kernel may be using this name without a lease, until it gets the directory's lock.
+    pub(crate) fn is_unleased(&self, now: Duration, name: &Name) -> bool {
+        self.expiries
+            .get(&name.0)
+            .is_some_and(|all| all.unleased.contains(&now) && all.names.contains_key(name))
+    }
+
+    /// Whether the directory's attributes get no timeout, so that it can be barred.
+    pub(crate) fn may_bar(&self, directory: InodeId) -> bool {
+        self.expiries.contains_key(&directory)
+            || self.loans.values().any(|loan| loan.overdue_in(directory).next().is_some())
+    }
+
+    /// Whether a path walk has to wait at the directory. `leased` gives the inode that a name has under a lease.
+    pub(crate) fn bars(
+        &self,
+        now: Duration,
+        directory: InodeId,
+        leased: impl Fn(&Name) -> Option<InodeId>,
+    ) -> bool {
+        let mut overdue =
+            self.loans.values().filter(|loan| !loan.is_blocked).flat_map(|loan| loan.overdue_in(directory));
+        self.expiries.get(&directory).is_some_and(|all| all.unleased.contains(&now))
+            || overdue.any(|(name, inode)| leased(name) != Some(*inode))
+    }
+}
+
+fn directories<'a>(names: impl Iterator<Item = &'a Name>) -> Vec<InodeId> {
+    let mut directories: Vec<InodeId> = names.map(|name| name.0).collect();
+    directories.sort_unstable();
+    directories.dedup();
+    directories
+}
