@@ -60,7 +60,11 @@ impl Kind {
         (self.run)(
             seed,
             self.simulated_ms,
-            Variant { caching: None, has_library: self.has_library, has_snapshots: self.has_snapshots },
+            Variant {
+                has_library: self.has_library,
+                has_snapshots: self.has_snapshots,
+                ..Variant::default()
+            },
             TraceMode::Off,
         )
         .unwrap_or_else(|failure| {
@@ -219,8 +223,21 @@ fn a_blocked_reader_keeps_its_turn() {
     assert!(report.counts.mounts.cached_reads > 0, "{report:?}");
 }
 
-/// A primary with rot in the second piece of an object replaces the copy of a member that has diverged.
 #[test]
-fn a_fill_does_not_replace_the_last_valid_bytes() {
-    assert!(CONTENTS.live(30_400_002).counts.data_calls > 0);
+fn starved_threads_uncover_nothing_stale() {
+    let (variant, mut total) = (Variant { is_overloaded: true, ..Variant::default() }, Counts::default());
+    for seed in 0..size(10, 200) {
+        total.add(&sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap().counts);
+    }
+    let needed =
+        ["MappingsKeepTheirBytes", "StatShowsGrowth", "LateTimeoutsAreRevoked", "RenamesCarryNoStaleName"];
+    assert_exercised(&total, |name| needed.contains(&name));
+}
+
+/// A caller with the current size is blocked throughout a grace period, and zeroes a page after the next growth.
+#[test]
+fn a_blocked_caller_outlasts_a_grace_period() {
+    let variant = Variant { caching: Some(sim::Caching::Full), ..Variant::default() };
+    let report = sim::run(33_100_077, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+    assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
 }

@@ -52,6 +52,9 @@ struct Cli {
     /// With snapshots that are taken, read, mirrored and deleted
     #[arg(long, requires = "data")]
     snapshots: bool,
+    /// Only the workloads that starve threads, again and again
+    #[arg(long, conflicts_with_all = ["data", "zookeeper", "losses"])]
+    overloaded: bool,
     /// Go on with the next world after a failure
     #[arg(long)]
     keep_going: bool,
@@ -98,6 +101,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let flag = cache.map_or(flag.to_owned(), |cache| format!("{flag} --cache {}", cache.get_name()));
     let flag = if cli.library { format!("{flag} --library") } else { flag };
     let flag = if cli.snapshots { format!("{flag} --snapshots") } else { flag };
+    let flag = if cli.overloaded { format!("{flag} --overloaded") } else { flag };
     for seed in first..end {
         if cli.stop_after.is_some_and(|limit| begun.elapsed() >= Duration::from_secs(limit)) {
             break;
@@ -105,7 +109,12 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         match live(
             seed,
             (cli.hours * 3_600_000.0) as u64,
-            sim::Variant { caching: cli.cache, has_library: cli.library, has_snapshots: cli.snapshots },
+            sim::Variant {
+                caching: cli.cache,
+                has_library: cli.library,
+                has_snapshots: cli.snapshots,
+                is_overloaded: cli.overloaded,
+            },
             mode,
         ) {
             Ok(report) => {

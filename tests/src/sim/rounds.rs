@@ -25,6 +25,9 @@ impl World {
     pub(crate) fn live(&mut self, simulated_ms: u64) -> Result<(), String> {
         let start = self.time + 2_000;
         self.run_until(start)?;
+        if self.shape.is_overloaded {
+            return self.live_overloaded(simulated_ms);
+        }
         self.start_zookeeper()?;
         self.limit_a_directory()?;
         self.choose_recall_timeout()?;
@@ -59,6 +62,7 @@ impl World {
                 self.demand_exact_ends()?;
                 self.demand_synced_commits()?;
             }
+            self.demand_revoked_timeouts()?;
             self.demand_harmless_silence()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_harmless_burst()?;
@@ -70,6 +74,23 @@ impl World {
                 return Ok(());
             }
         }
+    }
+
+    /// These races take a small part of an ordinary round, and need no fault of a server.
+    fn live_overloaded(&mut self, simulated_ms: u64) -> Result<(), String> {
+        self.heal();
+        self.run_until(self.time + 5_000)?;
+        while self.time < simulated_ms {
+            self.demand_whole_mappings()?;
+            self.demand_current_sizes()?;
+            if self.shape.caching == super::Caching::Full {
+                self.demand_exact_ends()?;
+            }
+            if self.rng.chance(300) {
+                self.demand_revoked_timeouts()?;
+            }
+        }
+        Ok(())
     }
 
     fn heal(&mut self) {

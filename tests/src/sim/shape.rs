@@ -16,6 +16,8 @@ pub struct Variant {
     pub has_library: bool,
     /// Snapshots are taken, read, mirrored and deleted. It needs contents.
     pub has_snapshots: bool,
+    /// No server fails, and the workloads that starve threads run again and again.
+    pub is_overloaded: bool,
 }
 
 /// What kind of world a seed stands for.
@@ -32,6 +34,7 @@ pub(crate) struct Shape {
     /// One of the mounts is a client of the library instead.
     pub(crate) has_library: bool,
     pub(crate) has_snapshots: bool,
+    pub(crate) is_overloaded: bool,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -61,9 +64,19 @@ impl Shape {
         10_000_000 / self.turn_rows.max(1_000)
     }
 
-    pub(crate) fn with(self, Variant { caching, has_library, has_snapshots }: Variant) -> Self {
+    pub(crate) fn with(
+        self,
+        Variant { caching, has_library, has_snapshots, is_overloaded }: Variant,
+    ) -> Self {
         let mounts = if has_library { 3 } else { self.mounts };
-        Self { caching: caching.unwrap_or(self.caching), has_library, has_snapshots, mounts, ..self }
+        Self {
+            caching: caching.unwrap_or(self.caching),
+            has_library,
+            has_snapshots,
+            is_overloaded,
+            mounts,
+            ..self
+        }
     }
 }
 
@@ -127,6 +140,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         strikes_per_mille: 40,
         has_library: false,
         has_snapshots: false,
+        is_overloaded: false,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
         turn_rows: rng.pick(&[150, 1_000, metadata_server::core::TURN_ROWS_DEFAULT]),
     }

@@ -76,8 +76,12 @@ pub(super) enum Invariant {
     ObjectsChangeAtomically,
     /// A gateway sees a file that a mount has closed, and the mount sees the object that has replaced it.
     ObjectsAreFiles,
-    /// No kernel timeout ends after the session's horizon.
+    /// No kernel timeout that is taken promptly ends after the session's horizon.
     TimeoutsEndByTheHorizon,
+    /// One that a starved caller takes late shows nothing stale, also if the mount is cut off.
+    LateTimeoutsAreRevoked,
+    /// After a suspension, the target of a rename is the file that the rename has moved.
+    RenamesCarryNoStaleName,
     /// Soon after a suspension, the kernel has no attributes from before it.
     SuspensionsAreNoticed,
     /// Absent names get no kernel timeout.

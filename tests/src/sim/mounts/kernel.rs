@@ -254,6 +254,17 @@ impl Kernel {
         self.env
             .log(|| format!("kernel {} #{unique} is consumed in {delay} ms: {}", self.mount, brief(&reply)));
         self.wait_for_processor(caller, delay).await;
+        let (subject, valid) = match &reply {
+            Reply::Entry(entry) | Reply::Created(entry, _) => {
+                (entry.node, entry.entry_valid.max(entry.attr_valid))
+            }
+            Reply::Attributes(_, valid) => (node, *valid),
+            _ => (node, Duration::ZERO),
+        };
+        self.check_timeout(valid);
+        if !valid.is_zero() {
+            self.starve_borrower(caller, subject).await;
+        }
         match reply {
             Reply::Error(errno) => {
                 self.env.exercise(Invariant::AbsentNamesAreNotCached, errno == Errno::ENOENT);
@@ -284,17 +295,21 @@ impl Kernel {
 
     /// When a timeout ends that begins now.
     pub(super) fn expiry(&self, valid: Duration) -> Duration {
+        if valid.is_zero() { valid } else { self.clock.monotonic() + valid + TICKS }
+    }
+
+    /// Checks a timeout at the time at which a caller that is not starved takes it.
+    pub(super) fn check_timeout(&self, valid: Duration) {
         if valid.is_zero() {
-            return Duration::ZERO;
+            return;
         }
-        let (expiry, horizon) = (self.clock.monotonic() + valid + TICKS, self.horizon.get());
+        let (expiry, horizon) = (self.expiry(valid), self.horizon.get());
         self.env.exercise(Invariant::TimeoutsEndByTheHorizon, true);
         if expiry > horizon {
             let details =
                 format!("mount {} gave {valid:?}, which ends {:?} too late", self.mount, expiry - horizon);
             self.env.fail(Invariant::TimeoutsEndByTheHorizon, &details);
         }
-        expiry
     }
 
     /// Whether something that expires then may be used now.

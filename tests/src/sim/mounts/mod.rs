@@ -41,6 +41,7 @@ mod scheduler;
 mod silence;
 mod snapshots;
 mod syscalls;
+mod timeouts;
 mod views;
 mod waits;
 mod workloads;

@@ -36,6 +36,8 @@ pub(super) struct Scheduler {
     pub(super) is_overloaded: Cell<bool>,
     /// The node of each handle, and the thread that has it.
     pub(super) descriptors: RefCell<BTreeMap<u64, (u64, u32)>>,
+    /// For how many milliseconds a thread is starved when it is next given a timeout for a node.
+    pub(super) borrowers: RefCell<BTreeMap<(u32, u64), u64>>,
     /// Threads that map no file.
     pub(super) senders: RefCell<BTreeSet<u32>>,
 }
@@ -110,6 +112,13 @@ impl Kernel {
 
     pub(super) async fn starve(&self, caller: Caller) {
         self.wait_for_processor(caller, self.env.below(STARVATION_MS_MAX)).await;
+    }
+
+    pub(super) async fn starve_borrower(&self, caller: Caller, node: u64) {
+        let planned = self.scheduler.borrowers.borrow_mut().remove(&(caller.pid, node));
+        if let Some(ms) = planned {
+            self.wait_for_processor(caller, ms).await;
+        }
     }
 
     /// Waits for the lock of a page, which a starved thread has without a request.

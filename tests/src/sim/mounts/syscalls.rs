@@ -227,10 +227,7 @@ impl Kernel {
         else {
             return Err(EPROTO);
         };
-        // A reply with a timeout is taken within the client's margin.
-        if valid.is_zero() {
-            self.preempt(caller).await;
-        }
+        self.preempt(caller).await;
         let shown = inode.shown(attr.into());
         self.take_attributes(caller, inode, (attr.into(), valid), Some(version)).await;
         Ok(shown)
@@ -383,7 +380,7 @@ impl Kernel {
         let (name, flags) = (path.name.clone().into(), (libc::O_CREAT | libc::O_EXCL | libc::O_RDWR) as u32);
         let operation =
             Operation::Create { name, flags, mode: libc::S_IFREG | mode, umask: 0, kill_suid_gid: false };
-        let Reply::Created(mut entry, opened) = self.request(caller, parent.node, operation).await? else {
+        let Reply::Created(entry, opened) = self.request(caller, parent.node, operation).await? else {
             return Err(EPROTO);
         };
         if self.scheduler.is_overloaded.get() && self.env.chance(500) {
@@ -393,8 +390,6 @@ impl Kernel {
             if let Some(inode) = self.inode(entry.node) {
                 self.take_attributes(caller, &inode, (entry.attr.into(), Duration::ZERO), None).await;
             }
-            // As in all steps of an overloaded machine, only the size is late. `request` has delayed the timeout.
-            entry.entry_valid = entry.entry_valid.saturating_sub(Duration::from_millis(delay));
         }
         parent.expire();
         Ok(self.opened(self.add_dentry(parent, &path.name, &entry.into(), None), opened, libc::O_RDWR))
@@ -568,6 +563,7 @@ impl Kernel {
 
     /// `fuse_direntplus_link`
     fn link_listed(&self, parent: &Inode, name: &str, found: &Found, version: u64) {
+        self.check_timeout(found.entry_valid.max(found.attr_valid));
         let known = parent.children.borrow().get(name).cloned();
         match known.filter(|dentry| dentry.inode.node == found.node) {
             Some(dentry) => {
