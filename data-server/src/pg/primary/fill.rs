@@ -41,7 +41,11 @@ impl Primary {
         }
         let (mut damaged, mut healed) = (Vec::new(), Vec::new());
         let (has_quorum, indispensable) = (self.has_quorum(g), self.indispensable(g, cx.now));
-        let is_filled = |(_, peer): &(_, &Peer)| peer.stage == Stage::Streaming && peer.fill.is_some();
+        let awaits_repair =
+            |fill: &FillProgress| fill.repairing.is_some_and(|object| self.is_repairing(object));
+        let is_filled = |(_, peer): &(_, &Peer)| {
+            peer.stage == Stage::Streaming && peer.fill.as_ref().is_some_and(|fill| !awaits_repair(fill))
+        };
         let filled: Vec<DataServerId> =
             self.peers.iter().filter(is_filled).map(|(server, _)| *server).collect();
         for server in &filled {
@@ -274,6 +278,7 @@ fn send_piece(
         range.end
     };
     if let Some(Range { start, end }) = to_repair(g, cx, (fill, hopeless), object, unchecked)? {
+        fill.repairing = Some(object);
         return Ok(Step::Damaged { object, offset: start, length: end - start });
     }
     let has_lost = hopeless.sought_to(fill, object) > 0;
@@ -307,7 +312,7 @@ fn send_piece(
     if last.is_none() {
         fill.current = Some(CurrentObject { offset: end, ..current });
     } else {
-        (fill.current, fill.sought) = (None, None);
+        (fill.current, fill.sought, fill.repairing) = (None, None, None);
         fill.pushed += 1;
         if current.advances_cursor {
             fill.cursor = Cursor::At(object);

@@ -66,6 +66,8 @@ pub(super) struct FillProgress {
     pub(super) current: Option<CurrentObject>,
     /// An object, and the offset up to which its corrupt blocks were sought in vain.
     pub(super) sought: Option<(GroupObject, u32)>,
+    /// The object whose repair it has begun last.
+    pub(super) repairing: Option<GroupObject>,
     /// Objects pushed, for the estimate of what remains.
     pub(super) pushed: u64,
 }
@@ -80,7 +82,15 @@ pub(super) struct CurrentObject {
 
 impl FillProgress {
     pub(super) fn new(cursor: Cursor, missing: BTreeSet<Unit>) -> Self {
-        FillProgress { cursor, missing, unreadable: BTreeSet::new(), current: None, sought: None, pushed: 0 }
+        FillProgress {
+            cursor,
+            missing,
+            unreadable: BTreeSet::new(),
+            current: None,
+            sought: None,
+            repairing: None,
+            pushed: 0,
+        }
     }
 
     /// Takes out what is to be copied next of what is missing, if it can be.

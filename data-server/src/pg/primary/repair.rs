@@ -133,6 +133,11 @@ impl Primary {
         self.ask_for_blocks(g, id, cx.now);
     }
 
+    /// Whether a member has yet to answer for bytes of the object.
+    pub(super) fn is_repairing(&self, object: GroupObject) -> bool {
+        self.repairs.values().any(|repair| repair.object == object && repair.hopeless.is_none())
+    }
+
     /// Whether nobody has bytes of the object that are damaged here.
     pub(super) fn is_hopeless(&self, object: GroupObject) -> bool {
         self.repairs.values().any(|repair| repair.object == object && repair.hopeless.is_some())

@@ -93,6 +93,7 @@ fn a_server_that_returns_repairs_the_blocks_that_were_copied_as_lost() {
             !world.run_until(10_000, |world| !promoted(world).is_empty()),
             "seed {seed}: a restart is awaited"
         );
+        assert!(world.store(primary).corrupt_reads < 20, "seed {seed}: the bad disk is read again and again");
         let fresh = await_promotion(&mut world, seed);
         assert_eq!((world.damaged(fresh), world.meta.config().member(away)), (&rotten, None), "seed {seed}");
         // Each remembers what it lacks.

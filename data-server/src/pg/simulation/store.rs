@@ -52,6 +52,8 @@ pub(super) struct SimStore {
     durable: u64,
     /// Blocks of objects whose bytes do not match their checksum.
     pub(super) damaged: BTreeSet<(ObjectKey, u64)>,
+    /// Reads that have met one of them.
+    pub(super) corrupt_reads: u64,
     pub(super) busy: bool,
     /// When it is full, ordinary writes are refused.
     pub(super) room: Room,
@@ -375,6 +377,7 @@ impl PgStore for SimStore {
         let Some(object) = self.now.objects.get(&key) else { return Ok(None) };
         let end = (offset as usize + len).min(object.data.len());
         if let Some(block) = self.damaged_block(key, offset, end as u64) {
+            self.corrupt_reads += 1;
             return Err(StoreError::Corrupt { key, block: block as u32 });
         }
         let data = Bytes::copy_from_slice(&object.data[(offset as usize).min(end)..end]);
