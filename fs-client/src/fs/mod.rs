@@ -488,7 +488,6 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
-        self.end_loan(request.pid);
         let answer = self.clone().answer(request, operation, interrupt).await;
         self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);

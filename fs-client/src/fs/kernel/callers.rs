@@ -12,6 +12,8 @@ use tokio::time::{sleep, timeout};
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
 /// The same for a search of all processes.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Threads that are examined in one turn of the mount.
+pub(super) const LOOKS_PER_TURN: usize = 16;
 
 impl Kernel {
     /// Whether the progress of a caller can be seen.

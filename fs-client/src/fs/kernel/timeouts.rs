@@ -1,5 +1,6 @@
 //! The driver of [`Timeouts`]: watches the callers that were given timeouts, and revokes the late ones.
 
+use super::callers::LOOKS_PER_TURN;
 use crate::backoff::Backoff;
 use crate::core::cache::Name;
 use crate::core::timeouts::{Loan, Revocation, Timeouts, UNSEEN_MARGIN};
@@ -12,7 +13,7 @@ use protocol::{EntryName, InodeId};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::task::spawn_local;
+use tokio::task::{spawn_local, yield_now};
 use tokio::time::sleep;
 
 /// It takes three looks to see that a busy thread has run, and those should not make it late.
@@ -77,7 +78,10 @@ impl ZabFs {
             if borrowers.is_empty() {
                 return self.names.timeouts.is_observing.set(false);
             }
-            for borrower @ (thread, _) in borrowers {
+            for (count, borrower @ (thread, _)) in (1..).zip(borrowers) {
+                if count % LOOKS_PER_TURN == 0 {
+                    yield_now().await;
+                }
                 let activity = self.kernel.examine(thread).await;
                 self.revoke(|core, now| core.observe(now, borrower, activity));
             }

@@ -6,6 +6,7 @@ use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
 use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Verdict};
 use crate::fs::ZabFs;
+use crate::fs::kernel::callers::LOOKS_PER_TURN;
 use crate::os;
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeSet;
@@ -20,8 +21,6 @@ const BLOCKED_MAX: Duration = Duration::from_millis(100);
 const DEADLOCK_MAX: Duration = Duration::from_millis(5);
 /// How long an operation waits for fills that cannot show it padding.
 const FILLS_END_MAX: Duration = Duration::from_secs(2);
-/// Threads that are examined in one turn of the mount.
-const LOOKS_PER_TURN: usize = 16;
 
 /// What the waits of one file share.
 #[derive(Default)]

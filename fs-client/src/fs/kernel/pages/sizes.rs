@@ -26,7 +26,7 @@ pub(in crate::fs) fn extension(node: u64, operation: &Operation) -> Option<(u64,
 
 impl ZabFs {
     /// A request shows what its thread has left behind.
-    pub(in crate::fs) fn note_call(&self, request: RequestHeader, operation: &Operation) {
+    pub(in crate::fs) fn note_call(self: &Rc<Self>, request: RequestHeader, operation: &Operation) {
         let is_unseen = !self.kernel.sees_threads(request.pid);
         let locked = match operation {
             // The kernel sends these in the background.
@@ -50,6 +50,7 @@ impl ZabFs {
             }
             _ => None,
         };
+        self.end_loan(request.pid);
         self.pages.answers.borrow_mut().note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
             self.pages.answers.borrow_mut().note_lock(node, is_exclusive);
