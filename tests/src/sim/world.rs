@@ -294,7 +294,11 @@ impl World {
     }
 
     pub(crate) fn leader(&self) -> Option<PeerId> {
-        self.servers.values().filter(|server| server.is_leading() && !server.is_paused).map(|s| s.id).max()
+        // A deposed leader that has just resumed does not know it yet.
+        let leading = self.servers.values().filter(|server| server.is_leading() && !server.is_paused);
+        leading
+            .max_by_key(|server| server.running.as_ref().map(|running| running.peer.epoch()))
+            .map(|server| server.id)
     }
 
     pub(crate) fn log(&mut self, line: impl FnOnce() -> String) {
