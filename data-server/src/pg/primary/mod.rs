@@ -196,6 +196,7 @@ impl Primary {
             self.refuse_all(g, &DataError::Unavailable(why));
         }
         self.watch_peers(g, cx);
+        self.withdraw_offers(g, cx);
         self.retry_repairs(g, cx.now);
         self.continue_takeover(g, cx);
         self.advance(g, cx);
@@ -467,6 +468,7 @@ impl Primary {
             Phase::Ready if !g.config().activated && !self.divides_first(g) => {
                 return Some(PgChange::Activate);
             }
+            Phase::Active if self.offers_lead() => return Some(PgChange::Resign),
             Phase::Ready | Phase::TakingOver | Phase::Active => {}
         }
         // An unreachable predecessor may serve reads until its lease has ended for certain.

@@ -51,7 +51,8 @@ impl Primary {
 
     /// Operations that a certain member lacks were never acknowledged, and may be nowhere but here. If they cannot be read,
     /// filling it would have it give up acknowledged bytes for some that nobody has. So another member leads: it takes the
-    /// operations from whoever can read them, or has them undone.
+    /// operations from whoever can read them, or has them undone. The same goes for a member that is uncertain only because it
+    /// was away, which the metadata cluster knows: otherwise it refuses the resignation.
     fn judge_damage(
         &mut self,
         g: &mut Group,
@@ -65,11 +66,38 @@ impl Primary {
             self.phase = Phase::Broken;
             self.resign(g);
         } else if brought == BroughtUp::Damaged
+            && role == PeerRole::Uncertain
+            && g.copies_lost_blocks
+            && !self.has_quorum(g)
+        {
+            self.peers.entry(of).and_modify(|peer| peer.offered_since = Some(cx.now));
+        } else if brought == BroughtUp::Damaged
             && let Some(peer) = self.peers.get_mut(&of)
             && let Some(status) = peer.status.clone()
         {
             // The object that cannot be read here is copied once it is repaired.
             start_fill(g, cx, peer, status);
+        }
+    }
+
+    /// Whether it would rather resign than fill a member.
+    pub(super) fn offers_lead(&self) -> bool {
+        self.peers.values().any(|peer| peer.stage == Stage::Parked && peer.offered_since.is_some())
+    }
+
+    /// Fills the members that the metadata cluster does not let lead. Time without that cluster does not count.
+    pub(super) fn withdraw_offers(&mut self, g: &mut Group, cx: &mut Context<'_>) {
+        for peer in self.peers.values_mut().filter(|peer| peer.stage == Stage::Parked) {
+            if !cx.leased() {
+                peer.offered_since = peer.offered_since.and(Some(cx.now));
+            } else if peer
+                .offered_since
+                .take_if(|since| cx.now.since(*since) >= 2 * g.settings.grace_ms)
+                .is_some()
+                && let Some(status) = peer.status.clone()
+            {
+                start_fill(g, cx, peer, status);
+            }
         }
     }
 
@@ -289,11 +317,15 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
     let overtakes = versions::tail_overtakes(missing.clone().map(|entry| &entry.op));
     let (count, bytes) = missing.fold((0, 0), |(n, bytes), entry| (n + 1, bytes + entry.op.payload_len()));
     let fits = count == 1 || (count <= g.settings.window_ops && bytes <= g.settings.window_bytes);
-    if !prefix || !fits || splits || overtakes {
+    if !prefix || !fits || splits {
         start_fill(g, cx, peer, status);
         return BroughtUp::OnItsWay;
     }
     match g.copy.tail(cx, status.head.sequence, usize::MAX) {
+        Ok(Tail { damage: None, .. }) if overtakes => {
+            start_fill(g, cx, peer, status);
+            BroughtUp::OnItsWay
+        }
         Ok(Tail { entries, payload, damage: None }) => {
             peer.stage = Stage::Streaming;
             peer.stream(g, StreamBody::Tail { after: status.head, entries }, payload);

@@ -168,3 +168,24 @@ fn a_range_is_repaired_from_copies_that_have_other_corrupt_blocks() {
         assert!(matches!(read, Some(Ok(_))), "seed {seed}: {read:?}");
     }
 }
+
+/// The member may be uncertain only because it was away. Here it has lost its power, so the resignation is refused.
+#[test]
+fn a_member_that_lacks_an_unreadable_write_is_offered_the_lead_before_it_is_filled() {
+    for seed in seeds(5) {
+        let (mut world, primary, [away, other]) = with_large_object(seed);
+        world.stop(other, false, None);
+        assert!(world.run_until(10_000, |world| world.meta.config().member(other).is_none()), "seed {seed}");
+        world.run_until(500, |_| false);
+        world.sync(primary, world.end(primary));
+        world.run_until(500, |_| false);
+        world.stop(away, true, Some(200));
+        world.write_range(INODE, 9, 0..8, 7);
+        world.store(primary).damaged.insert((KEY, 0));
+        world.run_until(2500, |_| false);
+        assert_eq!(world.meta.config().certain().count(), 1, "seed {seed}");
+        assert!(!world.store(away).is_incomplete([PG].into_iter()), "seed {seed}");
+        assert!(world.run_until(30_000, |world| world.meta.config().certain().count() == 2), "seed {seed}");
+        check(&mut world, seed);
+    }
+}

@@ -110,6 +110,9 @@ impl Prep<'_> {
         let said = &DataServerRegistration { clean: said.clean && !has_failed && !is_copy, ..said.clone() };
         for (pg, mut config) in self.groups()? {
             if rejoin(&mut config, server, said, is_copy) {
+                if !said.clean {
+                    self.forget_absences(pg)?;
+                }
                 self.put_group(pg, config);
             }
         }
@@ -268,6 +271,7 @@ impl Prep<'_> {
         let pool: Option<Pool> = self.load(&key::map_pool(pg.pool))?;
         let min_size = pool.map_or(1, |p| p.min_size) as usize;
         if *change == PgChange::Resign {
+            self.recall_absent(pg, &mut config)?;
             self.resign(&mut config, from)?;
         } else if let PgChange::Split { pg_num, holders } = change {
             self.split(pg, &mut config, *pg_num, holders)?;
@@ -275,7 +279,9 @@ impl Prep<'_> {
             apply_change(&mut config, from, change, min_size)
                 .map_err(|why| MetaError::Refused(format!("group {pg}: {why}")))?;
         }
-        self.forget_absences(pg)?;
+        if *change != PgChange::Activate || config.certain().count() >= min_size {
+            self.forget_absences(pg)?;
+        }
         self.put_group(pg, config);
         Ok(())
     }

@@ -126,6 +126,9 @@ impl Prep<'_> {
                 old.pg_num
             ));
         }
+        if settings.min_size.is_some_and(|min_size| min_size < old.min_size) {
+            self.forget_absences_in(id)?;
+        }
         let copies_before = copies(&old);
         let chunk_size = settings.chunk_size.unwrap_or(old.chunk_size);
         let is_resized = chunk_size != old.chunk_size;

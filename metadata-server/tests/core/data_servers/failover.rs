@@ -118,26 +118,52 @@ fn only_data_servers_have_primary_leases() {
 #[test]
 fn a_member_that_was_only_away_leads_unless_the_group_has_served_without_it() {
     for has_served in [false, true] {
-        let mut farm = Farm::new(version::NEWEST);
-        farm.set_pool(2, 2);
-        farm.pass(3000, &[]);
-        let is_shared = |config: &protocol::map::PgConfig| {
-            config.primary == Some(DataServerId(1)) && config.in_sync_member(DataServerId(2)).is_some()
-        };
-        let pg = *farm.map().pgs.iter().find(|(_, config)| is_shared(config)).expect("a group on both").0;
+        let (mut farm, pg) = taking_over_from_a_stalled_server();
         let stalled = farm.servers[&1];
-        while farm.map().pgs[&pg].certain().count() > 1 {
-            for id in [2, 3] {
-                farm.call(farm.servers[&id], Request::RenewPrimaryLease).expect("the session lives");
-            }
-            farm.rig.pass(100, &[]);
-        }
-        assert_eq!(farm.map().pgs[&pg].primary, Some(DataServerId(2)));
         farm.pass(if has_served { 500 } else { 0 }, &[1]);
         farm.register(1, (stalled, stalled)).expect("the same start is admitted again");
         farm.pass(12_000, &[2]);
         let config = &farm.map().pgs[&pg];
         assert_eq!(config.primary, (!has_served).then_some(DataServerId(1)), "{config:?}");
         assert_eq!(config.interruptions, []);
+    }
+}
+
+fn taking_over_from_a_stalled_server() -> (Farm, protocol::PgId) {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.set_pool(2, 2);
+    farm.pass(3000, &[]);
+    let is_shared = |config: &protocol::map::PgConfig| {
+        config.primary == Some(DataServerId(1)) && config.in_sync_member(DataServerId(2)).is_some()
+    };
+    let pg = *farm.map().pgs.iter().find(|(_, config)| is_shared(config)).expect("a group on both").0;
+    while farm.map().pgs[&pg].certain().count() > 1 {
+        for id in [2, 3] {
+            farm.call(farm.servers[&id], Request::RenewPrimaryLease).expect("the session lives");
+        }
+        farm.rig.pass(100, &[]);
+    }
+    assert_eq!(farm.map().pgs[&pg].primary, Some(DataServerId(2)));
+    (farm, pg)
+}
+
+#[test]
+fn a_member_that_was_only_away_replaces_a_primary_that_resigns_unless_it_may_lack_writes() {
+    for (clean, min_size) in [(true, 2), (false, 2), (true, 1)] {
+        let (mut farm, pg) = taking_over_from_a_stalled_server();
+        farm.pass(500, &[1]);
+        let connection = farm.rig.connect_server(Certificate::Data, 1);
+        farm.rig.core.handle_announced(connection, Version::up_to(version::NEWEST));
+        let said = DataServerRegistration { clean, ..registration(1, connection) };
+        farm.rig.answer(connection, MetaRequest::RegisterDataServer(said)).expect("it is admitted");
+        farm.servers.insert(1, connection);
+        farm.set_pool(2, min_size);
+        farm.pass(500, &[]);
+        let config = farm.map().pgs[&pg].clone();
+        assert!(config.activated && config.certain().count() == 1 && config.in_sync.len() == 2, "{config:?}");
+        let resignation = MetaRequest::ProposePg { pg, version: config.version, change: PgChange::Resign };
+        let (answer, leads) = (farm.rig.answer(farm.servers[&2], resignation), clean && min_size == 2);
+        assert_eq!(answer.is_ok(), leads, "{answer:?}");
+        assert_eq!(farm.map().pgs[&pg].primary, Some(DataServerId(if leads { 1 } else { 2 })));
     }
 }
