@@ -3,7 +3,9 @@
 import ctypes
 import fcntl
 import json
+import mmap
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -99,6 +101,21 @@ def attributes_follow_their_files_writes(a, b, mount):
     with frozen(mount):
         found = [(os.listxattr(b / name), (b / name).read_bytes()) for name in files]
     expect(found, [(["user.whole"], b"partpart"), ([], b"partpart")], "the files without their mount")
+
+
+def exec_waits_for_its_close(a, b, server):
+    """Meanwhile the kernel blocks whoever reads most of that process's files in /proc."""
+    (a / "f").write_bytes(b"x" * 100_000)
+    sync(a)
+    with open(a / "f", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        pages[0] = ord("y")
+        with frozen(server):
+            if not (child := os.fork()):
+                os.execv("/bin/true", ["true"])
+            waiting, slow = a.parent / ".zabfs/waiting", rf"FLUSH .* pid {child} for [2-9]"
+            wait_until("the mount reports the close", lambda: re.search(slow, waiting.read_text()))
+        expect(os.waitpid(child, 0)[1], 0, "the program's exit status")
+    expect((b / "f").read_bytes()[:2], b"yx", "the stored byte")
 
 
 def syncfs_commits(a, b, mount):

@@ -448,7 +448,7 @@ impl ZabFs {
                 }
                 Ok(reply)
             }
-            Operation::SyncFs => Box::pin(self.sync_for_kernel(request.pid)).await,
+            Operation::SyncFs => Box::pin(self.sync_for_kernel(request)).await,
             Operation::Ioctl { command, input, output_size, .. } => {
                 Box::pin(self.ioctl(node, command, (&input, output_size), &interrupt)).await
             }

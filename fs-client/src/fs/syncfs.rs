@@ -1,7 +1,7 @@
 //! Syncing everything that a mount has written: `.zabfs/sync`, SYNCFS, and DESTROY at the end of a `fuseblk` mount.
 
 use super::{Answer, ZabFs};
-use crate::fuse::Reply;
+use crate::fuse::{Reply, RequestHeader};
 use crate::processes::{self, Intent};
 use protocol::Errno;
 use std::cell::Cell;
@@ -34,14 +34,14 @@ impl ZabFs {
     }
 
     /// SYNCFS of a thread.
-    pub(super) async fn sync_for_kernel(self: &Rc<Self>, thread: u32) -> Answer {
+    pub(super) async fn sync_for_kernel(self: &Rc<Self>, request: RequestHeader) -> Answer {
         self.sync_in_time().await?;
         let losses = self.engine.files.losses();
         if self.state.reported.kernel.get() == losses {
             return Ok(Reply::Done);
         }
         // sync(2) returns no error, so it must not use one up.
-        if self.settled_intent(thread).await != Intent::SyncAll {
+        if self.settled_intent(request).await != Intent::SyncAll {
             self.state.reported.kernel.set(losses);
         }
         Err(Errno::EIO)
@@ -82,9 +82,13 @@ impl ZabFs {
     }
 
     /// What a thread that waits for this mount is doing, once it has gone to sleep.
-    pub(super) async fn settled_intent(&self, thread: u32) -> Intent {
+    pub(super) async fn settled_intent(
+        &self,
+        RequestHeader { pid: thread, unique, .. }: RequestHeader,
+    ) -> Intent {
         const LOOKS_MAX: u32 = 50;
-        for _ in 0..LOOKS_MAX {
+        // A caller that was let go may be in `exec` by now, where this look would wait for the mount.
+        for _ in (0..LOOKS_MAX).take_while(|_| !self.waiting.goes_on(&[unique])) {
             match self.kernel.device().filter(|_| thread != 0).and_then(|_| processes::visible_intent(thread))
             {
                 Some(Intent::Unknown) => tokio::time::sleep(Duration::from_millis(1)).await,

@@ -70,7 +70,10 @@ pub enum Exit {
 
 /// Whether task `tid` is past its last signal: its exit waits for what it started before.
 pub fn exit_of(tid: u32) -> Option<Exit> {
-    if tid == 0 {
+    // Reading `stat` would block on a task that closes its files in `exec`, and so waits for the mount. One that exits has no
+    // memory by then.
+    let has_memory = |status: Vec<u8>| value_of(&status, b"VmSize:").is_some();
+    if tid == 0 || std::fs::read(format!("/proc/{tid}/status")).is_ok_and(has_memory) {
         return None;
     }
     match std::fs::read(format!("/proc/{tid}/stat")) {

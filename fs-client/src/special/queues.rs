@@ -53,9 +53,7 @@ impl QueueHandle {
 
     /// A thread closes a descriptor.
     pub(super) fn flush(&self, thread: u32) {
-        // `exit_of` would block on a process that closes its files in `exec`. One that exits has no memory by now.
-        let is_killed =
-            os::status_field(thread, "VmSize:").is_none() && fatal::exit_of(thread) == Some(Exit::Killed);
+        let is_killed = fatal::exit_of(thread) == Some(Exit::Killed);
         if is_killed && self.readers.borrow().values().any(|reader| *reader == os::process_of(thread)) {
             self.was_killed.set(true);
         }

@@ -15,6 +15,7 @@ use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("outages::silence_costs_nothing", (90, 90), silence),
+    ("outages::a_program_that_starts_meanwhile_hangs_nothing", (60, 60), exec),
     ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
     ("outages::results_are_true_in_both_modes", (240, 600), results),
@@ -42,6 +43,12 @@ fn silence(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     stage.play("outages", "silence_costs_nothing", &[&stage.first_mount()?, &command(&stage)?])?;
     stage.play("outages", "attributes_follow_their_files_writes", &[&stage.first_mount()?])
+}
+
+fn exec(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    let server = stage.pid(&Target::Server(Server::data(1)))?;
+    stage.play("outages", "exec_waits_for_its_close", &[&server])
 }
 
 fn loss(scene: &Scene) -> anyhow::Result<()> {

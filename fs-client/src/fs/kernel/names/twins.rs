@@ -95,7 +95,7 @@ impl ZabFs {
             Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
         };
         if self.names.twins.is_repeated(request.pid, attr.inode, name, arrived)
-            && matches!(self.settled_intent(request.pid).await, Intent::Rename | Intent::Unknown)
+            && matches!(self.settled_intent(request).await, Intent::Rename | Intent::Unknown)
         {
             return Some(new_twin());
         }
@@ -129,7 +129,7 @@ impl ZabFs {
             None => was_cached,
         };
         let is_renaming = has_moved
-            && match self.settled_intent(request.pid).await {
+            && match self.settled_intent(request).await {
                 Intent::Unknown => was_cached || before.is_some_and(|(_, at)| arrived < at + ONE_CALL),
                 intent => intent == Intent::Rename,
             };
