@@ -223,6 +223,12 @@ fn a_blocked_reader_keeps_its_turn() {
     assert!(report.counts.mounts.cached_reads > 0, "{report:?}");
 }
 
+/// A primary with rot in the second piece of an object replaces the copy of a member that has diverged.
+#[test]
+fn a_fill_does_not_replace_the_last_valid_bytes() {
+    assert!(CONTENTS.live(30_400_002).counts.data_calls > 0);
+}
+
 #[test]
 fn starved_threads_uncover_nothing_stale() {
     let (variant, mut total) = (Variant { is_overloaded: true, ..Variant::default() }, Counts::default());
