@@ -280,9 +280,10 @@ pub struct Push {
     pub object: GroupObject,
     /// `None` in the first piece of a backfilled object: everything between this cursor and the object goes.
     pub clear_after: Option<Cursor>,
-    /// First piece: the old copy goes.
+    /// First piece: the old copy goes, at once or range by range.
     pub first: bool,
-    /// Where the payload's bytes belong: offset and length of each segment; the rest is zeros.
+    /// Where the payload's bytes belong: offset and length of each segment; the rest is zeros. An empty first and last
+    /// one mark the range of the piece.
     pub segments: Vec<(u32, u32)>,
     /// crc32c of the payload.
     pub crc: u32,

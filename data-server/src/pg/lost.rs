@@ -70,6 +70,20 @@ pub(super) fn decode(
     Ok((payload, lost))
 }
 
+/// An answer to a repair that has zeros for corrupt blocks. Its message has no checksum, so one follows the bytes.
+pub(super) fn seal_answer(bytes: &[u8]) -> Bytes {
+    [bytes, &crc32c(bytes).to_le_bytes()].concat().into()
+}
+
+/// Whether an answer to a repair has arrived as it was sent. `crc` is that of its message.
+pub(super) fn is_intact_answer(crc: Option<u32>, payload: &[u8]) -> bool {
+    match (crc, payload.split_last_chunk()) {
+        (Some(crc), _) => crc32c(payload) == crc,
+        (None, Some((bytes, crc))) => crc32c(bytes) == u32::from_le_bytes(*crc),
+        (None, None) => payload.is_empty(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,6 @@
 //! A member that is not primary: executes what the primary says, in the primary's order, and tells how far
 //! it is. It judges nothing but the configuration version and the link, so that all logs are equal.
 
-use protocol::crc32c::crc32c;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -14,6 +13,7 @@ use super::copy::{OpBytes, Reached, Tail, split_tail};
 use super::group::Group;
 use super::log::LogOutline;
 use super::lost;
+use super::piece::Piece;
 use super::types::Context;
 use super::verify::{Damage, Verify, summaries};
 use crate::store::{Op, StoreError, Transaction};
@@ -345,7 +345,7 @@ impl MemberRole {
         payload: Bytes,
     ) -> Result<(), Problem> {
         let (key, truncate_seq, version) = (g.copy.key(push.object), push.truncate_seq, push.changed);
-        let (mut payload, lost) = lost::decode(key, &push, payload).map_err(Problem::Peer)?;
+        let (payload, mut lost) = lost::decode(key, &push, payload).map_err(Problem::Peer)?;
         if push.first || !lost.is_empty() {
             g.copy.keep_lost(cx, push.object, !lost.is_empty())?;
         }
@@ -353,22 +353,14 @@ impl MemberRole {
         if let Some(after) = push.clear_after {
             g.copy.clear_between(cx, after, Some(push.object), &mut ops)?;
         }
-        if push.first {
-            ops.push(Op::Delete { key });
-        }
+        let piece = Piece { key, push: &push };
+        ops.extend(piece.clear(cx, self.needs.contains(&push.object))?);
+        ops.extend(piece.writes(payload));
+        ops.extend(piece.rescue(cx, &mut lost)?);
         let begun = |object: &GroupObject| {
             let cleared = push.clear_after.is_some_and(|after| Cursor::At(*object) > after);
             (push.first && *object == push.object) || (cleared && *object < push.object)
         };
-        if push.last != Some(None) {
-            let (data, crc) = (Bytes::new(), crc32c(b""));
-            ops.push(Op::Write { key, offset: 0, data, crc, truncate_seq, version });
-        }
-        for (offset, length) in &push.segments {
-            let data = payload.split_to(*length as usize);
-            let crc = crc32c(&data);
-            ops.push(Op::Write { key, offset: u64::from(*offset), data, crc, truncate_seq, version });
-        }
         if !lost.is_empty() {
             g.copy.submit_with_lost(
                 cx,
@@ -393,7 +385,9 @@ impl MemberRole {
         self.pushed += 1;
         let keep = push.advances_cursor || self.pushed.is_multiple_of(KEEP_MISSING_EVERY);
         let change = |fill: &mut Fill| {
-            fill.missing.retain(|unit| *unit != Unit::Object(push.object));
+            // It has missed operations if it was asked for again since its first piece.
+            fill.missing
+                .retain(|unit| *unit != Unit::Object(push.object) || needs_after.contains(&push.object));
             if push.advances_cursor {
                 fill.cursor = Cursor::At(push.object);
             }
@@ -540,7 +534,7 @@ impl MemberRole {
             g.note("reading for another server's repair", error);
             // The primary may lack other blocks than this copy does.
             let (valid, _) = lost::read_around(cx, key, offset..offset.saturating_add(length)).ok()?;
-            Some((None, Vec::new(), valid))
+            Some((None, Vec::new(), lost::seal_answer(&valid)))
         });
         let (found, stored, payload) = read.unwrap_or_default();
         g.send(to, PeerMessage::Blocks { version, link: number, id, found, stored }, payload);

@@ -12,7 +12,7 @@
 //! | `primary` | orders and acknowledges operations, takes over, fills members |
 //! | `primary/confirm` | asks the members whether it is still primary, while the server has no primary lease |
 //! | `primary/split` | gives half of the objects to another group |
-//! | `member` | executes what the primary says |
+//! | `member`, `piece` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
 //! | `lost`, `primary/lost` | blocks that no replica can read, and the backfills that go on without them |
 //! | `survey` | where a file has data |
@@ -31,6 +31,7 @@ mod group;
 mod log;
 mod lost;
 mod member;
+mod piece;
 mod primary;
 mod read;
 #[cfg(test)]

@@ -11,8 +11,8 @@ use super::lost::Unrepaired;
 use super::peer::{CurrentObject, FillProgress, Peer, Stage};
 use super::{Phase, Primary};
 use crate::pg::group::Group;
-use crate::pg::lost;
 use crate::pg::types::{Context, Output};
+use crate::pg::{lost, piece};
 use crate::store::{BLOCK_BYTES, LostBlock, ObjectKey, StoreError};
 
 /// Pieces are as long as the credit, in these units: with little of it no client waits behind a long one.
@@ -271,7 +271,7 @@ fn send_piece(
         Err(StoreError::Corrupt { .. }) => None,
         read => Some(read?.map(|piece| piece.data).unwrap_or_default()),
     };
-    // The first piece replaces the member's copy, which may have the only valid bytes of a later one.
+    // An older member drops its copy at the first piece, and may have the only valid bytes of a later one.
     let unchecked = if valid.is_some() { range.end } else { range.start }..if current.offset == 0 {
         size
     } else {
@@ -295,14 +295,14 @@ fn send_piece(
         None => return Ok(Step::Damaged { object, offset: range.start, length: range.end - range.start }),
     };
     let end = range.end;
-    let (segments, payload) = without_holes(cx, key, range, &data)?;
+    let (segments, payload) = without_holes(cx, key, range.clone(), &data)?;
     let last = (end >= size).then_some(info.map(|_| size));
     let first = current.offset == 0;
     let push = Push {
         object,
         clear_after: (first && current.advances_cursor).then_some(fill.cursor),
         first,
-        segments,
+        segments: if first && last.is_some() { segments } else { piece::bounded(range, segments) },
         crc: crc32c(&payload),
         truncate_seq: info.map_or(0, |info| info.truncate_seq),
         changed: info.map_or(0, |info| info.version),

@@ -258,7 +258,7 @@ impl Primary {
             }
             PeerMessage::Blocks { id, found, stored, .. } => {
                 if !self.handle_pulled(g, cx, id, found, &stored, &payload) {
-                    self.handle_blocks(g, cx, from, id, payload);
+                    self.handle_blocks(g, cx, from, id, found.map(|(_, crc)| crc), payload);
                 }
             }
             PeerMessage::NeedObject { object, .. } => self.handle_need(from, object),

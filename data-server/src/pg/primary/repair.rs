@@ -13,6 +13,7 @@ use super::lost::Unrepaired;
 use super::peer::{Peer, PeerRole, Stage};
 use super::{Primary, Request, order};
 use crate::pg::group::Group;
+use crate::pg::lost;
 use crate::pg::types::{Context, Tick};
 use crate::store::{BLOCK_BYTES, Op, StoreError};
 
@@ -20,6 +21,8 @@ use crate::store::{BLOCK_BYTES, Op, StoreError};
 const HOPELESS_MS: u64 = 5000;
 /// Repairs at once; beyond it what needs another one is refused for now.
 const REPAIRS_MAX: usize = 64;
+/// After so many unusable answers the waiting requests fail. The repair goes on, as a member may have the bytes.
+const UNUSABLE_MAX: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct Repair {
@@ -27,7 +30,10 @@ pub(super) struct Repair {
     offset: u32,
     length: u32,
     waiters: Vec<Request>,
+    /// The members that are known to lack the bytes.
     refused: BTreeSet<DataServerId>,
+    /// How many of each member's answers were damaged on their way, or could not be stored.
+    unusable: BTreeMap<DataServerId, u32>,
     /// Whom, on which link, and when.
     asked: Option<(DataServerId, u64, Tick)>,
     /// Nobody has the bytes: found out then.
@@ -76,6 +82,7 @@ impl Primary {
             length,
             waiters: waiter.into_iter().collect(),
             refused: BTreeSet::new(),
+            unusable: BTreeMap::new(),
             asked: None,
             hopeless: None,
         };
@@ -106,10 +113,11 @@ impl Primary {
         cx: &mut Context<'_>,
         from: DataServerId,
         id: u64,
+        crc: Option<u32>,
         payload: Bytes,
     ) {
         let Some(repair) = self.repairs.get_mut(&id) else { return };
-        repair.asked = None;
+        let asked = repair.asked.take();
         match mend(g, cx, repair, &payload) {
             Ok(mended) => {
                 g.copy.scrub.repaired += u64::from(mended.blocks > 0 && repair.waiters.is_empty());
@@ -125,12 +133,25 @@ impl Primary {
                 if !mended.left {
                     return self.end_repair(id);
                 }
+                if lost::is_intact_answer(crc, &payload) {
+                    repair.refused.insert(from);
+                    return self.ask_for_blocks(g, id, cx.now);
+                }
+                tracing::warn!(
+                    "placement group {}: blocks from server {from} were damaged on their way",
+                    g.copy.pg
+                );
             }
             Err(StoreError::Busy) => return g.stall(),
             Err(error) => g.note("repairing an object", error),
         }
-        repair.refused.insert(from);
-        self.ask_for_blocks(g, id, cx.now);
+        *repair.unusable.entry(from).or_default() += 1;
+        if repair.unusable.values().sum::<u32>() < UNUSABLE_MAX {
+            return self.ask_for_blocks(g, id, cx.now);
+        }
+        repair.refuse_waiters(g);
+        // It is asked again as after a lost answer.
+        repair.asked = asked;
     }
 
     /// Whether a member has yet to answer for bytes of the object.
@@ -174,7 +195,9 @@ impl Primary {
             candidates.retain(|peer| peer.role == PeerRole::Certain && peer.fill.is_none());
         }
         // Who surely has them first; what others have shows when it arrives.
-        candidates.sort_by_key(|peer| peer.role != PeerRole::Certain || peer.fill.is_some());
+        candidates.sort_by_key(|peer| {
+            (repair.unusable.get(&peer.member.server), peer.role != PeerRole::Certain || peer.fill.is_some())
+        });
         if candidates.is_empty() {
             repair.hopeless = Some(now);
             repair.refuse_waiters(g);

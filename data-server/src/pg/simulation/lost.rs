@@ -10,11 +10,11 @@ use super::world::{PG, World};
 use super::{check, seeds, settle};
 use crate::store::{BLOCK_BYTES, ObjectKey};
 
-const KEY: ObjectKey = ObjectKey { pg: PG.to_u64(), inode: INODE, chunk: 0 };
+pub(super) const KEY: ObjectKey = ObjectKey { pg: PG.to_u64(), inode: INODE, chunk: 0 };
 /// Of the object: three blocks, the last one in part.
-const SIZE: u64 = 2 * BLOCK_BYTES as u64 + 100;
+pub(super) const SIZE: u64 = 2 * BLOCK_BYTES as u64 + 100;
 
-fn with_large_object(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
+pub(super) fn with_large_object(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
     let (mut world, primary, others) = world(seed);
     // A piece has a few bytes here, and costs a block.
     world.recovery_credit = 100_000;
@@ -31,11 +31,11 @@ fn rot(world: &mut World, server: DataServerId, seed: u64) -> BTreeSet<(ObjectKe
 }
 
 /// The certain members that have replaced one of the first three servers.
-fn promoted(world: &World) -> Vec<DataServerId> {
+pub(super) fn promoted(world: &World) -> Vec<DataServerId> {
     world.meta.config().certain().map(|member| member.server).filter(|server| server.0 >= 3).collect()
 }
 
-fn await_promotion(world: &mut World, seed: u64) -> DataServerId {
+pub(super) fn await_promotion(world: &mut World, seed: u64) -> DataServerId {
     assert!(
         world.run_until(100_000, |world| !promoted(world).is_empty()),
         "seed {seed}\n{}",
@@ -45,7 +45,7 @@ fn await_promotion(world: &mut World, seed: u64) -> DataServerId {
     promoted(world)[0]
 }
 
-fn await_repair(world: &mut World, limit_ms: u64, seed: u64) {
+pub(super) fn await_repair(world: &mut World, limit_ms: u64, seed: u64) {
     let is_repaired =
         |world: &World| world.meta.is_healthy() && world.ids().iter().all(|id| world.damaged(*id).is_empty());
     assert!(world.run_until(limit_ms, is_repaired), "seed {seed}\n{}", world.describe());
@@ -169,23 +169,52 @@ fn a_range_is_repaired_from_copies_that_have_other_corrupt_blocks() {
     }
 }
 
-/// The member may be uncertain only because it was away. Here it has lost its power, so the resignation is refused.
+/// The member that has the bytes may have another corrupt block.
 #[test]
-fn a_member_that_lacks_an_unreadable_write_is_offered_the_lead_before_it_is_filled() {
-    for seed in seeds(5) {
+fn an_answer_that_is_damaged_on_its_way_is_asked_for_again() {
+    for seed in seeds(6) {
+        let (mut world, primary, [one, other]) = with_large_object(seed);
+        for server in [primary, one] {
+            world.store(server).damaged.insert((KEY, 0));
+        }
+        world.store(other).damaged.extend((seed % 2 == 1).then_some((KEY, 2)));
+        world.garbled_answers = 3;
+        assert!(world.read_first(primary, INODE, SIZE as u32, ANY).is_err(), "seed {seed}: it waits");
+        world.run_until(5000, |_| false);
+        let read = world.late_answer();
+        assert!(matches!(read, Some(Ok(_))), "seed {seed}: {read:?}");
+    }
+}
+
+#[test]
+fn answers_that_stay_damaged_fail_the_read_and_give_up_no_block() {
+    let (mut world, primary, _) = with_large_object(0);
+    world.store(primary).damaged.insert((KEY, 0));
+    world.garbled_answers = u32::MAX;
+    assert!(world.read_first(primary, INODE, SIZE as u32, ANY).is_err(), "it waits");
+    world.run_until(10_000, |_| false);
+    assert!(matches!(world.late_answer(), Some(Err(DataError::Corrupt(_)))));
+    world.garbled_answers = 0;
+    await_repair(&mut world, 5000, 0);
+}
+
+#[test]
+fn a_block_that_rots_during_its_backfill_is_repaired_from_the_old_copy() {
+    for seed in seeds(6) {
         let (mut world, primary, [away, other]) = with_large_object(seed);
-        world.stop(other, false, None);
-        assert!(world.run_until(10_000, |world| world.meta.config().member(other).is_none()), "seed {seed}");
-        world.run_until(500, |_| false);
-        world.sync(primary, world.end(primary));
-        world.run_until(500, |_| false);
-        world.stop(away, true, Some(200));
-        world.write_range(INODE, 9, 0..8, 7);
-        world.store(primary).damaged.insert((KEY, 0));
-        world.run_until(2500, |_| false);
-        assert_eq!(world.meta.config().certain().count(), 1, "seed {seed}");
-        assert!(!world.store(away).is_incomplete([PG].into_iter()), "seed {seed}");
-        assert!(world.run_until(30_000, |world| world.meta.config().certain().count() == 2), "seed {seed}");
+        world.stop(away, false, Some(15_000));
+        assert!(world.run_until(10_000, |world| world.meta.config().member(away).is_none()), "seed {seed}");
+        for number in 9..19 {
+            world.run_until(300, |_| false);
+            world.write_range(INODE, number, 0..8, 7);
+        }
+        let has_first_piece = |world: &World| world.known(away, INODE..INODE + 1)[&KEY].data[0] == 7;
+        assert!(world.run_until(30_000, has_first_piece), "seed {seed}\n{}", world.describe());
+        for server in [primary, other] {
+            world.store(server).damaged.insert((KEY, 2));
+        }
+        let is_repaired = |world: &World| world.meta.is_healthy() && world.damaged(primary).is_empty();
+        assert!(world.run_until(60_000, is_repaired), "seed {seed}\n{}", world.describe());
         check(&mut world, seed);
     }
 }

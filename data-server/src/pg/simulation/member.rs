@@ -12,8 +12,8 @@ use super::world::{CHUNK, PG};
 use crate::pg::{Context, GroupView, Me, Output, Replica, RequestToken, Settings, Tick};
 
 const PRIMARY: DataServerId = DataServerId(1);
-const VERSION: u64 = 5;
-const OBJECT: GroupObject = GroupObject { inode: InodeId(50), chunk: 0 };
+pub(super) const VERSION: u64 = 5;
+pub(super) const OBJECT: GroupObject = GroupObject { inode: InodeId(50), chunk: 0 };
 
 fn config(version: u64) -> PgConfig {
     let member =
@@ -22,18 +22,18 @@ fn config(version: u64) -> PgConfig {
     PgConfig { version, primary, in_sync, activated: true, pg_num: 1, ..PgConfig::default() }
 }
 
-fn hello(version: u64, link: u64) -> PeerMessage {
+pub(super) fn hello(version: u64, link: u64) -> PeerMessage {
     let (floor, head) = Default::default();
     PeerMessage::Hello { config: config(version), link, floor, head, runs: Vec::new() }
 }
 
-struct Alone {
-    replica: Replica,
-    store: SimStore,
+pub(super) struct Alone {
+    pub(super) replica: Replica,
+    pub(super) store: SimStore,
 }
 
 impl Alone {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let (me, mut store) =
             (Me { server: DataServerId(2), store: StoreUuid(2), incarnation: 1 }, SimStore::default());
         let replica = Replica::load(PG, me, Settings::default(), &mut store).expect("an empty store");
@@ -51,8 +51,12 @@ impl Alone {
         std::iter::from_fn(|| self.replica.poll_output()).collect()
     }
 
-    fn takes(&mut self, message: PeerMessage) -> bool {
-        let said = self.step(|replica, cx| replica.handle_message(cx, PRIMARY, message, Bytes::new()));
+    pub(super) fn takes(&mut self, message: PeerMessage) -> bool {
+        self.takes_with(message, Bytes::new())
+    }
+
+    pub(super) fn takes_with(&mut self, message: PeerMessage, payload: Bytes) -> bool {
+        let said = self.step(|replica, cx| replica.handle_message(cx, PRIMARY, message, payload));
         !said.iter().any(|output| matches!(output, Output::Send { message: PeerMessage::Refused { .. }, .. }))
     }
 

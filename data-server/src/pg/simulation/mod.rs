@@ -24,6 +24,7 @@ mod masks;
 mod member;
 mod meta;
 mod moments;
+mod pieces;
 mod reads;
 mod resumed;
 mod scrub;

@@ -214,7 +214,8 @@ impl SimStore {
             from.min(end) > start || to < end
         };
         let edges = [self.damaged_block(*key, from, from + 1), self.damaged_block(*key, to - 1, to)];
-        match edges.into_iter().flatten().find(|block| keeps_some(*block)) {
+        let is_freed = |block: u64| earlier.iter().any(|op| frees(op, *key, block));
+        match edges.into_iter().flatten().find(|block| keeps_some(*block) && !is_freed(*block)) {
             Some(block) => Err(StoreError::Corrupt { key: *key, block: block as u32 }),
             None => Ok(()),
         }
@@ -235,6 +236,7 @@ impl SimStore {
             Op::Truncate { key, size, .. } => {
                 self.damaged.retain(|(damaged, at)| damaged != key || at * block < *size);
             }
+            Op::Zero { .. } => self.damaged.retain(|(key, block)| !frees(op, *key, *block)),
             Op::Move { key, pg } => {
                 let moved = |(damaged, at): (ObjectKey, u64)| {
                     (if damaged == *key { ObjectKey { pg: *pg, ..damaged } } else { damaged }, at)
@@ -244,6 +246,12 @@ impl SimStore {
             _ => {}
         }
     }
+}
+
+/// Whether the operation punches out that whole block.
+fn frees(op: &Op, of: ObjectKey, block: u64) -> bool {
+    let [start, end] = [block, block + 1].map(|block| block * BLOCK_BYTES as u64);
+    matches!(op, Op::Zero { key, offset, len, .. } if *key == of && *offset <= start && end <= offset + len)
 }
 
 /// A copy that is incomplete has what it had before it became so.

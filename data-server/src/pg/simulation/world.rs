@@ -255,6 +255,8 @@ pub(super) struct World {
     /// Directions in which links are silent, and until when.
     silent: BTreeMap<(DataServerId, DataServerId), u64>,
     pub(super) cluster_version: u16,
+    /// So many of the next answers to repairs are damaged on their way.
+    pub(super) garbled_answers: u32,
     /// Tell everything (`TRACE=1` in the environment).
     trace: bool,
 }
@@ -314,6 +316,7 @@ impl World {
             coverage: Coverage::default(),
             silent: BTreeMap::new(),
             cluster_version: protocol::version::NEWEST,
+            garbled_answers: 0,
             trace: std::env::var("TRACE").is_ok(),
         };
         for id in 0..servers {

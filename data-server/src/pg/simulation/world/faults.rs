@@ -125,6 +125,10 @@ impl World {
 
     /// Memory or a cable changes a byte of what one server sends to another.
     pub(super) fn damaged_on_the_way(&mut self, message: &PeerMessage, payload: Bytes) -> Bytes {
+        if self.garbled_answers > 0 && matches!(message, PeerMessage::Blocks { .. }) {
+            self.garbled_answers -= 1;
+            return payload.iter().map(|byte| !byte).collect();
+        }
         // Repairs are rare.
         let per_mille = if matches!(message, PeerMessage::Blocks { .. }) { 150 } else { 4 };
         if !self.faults.disks || payload.is_empty() || !self.rng.chance(per_mille) {
