@@ -182,6 +182,9 @@ pub enum Request {
     ReadObjects(object::Context, object::Read),
     /// Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::AccessKeys`]
     AccessKeys(object::KeyRequest),
+    /// Since [`ABSENT_MEMBERS`](crate::version::ABSENT_MEMBERS) → [`MetaReply::Done`] or [`Reply::NotReinstated`]. After an
+    /// error it may succeed later.
+    Reinstate(crate::failover::Reinstatement),
 }
 
 /// A successful answer to a [`Call`].
@@ -241,6 +244,8 @@ pub enum Reply {
     ObjectsRead(Result<object::Reading, object::Refusal>),
     /// The access keys that were asked for.
     AccessKeys(Vec<object::AccessKey>),
+    /// The member may lack acknowledged writes, so it stays uncertain.
+    NotReinstated(crate::failover::Reinstatement),
 }
 
 /// What travels back.

@@ -3,7 +3,7 @@
 //! It is far shorter than the session, so the leader can replace a silent primary long before that ends. Writes need no
 //! lease, since members refuse an older configuration. `docs/DATA.md` has the rules.
 
-use crate::MapEpoch;
+use crate::{DataServerId, MapEpoch, PgId};
 use serde::{Deserialize, Serialize};
 
 /// How long the lease lasts in milliseconds, from sending the request that the leader confirmed.
@@ -27,5 +27,24 @@ impl PrimaryLease {
     /// A lease with these fields.
     pub fn new(map_epoch: MapEpoch, cluster_version: u16) -> Self {
         Self { map_epoch, cluster_version }
+    }
+}
+
+/// A primary's request to make a member certain again that was only away, so that it can take over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Reinstatement {
+    /// The group.
+    pub pg: PgId,
+    /// The version of its configuration.
+    pub version: u64,
+    /// The uncertain member.
+    pub server: DataServerId,
+}
+
+impl Reinstatement {
+    /// A request with these fields.
+    pub fn new(pg: PgId, version: u64, server: DataServerId) -> Self {
+        Self { pg, version, server }
     }
 }

@@ -20,6 +20,7 @@ mod outage;
 pub mod peers;
 mod ranges;
 mod recovery;
+mod reinstatements;
 pub mod requests;
 mod room;
 mod scrub;

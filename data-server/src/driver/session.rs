@@ -2,7 +2,7 @@
 
 use super::leader_search::successor;
 use super::outage::Outage;
-use super::{Driver, Ending, Proposal, now};
+use super::{Driver, Ending, Proposal, now, reinstatements};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
 use crate::store::{Op, Store, StoreError};
@@ -181,6 +181,7 @@ impl Session {
                 Err(ended) = self.follow_map(driver, &connection, &rpc) => ended,
                 Err(ended) = follow_servers(&rpc, servers) => ended,
                 Err(ended) = send_proposals(&rpc, proposals) => ended,
+                Err(why) = reinstatements::request(driver, &connection) => why.into(),
             };
             connection.close("another metadata server leads");
             ended

@@ -103,6 +103,8 @@ pub(super) struct LocalCopy {
     pub(super) fill: Option<Fill>,
     /// Objects that were sent or received with [lost blocks](super::lost), and not whole since.
     pub(super) lost: BTreeSet<GroupObject>,
+    /// Operations up to here were known to be committed under an earlier configuration. It is not stored.
+    pub(super) committed: u64,
     /// Where the group's scrub is.
     pub(super) scrub: ScrubRecord,
     /// The copy holds the objects whose hash modulo this is the group's number. More than the configuration says between
@@ -136,6 +138,7 @@ impl LocalCopy {
             table: Table::default(),
             fill: None,
             lost: BTreeSet::new(),
+            committed: 0,
             scrub: ScrubRecord::default(),
             pg_num: 0,
             split_at: Position::default(),
@@ -621,6 +624,7 @@ impl LocalCopy {
         self.reached.durable = 0;
         self.whole_at = None;
         // Sequences of the log that was given up mean nothing any more.
+        self.committed = 0;
         self.marks.clear();
         self.syncs.clear();
         Ok(())

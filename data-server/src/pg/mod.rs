@@ -15,6 +15,7 @@
 //! | `member`, `piece` | executes what the primary says |
 //! | `read` | what both do alike in reading, and when a member may answer |
 //! | `lost`, `primary/lost` | blocks that no replica can read, and the backfills that go on without them |
+//! | `primary/rollback` | corrupt writes that another member can still undo |
 //! | `survey` | where a file has data |
 //! | `versions`, `primary/versions` | what chunks held at earlier revisions |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
@@ -48,6 +49,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use protocol::data::DataRequest;
+use protocol::failover::Reinstatement;
 use protocol::mask::WriteMask;
 use protocol::meta::PgReport;
 use protocol::replication::{Holding, PeerMessage, Position};
@@ -129,6 +131,7 @@ impl Replica {
             primary_lease_until: Tick(u64::MAX),
             all_have_primary_leases: false,
             copies_lost_blocks: false,
+            reinstates: false,
             disconnected: BTreeSet::new(),
         };
         Replica {
@@ -147,8 +150,10 @@ impl Replica {
         (self.group.primary_lease_until, self.group.all_have_primary_leases) = (until, all_have_one);
     }
 
-    /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
+    /// The cluster's [protocol version](protocol::version); without this call it is the oldest. A driver that calls this
+    /// must also poll [`Self::wanted_reinstatement`].
     pub fn set_cluster_version(&mut self, version: u16) {
+        self.group.reinstates = true;
         self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
     }
 
@@ -158,6 +163,20 @@ impl Replica {
             return Some(Output::Born { pg, ticket });
         }
         self.group.outputs.pop_front()
+    }
+
+    /// What to ask the metadata leader for, about once a second.
+    pub fn wanted_reinstatement(&self) -> Option<Reinstatement> {
+        if let Role::Primary(primary) = &self.role { primary.wanted_reinstatement(&self.group) } else { None }
+    }
+
+    /// The leader has answered with [`NotReinstated`](protocol::call::Reply::NotReinstated), or is too old to be asked.
+    pub fn handle_not_reinstated(&mut self, cx: &mut Context<'_>, asked: Reinstatement) {
+        if let Role::Primary(primary) = &mut self.role
+            && asked.version == self.group.version()
+        {
+            primary.rule_out(&mut self.group, asked.server, cx.now);
+        }
     }
 
     /// Position up to which this store holds everything.
@@ -530,6 +549,12 @@ impl Replica {
         let member = config.member(me.server).is_some_and(|member| me.is(member));
         let leads = member && config.primary == Some(me.server) && config.in_sync_member(me.server).is_some();
         let old = std::mem::replace(&mut self.role, Role::Outside);
+        let committed = match &old {
+            Role::Primary(primary) => primary.committed(),
+            Role::Member(member) => member.committed().unwrap_or(0).min(self.position().sequence),
+            Role::Outside => 0,
+        };
+        self.group.copy.committed = self.group.copy.committed.max(committed);
         self.role = match old {
             Role::Primary(mut primary) if leads => {
                 if !primary.handle_config(&mut self.group, cx) {

@@ -108,6 +108,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.confirm_read(client, Step::ReadObjects(Box::new(ObjectRead { context, read, ticket })))
             }
             Request::AccessKeys(request) => self.access_keys(client, request),
+            Request::Reinstate(asked) => self.reinstate(client, asked),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

@@ -6,8 +6,8 @@ use super::flow::{Flow, Next, Step};
 use super::{ClientId, Core, Turn};
 use crate::state::layers::Disk;
 use protocol::call::Reply;
-use protocol::failover::{PrimaryLease, UNRESPONSIVE_MS};
-use protocol::meta::MetaError;
+use protocol::failover::{PrimaryLease, Reinstatement, UNRESPONSIVE_MS};
+use protocol::meta::{MetaError, MetaReply};
 use protocol::{DataServerId, PgId, SessionId, version};
 use std::collections::{BTreeMap, BTreeSet};
 use zab::{Zxid, mutant};
@@ -132,6 +132,21 @@ impl<D: Disk, T> Turn<'_, D, T> {
             )),
             _ => Ok(()),
         }
+    }
+
+    /// Not while the member is silent: the planner would make it uncertain again.
+    pub(super) fn reinstate(&mut self, client: ClientId, asked: Reinstatement) -> Flow {
+        self.session(client)?;
+        let (primary, server) = (self.data_server(client), asked.server);
+        let is_up = self.core.machine.map().data_servers.get(&server).is_some_and(|info| info.up);
+        if !is_up || self.core.leader.failovers.noticed.contains_key(&server) {
+            return Err(MetaError::Refused(format!("data server {server} is not back yet")));
+        }
+        let answer = |is_done| match is_done {
+            true => Step::Say(Ok(MetaReply::Done)),
+            false => Step::Answer(Reply::NotReinstated(asked)),
+        };
+        self.change(|prep| prep.reinstate(primary, asked), answer)
     }
 
     pub(super) fn failover_warnings(&self) -> Vec<String> {

@@ -20,6 +20,7 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Coordinate { .. } | Request::ReadCoordination(_) => "coordination",
         Request::Snapshot(_) => "snapshot",
         Request::ChangeObjects { .. } | Request::ReadObjects(..) | Request::AccessKeys(_) => "object",
+        Request::Reinstate(_) => "group_change",
         Request::Monitor(_) => "monitor",
         _ => "other",
     }

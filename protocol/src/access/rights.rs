@@ -143,6 +143,7 @@ impl Rights {
             Request::RenewPrimaryLease => {
                 data_servers("only data servers have primary leases on placement groups")
             }
+            Request::Reinstate(_) => data_servers("only data servers change their placement groups"),
             Request::Report(Report::SlowSyncs(_)) => {
                 data_servers("this report is not for this certificate's role")
             }

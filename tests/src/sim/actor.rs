@@ -20,7 +20,7 @@ pub(crate) enum Wish {
     Connect(PeerId),
     Send(u64, MetaRequest),
     /// Its answer is not awaited.
-    Report(protocol::health::Report),
+    Call(protocol::call::Request),
     Disconnect,
     /// To another actor.
     Post(u32, Box<Parcel>, Bytes),

@@ -424,6 +424,9 @@ impl World {
                     self.awaited.1 = Some(response);
                 }
             }
+            Action::Answer { token: (connection, _), response: Ok(Reply::NotReinstated(asked)) } => {
+                self.refuse_reinstatement(connection, asked);
+            }
             Action::Answer { token: (connection, call), response } => {
                 self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));
                 let renews_leases = matches!(response, Ok(Reply::Renewed(_)));

@@ -489,9 +489,7 @@ impl World {
                 self.log(|| format!("actor {actor} connects to {server}"));
             }
             Wish::Send(call, request) => self.ask(actor, call, Asked::Plain(request)),
-            Wish::Report(report) => {
-                self.ask(actor, 0, Asked::Call(protocol::call::Request::Report(report).into()))
-            }
+            Wish::Call(request) => self.ask(actor, 0, Asked::Call(request.into())),
             Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
                 if let Some(connection) = self.links.remove(&actor) {

@@ -18,6 +18,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("bit_rot::flipped_bytes_are_read_from_another_replica", (120, 120), flipped_bytes),
     ("bit_rot::rot_in_the_last_replica_stops_no_other_file", (240, 240), last_replica),
+    ("bit_rot::a_corrupt_unacknowledged_write_is_rolled_back", (240, 240), unacknowledged),
     ("bit_rot::a_metadata_leader_whose_state_rots_gets_another", (180, 180), rotten_state),
     ("bit_rot::a_rotten_metadata_server_stays_while_it_is_needed", (240, 240), rotten_and_needed),
 ];
@@ -65,13 +66,7 @@ fn last_replica(scene: &Scene) -> anyhow::Result<()> {
     };
     write_all("rotten")?;
     flip_bytes_of(&cluster, Server::data(1))?;
-    let lost = [Server::data(2), Server::data(3)];
-    stop(&cluster, lost[0])?;
-    cluster.wait_status("the groups to drop it", LIMIT, |status| match status.data_server(2) {
-        Some(second) if second.groups > 0 => Err(format!("it is in {}", second.groups)),
-        _ => Ok(()),
-    })?;
-    stop(&cluster, lost[1])?;
+    stop_two_of_three(&cluster)?;
     let words = ["data", "lost", "3", "--yes-i-accept-data-loss"];
     wait_until("a server to count as lost", LIMIT, || run(&words).map_err(|error| format!("{error:#}")))?;
     run(&["data", "out", "2"])?;
@@ -89,6 +84,53 @@ fn last_replica(scene: &Scene) -> anyhow::Result<()> {
         fs::remove_file(path)?;
     }
     run(&["recovery", "wait"]).map(drop)
+}
+
+/// Server 2 leaves the groups, and server 3 stays in them.
+fn stop_two_of_three(cluster: &Cluster) -> anyhow::Result<()> {
+    stop(cluster, Server::data(2))?;
+    cluster.wait_status("the groups to drop it", LIMIT, |status| match status.data_server(2) {
+        Some(second) if second.groups > 0 => Err(format!("it is in {}", second.groups)),
+        _ => Ok(()),
+    })?;
+    stop(cluster, Server::data(3))
+}
+
+/// The mount repeats a write that is rolled back. One that stayed would be acknowledged, and give `EIO`.
+fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let path = |mnt: &Path, number| mnt.join(format!("f{number}"));
+    let mut files = Vec::new();
+    for number in 0..FILES {
+        fs::write(path(&mnt, number), vec![1; FILE_BYTES])?;
+        files.push(OpenOptions::new().write(true).open(path(&mnt, number))?);
+    }
+    files.iter().try_for_each(fs::File::sync_all)?;
+    stop_two_of_three(&cluster)?;
+    let overwrite = |(number, file): (u64, fs::File)| {
+        std::thread::spawn(move || {
+            file.write_all_at(&bytes(number, FILE_BYTES), 0).and_then(|()| file.sync_all())
+        })
+    };
+    let (writers, last): (Vec<_>, _) = ((0..).zip(files).map(overwrite).collect(), Server::data(1));
+    wait_until("a write to reach the last server", LIMIT, || match flip_all(&cluster, last) {
+        Ok(1..) => Ok(()),
+        other => Err(format!("flipped: {other:?}")),
+    })?;
+    stop(&cluster, last)?;
+    let log = |id| fs::read_to_string(cluster.layout().log(&Server::data(id).name())).unwrap_or_default();
+    let takeovers = || log(1).matches("serves under configuration").count();
+    let before = takeovers();
+    cluster.start(last)?;
+    wait_until("it to take over alone", LIMIT, || (takeovers() > before).then_some(()).ok_or("it has not"))?;
+    cluster.start(Server::data(3))?;
+    writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic"))?;
+    let fresh = scene.mount(&cluster, "fresh")?;
+    for number in 0..FILES {
+        ensure!(fs::read(path(&fresh, number))? == bytes(number, FILE_BYTES), "file {number} differs");
+    }
+    ensure!(log(3).contains("that is undone"), "no write was rolled back");
+    Ok(())
 }
 
 /// So short that the metadata servers keep the contents themselves.
@@ -221,12 +263,17 @@ fn short_files(dir: &Path, numbers: Range<u64>) -> anyhow::Result<(PathBuf, Vec<
 
 /// Flips bytes of the files in a server's store.
 pub(crate) fn flip_bytes_of(cluster: &Cluster, victim: Server) -> anyhow::Result<usize> {
+    let flipped = flip_all(cluster, victim)?;
+    ensure!(flipped > FILES as usize, "the contents were not found on {victim}: {flipped}");
+    Ok(flipped)
+}
+
+fn flip_all(cluster: &Cluster, victim: Server) -> anyhow::Result<usize> {
     let store = cluster.layout().server(&victim.name());
     let mut flipped = 0;
     for file in files_below(&store)? {
         flipped += flip(&file).with_context(|| format!("flip bytes in {}", file.display()))?;
     }
-    ensure!(flipped > FILES as usize, "the contents were not found in {}: {flipped}", store.display());
     Ok(flipped)
 }
 

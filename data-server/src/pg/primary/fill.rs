@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::lost::Unrepaired;
 use super::peer::{CurrentObject, FillProgress, Peer, Stage};
+use super::rollback::Doubt;
 use super::{Phase, Primary};
 use crate::pg::group::Group;
 use crate::pg::types::{Context, Output};
@@ -31,6 +32,8 @@ enum Step {
     Unreadable,
     /// An object cannot be read until it is repaired.
     Damaged { object: GroupObject, offset: u32, length: u32 },
+    /// A corrupt block of the object may yet be rolled back.
+    Doubtful(GroupObject, Doubt),
 }
 
 impl Primary {
@@ -49,7 +52,7 @@ impl Primary {
         let filled: Vec<DataServerId> =
             self.peers.iter().filter(is_filled).map(|(server, _)| *server).collect();
         for server in &filled {
-            let hopeless = self.unrepaired(*server, indispensable.contains(server));
+            let hopeless = self.unrepaired(g, *server, indispensable.contains(server));
             let Some(peer) = self.peers.get_mut(server) else { continue };
             // What clients wait for is not held back for the sake of clients.
             let urgent = peer.needed();
@@ -70,6 +73,11 @@ impl Primary {
                     Ok(Step::Healed(object)) => healed.push(object),
                     Ok(Step::Complete) => complete(g, peer),
                     Ok(Step::Unreadable) => break,
+                    Ok(Step::Doubtful(object, doubt)) => {
+                        self.await_rollback(g, object, doubt);
+                        self.fill_later(g, *server, object);
+                        break;
+                    }
                     Ok(Step::Damaged { object, offset, length }) => {
                         damaged.push((*server, object, offset, length));
                         break;
@@ -164,7 +172,7 @@ fn step(
         }
     }
     let sent = send_piece(g, cx, peer, hopeless, bytes_max);
-    if let (Some(fill), Ok(Step::Damaged { .. }) | Err(_)) = (&mut peer.fill, &sent) {
+    if let (Some(fill), Ok(Step::Damaged { .. } | Step::Doubtful(..)) | Err(_)) = (&mut peer.fill, &sent) {
         fill.put_back();
     }
     sent
@@ -233,15 +241,14 @@ fn to_repair(
     }
 }
 
-/// Reads whole blocks of which some are lost, and records that the object has such.
-fn read_with_lost(
+/// Gives up corrupt blocks, and records that the object has such.
+fn lose(
     g: &mut Group,
     cx: &mut Context<'_>,
     object: GroupObject,
-    range: Range<u32>,
-) -> Result<(Bytes, Vec<LostBlock>), StoreError> {
+    corrupt: Vec<u32>,
+) -> Result<Vec<LostBlock>, StoreError> {
     let (key, mut lost) = (g.copy.key(object), Vec::new());
-    let (data, corrupt) = lost::read_around(cx, key, range)?;
     for block in corrupt {
         let crc = cx.store.checksum(key, block)?.ok_or(StoreError::Corrupt { key, block })?;
         lost.push(LostBlock { key, block, crc });
@@ -249,7 +256,7 @@ fn read_with_lost(
     if g.copy.keep_lost(cx, object, true)? {
         tracing::warn!("{key} is copied with its corrupt blocks, so that the group takes writes again");
     }
-    Ok((data, lost))
+    Ok(lost)
 }
 
 /// Sends the next piece of the current object as it is now. Operations that come between the pieces reach the
@@ -289,7 +296,12 @@ fn send_piece(
         Some(data) => (data, Vec::new()),
         None if has_lost => {
             range = range.start / BLOCK * BLOCK..size.min(range.end.next_multiple_of(BLOCK));
-            read_with_lost(g, cx, object, range.clone())?
+            let (data, corrupt) = lost::read_around(cx, key, range.clone())?;
+            if let Some(doubt) = hopeless.doubt(g, object, &corrupt) {
+                fill.sought = None;
+                return Ok(Step::Doubtful(object, doubt));
+            }
+            (data, lose(g, cx, object, corrupt)?)
         }
         // The disk has read at the second attempt what it could not at the first.
         None => return Ok(Step::Damaged { object, offset: range.start, length: range.end - range.start }),

@@ -11,6 +11,7 @@ use protocol::replication::GroupObject;
 
 use super::Primary;
 use super::peer::{FillProgress, Peer, PeerRole, Stage};
+use super::rollback::Doubt;
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 
@@ -35,8 +36,12 @@ impl Peer {
 }
 
 impl Primary {
-    /// The members that are being filled, and without which the group takes no writes.
+    /// The members that are being filled, and without which the group takes no writes. None while a
+    /// [rollback](super::rollback) is awaited.
     pub(super) fn indispensable(&self, g: &Group, now: Tick) -> BTreeSet<DataServerId> {
+        if self.awaited_undoers(g).next().is_some() {
+            return BTreeSet::new();
+        }
         let is_filled =
             |peer: &&Peer| g.copies_lost_blocks && peer.stage == Stage::Streaming && peer.fill.is_some();
         let is_complete = |peer: &&Peer| match peer.role {
@@ -55,7 +60,11 @@ pub(super) enum Unrepaired {
     /// It leaves these objects for later.
     Awaited(BTreeSet<GroupObject>),
     /// It sends the corrupt blocks in these ranges as lost. The member itself was asked for them too.
-    Lost(Vec<(GroupObject, Range<u32>)>),
+    Lost {
+        ranges: Vec<(GroupObject, Range<u32>)>,
+        /// The blocks of later operations are excepted.
+        doubtful_after: u64,
+    },
 }
 
 impl Unrepaired {
@@ -63,17 +72,23 @@ impl Unrepaired {
         matches!(self, Self::Awaited(objects) if objects.contains(&object))
     }
 
+    /// Why these corrupt blocks must not be sent as lost after all.
+    pub(super) fn doubt(&self, g: &Group, object: GroupObject, blocks: &[u32]) -> Option<Doubt> {
+        let Self::Lost { doubtful_after, .. } = self else { return None };
+        Doubt::find(g, *doubtful_after, object, blocks)
+    }
+
     /// The offset up to which the object need not be checked again.
     pub(super) fn sought_to(&self, fill: &FillProgress, object: GroupObject) -> u32 {
         match (self, fill.sought) {
-            (Self::Lost(_), Some((sought, end))) if sought == object => end,
+            (Self::Lost { .. }, Some((sought, end))) if sought == object => end,
             _ => 0,
         }
     }
 
     /// Whether the corrupt block at `offset` counts as lost. To be asked in the order of the blocks.
     pub(super) fn gives_up(&self, fill: &mut FillProgress, object: GroupObject, offset: u32) -> bool {
-        let Self::Lost(ranges) = self else { return false };
+        let Self::Lost { ranges, .. } = self else { return false };
         if let Some((_, range)) = ranges.iter().find(|(of, range)| *of == object && range.contains(&offset)) {
             fill.sought = Some((object, range.end.max(self.sought_to(fill, object))));
         }

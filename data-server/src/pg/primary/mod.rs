@@ -22,6 +22,7 @@ mod lost;
 mod order;
 mod peer;
 mod repair;
+mod rollback;
 mod scrub;
 mod split;
 mod takeover;
@@ -46,6 +47,7 @@ use confirm::Unconfirmed;
 use leases::Leases;
 use peer::{Peer, PeerRole, Stage};
 use repair::Repair;
+use rollback::Doubt;
 use scrub::Scrub;
 use split::Split;
 
@@ -98,6 +100,7 @@ pub(super) struct Primary {
     queue: VecDeque<Request>,
     repairs: BTreeMap<u64, Repair>,
     last_repair: u64,
+    doubt: Option<Doubt>,
     proposal: Option<(u64, PgChange, Tick)>,
     /// Bytes that may still be pushed.
     credit: i64,
@@ -126,6 +129,7 @@ impl Primary {
             queue: VecDeque::new(),
             repairs: BTreeMap::new(),
             last_repair: 0,
+            doubt: None,
             proposal: None,
             credit: 0,
             scrub: Scrub::default(),
@@ -162,6 +166,10 @@ impl Primary {
         self.refuse_all(g, &DataError::NotPrimary { version });
     }
 
+    pub(super) fn committed(&self) -> u64 {
+        self.committed
+    }
+
     /// When it became primary.
     pub(super) fn since(&self) -> Tick {
         self.since
@@ -196,7 +204,6 @@ impl Primary {
             self.refuse_all(g, &DataError::Unavailable(why));
         }
         self.watch_peers(g, cx);
-        self.withdraw_offers(g, cx);
         self.retry_repairs(g, cx.now);
         self.continue_takeover(g, cx);
         self.advance(g, cx);
@@ -369,6 +376,7 @@ impl Primary {
                 Some(mut peer) => {
                     peer.member = member;
                     peer.role = role;
+                    peer.is_ruled_out = false;
                     peer.counting = peer.counting.filter(|_| role != PeerRole::Certain);
                     peer
                 }
@@ -468,7 +476,6 @@ impl Primary {
             Phase::Ready if !g.config().activated && !self.divides_first(g) => {
                 return Some(PgChange::Activate);
             }
-            Phase::Active if self.offers_lead() => return Some(PgChange::Resign),
             Phase::Ready | Phase::TakingOver | Phase::Active => {}
         }
         // An unreachable predecessor may serve reads until its lease has ended for certain.

@@ -190,8 +190,8 @@ pub(super) struct Peer {
     pub(super) quiet_since: Option<Tick>,
     /// Since when something waits for it without progress.
     pub(super) waiting_since: Option<Tick>,
-    /// Since when the primary offers it the lead, because it cannot read what this member lacks.
-    pub(super) offered_since: Option<Tick>,
+    /// The metadata leader has refused to [reinstate](super::rollback) it under this configuration.
+    pub(super) is_ruled_out: bool,
     /// Since when it has answered no `Hello`.
     pub(super) unanswered_since: Option<Tick>,
     pub(super) confirmation: Confirmation,
@@ -224,7 +224,7 @@ impl Peer {
             greeted_head: 0,
             quiet_since: None,
             waiting_since: None,
-            offered_since: None,
+            is_ruled_out: false,
             unanswered_since: None,
             confirmation: Confirmation::default(),
         }
@@ -252,7 +252,6 @@ impl Peer {
         self.confirmation.restart();
         self.told = (None, Tick(0));
         self.unreadable = false;
-        self.offered_since = None;
         self.in_flight.clear();
         self.in_flight_bytes = 0;
         self.quiet_since = None;

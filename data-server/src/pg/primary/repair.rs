@@ -165,15 +165,15 @@ impl Primary {
     }
 
     /// What that means for the backfill of `server`.
-    pub(super) fn unrepaired(&self, server: DataServerId, is_indispensable: bool) -> Unrepaired {
+    pub(super) fn unrepaired(&self, g: &Group, server: DataServerId, is_indispensable: bool) -> Unrepaired {
         let hopeless = self.repairs.values().filter(|repair| repair.hopeless.is_some());
         if !is_indispensable {
             return Unrepaired::Awaited(hopeless.map(|repair| repair.object).collect());
         }
         let asked = hopeless.filter(|repair| repair.refused.contains(&server));
-        Unrepaired::Lost(
-            asked.map(|repair| (repair.object, repair.offset..repair.offset + repair.length)).collect(),
-        )
+        let ranges =
+            asked.map(|repair| (repair.object, repair.offset..repair.offset + repair.length)).collect();
+        Unrepaired::Lost { ranges, doubtful_after: self.doubtful_after(g) }
     }
 
     pub(super) fn take_repair_waiters(&mut self) -> Vec<Request> {

@@ -51,8 +51,8 @@ impl Primary {
 
     /// Operations that a certain member lacks were never acknowledged, and may be nowhere but here. If they cannot be read,
     /// filling it would have it give up acknowledged bytes for some that nobody has. So another member leads: it takes the
-    /// operations from whoever can read them, or has them undone. The same goes for a member that is uncertain only because it
-    /// was away, which the metadata cluster knows: otherwise it refuses the resignation.
+    /// operations from whoever can read them, or has them undone. An uncertain member stays parked
+    /// while it may be [reinstated](super::rollback).
     fn judge_damage(
         &mut self,
         g: &mut Group,
@@ -61,43 +61,18 @@ impl Primary {
         role: PeerRole,
         brought: BroughtUp,
     ) {
+        let has_quorum = self.has_quorum(g);
         let stays_whole = role == PeerRole::Certain && !mutant!("unreadable-operations-are-filled-in");
         if brought == BroughtUp::Damaged && stays_whole {
             self.phase = Phase::Broken;
             self.resign(g);
         } else if brought == BroughtUp::Damaged
-            && role == PeerRole::Uncertain
-            && g.copies_lost_blocks
-            && !self.has_quorum(g)
-        {
-            self.peers.entry(of).and_modify(|peer| peer.offered_since = Some(cx.now));
-        } else if brought == BroughtUp::Damaged
             && let Some(peer) = self.peers.get_mut(&of)
+            && (has_quorum || !peer.may_be_reinstated(g))
             && let Some(status) = peer.status.clone()
         {
             // The object that cannot be read here is copied once it is repaired.
             start_fill(g, cx, peer, status);
-        }
-    }
-
-    /// Whether it would rather resign than fill a member.
-    pub(super) fn offers_lead(&self) -> bool {
-        self.peers.values().any(|peer| peer.stage == Stage::Parked && peer.offered_since.is_some())
-    }
-
-    /// Fills the members that the metadata cluster does not let lead. Time without that cluster does not count.
-    pub(super) fn withdraw_offers(&mut self, g: &mut Group, cx: &mut Context<'_>) {
-        for peer in self.peers.values_mut().filter(|peer| peer.stage == Stage::Parked) {
-            if !cx.leased() {
-                peer.offered_since = peer.offered_since.and(Some(cx.now));
-            } else if peer
-                .offered_since
-                .take_if(|since| cx.now.since(*since) >= 2 * g.settings.grace_ms)
-                .is_some()
-                && let Some(status) = peer.status.clone()
-            {
-                start_fill(g, cx, peer, status);
-            }
         }
     }
 
@@ -303,9 +278,10 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
     let Some(status) = peer.status.clone() else { return BroughtUp::OnItsWay };
     let log = &g.copy.log;
     let whole = status.fill.is_none() || mutant!("half-filled-member-is-whole");
-    let prefix = whole && log.contains(status.head) && peer.objects_to_recheck(g).is_empty();
+    let prefix = whole && log.contains(status.head);
     if prefix && status.head == log.head() {
         peer.stage = Stage::Streaming;
+        recheck(g, cx, peer, status);
         return BroughtUp::OnItsWay;
     }
     if log.contains(status.head) && bring_to_split(g, cx, peer, &status) {
@@ -329,12 +305,20 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
         Ok(Tail { entries, payload, damage: None }) => {
             peer.stage = Stage::Streaming;
             peer.stream(g, StreamBody::Tail { after: status.head, entries }, payload);
+            recheck(g, cx, peer, status);
             BroughtUp::OnItsWay
         }
         Ok(Tail { damage: Some(error), .. }) | Err(error) => {
             g.note("reading operations for a member", error);
             BroughtUp::Damaged
         }
+    }
+}
+
+/// Sends the objects with lost blocks to a member that has been sent every operation.
+fn recheck(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: PeerStatus) {
+    if !peer.objects_to_recheck(g).is_empty() {
+        start_fill(g, cx, peer, status);
     }
 }
 

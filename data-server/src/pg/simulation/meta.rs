@@ -1,8 +1,9 @@
 //! A model of the metadata service for the placement groups of one pool: sessions, compare-and-set on the
 //! configurations, and the leader's own rules. Infallible and in one place, as the real one is to its clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use protocol::failover::Reinstatement;
 use protocol::map::{ClusterMap, Member, PgChange, PgConfig, Pool};
 use protocol::replication::{Holding, Position};
 use protocol::{DataServerId, MapEpoch, PgId, SessionId, StoreUuid};
@@ -38,6 +39,8 @@ pub(super) struct Metadata {
     pub(super) restored_at: u64,
     pub(super) servers: BTreeMap<DataServerId, Server>,
     pub(super) blocked: BTreeMap<SessionId, MapEpoch>,
+    /// Members of the first group that are uncertain only because they were away.
+    absent: BTreeSet<DataServerId>,
 }
 
 impl Metadata {
@@ -54,6 +57,7 @@ impl Metadata {
             groups: (0..pg_num).map(|seed| (pg(seed), config())).collect(),
             servers: BTreeMap::new(),
             blocked: BTreeMap::new(),
+            absent: BTreeSet::new(),
         }
     }
 
@@ -372,6 +376,32 @@ impl Metadata {
         }
         self.bump(pg);
         self.appoint(pg);
+    }
+
+    /// The first group's primary takes over anew, without a member that is away.
+    pub(super) fn take_over_without(&mut self, server: DataServerId) {
+        self.absent.insert(server);
+        self.take_over_with(PG, server, true);
+    }
+
+    /// Whether the member is certain again; `None` if the primary is to ask later.
+    pub(super) fn reinstate(
+        &mut self,
+        Reinstatement { pg, version, server, .. }: Reinstatement,
+    ) -> Option<bool> {
+        self.groups.get(&pg).filter(|config| config.version == version && self.is_up(server))?;
+        let was_absent = self.absent.remove(&server);
+        if was_absent {
+            self.take_over_with(pg, server, false);
+        }
+        Some(was_absent)
+    }
+
+    fn take_over_with(&mut self, pg: PgId, server: DataServerId, uncertain: bool) {
+        let config = self.groups.get_mut(&pg).expect("groups do not go");
+        config.in_sync.iter_mut().filter(|m| m.server == server).for_each(|m| m.uncertain = uncertain);
+        config.activated = false;
+        self.bump(pg);
     }
 
     /// The leader prefers another primary.

@@ -27,6 +27,7 @@ mod moments;
 mod pieces;
 mod reads;
 mod resumed;
+mod rollback;
 mod scrub;
 mod snapshots;
 mod snapshotted;

@@ -198,6 +198,7 @@ enum Event {
     Fault,
 }
 
+mod absences;
 mod checks;
 mod coverage;
 mod faults;
@@ -524,6 +525,7 @@ impl World {
             Event::MetaTick => {
                 let before = self.meta.epoch;
                 self.meta.tick(self.now);
+                self.answer_reinstatements();
                 self.publish(before);
                 self.at(100, Event::MetaTick);
             }

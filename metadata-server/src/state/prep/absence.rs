@@ -3,63 +3,83 @@
 //! Such a member lacks nothing as long as the takeover has not ended: the group orders no operation and answers no read. So if
 //! the new primary goes too, the member is certain again.
 //!
-//! After that it still lacks nothing that was acknowledged, until the group has `min_size` certain members. So it is also
-//! certain again if the primary resigns, as one does that cannot read the last writes.
+//! After that it still lacks nothing that was acknowledged, until the group has `min_size` certain members. So a primary
+//! that cannot read the last writes may have it *reinstated*, and hand over to it.
 
 use super::version::cluster_version;
 use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
-use crate::state::record::encode;
-use protocol::map::{Member, PgConfig};
+use crate::state::record::{encode, or_default};
+use protocol::failover::Reinstatement;
+use protocol::map::PgConfig;
 use protocol::version::ABSENT_MEMBERS;
 use protocol::{DataServerId, PgId, PoolId};
 use serde::{Deserialize, Serialize};
 
 /// The value of [`key::ABSENT`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Absent {
     /// Of the last configuration of the takeover. Every change but the planner's ends that, a restart of a member too.
     version: u64,
     servers: Vec<DataServerId>,
+    /// Those of takeovers that have ended.
+    #[serde(deserialize_with = "or_default")]
+    earlier: Vec<DataServerId>,
 }
 
 impl Prep<'_> {
     /// The planner replaces the configuration `old` by `new`.
     pub(super) fn follow_absences(&mut self, pg: PgId, old: &PgConfig, new: &mut PgConfig) -> Result<()> {
-        let known = self.load::<Absent>(&key::absent(pg))?;
-        let is_doubted = |member: &Member| new.in_sync_member(member.server).is_some_and(|now| now.uncertain);
-        let is_interrupted = new.interruptions != old.interruptions;
-        let mut servers = match known {
-            Some(absent) if absent.version == old.version => absent.servers,
-            Some(_) if !is_interrupted && !old.certain().any(is_doubted) => return Ok(()),
-            _ => Vec::new(),
-        };
-        self.forget_absences(pg)?;
-        if new.activated || is_interrupted {
-            return Ok(());
+        let Absent { version, mut servers, mut earlier } = self.absences(pg)?;
+        let takes_over = !new.activated && new.interruptions == old.interruptions;
+        if version != old.version || !takes_over {
+            earlier.append(&mut servers);
         }
+        earlier.retain(|server| is_uncertain(old, *server));
         if new.primary.is_none() {
-            let absent = new.in_sync.iter_mut().filter(|member| servers.contains(&member.server));
-            absent.for_each(|member| member.uncertain = false);
-            return Ok(());
+            make_certain(new, &servers);
+        } else if takes_over {
+            servers.extend(old.certain().map(|member| member.server));
         }
-        let is_doubted =
-            |server: &DataServerId| new.in_sync_member(*server).is_some_and(|member| member.uncertain);
-        servers.extend(old.certain().map(|member| member.server));
-        servers.retain(is_doubted);
-        if !servers.is_empty() && cluster_version(&self.draft)? >= ABSENT_MEMBERS {
-            self.draft.put(key::absent(pg), encode(&Absent { version: self.revision, servers }));
-            self.raise_format();
-        }
-        Ok(())
+        servers.retain(|server| is_uncertain(new, *server));
+        self.keep_absences(pg, &Absent { version: self.revision, servers, earlier })
     }
 
-    /// The primary resigns: makes the absent members certain, so that one of them can lead.
-    pub(super) fn recall_absent(&self, pg: PgId, config: &mut PgConfig) -> Result<()> {
-        let servers = self.load::<Absent>(&key::absent(pg))?.map_or_else(Vec::new, |absent| absent.servers);
-        let absent = config.in_sync.iter_mut().filter(|member| servers.contains(&member.server));
-        absent.for_each(|member| member.uncertain = false);
+    /// Makes the member certain and begins a takeover. False if it may lack acknowledged writes.
+    pub(crate) fn reinstate(&mut self, from: DataServerId, asked: Reinstatement) -> Result<bool> {
+        let Reinstatement { pg, version, server, .. } = asked;
+        let mut config = self.group_led_by(from, pg, version)?;
+        let Absent { servers, earlier, .. } = self.absences(pg)?;
+        if !is_uncertain(&config, server) || !(servers.contains(&server) || earlier.contains(&server)) {
+            return Ok(false);
+        }
+        make_certain(&mut config, &[server]);
+        config.activated = false;
+        self.put_group(pg, config);
+        Ok(true)
+    }
+
+    /// The server may have lost writes.
+    pub(super) fn forget_absence_of(&mut self, pg: PgId, server: DataServerId) -> Result<()> {
+        let mut absent = self.absences(pg)?;
+        absent.servers.retain(|other| *other != server);
+        absent.earlier.retain(|other| *other != server);
+        self.keep_absences(pg, &absent)
+    }
+
+    fn absences(&self, pg: PgId) -> Result<Absent> {
+        Ok(self.load(&key::absent(pg))?.unwrap_or_default())
+    }
+
+    fn keep_absences(&mut self, pg: PgId, absent: &Absent) -> Result<()> {
+        if (absent.servers.is_empty() && absent.earlier.is_empty())
+            || cluster_version(&self.draft)? < ABSENT_MEMBERS
+        {
+            return self.forget_absences(pg);
+        }
+        self.draft.put(key::absent(pg), encode(absent));
+        self.raise_format();
         Ok(())
     }
 
@@ -76,4 +96,13 @@ impl Prep<'_> {
         }
         Ok(())
     }
+}
+
+fn is_uncertain(config: &PgConfig, server: DataServerId) -> bool {
+    config.in_sync_member(server).is_some_and(|member| member.uncertain)
+}
+
+fn make_certain(config: &mut PgConfig, servers: &[DataServerId]) {
+    let named = config.in_sync.iter_mut().filter(|member| servers.contains(&member.server));
+    named.for_each(|member| member.uncertain = false);
 }

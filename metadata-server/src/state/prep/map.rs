@@ -111,7 +111,7 @@ impl Prep<'_> {
         for (pg, mut config) in self.groups()? {
             if rejoin(&mut config, server, said, is_copy) {
                 if !said.clean {
-                    self.forget_absences(pg)?;
+                    self.forget_absence_of(pg, server)?;
                 }
                 self.put_group(pg, config);
             }
@@ -253,6 +253,18 @@ impl Prep<'_> {
         Ok(done)
     }
 
+    /// The configuration, if it has that version and that primary.
+    pub(super) fn group_led_by(&self, from: DataServerId, pg: PgId, version: u64) -> Result<PgConfig> {
+        let config = self.group(pg)?.unwrap_or_default();
+        if config.version != version && !mutant!("change-of-an-older-configuration") {
+            return Err(MetaError::PgChanged { version: config.version }.into());
+        }
+        if config.primary != Some(from) {
+            return Err(MetaError::Refused(format!("server {from} is not the primary of group {pg}")).into());
+        }
+        Ok(config)
+    }
+
     /// Carries out a primary's wish, by compare-and-set.
     pub fn change_group(
         &mut self,
@@ -261,17 +273,10 @@ impl Prep<'_> {
         version: u64,
         change: &PgChange,
     ) -> Result<()> {
-        let mut config = self.group(pg)?.unwrap_or_default();
-        if config.version != version && !mutant!("change-of-an-older-configuration") {
-            return Err(MetaError::PgChanged { version: config.version }.into());
-        }
-        if config.primary != Some(from) {
-            return Err(MetaError::Refused(format!("server {from} is not the primary of group {pg}")).into());
-        }
+        let mut config = self.group_led_by(from, pg, version)?;
         let pool: Option<Pool> = self.load(&key::map_pool(pg.pool))?;
         let min_size = pool.map_or(1, |p| p.min_size) as usize;
         if *change == PgChange::Resign {
-            self.recall_absent(pg, &mut config)?;
             self.resign(&mut config, from)?;
         } else if let PgChange::Split { pg_num, holders } = change {
             self.split(pg, &mut config, *pg_num, holders)?;
@@ -279,7 +284,7 @@ impl Prep<'_> {
             apply_change(&mut config, from, change, min_size)
                 .map_err(|why| MetaError::Refused(format!("group {pg}: {why}")))?;
         }
-        if *change != PgChange::Activate || config.certain().count() >= min_size {
+        if config.activated && config.certain().count() >= min_size {
             self.forget_absences(pg)?;
         }
         self.put_group(pg, config);

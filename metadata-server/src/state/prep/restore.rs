@@ -79,6 +79,7 @@ impl Prep<'_> {
             config.in_sync.retain(|member| !lost.contains(&member.server));
             config.in_sync.iter_mut().for_each(|member| member.uncertain = true);
             config.learners.clear();
+            self.forget_absences(PgId::from_u64(id))?;
             (config.primary, config.activated, config.version) = (None, false, self.revision);
             self.draft.put(key::pg(PgId::from_u64(id)), encode(&config));
         }

@@ -147,23 +147,53 @@ fn taking_over_from_a_stalled_server() -> (Farm, protocol::PgId) {
     (farm, pg)
 }
 
+fn restart(farm: &mut Farm, id: u32, clean: bool) {
+    let connection = farm.rig.connect_server(Certificate::Data, id);
+    farm.rig.core.handle_announced(connection, Version::up_to(version::NEWEST));
+    let said = DataServerRegistration { clean, ..registration(id, connection) };
+    farm.rig.answer(connection, MetaRequest::RegisterDataServer(said)).expect("it is admitted");
+    farm.servers.insert(id, connection);
+}
+
+/// The primary, server 2, asks for server 1. `None` if it is to ask again.
+fn is_reinstated(farm: &mut Farm, pg: protocol::PgId) -> Option<bool> {
+    let asked = protocol::failover::Reinstatement::new(pg, farm.map().pgs[&pg].version, DataServerId(1));
+    for other in [farm.admin.connection, farm.servers[&3]] {
+        assert!(matches!(farm.call(other, Request::Reinstate(asked)), Err(MetaError::Refused(_))));
+    }
+    let reply = farm.call(farm.servers[&2], Request::Reinstate(asked)).ok()?;
+    Some(reply != Reply::NotReinstated(asked))
+}
+
 #[test]
-fn a_member_that_was_only_away_replaces_a_primary_that_resigns_unless_it_may_lack_writes() {
+fn a_member_that_was_only_away_is_reinstated_unless_it_may_lack_writes() {
     for (clean, min_size) in [(true, 2), (false, 2), (true, 1)] {
         let (mut farm, pg) = taking_over_from_a_stalled_server();
         farm.pass(500, &[1]);
-        let connection = farm.rig.connect_server(Certificate::Data, 1);
-        farm.rig.core.handle_announced(connection, Version::up_to(version::NEWEST));
-        let said = DataServerRegistration { clean, ..registration(1, connection) };
-        farm.rig.answer(connection, MetaRequest::RegisterDataServer(said)).expect("it is admitted");
-        farm.servers.insert(1, connection);
+        assert_eq!(is_reinstated(&mut farm, pg), None, "it is still away");
+        restart(&mut farm, 1, clean);
         farm.set_pool(2, min_size);
         farm.pass(500, &[]);
         let config = farm.map().pgs[&pg].clone();
         assert!(config.activated && config.certain().count() == 1 && config.in_sync.len() == 2, "{config:?}");
-        let resignation = MetaRequest::ProposePg { pg, version: config.version, change: PgChange::Resign };
-        let (answer, leads) = (farm.rig.answer(farm.servers[&2], resignation), clean && min_size == 2);
-        assert_eq!(answer.is_ok(), leads, "{answer:?}");
-        assert_eq!(farm.map().pgs[&pg].primary, Some(DataServerId(if leads { 1 } else { 2 })));
+        let lacks_nothing = clean && min_size == 2;
+        assert_eq!(is_reinstated(&mut farm, pg), Some(lacks_nothing));
+        let config = &farm.map().pgs[&pg];
+        assert_eq!((config.certain().count() == 2, !config.activated), (lacks_nothing, lacks_nothing));
     }
+}
+
+#[test]
+fn a_member_that_is_away_is_remembered_through_other_changes() {
+    let (mut farm, pg) = taking_over_from_a_stalled_server();
+    farm.pass(30_000, &[1]);
+    let (version, change) = (farm.map().pgs[&pg].version, PgChange::Drop(DataServerId(3)));
+    farm.rig
+        .answer(farm.servers[&2], MetaRequest::ProposePg { pg, version, change })
+        .expect("it is no member");
+    restart(&mut farm, 2, true);
+    farm.pass(500, &[1]);
+    restart(&mut farm, 1, true);
+    farm.pass(500, &[]);
+    assert_eq!(is_reinstated(&mut farm, pg), Some(true));
 }

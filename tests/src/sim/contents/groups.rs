@@ -121,6 +121,9 @@ impl Groups {
                 let response = Err(DataError::NotPrimary { version: 0 });
                 self.carry_out(pg, Output::Reply { token, response, payload: Bytes::new() })
             }
+            Parcel::NotReinstated(asked) => {
+                self.step(asked.pg, |replica, cx| replica.handle_not_reinstated(cx, asked))
+            }
             Parcel::Reply { .. } => Ok(()),
         }
     }

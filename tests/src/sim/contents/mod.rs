@@ -27,6 +27,7 @@ use bytes::Bytes;
 use protocol::PgId;
 use protocol::data::{DataError, DataRequest, DataResponse};
 use protocol::data_call::Versioning;
+use protocol::failover::Reinstatement;
 use protocol::replication::PeerMessage;
 
 use super::actor::Actor;
@@ -60,6 +61,7 @@ pub(crate) enum Parcel {
     Peer { pg: PgId, message: PeerMessage },
     Request { call: u64, pg: PgId, request: DataRequest, versioning: Option<Versioning> },
     Reply { call: u64, response: DataResponse },
+    NotReinstated(Reinstatement),
 }
 
 /// The ways between them, by sender and receiver: first in, first out, and lossy.
@@ -136,6 +138,13 @@ impl World {
         *busy_until = earliest.max(*busy_until);
         let at = *busy_until;
         self.schedule(at, Happening::Parcel { from, to, parcel, payload });
+    }
+
+    /// The leader's answer takes the way of its other messages to a data server.
+    pub(crate) fn refuse_reinstatement(&mut self, connection: u64, asked: Reinstatement) {
+        if let Some(actor) = self.network.connections.get(&connection).map(|connection| connection.actor) {
+            self.post(SWEEPER, actor, Box::new(Parcel::NotReinstated(asked)), Bytes::new());
+        }
     }
 
     pub(crate) fn hand_in(

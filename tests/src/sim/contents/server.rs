@@ -6,6 +6,7 @@ use bytes::Bytes;
 use data_server::driver::session::next_start;
 use data_server::pg::Tick;
 use data_server::store::{SimDisk, Space, StoreError, Transaction};
+use protocol::call::Request;
 use protocol::failover::PRIMARY_LEASE_MS;
 use protocol::meta::{
     DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest, MetaResponse, Push,
@@ -217,8 +218,12 @@ impl ChunkServer {
             return;
         } else if self.heartbeat_at <= stage.time {
             if stage.time < self.slow.0 {
-                stage.wishes.push(Wish::Report(protocol::health::Report::SlowSyncs(self.slow.1)));
+                stage
+                    .wishes
+                    .push(Wish::Call(Request::Report(protocol::health::Report::SlowSyncs(self.slow.1))));
             }
+            let wanted = groups.replicas.values().filter_map(|replica| replica.wanted_reinstatement());
+            stage.wishes.extend(wanted.map(|asked| Wish::Call(Request::Reinstate(asked))));
             let reports = groups.replicas.iter().filter_map(|(pg, replica)| Some((*pg, replica.report()?)));
             let Space { capacity, used, .. } = groups.store.space();
             MetaRequest::DataHeartbeat(DataServerReport {
