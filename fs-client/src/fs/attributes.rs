@@ -25,7 +25,7 @@ impl ZabFs {
     /// Attributes at a moment when the kernel believes the size.
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
-        self.await_expiries(request).await;
+        self.await_expiries(request).await?;
         self.names.lending.note_acl_copy(request.node, false);
         let mut attr = self.attr(request.node).await?;
         self.names.lending.note_size(request.node, attr.size);

@@ -3,6 +3,9 @@
 //! A timeout begins when its caller wakes, and stands still during a suspension. So each reply with timeouts is a *loan* until
 //! its caller has run, and a late one is revoked. Attributes are dropped at once. Expiring a name waits for its directory's
 //! lock, so meanwhile the directory is *barred*: the GETATTR for the permission check of a path walk waits.
+//!
+//! A caller that waits for a page may be taking its reply, or be long past that and wait for another disk. A *probe* finds out
+//! which: it drops the pages of the reply's files, and then takes the directory's lock, which a listing holds to its end.
 
 #[cfg(test)]
 mod tests;
@@ -13,9 +16,6 @@ use protocol::InodeId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-
-/// Nothing shows when an unseen caller wakes, so its timeouts are shorter by this.
-pub(crate) const UNSEEN_MARGIN: Duration = Duration::from_secs(1);
 
 /// The timeouts of one reply.
 #[derive(Debug, Default)]
@@ -28,8 +28,21 @@ pub(crate) struct Loan {
     progress: Progress,
     /// Its timeouts should have ended, and its caller has not run.
     is_overdue: bool,
-    /// Its caller sleeps uninterruptibly, perhaps for a thread that a barred directory would hold up.
-    is_blocked: bool,
+    probe: Option<ProbeStep>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProbeStep {
+    Pages,
+    Lock,
+}
+
+/// A probe to begin. Its first step is to be reported as [`Timeouts::probed_pages`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Probe {
+    pub(crate) borrower: (u32, Duration),
+    pub(crate) files: Vec<InodeId>,
+    pub(crate) directory: InodeId,
 }
 
 impl Loan {
@@ -50,6 +63,13 @@ impl Loan {
         now > self.given + CONSUMED_WITHIN
     }
 
+    fn begin_probe(&mut self, thread: u32) -> Option<Probe> {
+        let ((directory, _), _) = *self.names.first().filter(|_| self.probe.is_none())?;
+        self.probe = Some(ProbeStep::Pages);
+        let files = self.names.iter().map(|(_, inode)| *inode).collect();
+        Some(Probe { borrower: (thread, self.given), files, directory })
+    }
+
     fn overdue_in(&self, directory: InodeId) -> impl Iterator<Item = &(Name, InodeId)> {
         self.names.iter().take_while(|_| self.is_overdue).filter(move |(name, _)| name.0 == directory)
     }
@@ -63,6 +83,7 @@ pub(crate) struct Revocation {
     pub(crate) names: Vec<Name>,
     /// When those names time out by themselves.
     pub(crate) until: Duration,
+    pub(crate) probe: Option<Probe>,
 }
 
 /// The names of one directory that are being expired.
@@ -115,11 +136,11 @@ impl Timeouts {
             return Revocation::default();
         };
         match loan.progress.judge(activity, now.saturating_sub(given)) {
-            // An unseen caller has its margin, so only the mount's own delay counts.
-            verdict if verdict == Verdict::Passed || activity == Activity::Unseen => {
-                return self.taken(now, thread);
+            Verdict::Passed => return self.taken(now, thread),
+            Verdict::Blocked if loan.is_overdue => {
+                return Revocation { probe: loan.begin_probe(thread), ..Revocation::default() };
             }
-            verdict => loan.is_blocked = verdict == Verdict::Blocked,
+            Verdict::Blocked | Verdict::Running | Verdict::Unproven => {}
         }
         if loan.is_overdue || now < given + loan.valid || !loan.is_late(now) {
             return Revocation::default();
@@ -131,6 +152,19 @@ impl Timeouts {
         Revocation { attributes, ..Revocation::default() }
     }
 
+    /// The pages are dropped. If the caller slept through that, it counts as asleep once the probe has had the lock.
+    pub(crate) fn probed_pages(&mut self, (thread, given): (u32, Duration), has_slept: bool) {
+        if let Some(loan) = self.loans.get_mut(&thread).filter(|loan| loan.given == given) {
+            loan.probe = has_slept.then_some(ProbeStep::Lock);
+        }
+    }
+
+    /// Whether a probe waits for a lock that a path walk may hold while this directory bars it.
+    pub(crate) fn awaits_lock(&self, directory: InodeId) -> bool {
+        let mut locking = self.loans.values().filter(|loan| loan.probe == Some(ProbeStep::Lock));
+        locking.any(|loan| loan.overdue_in(directory).next().is_some())
+    }
+
     /// The kernel may use these names without a lease in this time.
     pub(crate) fn expire(&mut self, names: Vec<Name>, unleased: Range<Duration>) -> Revocation {
         for name in &names {
@@ -139,7 +173,7 @@ impl Timeouts {
             all.unleased = all.unleased.start.min(unleased.start)..all.unleased.end.max(unleased.end);
             *all.names.entry(name.clone()).or_default() += 1;
         }
-        Revocation { attributes: directories(names.iter()), names, until: unleased.end }
+        Revocation { attributes: directories(names.iter()), names, until: unleased.end, probe: None }
     }
 
     pub(crate) fn expired(&mut self, name: &Name) {
@@ -188,8 +222,7 @@ impl Timeouts {
         directory: InodeId,
         leased: impl Fn(&Name) -> Option<InodeId>,
     ) -> bool {
-        let mut overdue =
-            self.loans.values().filter(|loan| !loan.is_blocked).flat_map(|loan| loan.overdue_in(directory));
+        let mut overdue = self.loans.values().flat_map(|loan| loan.overdue_in(directory));
         self.expiries.get(&directory).is_some_and(|all| all.unleased.contains(&now))
             || overdue.any(|(name, inode)| leased(name) != Some(*inode))
     }

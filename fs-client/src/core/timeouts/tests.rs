@@ -44,7 +44,7 @@ fn a_look_from_before_the_reply_proves_nothing() {
 #[test]
 fn a_late_name_bars_its_directory_only_for_the_excess() {
     let mut timeouts = after_lookup();
-    let Revocation { attributes, names, until } = timeouts.taken(GIVEN + SECOND, THREAD);
+    let Revocation { attributes, names, until, .. } = timeouts.taken(GIVEN + SECOND, THREAD);
     assert_eq!((attributes, names), (vec![DIRECTORY, FILE], vec![name_in(DIRECTORY)]));
     let barred = [DUE - SECOND, DUE, DUE + SECOND, until].map(|now| timeouts.bars(now, DIRECTORY, |_| None));
     assert_eq!(barred, [false, true, true, false]);
@@ -59,8 +59,6 @@ fn a_caller_that_is_starved_past_its_timeout_bars_an_unleased_name() {
         [DUE - SECOND, DUE, DUE].map(|now| timeouts.observe(now, (THREAD, GIVEN), STARVED).attributes);
     assert_eq!(dropped, [vec![], vec![DIRECTORY, FILE], vec![]]);
     assert_eq!([Some(FILE), None].map(|leased| timeouts.bars(DUE, DIRECTORY, |_| leased)), [false, true]);
-    assert_eq!(timeouts.observe(DUE, (THREAD, GIVEN), Activity::AwaitsPage), Revocation::default());
-    assert!(!timeouts.bars(DUE, DIRECTORY, |_| None), "it may wait for the walker's lock");
     assert_eq!(timeouts.observe(DUE, (THREAD, GIVEN), Activity::Gone).names, [name_in(DIRECTORY)]);
 }
 
@@ -72,4 +70,18 @@ fn a_rename_carries_loans_and_expiries() {
     timeouts.expired(&to);
     assert_eq!(timeouts.moved(&from, &to).attributes, [OTHER]);
     assert!(timeouts.bars(DUE, OTHER, |_| None) && timeouts.is_unleased(DUE, &to));
+}
+
+#[test]
+fn a_blocked_caller_bars_its_directory_until_it_has_slept_through_a_probe() {
+    let (mut timeouts, borrower) = (after_lookup(), (THREAD, GIVEN));
+    assert_eq!(timeouts.observe(DUE, borrower, Activity::AwaitsPage).attributes, [DIRECTORY, FILE]);
+    for has_slept in [false, true] {
+        let probes = [DUE, DUE].map(|now| timeouts.observe(now, borrower, Activity::AwaitsPage).probe);
+        assert_eq!(probes, [Some(Probe { borrower, files: vec![FILE], directory: DIRECTORY }), None]);
+        timeouts.probed_pages(borrower, has_slept);
+        assert!(timeouts.bars(DUE, DIRECTORY, |_| None));
+        assert_eq!([DIRECTORY, OTHER].map(|directory| timeouts.awaits_lock(directory)), [has_slept, false]);
+    }
+    assert_eq!(timeouts.observe(DUE, borrower, Activity::Asleep).names, [name_in(DIRECTORY)]);
 }

@@ -3,13 +3,14 @@
 use super::callers::LOOKS_PER_TURN;
 use crate::backoff::Backoff;
 use crate::core::cache::Name;
-use crate::core::timeouts::{Loan, Revocation, Timeouts, UNSEEN_MARGIN};
-use crate::fs::ZabFs;
+use crate::core::padding::Activity;
+use crate::core::timeouts::{Loan, Probe, Revocation, Timeouts};
+use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::RequestHeader;
 use crate::os;
 use fuser::InitFlags;
 use protocol::lease::HORIZON_MS;
-use protocol::{EntryName, InodeId};
+use protocol::{EntryName, Errno, InodeId};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,6 +19,10 @@ use tokio::time::sleep;
 
 /// It takes three looks to see that a busy thread has run, and those should not make it late.
 const OBSERVE_EVERY: Duration = Duration::from_millis(20);
+/// A path walk that keeps a probe waiting for so long is taken to hold the directory's lock.
+const DEADLOCK_MAX: Duration = Duration::from_secs(3);
+/// Expiring it takes the directory's lock, and does nothing else.
+const NO_NAME: &[u8] = b"/";
 
 #[derive(Default)]
 pub(in crate::fs) struct KernelTimeouts {
@@ -25,6 +30,7 @@ pub(in crate::fs) struct KernelTimeouts {
     /// The timeouts in the reply that is being made.
     unwritten: RefCell<Option<Loan>>,
     is_observing: Cell<bool>,
+    has_warned: Cell<bool>,
 }
 
 impl KernelTimeouts {
@@ -46,9 +52,18 @@ impl ZabFs {
         (inode, name): (InodeId, Option<(InodeId, &EntryName)>),
         lease: impl FnOnce(Duration) -> Duration,
     ) -> Duration {
+        // Nothing would show when its timeouts begin.
+        if !self.kernel.sees_threads(thread) {
+            if !self.names.timeouts.has_warned.replace(true) {
+                tracing::warn!(
+                    "the kernel caches no names or attributes for callers that /proc does not show; for speed, run the \
+                     mount in their pid namespace or an outer one"
+                );
+            }
+            return UNCACHED;
+        }
         let now = os::boottime();
-        let margin = if self.kernel.sees_threads(thread) { Duration::ZERO } else { UNSEEN_MARGIN };
-        let valid = lease(now).saturating_sub(margin);
+        let valid = lease(now);
         if !valid.is_zero() {
             let name = name.map(|(parent, name)| (parent, name.clone()));
             let mut unwritten = self.names.timeouts.unwritten.borrow_mut();
@@ -98,8 +113,10 @@ impl ZabFs {
         self.revoke(|core, _| core.moved(from, to));
     }
 
-    /// Holds up a GETATTR while the kernel may have a stale name in that directory.
-    pub(in crate::fs) async fn await_expiries(&self, request: RequestHeader) {
+    /// Holds up a GETATTR while the kernel may have a stale name in that directory. After `ESTALE` the kernel releases its
+    /// locks and walks the path again.
+    pub(in crate::fs) async fn await_expiries(&self, request: RequestHeader) -> Result<(), Errno> {
+        let mut deadline = None;
         let (directory, mut backoff) = (self.inode(request.node), Backoff::short());
         let bars = || {
             self.names
@@ -110,13 +127,35 @@ impl ZabFs {
         };
         while bars() && !os::is_own(request.pid) {
             backoff.wait().await;
+            if !self.names.timeouts.core.borrow().awaits_lock(directory) {
+                deadline = None;
+            } else if deadline.is_none() {
+                // During an outage the lock's holder waits for the servers.
+                let _ = self.engine.namespace.attr(directory).await;
+                deadline = Some(os::boottime() + DEADLOCK_MAX);
+            } else if deadline <= Some(os::boottime()) {
+                return Err(Errno::ESTALE);
+            }
+        }
+        Ok(())
+    }
+
+    async fn probe_borrower(self: Rc<Self>, Probe { borrower, files, directory }: Probe) {
+        let has_slept = self.sleeps_through_dropping(borrower.0, files).await;
+        self.names.timeouts.core.borrow_mut().probed_pages(borrower, has_slept);
+        if has_slept {
+            let _ = self.kernel.expire_entry(self.node_id(directory), NO_NAME).await;
+            self.revoke(|core, now| core.observe(now, borrower, Activity::Asleep));
         }
     }
 
     fn revoke(self: &Rc<Self>, decide: impl FnOnce(&mut Timeouts, Duration) -> Revocation) {
-        let Revocation { attributes, names, until } =
+        let Revocation { attributes, names, until, probe } =
             decide(&mut self.names.timeouts.core.borrow_mut(), os::boottime());
         attributes.into_iter().for_each(|inode| _ = self.kernel.invalidate_attributes(self.node_id(inode)));
+        if let Some(probe) = probe {
+            spawn_local(self.clone().probe_borrower(probe));
+        }
         if !names.is_empty() {
             spawn_local(self.clone().send_expiries(names, until));
         }

@@ -26,6 +26,18 @@ enum State {
     AwaitsPage,
 }
 
+/// Why a thread does not show that it has taken its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stall {
+    Starved,
+    /// It is starved in another pid namespace.
+    Unseen,
+    /// It waits for a page of the reply's file.
+    Blocked,
+    /// It is starved, takes the reply, and then waits for another disk.
+    BlockedElsewhere,
+}
+
 /// A thread that is not listed sleeps.
 #[derive(Default)]
 pub(super) struct Scheduler {
@@ -36,8 +48,8 @@ pub(super) struct Scheduler {
     pub(super) is_overloaded: Cell<bool>,
     /// The node of each handle, and the thread that has it.
     pub(super) descriptors: RefCell<BTreeMap<u64, (u64, u32)>>,
-    /// For how many milliseconds a thread is starved when it is next given a timeout for a node.
-    pub(super) borrowers: RefCell<BTreeMap<(u32, u64), u64>>,
+    /// For how many milliseconds a thread stalls when it is next given a timeout for a node.
+    pub(super) borrowers: RefCell<BTreeMap<(u32, u64), (Stall, u64)>>,
     /// Threads that map no file.
     pub(super) senders: RefCell<BTreeSet<u32>>,
 }
@@ -116,19 +128,25 @@ impl Kernel {
 
     pub(super) async fn starve_borrower(&self, caller: Caller, node: u64) {
         let planned = self.scheduler.borrowers.borrow_mut().remove(&(caller.pid, node));
-        if let Some(ms) = planned {
-            self.wait_for_processor(caller, ms).await;
+        match (planned, self.inode(node)) {
+            (Some((Stall::Blocked, ms)), Some(inode)) => {
+                self.scheduler.await_page(caller, self.hold_page(&inode, 0, || ms)).await
+            }
+            (Some((_, ms)), _) => self.wait_for_processor(caller, ms).await,
+            (None, _) => {}
         }
+    }
+
+    async fn hold_page(&self, inode: &Inode, page: u64, for_ms: impl FnOnce() -> u64) {
+        let _lock = inode.page_lock.lock().await;
+        inode.filling.set(Some(page));
+        self.executor.sleep(for_ms()).await;
+        inode.filling.set(None);
     }
 
     /// Waits for the lock of a page, which a starved thread has without a request.
     pub(super) async fn await_starved_holder(&self, caller: Caller, inode: &Inode, page: u64) {
-        let held = async {
-            let _lock = inode.page_lock.lock().await;
-            inode.filling.set(Some(page));
-            self.executor.sleep(self.env.below(STARVATION_MS_MAX)).await;
-            inode.filling.set(None);
-        };
+        let held = self.hold_page(inode, page, || self.env.below(STARVATION_MS_MAX));
         self.env
             .log(|| format!("kernel {} has pid {} wait for a starved thread's page", self.mount, caller.pid));
         self.scheduler.await_page(caller, held).await;

@@ -8,6 +8,7 @@ use protocol::Errno;
 use super::invariant::Invariant;
 use super::kernel::Caller;
 use super::process::Process;
+use super::scheduler::Stall;
 use super::syscalls::Path;
 use crate::sim::world::World;
 
@@ -102,7 +103,7 @@ async fn await_replacement(process: &Process, scene: &Scene) -> bool {
     scene.is_replaced.get() == Some(true)
 }
 
-/// Another thread is starved in a first lookup, or in the check of a known name.
+/// Another thread stalls in a first lookup, or in the check of a known name.
 async fn starve(process: &Process, scene: &Rc<Scene>) -> Result<(), Errno> {
     let Process { env, kernel, caller, .. } = process;
     visit(process, scene).await?;
@@ -114,13 +115,21 @@ async fn starve(process: &Process, scene: &Rc<Scene>) -> Result<(), Errno> {
             .get(&scene.directory)
             .inspect(|dentry| drop(dentry.inode.children.take()));
     }
-    let (starved, has_run) = (Caller { pid: env.fresh_value() as u32, gid: 0 }, Rc::new(Cell::new(false)));
+    let stall =
+        env.pick(&[Stall::Starved, Stall::Starved, Stall::Unseen, Stall::Blocked, Stall::BlockedElsewhere]);
+    let pid = if stall == Stall::Unseen { 0 } else { env.fresh_value() as u32 };
+    // That disk answers when this function has returned.
+    let (_hung_disk, disk_answer) = tokio::sync::oneshot::channel::<()>();
+    let (starved, has_run) = (Caller { pid, gid: 0 }, Rc::new(Cell::new(false)));
     let borrower = (starved.pid, scene.old.get());
-    kernel.scheduler.borrowers.borrow_mut().insert(borrower, 400 + env.below(2 * TERM_MS));
+    kernel.scheduler.borrowers.borrow_mut().insert(borrower, (stall, 400 + env.below(2 * TERM_MS)));
     let (machine, path, ran) = (kernel.clone(), scene.path("file"), has_run.clone());
     kernel.executor.spawn(async move {
         let _ = machine.stat(starved, &path).await;
         ran.set(true);
+        if stall == Stall::BlockedElsewhere {
+            let _ = machine.scheduler.await_page(starved, disk_answer).await;
+        }
     });
     while kernel.scheduler.borrowers.borrow().contains_key(&borrower) && !has_run.get() {
         process.sleep(1).await;

@@ -9,7 +9,7 @@ use crate::core::padding::Untaken;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::os;
-use protocol::Errno;
+use protocol::{Errno, InodeId};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_local};
@@ -72,6 +72,33 @@ impl ZabFs {
         }
     }
 
+    /// Probes all pages of these files for one blocked thread. True if it waits for none of them.
+    pub(in crate::fs) async fn sleeps_through_dropping(
+        self: &Rc<Self>,
+        thread: u32,
+        files: Vec<InodeId>,
+    ) -> bool {
+        let files: Vec<_> = files.into_iter().map(|inode| self.pages.get(inode)).collect();
+        for node in &files {
+            self.take_page_locks(node, 0).await;
+        }
+        // Only a second pass is judged, as it is short enough for one wait of a busy thread.
+        let wait = self.kernel.wait_number(thread);
+        for node in
+            files.iter().filter(|node| node.cached_pages.are_there() || node.padding().is_filling(WHOLE_FILE))
+        {
+            self.take_page_locks(node, 0).await;
+        }
+        wait.is_some() && wait == self.kernel.wait_number(thread)
+    }
+
+    /// Returns when the threads that waited for a page from `start` on have woken.
+    async fn take_page_locks(self: &Rc<Self>, node: &Rc<FilePages>, start: u64) {
+        let _ = self.invalidate(node.clone(), start..u64::MAX).await;
+        // A lock wakes one waiter at a time, and those ahead may get no processor.
+        self.outwait_page_users(node, |_| false).await;
+    }
+
     /// Ends the wait for those who are known to drop no pages, and has a probe run for the rest. False if there is none.
     async fn look_at_blocked(
         self: &Rc<Self>,
@@ -100,9 +127,7 @@ impl ZabFs {
     async fn probe(self: Rc<Self>, node: Rc<FilePages>, blocked: Vec<Untaken>) {
         let Some(start) = blocked.iter().map(|answer| answer.size).min() else { return };
         let waits: Vec<_> = blocked.iter().map(|answer| self.kernel.wait_number(answer.thread)).collect();
-        let _ = self.invalidate(node.clone(), start..u64::MAX).await;
-        // A lock wakes one waiter at a time, and those ahead may get no processor.
-        self.outwait_page_users(&node, |_| false).await;
+        self.take_page_locks(&node, start).await;
         for (answer, wait) in blocked.iter().zip(waits) {
             if wait.is_some() && wait == self.kernel.wait_number(answer.thread) {
                 self.pages.answers.borrow_mut().take(answer);
