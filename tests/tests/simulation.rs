@@ -251,7 +251,6 @@ fn a_blocked_caller_outlasts_a_grace_period() {
 /// A primary cannot read a write that it alone has, and takes over again while the other member is away.
 #[test]
 fn an_unreadable_write_that_was_never_acknowledged_is_undone() {
-    let variant = Variant { caching: Some(sim::Caching::Full), ..Variant::default() };
-    let report = sim::run_with_contents(36_000_053, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-    assert!(report.counts.data_calls > 0, "{report:?}");
+    let asked: u64 = [14, 17, 25].into_iter().map(|seed| CONTENTS.live(seed).counts.reinstatements).sum();
+    assert!(asked > 0, "these seeds no longer reach a reinstatement");
 }

@@ -93,6 +93,8 @@ pub struct Counts {
     pub power_losses: u64,
     /// Disks of data servers that were replaced or rolled back.
     pub lost_disks: u64,
+    /// Requests of primaries to reinstate a member.
+    pub reinstatements: u64,
     /// Mounts that missed the deadline of a recall.
     pub late_mounts: u64,
     /// Entries of the log that were parts of a transaction.
@@ -122,6 +124,7 @@ impl Counts {
             &mut self.member_reads,
             &mut self.power_losses,
             &mut self.lost_disks,
+            &mut self.reinstatements,
             &mut self.late_mounts,
             &mut self.parts,
         ];
@@ -143,6 +146,7 @@ impl Counts {
             other.member_reads,
             other.power_losses,
             other.lost_disks,
+            other.reinstatements,
             other.late_mounts,
             other.parts,
         ];

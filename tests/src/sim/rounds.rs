@@ -68,6 +68,7 @@ impl World {
             self.demand_harmless_burst()?;
             self.demand_unbroken_connections()?;
             self.demand_service_beside_the_sick()?;
+            self.demand_rollbacks()?;
             self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
             if self.time >= simulated_ms {

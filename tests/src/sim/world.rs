@@ -489,7 +489,11 @@ impl World {
                 self.log(|| format!("actor {actor} connects to {server}"));
             }
             Wish::Send(call, request) => self.ask(actor, call, Asked::Plain(request)),
-            Wish::Call(request) => self.ask(actor, 0, Asked::Call(request.into())),
+            Wish::Call(request) => {
+                self.counts.reinstatements +=
+                    u64::from(matches!(request, protocol::call::Request::Reinstate(_)));
+                self.ask(actor, 0, Asked::Call(request.into()));
+            }
             Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
                 if let Some(connection) = self.links.remove(&actor) {

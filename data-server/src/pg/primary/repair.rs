@@ -11,6 +11,7 @@ use protocol::{DataServerId, mutant};
 
 use super::lost::Unrepaired;
 use super::peer::{Peer, PeerRole, Stage};
+use super::rollback::Doubt;
 use super::{Primary, Request, order};
 use crate::pg::group::Group;
 use crate::pg::lost;
@@ -58,7 +59,7 @@ impl Primary {
         length: u32,
         waiter: Option<Request>,
     ) {
-        let block = BLOCK_BYTES as u32;
+        let (block, doubtful_after) = (BLOCK_BYTES as u32, self.doubtful_after(g));
         let start = offset / block * block;
         let length = (offset + length).next_multiple_of(block) - start;
         let same = |r: &&mut Repair| {
@@ -67,7 +68,7 @@ impl Primary {
         if let Some(repair) = self.repairs.values_mut().find(same) {
             repair.waiters.extend(waiter);
             if repair.hopeless.is_some() {
-                repair.refuse_waiters(g);
+                repair.refuse_waiters(g, doubtful_after);
             }
             return;
         }
@@ -116,6 +117,7 @@ impl Primary {
         crc: Option<u32>,
         payload: Bytes,
     ) {
+        let doubtful_after = self.doubtful_after(g);
         let Some(repair) = self.repairs.get_mut(&id) else { return };
         let asked = repair.asked.take();
         match mend(g, cx, repair, &payload) {
@@ -149,7 +151,7 @@ impl Primary {
         if repair.unusable.values().sum::<u32>() < UNUSABLE_MAX {
             return self.ask_for_blocks(g, id, cx.now);
         }
-        repair.refuse_waiters(g);
+        repair.refuse_waiters(g, doubtful_after);
         // It is asked again as after a lost answer.
         repair.asked = asked;
     }
@@ -187,6 +189,7 @@ impl Primary {
     }
 
     fn ask_for_blocks(&mut self, g: &mut Group, id: u64, now: Tick) {
+        let doubtful_after = self.doubtful_after(g);
         let Some(repair) = self.repairs.get_mut(&id) else { return };
         let mut candidates: Vec<&mut Peer> =
             self.peers.values_mut().filter(|peer| !repair.refused.contains(&peer.member.server)).collect();
@@ -200,7 +203,7 @@ impl Primary {
         });
         if candidates.is_empty() {
             repair.hopeless = Some(now);
-            repair.refuse_waiters(g);
+            repair.refuse_waiters(g, doubtful_after);
             let (object, offset) = (repair.object, repair.offset);
             let GroupObject { inode, chunk } = object;
             // With members, comparing their copies counts it.
@@ -240,9 +243,17 @@ impl Primary {
 }
 
 impl Repair {
-    fn refuse_waiters(&mut self, g: &mut Group) {
-        let GroupObject { inode, chunk } = self.object;
-        let error = DataError::Corrupt(format!("object {:x}.{chunk:08x} from byte {}", inode.0, self.offset));
+    /// Their clients try again if a [rollback](super::rollback) may bring valid bytes.
+    fn refuse_waiters(&mut self, g: &mut Group, doubtful_after: u64) {
+        let (GroupObject { inode, chunk }, block) = (self.object, BLOCK_BYTES as u32);
+        let place = format!("object {:x}.{chunk:08x} from byte {}", inode.0, self.offset);
+        let blocks = Vec::from_iter(self.offset / block..(self.offset + self.length) / block);
+        let error = match Doubt::find(g, doubtful_after, self.object, &blocks) {
+            Some(_) => DataError::Unavailable(format!(
+                "{place} waits for a member that can roll back its last write"
+            )),
+            None => DataError::Corrupt(place),
+        };
         self.waiters.drain(..).for_each(|waiter| order::refuse(g, waiter.token, error.clone()));
     }
 }

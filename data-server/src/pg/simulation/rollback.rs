@@ -1,9 +1,10 @@
 //! A write that was never acknowledged is corrupt on the primary, and the only other member lacks it.
 
 use protocol::DataServerId;
+use protocol::data::DataError;
 
 use super::lost::{KEY, SIZE, await_promotion, await_repair, promoted, with_large_object};
-use super::reads::INODE;
+use super::reads::{ANY, INODE};
 use super::world::World;
 use super::{check, seeds};
 use crate::store::ObjectKey;
@@ -40,6 +41,10 @@ fn the_member_is_awaited_however_long_it_is_away() {
         world.destroy(dropped);
         assert!(!world.run_until(110_000, |world| !promoted(world).is_empty()), "seed {seed}");
         assert_eq!(world.known(DataServerId(3), INODE + 1..INODE + 2).len(), 1, "the rest is copied");
+        let at_once = world.read_first(primary, INODE, 8, ANY);
+        world.run_until(1000, |_| false);
+        let read = world.late_answer().unwrap_or(at_once);
+        assert!(matches!(read, Err(DataError::Unavailable(_))), "seed {seed}: {read:?}");
         await_repair(&mut world, 100_000, seed);
         assert_rolled_back(&world, primary, seed);
     }

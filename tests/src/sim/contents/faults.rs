@@ -21,7 +21,7 @@ use crate::sim::actor::{Actor, Stage};
 use crate::sim::world::{DATA_SERVERS, World};
 
 /// See [`Losses::OneBadMachine`].
-const BAD: u32 = 1;
+pub(super) const BAD: u32 = 1;
 const GROUPS_MAX: u32 = 70;
 /// Simulated time in which a healed cluster must have all its copies.
 const HEALING_MS: u64 = 240_000;

@@ -19,6 +19,7 @@ mod illness;
 mod ledger;
 mod server;
 mod session;
+mod survivor;
 mod sweeps;
 
 use std::collections::BTreeMap;
