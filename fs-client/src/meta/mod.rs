@@ -490,12 +490,25 @@ impl MetaClient {
         if self.session().is_none() || (is_local && !release_hold) {
             return;
         }
+        if self.is_close_busy(inode, handle, release_hold).await {
+            // In the background, as the lease may be this session's own.
+            let (client, mut backoff) = (self.clone(), Backoff::short());
+            tokio::task::spawn_local(async move {
+                while client.session().is_some() && client.is_close_busy(inode, handle, false).await {
+                    backoff.wait().await;
+                }
+            });
+        }
+    }
+
+    /// Sends a close. True if a lease is in its way, so that a removed file is still pinned.
+    async fn is_close_busy(self: &Rc<Self>, inode: InodeId, handle: u64, release_hold: bool) -> bool {
         let request = MetaRequest::CloseFile { inode, handle, release_hold }.into();
         let (position, answer) = self.state.borrow_mut().ordered.push(request);
         self.transmit(position);
-        if let Ok(Outcome::Answered(Err(error))) = answer.await {
-            tracing::debug!(%inode, handle, %error, "the metadata server did not close a handle");
-        }
+        let Ok(Outcome::Answered(Err(error))) = answer.await else { return false };
+        tracing::debug!(%inode, handle, %error, "the metadata server did not close a handle");
+        error == MetaError::Busy
     }
 
     /// Ends the session in peace, if the leader answers within `patience`.

@@ -37,6 +37,7 @@ struct World {
     queued: Vec<u64>,
     cancelled: Vec<u64>,
     unlocked: u32,
+    closed: Vec<u64>,
 }
 
 type Shared = Rc<RefCell<World>>;
@@ -133,6 +134,11 @@ fn answer(world: &mut World, connection: &Connection, index: usize, request: Met
         MetaRequest::Write { sequence, low_water, op } => {
             world.low_water = low_water;
             write(world, connection, sequence, op)
+        }
+        MetaRequest::CloseFile { handle, .. } => {
+            world.next_error.take().map_or(Ok(()), Err)?;
+            world.closed.push(handle);
+            Ok(MetaReply::Done)
         }
         MetaRequest::Heartbeat { .. } => Ok(MetaReply::Done),
         MetaRequest::SubscribeMap { .. } => Ok(MetaReply::Unchanged),
@@ -336,6 +342,16 @@ fn a_busy_file_is_tried_again_and_errors_are_final() {
         let change = WriteOp::Setattr { inode: InodeId(7), change: SetAttr::default() };
         assert_eq!(client.write(change).await, Err(MetaFailure::Respill));
         assert_eq!(names(world), ["a", "b"]);
+    });
+}
+
+#[test]
+fn a_close_that_meets_a_lease_is_repeated() {
+    run(async {
+        let Cluster { world, client, .. } = &cluster(1).await;
+        world.borrow_mut().next_error = Some(MetaError::Busy);
+        client.close_file(InodeId(7), 3, false).await;
+        until("the handle is closed", || world.borrow().closed == [3]).await;
     });
 }
 

@@ -271,9 +271,15 @@ impl World {
         let is_swept = state.scan(&[key::PURGE], &[key::PURGE + 1], 1).is_ok_and(|rows| rows.is_empty());
         // A new leader keeps a file without a name until it knows who has it open.
         let is_gone = |inode| state.get(&key::inode(inode)).is_ok_and(|row| row.is_none());
-        let are_gone =
-            self.mounts.private_files().iter().all(|(inode, is_removed)| !is_removed || is_gone(*inode));
-        (!is_swept || !are_gone).then(|| "objects wait to be cut".to_owned())
+        match self
+            .mounts
+            .private_files()
+            .into_iter()
+            .find(|(inode, is_removed)| *is_removed && !is_gone(*inode))
+        {
+            Some((inode, _)) => Some(format!("the removed file {inode:?} is still there")),
+            None => (!is_swept).then(|| "objects wait to be cut".to_owned()),
+        }
     }
 
     /// Looks into the stores. Returns damage that no scrub has repaired yet.
