@@ -186,7 +186,7 @@ fn a_member_that_was_only_away_is_reinstated_unless_it_may_lack_writes() {
 #[test]
 fn a_member_that_is_away_is_remembered_through_other_changes() {
     let (mut farm, pg) = taking_over_from_a_stalled_server();
-    farm.pass(30_000, &[1]);
+    farm.pass(500, &[1]);
     let (version, change) = (farm.map().pgs[&pg].version, PgChange::Drop(DataServerId(3)));
     farm.rig
         .answer(farm.servers[&2], MetaRequest::ProposePg { pg, version, change })
