@@ -254,3 +254,12 @@ fn an_unreadable_write_that_was_never_acknowledged_is_undone() {
     let asked: u64 = [14, 17, 25].into_iter().map(|seed| CONTENTS.live(seed).counts.reinstatements).sum();
     assert!(asked > 0, "these seeds no longer reach a reinstatement");
 }
+
+/// An unseen `stat` has an outgrown size. No correction for it may hide the kernel's size from a `chmod`, or overtake a
+/// starved caller.
+#[test]
+fn an_outgrown_stat_zeroes_no_mapping() {
+    let variant = Variant { is_overloaded: true, ..Variant::default() };
+    let report = sim::run(38_400_011, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+    assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
+}

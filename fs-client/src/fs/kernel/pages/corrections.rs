@@ -174,7 +174,9 @@ impl ZabFs {
             return Err(node.openers.refusal());
         }
         self.note_writes_taken(id);
-        if reads || is_unseen {
+        if is_unseen && !reads && !node.is_guarded() {
+            attr = self.forget_cut_size(request, node, attr).await?;
+        } else if reads || is_unseen {
             attr = self.forget_larger_size(request, node, attr).await?;
         } else {
             self.drop_stale_end(node, attr.size).await;
@@ -184,6 +186,26 @@ impl ZabFs {
             tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of ending early");
         }
         Ok(raised?.unwrap_or(attr))
+    }
+
+    /// As [`forget_larger_size`](Self::forget_larger_size), unless the file has only grown since `attr`. A correction would then
+    /// raise the size, and it waits for no rival.
+    async fn forget_cut_size(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Rc<FilePages>,
+        attr: Attr,
+    ) -> Result<Attr, Errno> {
+        let largest = self.names.lending.given(request.node).map_or(0, |given| given.size_max);
+        if largest <= attr.size || self.untaken_end(request.node) > attr.size {
+            return Ok(attr);
+        }
+        let current = self.stat(request).await?;
+        if largest <= current.size {
+            Ok(current)
+        } else {
+            self.forget_larger_size(request, node, current).await
+        }
     }
 
     /// If the kernel discards the answer and the file grows, a `read` would end at a size from before a truncation.

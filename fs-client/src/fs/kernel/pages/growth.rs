@@ -90,8 +90,10 @@ impl ZabFs {
             let _answering = Answering::begin(&node);
             loop {
                 self.outwait_zeroing(&node, attr.size).await;
-                // A `stat` may have been given a later size meanwhile.
-                if self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size) {
+                // A `stat` may have been given a later size meanwhile. A correction hides that.
+                if node.cached_pages.is_corrected()
+                    || self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size)
+                {
                     attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
                     self.names.lending.note_size(id, attr.size);
                     growth.end = attr.size;
