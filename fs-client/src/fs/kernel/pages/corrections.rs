@@ -59,6 +59,11 @@ impl ZabFs {
         {
             Box::pin(self.outwait_rivals(attr.inode, rivals)).await;
         }
+        let is_correction = self.is_correcting_size(request);
+        if is_correction && let overtaken @ [_, ..] = &self.overtaken_by(&attr)[..] {
+            // Not for those that wait for a page: its fill may be waiting for this.
+            Box::pin(self.outwait_visible(&self.pages.get(attr.inode), overtaken)).await;
+        }
         let is_unproven = attr.kind == FileKind::File
             && !self.has_size(request.node, attr.size)
             && self.is_unseen_user(request.pid, attr.inode);
@@ -101,7 +106,7 @@ impl ZabFs {
                 self.note_reading(&node, request.pid);
             }
         }
-        if may_wait && self.is_racing(&attr) {
+        if may_wait && self.is_racing(&attr) || is_correction && !self.overtaken_by(&attr).is_empty() {
             self.kernel.invalidate_attributes(request.node);
         } else {
             self.note_offer(request.pid, &attr);
@@ -188,8 +193,8 @@ impl ZabFs {
         Ok(raised?.unwrap_or(attr))
     }
 
-    /// As [`forget_larger_size`](Self::forget_larger_size), unless the file has only grown since `attr`. A correction would then
-    /// raise the size, and it waits for no rival.
+    /// As [`forget_larger_size`](Self::forget_larger_size), unless the file has only grown since `attr`. Then no correction
+    /// is needed.
     async fn forget_cut_size(
         self: &Rc<Self>,
         request: RequestHeader,

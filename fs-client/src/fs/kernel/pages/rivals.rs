@@ -64,6 +64,11 @@ impl ZabFs {
         self.pages.answers.borrow().rivals(self.node_id(node.inode), end).filter(is_meant).collect()
     }
 
+    /// The visible callers that may yet zero bytes below this size.
+    pub(super) fn overtaken_by(&self, attr: &Attr) -> Vec<Untaken> {
+        self.pages.find(attr.inode).map_or_else(Vec::new, |node| self.zeroing_below(&node, attr.size))
+    }
+
     /// Returns when there are none. While the operation counts as being answered, only a correction adds one.
     pub(super) async fn outwait_zeroing(self: &Rc<Self>, node: &Rc<FilePages>, end: u64) {
         while let zeroing @ [_, ..] = &self.zeroing_below(node, end)[..] {
