@@ -63,6 +63,7 @@ impl<D: Disk, T> Core<D, T> {
                     turn.core.leader.znodes.renewal = Some(tag);
                     continue;
                 }
+                Request::Renew if turn.core.leader.znodes.lanes.merge_renewal(from, tag) => continue,
                 Request::Report(figures) => {
                     turn.core.leader.znodes.figures.insert(from, (now.ms, (**figures).clone()));
                     continue;

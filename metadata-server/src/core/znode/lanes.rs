@@ -15,6 +15,8 @@ pub(super) const HANDSHAKES: SessionId = SessionId(0);
 pub(super) const SWEEPS: SessionId = SessionId(u64::MAX);
 /// A server may have so many times its own limits parked: it forgets the requests of connections that it has closed.
 const SLACK: usize = 4;
+/// How far back a renewal looks for the one before it.
+const MERGE_DISTANCE_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) enum Work {
@@ -88,6 +90,18 @@ impl Lanes {
         if lane.work.len() == 1 {
             self.schedule(id);
         }
+    }
+
+    /// Has a waiting renewal of that server confirm this later one too, so that renewals do not pile up before handshakes.
+    /// False if there is none, or the server has made another request of its own since.
+    pub(super) fn merge_renewal(&mut self, server: MetadataServerId, later: Tag) -> bool {
+        let waiting = self.lanes.get_mut(&HANDSHAKES).into_iter().flat_map(|lane| lane.work.iter_mut().rev());
+        let last = waiting.take(MERGE_DISTANCE_MAX).find(|(work, _)| {
+            matches!(work, Work::Forwarded { from, tag, .. } if (*from, tag.connection) == (server, later.connection))
+        });
+        let Some((Work::Forwarded { tag, request: Request::Renew, .. }, _)) = last else { return false };
+        tag.sequence = tag.sequence.max(later.sequence);
+        true
     }
 
     /// The lane whose turn it is. The caller [takes](Self::take) its first item.
@@ -188,5 +202,17 @@ mod tests {
             }
         }
         assert_eq!(served, ids.repeat(2));
+    }
+
+    #[test]
+    fn a_waiting_renewal_stands_for_its_servers_later_ones() {
+        let (mut lanes, [server, other]) = (Lanes::default(), [1, 2].map(MetadataServerId));
+        let own = |sequence| Tag { connection: 7, sequence };
+        assert!(!lanes.merge_renewal(server, own(1)));
+        lanes.push(HANDSHAKES, Work::forwarded(server, own(1), Request::Renew), false);
+        assert!(lanes.merge_renewal(server, own(2)) && !lanes.merge_renewal(other, own(9)));
+        lanes.push(HANDSHAKES, Work::forwarded(server, own(3), Request::Close(HANDSHAKES)), false);
+        assert!(!lanes.merge_renewal(server, own(4)), "it would overtake that request");
+        assert!(matches!(lanes.take(HANDSHAKES).0.0, Work::Forwarded { tag, .. } if tag == own(2)));
     }
 }
