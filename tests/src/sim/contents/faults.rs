@@ -256,6 +256,9 @@ impl World {
             });
             return Some(format!("group {pg} is not whole: {config:?}{}", described.collect::<String>()));
         }
+        if let Some((id, _)) = map.data_servers.iter().find(|(_, info)| info.reweight == 0) {
+            return Some(format!("data server {id} is still out"));
+        }
         let states = planner::states(map);
         if states.keys().ne(["active+clean"]) {
             return Some(format!("groups are {states:?}"));
