@@ -423,6 +423,17 @@ fn a_session_whose_end_is_under_way_is_not_renewed() {
 }
 
 #[test]
+fn a_heartbeat_behind_a_close_is_not_confirmed() {
+    let mut rig = Rig::new();
+    let owner = rig.open(1);
+    let close = rig.ask(owner.connection, MetaRequest::CloseSession);
+    let beat = rig.ask(owner.connection, MetaRequest::Heartbeat { low_water: 0 });
+    rig.settle();
+    assert_eq!(rig.answers.remove(&close), Some(Ok(MetaReply::Done)));
+    assert_eq!(rig.answers.remove(&beat), Some(Err(MetaError::SessionExpired)));
+}
+
+#[test]
 fn a_retry_under_the_next_leader_gets_the_first_answer() {
     let mut rig = Rig::new();
     let owner = rig.open(1);
