@@ -4,11 +4,15 @@
 //! its caller has run, and a late one is revoked. Attributes are dropped at once. Expiring a name waits for its directory's
 //! lock, so meanwhile the directory is *barred*: the GETATTR for the permission check of a path walk waits.
 //!
+//! A frozen mount revokes nothing. So a name and its directory's attributes are never on loan together: one of the two ends in
+//! time, and stops the path walk.
+//!
 //! A caller that waits for a page may be taking its reply, or be long past that and wait for another disk. A *probe* finds out
 //! which: it drops the pages of the reply's files, and then takes the directory's lock, which a listing holds to its end.
 
 #[cfg(test)]
 mod tests;
+mod walk;
 
 use super::cache::{CONSUMED_WITHIN, Name};
 use super::padding::{Activity, Progress, Verdict};
@@ -17,17 +21,22 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+pub(crate) use walk::{BarredWalk, WalkStep};
+
 /// The timeouts of one reply.
 #[derive(Debug, Default)]
 pub(crate) struct Loan {
     given: Duration,
     /// The longest of them.
     valid: Duration,
+    /// Sorted once the reply is written.
     attributes: Vec<InodeId>,
     names: Vec<(Name, InodeId)>,
+    /// Those of the names.
+    directories: Vec<InodeId>,
     progress: Progress,
-    /// Its timeouts should have ended, and its caller has not run.
-    is_overdue: bool,
+    /// It was found overdue, and its attributes were dropped.
+    is_revoked: bool,
     probe: Option<ProbeStep>,
 }
 
@@ -54,9 +63,21 @@ impl Loan {
     pub(crate) fn add(&mut self, inode: InodeId, name: Option<Name>, valid: Duration) {
         self.valid = self.valid.max(valid);
         match name {
-            Some(name) => self.names.push((name, inode)),
+            Some(name) => self.add_name(name, inode),
             None => self.attributes.push(inode),
         }
+    }
+
+    fn add_name(&mut self, name: Name, inode: InodeId) {
+        if !self.directories.contains(&name.0) {
+            self.directories.push(name.0);
+        }
+        self.names.push((name, inode));
+    }
+
+    /// Whether its timeouts should have ended.
+    fn is_overdue(&self, now: Duration) -> bool {
+        now >= self.given + self.valid && self.is_late(now)
     }
 
     fn is_late(&self, now: Duration) -> bool {
@@ -68,10 +89,6 @@ impl Loan {
         self.probe = Some(ProbeStep::Pages);
         let files = self.names.iter().map(|(_, inode)| *inode).collect();
         Some(Probe { borrower: (thread, self.given), files, directory })
-    }
-
-    fn overdue_in(&self, directory: InodeId) -> impl Iterator<Item = &(Name, InodeId)> {
-        self.names.iter().take_while(|_| self.is_overdue).filter(move |(name, _)| name.0 == directory)
     }
 }
 
@@ -103,7 +120,8 @@ pub(crate) struct Timeouts {
 
 impl Timeouts {
     /// A reply has been written.
-    pub(crate) fn lend(&mut self, now: Duration, thread: u32, loan: Loan) -> Revocation {
+    pub(crate) fn lend(&mut self, now: Duration, thread: u32, mut loan: Loan) -> Revocation {
+        loan.attributes.sort_unstable();
         let earlier = self.taken(now, thread);
         self.loans.insert(thread, loan);
         earlier
@@ -137,17 +155,17 @@ impl Timeouts {
         };
         match loan.progress.judge(activity, now.saturating_sub(given)) {
             Verdict::Passed => return self.taken(now, thread),
-            Verdict::Blocked if loan.is_overdue => {
+            Verdict::Blocked if loan.is_revoked => {
                 return Revocation { probe: loan.begin_probe(thread), ..Revocation::default() };
             }
             Verdict::Blocked | Verdict::Running | Verdict::Unproven => {}
         }
-        if loan.is_overdue || now < given + loan.valid || !loan.is_late(now) {
+        if loan.is_revoked || !loan.is_overdue(now) {
             return Revocation::default();
         }
         // The kernel discards attributes that an invalidation has overtaken. It has no such check for names.
-        loan.is_overdue = true;
-        let mut attributes = directories(loan.names.iter().map(|(name, _)| name));
+        loan.is_revoked = true;
+        let mut attributes = loan.directories.clone();
         attributes.extend(&loan.attributes);
         Revocation { attributes, ..Revocation::default() }
     }
@@ -162,7 +180,7 @@ impl Timeouts {
     /// Whether a probe waits for a lock that a path walk may hold while this directory bars it.
     pub(crate) fn awaits_lock(&self, directory: InodeId) -> bool {
         let mut locking = self.loans.values().filter(|loan| loan.probe == Some(ProbeStep::Lock));
-        locking.any(|loan| loan.overdue_in(directory).next().is_some())
+        locking.any(|loan| loan.directories.contains(&directory))
     }
 
     /// The kernel may use these names without a lease in this time.
@@ -195,8 +213,8 @@ impl Timeouts {
             let inode_of =
                 |wanted| loan.names.iter().find(|(name, _)| name == wanted).map(|(_, inode)| *inode);
             if let (Some(inode), None) = (inode_of(from), inode_of(to)) {
-                loan.names.push((to.clone(), inode));
-                revocation.attributes.extend(loan.is_overdue.then_some(to.0));
+                loan.add_name(to.clone(), inode);
+                revocation.attributes.push(to.0);
             }
         }
         revocation
@@ -212,7 +230,12 @@ impl Timeouts {
     /// Whether the directory's attributes get no timeout, so that it can be barred.
     pub(crate) fn may_bar(&self, directory: InodeId) -> bool {
         self.expiries.contains_key(&directory)
-            || self.loans.values().any(|loan| loan.overdue_in(directory).next().is_some())
+            || self.loans.values().any(|loan| loan.directories.contains(&directory))
+    }
+
+    /// Whether names in the directory may get timeouts.
+    pub(crate) fn may_lend_in(&self, directory: InodeId) -> bool {
+        self.loans.values().all(|loan| loan.attributes.binary_search(&directory).is_err())
     }
 
     /// Whether a path walk has to wait at the directory. `leased` gives the inode that a name has under a lease.
@@ -222,7 +245,8 @@ impl Timeouts {
         directory: InodeId,
         leased: impl Fn(&Name) -> Option<InodeId>,
     ) -> bool {
-        let mut overdue = self.loans.values().flat_map(|loan| loan.overdue_in(directory));
+        let overdue = self.loans.values().filter(|loan| loan.is_overdue(now));
+        let mut overdue = overdue.flat_map(|loan| &loan.names).filter(|(name, _)| name.0 == directory);
         self.expiries.get(&directory).is_some_and(|all| all.unleased.contains(&now))
             || overdue.any(|(name, inode)| leased(name) != Some(*inode))
     }

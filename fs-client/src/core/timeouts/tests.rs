@@ -65,7 +65,7 @@ fn a_caller_that_is_starved_past_its_timeout_bars_an_unleased_name() {
 #[test]
 fn a_rename_carries_loans_and_expiries() {
     let (from, to, mut timeouts) = (name_in(DIRECTORY), name_in(OTHER), after_lookup());
-    assert_eq!(timeouts.moved(&from, &to), Revocation::default());
+    assert_eq!(timeouts.moved(&from, &to), Revocation { attributes: vec![OTHER], ..Revocation::default() });
     assert_eq!(timeouts.taken(DUE, THREAD).names, [from.clone(), to.clone()]);
     timeouts.expired(&to);
     assert_eq!(timeouts.moved(&from, &to).attributes, [OTHER]);
@@ -84,4 +84,29 @@ fn a_blocked_caller_bars_its_directory_until_it_has_slept_through_a_probe() {
         assert_eq!([DIRECTORY, OTHER].map(|directory| timeouts.awaits_lock(directory)), [has_slept, false]);
     }
     assert_eq!(timeouts.observe(DUE, borrower, Activity::Asleep).names, [name_in(DIRECTORY)]);
+}
+
+#[test]
+fn a_name_and_its_directorys_attributes_are_never_on_loan_together() {
+    let (mut timeouts, mut loan) = (after_lookup(), Loan::new(GIVEN));
+    assert!(timeouts.may_bar(DIRECTORY) && timeouts.may_lend_in(DIRECTORY));
+    [FILE, OTHER, DIRECTORY].into_iter().for_each(|inode| loan.add(inode, None, SECOND));
+    assert_eq!(timeouts.lend(GIVEN, THREAD, loan), Revocation::default());
+    assert!(!timeouts.may_bar(DIRECTORY) && !timeouts.may_lend_in(DIRECTORY));
+    assert_eq!(timeouts.taken(GIVEN, THREAD), Revocation::default());
+    assert!(timeouts.may_lend_in(DIRECTORY));
+}
+
+#[test]
+fn a_mount_that_thaws_bars_before_it_has_looked_at_the_caller() {
+    assert!(after_lookup().bars(DUE, DIRECTORY, |_| None));
+}
+
+#[test]
+fn a_walk_that_holds_up_a_probe_restarts_three_seconds_after_the_servers_answer() {
+    use WalkStep::{AwaitServers, Restart, Wait};
+    let mut walk = BarredWalk::default();
+    let looks = [(0, true), (1, true), (9, false), (10, true), (60, true), (62, true), (63, true)];
+    let steps = looks.map(|(seconds, awaits_lock)| walk.step(seconds * SECOND, awaits_lock));
+    assert_eq!(steps, [AwaitServers, Wait, Wait, AwaitServers, Wait, Wait, Restart]);
 }

@@ -4,7 +4,7 @@ use super::callers::LOOKS_PER_TURN;
 use crate::backoff::Backoff;
 use crate::core::cache::Name;
 use crate::core::padding::Activity;
-use crate::core::timeouts::{Loan, Probe, Revocation, Timeouts};
+use crate::core::timeouts::{BarredWalk, Loan, Probe, Revocation, Timeouts, WalkStep};
 use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::RequestHeader;
 use crate::os;
@@ -19,8 +19,6 @@ use tokio::time::sleep;
 
 /// It takes three looks to see that a busy thread has run, and those should not make it late.
 const OBSERVE_EVERY: Duration = Duration::from_millis(20);
-/// A path walk that keeps a probe waiting for so long is taken to hold the directory's lock.
-const DEADLOCK_MAX: Duration = Duration::from_secs(3);
 /// Expiring it takes the directory's lock, and does nothing else.
 const NO_NAME: &[u8] = b"/";
 
@@ -60,6 +58,9 @@ impl ZabFs {
                      mount in their pid namespace or an outer one"
                 );
             }
+            return UNCACHED;
+        }
+        if name.is_some_and(|(parent, _)| !self.names.timeouts.core.borrow().may_lend_in(parent)) {
             return UNCACHED;
         }
         let now = os::boottime();
@@ -116,7 +117,7 @@ impl ZabFs {
     /// Holds up a GETATTR while the kernel may have a stale name in that directory. After `ESTALE` the kernel releases its
     /// locks and walks the path again.
     pub(in crate::fs) async fn await_expiries(&self, request: RequestHeader) -> Result<(), Errno> {
-        let mut deadline = None;
+        let mut walk = BarredWalk::default();
         let (directory, mut backoff) = (self.inode(request.node), Backoff::short());
         let bars = || {
             self.names
@@ -127,14 +128,11 @@ impl ZabFs {
         };
         while bars() && !os::is_own(request.pid) {
             backoff.wait().await;
-            if !self.names.timeouts.core.borrow().awaits_lock(directory) {
-                deadline = None;
-            } else if deadline.is_none() {
-                // During an outage the lock's holder waits for the servers.
-                let _ = self.engine.namespace.attr(directory).await;
-                deadline = Some(os::boottime() + DEADLOCK_MAX);
-            } else if deadline <= Some(os::boottime()) {
-                return Err(Errno::ESTALE);
+            let awaits_lock = self.names.timeouts.core.borrow().awaits_lock(directory);
+            match walk.step(os::boottime(), awaits_lock) {
+                WalkStep::Wait => {}
+                WalkStep::AwaitServers => _ = self.engine.namespace.attr(directory).await,
+                WalkStep::Restart => return Err(Errno::ESTALE),
             }
         }
         Ok(())
