@@ -277,8 +277,8 @@ pub enum DataError {
     /// No space, and nothing was written.
     #[error("the data servers are full")]
     Full,
-    /// What the client was told to be written, and did not sync, was lost when all replicas lost their power.
-    #[error("all replicas had lost their power, and writes that were not synced with it")]
+    /// What the client was told to be written, and did not sync, was lost: all replicas lost their power or are corrupt.
+    #[error("unsynced writes are gone: all replicas had lost their power or were corrupt")]
     LostWrites,
     /// No replica has valid bytes.
     #[error("no replica of the object has valid bytes at this place: {0}")]

@@ -630,6 +630,15 @@ impl PgStore for Access<'_> {
         self.store.checksum(key, block)
     }
 
+    fn save_older_blocks(
+        &mut self,
+        key: ObjectKey,
+        version: u64,
+        blocks: &[(u32, Bytes)],
+    ) -> Result<(), StoreError> {
+        self.store.save_older_blocks(key, version, blocks)
+    }
+
     fn submit_with_lost(
         &mut self,
         transaction: Transaction,

@@ -10,6 +10,7 @@ use protocol::replication::{GroupObject, PeerMessage, Position, Unit};
 use protocol::{DataServerId, mutant};
 
 use super::copy::{How, LocalCopy};
+use super::lost::Payloads;
 use super::stats::Stats;
 use super::types::{Context, GroupView, Me, Output, RequestToken, Settings, Tick};
 use crate::store::StoreError;
@@ -21,6 +22,7 @@ pub(super) struct Group {
     pub(super) view: GroupView,
     pub(super) copy: LocalCopy,
     pub(super) stats: Stats,
+    pub(super) payloads: Payloads,
     pub(super) outputs: VecDeque<Output>,
     /// The store is busy: nothing is submitted until it has room.
     pub(super) stalled: bool,

@@ -57,6 +57,10 @@ impl OpLog {
         }
     }
 
+    pub(super) fn entry(&self, sequence: u64) -> Option<&LogEntry> {
+        self.entries.get(sequence.checked_sub(self.floor.sequence + 1)? as usize)
+    }
+
     pub(super) fn contains(&self, position: Position) -> bool {
         self.at(position.sequence) == Some(position)
     }

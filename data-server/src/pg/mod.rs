@@ -132,6 +132,7 @@ impl Replica {
             all_have_primary_leases: false,
             copies_lost_blocks: false,
             reinstates: false,
+            payloads: lost::Payloads::default(),
             disconnected: BTreeSet::new(),
         };
         Replica {
@@ -555,6 +556,9 @@ impl Replica {
             Role::Outside => 0,
         };
         self.group.copy.committed = self.group.copy.committed.max(committed);
+        if !leads {
+            self.group.payloads = lost::Payloads::default();
+        }
         self.role = match old {
             Role::Primary(mut primary) if leads => {
                 if !primary.handle_config(&mut self.group, cx) {

@@ -55,20 +55,36 @@ impl Piece<'_> {
         creation.into_iter().chain(segments).map(write)
     }
 
-    /// Takes those blocks out of `lost` that are valid in the old copy, and writes them again.
+    /// Takes those blocks out of `lost` that are valid in the old copy, and writes them again. Older versions of the others
+    /// are saved for the operator.
     pub(super) fn rescue(
         &self,
         cx: &mut Context<'_>,
         lost: &mut Vec<LostBlock>,
     ) -> Result<Vec<Op>, StoreError> {
-        let mut writes = Vec::new();
+        let (mut writes, mut older) = (Vec::new(), Vec::new());
         for candidate @ LostBlock { key, block, crc } in std::mem::take(lost) {
-            let is_same = cx.store.checksum(key, block)? == Some(crc);
-            match is_same.then(|| cx.store.read(key, (block * BLOCK).into(), BLOCK_BYTES)) {
-                Some(Ok(Some(own))) => writes.push(self.write(block * BLOCK, own.data)),
-                None | Some(Ok(None) | Err(StoreError::Corrupt { .. })) => lost.push(candidate),
-                Some(Err(error)) => return Err(error),
+            let offset = block * BLOCK;
+            let own = match cx.store.read(key, offset.into(), BLOCK_BYTES) {
+                Err(StoreError::Corrupt { .. }) => Bytes::new(),
+                read => read?.map(|own| own.data).unwrap_or_default(),
+            };
+            if !own.is_empty() && cx.store.checksum(key, block)? == Some(crc) {
+                writes.push(self.write(offset, own));
+                continue;
             }
+            lost.push(candidate);
+            if own.iter().any(|byte| *byte != 0) {
+                // Only a write of its whole length can replace a lost block.
+                let length =
+                    self.push.last.flatten().map_or(BLOCK, |size| BLOCK.min(size.saturating_sub(offset)));
+                let mut own = own.to_vec();
+                own.resize(length as usize, 0);
+                older.push((offset, own.into()));
+            }
+        }
+        if !older.is_empty() {
+            cx.store.save_older_blocks(self.key, self.push.changed, &older)?;
         }
         Ok(writes)
     }

@@ -185,6 +185,15 @@ pub trait PgStore {
             _ => Err(StoreError::Invalid("this store cannot keep lost blocks".to_owned())),
         }
     }
+    /// Durably saves valid blocks, given with their offsets, that lost ones of the object's `version` will replace.
+    fn save_older_blocks(
+        &mut self,
+        _key: ObjectKey,
+        _version: u64,
+        _blocks: &[(u32, Bytes)],
+    ) -> Result<(), StoreError> {
+        Err(StoreError::Invalid("this store cannot save older blocks".to_owned()))
+    }
 }
 
 /// What a step of the core needs from outside.

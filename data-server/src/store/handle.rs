@@ -45,7 +45,7 @@ pub enum Threads {
 #[derive(Debug)]
 pub struct Store {
     pub(super) core: Arc<Core>,
-    disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn Disk>,
     superblock: Mutex<SuperblockFile>,
     was_clean: bool,
     had_failed: bool,

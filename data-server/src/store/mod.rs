@@ -35,6 +35,7 @@ mod index_file;
 mod journal;
 mod layer;
 mod object;
+mod older;
 mod prep;
 mod read;
 mod record;

@@ -17,8 +17,8 @@ pub enum DataFailure {
     /// No replica has valid bytes.
     #[error("no replica has valid bytes: {0}")]
     Corrupt(String),
-    /// All replicas lost their power, and with it what this mount had written and not synced.
-    #[error("all replicas had lost their power, and writes that were not synced with it")]
+    /// What this mount had written and not synced is gone: all replicas lost their power or are corrupt.
+    #[error("unsynced writes are gone: all replicas had lost their power or were corrupt")]
     LostWrites,
     /// The certificate does not allow it.
     #[error("the certificate does not allow this operation: {0}")]

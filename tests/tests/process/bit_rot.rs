@@ -19,6 +19,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("bit_rot::flipped_bytes_are_read_from_another_replica", (120, 120), flipped_bytes),
     ("bit_rot::rot_in_the_last_replica_stops_no_other_file", (240, 240), last_replica),
     ("bit_rot::a_corrupt_unacknowledged_write_is_rolled_back", (240, 240), unacknowledged),
+    ("bit_rot::a_write_whose_block_is_lost_fails", (240, 240), lost_write),
     ("bit_rot::a_metadata_leader_whose_state_rots_gets_another", (180, 180), rotten_state),
     ("bit_rot::a_rotten_metadata_server_stays_while_it_is_needed", (240, 240), rotten_and_needed),
 ];
@@ -67,10 +68,7 @@ fn last_replica(scene: &Scene) -> anyhow::Result<()> {
     write_all("rotten")?;
     flip_bytes_of(&cluster, Server::data(1))?;
     stop_two_of_three(&cluster)?;
-    let words = ["data", "lost", "3", "--yes-i-accept-data-loss"];
-    wait_until("a server to count as lost", LIMIT, || run(&words).map_err(|error| format!("{error:#}")))?;
-    run(&["data", "out", "2"])?;
-    [4, 5].into_iter().try_for_each(|id| cluster.start(Server::data(id)))?;
+    replace_two_of_three(&cluster)?;
     write_all("new")?;
     let fresh = scene.mount(&cluster, "fresh")?;
     for number in 0..FILES {
@@ -96,27 +94,52 @@ fn stop_two_of_three(cluster: &Cluster) -> anyhow::Result<()> {
     stop(cluster, Server::data(3))
 }
 
-/// The mount repeats a write that is rolled back. One that stayed would be acknowledged, and give `EIO`.
-fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
-    let (cluster, mnt) = scene.mounted()?;
-    let path = |mnt: &Path, number| mnt.join(format!("f{number}"));
+fn replace_two_of_three(cluster: &Cluster) -> anyhow::Result<()> {
+    let run = |words: &[&str]| zabfs(cluster, words, 2 * LIMIT)?.success();
+    let words = ["data", "lost", "3", "--yes-i-accept-data-loss"];
+    wait_until("a server to count as lost", LIMIT, || run(&words).map_err(|error| format!("{error:#}")))?;
+    run(&["data", "out", "2"])?;
+    [4, 5].into_iter().try_for_each(|id| cluster.start(Server::data(id)))
+}
+
+type Writer = std::thread::JoinHandle<std::io::Result<()>>;
+
+/// Overwrites the first `length` bytes of every file, and corrupts the writes that reach the last server.
+fn rot_unacknowledged(cluster: &Cluster, mnt: &Path, length: usize) -> anyhow::Result<Vec<Writer>> {
     let mut files = Vec::new();
     for number in 0..FILES {
-        fs::write(path(&mnt, number), vec![1; FILE_BYTES])?;
-        files.push(OpenOptions::new().write(true).open(path(&mnt, number))?);
+        fs::write(path(mnt, number), vec![1; FILE_BYTES])?;
+        files.push(OpenOptions::new().write(true).open(path(mnt, number))?);
     }
     files.iter().try_for_each(fs::File::sync_all)?;
-    stop_two_of_three(&cluster)?;
+    stop_two_of_three(cluster)?;
     let overwrite = |(number, file): (u64, fs::File)| {
         std::thread::spawn(move || {
-            file.write_all_at(&bytes(number, FILE_BYTES), 0).and_then(|()| file.sync_all())
+            file.write_all_at(&bytes(number, FILE_BYTES)[..length], 0).and_then(|()| file.sync_all())
         })
     };
-    let (writers, last): (Vec<_>, _) = ((0..).zip(files).map(overwrite).collect(), Server::data(1));
-    wait_until("a write to reach the last server", LIMIT, || match flip_all(&cluster, last) {
+    let writers = (0..).zip(files).map(overwrite).collect();
+    wait_until("a write to reach the last server", LIMIT, || match flip_all(cluster, Server::data(1)) {
         Ok(1..) => Ok(()),
         other => Err(format!("flipped: {other:?}")),
     })?;
+    Ok(writers)
+}
+
+fn join(writers: Vec<Writer>) -> Vec<std::io::Result<()>> {
+    writers.into_iter().map(|writer| writer.join().expect("a writer does not panic")).collect()
+}
+
+fn path(mnt: &Path, number: u64) -> PathBuf {
+    mnt.join(format!("f{number}"))
+}
+
+/// The mount dies and the server restarts, so nobody has the payloads any more.
+fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, mnt) = scene.mounted()?;
+    let (writers, last) = (rot_unacknowledged(&cluster, &mnt, FILE_BYTES)?, Server::data(1));
+    cluster.kill(&Target::Mount(mnt), Signal::KILL)?;
+    ensure!(join(writers).iter().all(Result::is_err), "a write succeeded on one server");
     stop(&cluster, last)?;
     let log = |id| fs::read_to_string(cluster.layout().log(&Server::data(id).name())).unwrap_or_default();
     let takeovers = || log(1).matches("serves under configuration").count();
@@ -124,12 +147,37 @@ fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
     cluster.start(last)?;
     wait_until("it to take over alone", LIMIT, || (takeovers() > before).then_some(()).ok_or("it has not"))?;
     cluster.start(Server::data(3))?;
-    writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic"))?;
     let fresh = scene.mount(&cluster, "fresh")?;
     for number in 0..FILES {
-        ensure!(fs::read(path(&fresh, number))? == bytes(number, FILE_BYTES), "file {number} differs");
+        let found = fs::read(path(&fresh, number))?;
+        ensure!(
+            found == [1; FILE_BYTES] || found == bytes(number, FILE_BYTES),
+            "file {number} is neither old nor new"
+        );
     }
     ensure!(log(3).contains("that is undone"), "no write was rolled back");
+    Ok(())
+}
+
+/// The whole blocks of a write are rebuilt from its payload. Its last block also needs bytes that nobody has.
+fn lost_write(scene: &Scene) -> anyhow::Result<()> {
+    const WHOLE: usize = 128 << 10;
+    let (cluster, mnt) = scene.mounted()?;
+    let writers = rot_unacknowledged(&cluster, &mnt, WHOLE + 100)?;
+    replace_two_of_three(&cluster)?;
+    let results = join(writers);
+    let fresh = scene.mount(&cluster, "fresh")?;
+    for (number, written) in (0..).zip(&results) {
+        let read = fs::read(path(&fresh, number)).map(drop);
+        ensure!(
+            read.is_ok() || written.is_err(),
+            "file {number}: the write gave {written:?}, the read {read:?}"
+        );
+        let mut whole = vec![0; WHOLE];
+        fs::File::open(path(&fresh, number))?.read_exact_at(&mut whole, 0)?;
+        ensure!(whole == bytes(number, FILE_BYTES)[..WHOLE], "file {number} differs");
+    }
+    ensure!(results.iter().any(Result::is_err), "no block was lost");
     Ok(())
 }
 

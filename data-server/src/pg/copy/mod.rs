@@ -10,9 +10,12 @@
 //! g PG t            TableImage: written whenever the log is trimmed; younger entries are added at load
 //! g PG f            Fill, while the copy is incomplete
 //! g PG d            objects with lost blocks
+//! g PG w            unsynced writes to those blocks
 //! g PG s            ScrubRecord
 //! g PG n            ExtentRecord
 //! ```
+
+mod losses;
 
 use protocol::crc32c::crc32c;
 use std::collections::{BTreeSet, VecDeque};
@@ -29,11 +32,10 @@ use super::table::Table;
 use super::types::{Context, PgStore};
 use super::{truncation, versions};
 use crate::store::{LostBlock, ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
+use losses::Losses;
 
 /// Objects or records listed at once.
 const LIST_BATCH: usize = 1024;
-/// Most objects that are remembered to have lost blocks. A backfill or a deep scrub finds the others.
-const LOST_OBJECTS_MAX: usize = 1024;
 
 /// A log entry on disk. The change of allocated bytes is known only once the entry's own transaction is
 /// submitted, so each record brings its predecessor's.
@@ -101,10 +103,11 @@ pub(super) struct LocalCopy {
     pub(super) table: Table,
     /// Present while the copy does not hold everything that its log says.
     pub(super) fill: Option<Fill>,
-    /// Objects that were sent or received with [lost blocks](super::lost), and not whole since.
-    pub(super) lost: BTreeSet<GroupObject>,
+    pub(super) lost: Losses,
     /// Operations up to here were known to be committed under an earlier configuration. It is not stored.
     pub(super) committed: u64,
+    /// Operations up to here are known to have been synced everywhere. It is not stored.
+    pub(super) synced: u64,
     /// Where the group's scrub is.
     pub(super) scrub: ScrubRecord,
     /// The copy holds the objects whose hash modulo this is the group's number. More than the configuration says between
@@ -137,7 +140,8 @@ impl LocalCopy {
             log: OpLog::default(),
             table: Table::default(),
             fill: None,
-            lost: BTreeSet::new(),
+            lost: Losses::default(),
+            synced: 0,
             committed: 0,
             scrub: ScrubRecord::default(),
             pg_num: 0,
@@ -183,9 +187,7 @@ impl LocalCopy {
         if let Some(value) = store.get_meta(&fill_key(self.pg))? {
             self.fill = Some(decode(self.pg, "fill marker", &value)?);
         }
-        if let Some(value) = store.get_meta(&lost_key(self.pg))? {
-            self.lost = decode(self.pg, "list of objects with lost blocks", &value)?;
-        }
+        self.lost = Losses::load(self.pg, store)?;
         if let Some(value) = store.get_meta(&scrub_key(self.pg))? {
             self.scrub = decode(self.pg, "scrub record", &value)?;
         }
@@ -499,11 +501,7 @@ impl LocalCopy {
             ops.push(Op::PutMeta { key: table_key(child), value: encode(&self.table.image(position)) });
             let scrub = ScrubRecord { run: None, found: 0, repaired: 0, undecided: 0, ..self.scrub };
             ops.push(Op::PutMeta { key: scrub_key(child), value: encode(&scrub) });
-            let lost: BTreeSet<GroupObject> =
-                self.lost.iter().copied().filter(|object| moves(*object)).collect();
-            ops.extend(
-                (!lost.is_empty()).then(|| Op::PutMeta { key: lost_key(child), value: encode(&lost) }),
-            );
+            ops.extend(self.lost.records_of_child(child, moves));
             if let Some(fill) = fill.or(self.fill.as_ref()) {
                 let concerns = |unit: &Unit| match unit {
                     Unit::Object(object) => moves(*object),
@@ -624,7 +622,7 @@ impl LocalCopy {
         self.reached.durable = 0;
         self.whole_at = None;
         // Sequences of the log that was given up mean nothing any more.
-        self.committed = 0;
+        (self.committed, self.synced) = (0, 0);
         self.marks.clear();
         self.syncs.clear();
         Ok(())
@@ -633,22 +631,6 @@ impl LocalCopy {
     /// The change that keeps the fill marker durably.
     pub(super) fn keep_fill(&self, fill: &Fill) -> Op {
         Op::PutMeta { key: fill_key(self.pg), value: encode(fill) }
-    }
-
-    /// Records whether an object has lost blocks. Returns whether that is news.
-    pub(super) fn keep_lost(
-        &mut self,
-        cx: &mut Context<'_>,
-        object: GroupObject,
-        has_lost: bool,
-    ) -> Result<bool, StoreError> {
-        if self.lost.contains(&object) == has_lost || (has_lost && self.lost.len() >= LOST_OBJECTS_MAX) {
-            return Ok(false);
-        }
-        let lost = &self.lost ^ &BTreeSet::from([object]);
-        self.submit(cx, vec![Op::PutMeta { key: lost_key(self.pg), value: encode(&lost) }], true)?;
-        self.lost = lost;
-        Ok(true)
     }
 
     /// Keeps where the scrub is.
@@ -803,10 +785,6 @@ fn table_key(pg: PgId) -> Vec<u8> {
 
 fn fill_key(pg: PgId) -> Vec<u8> {
     group_key(pg, b'f')
-}
-
-fn lost_key(pg: PgId) -> Vec<u8> {
-    group_key(pg, b'd')
 }
 
 fn scrub_key(pg: PgId) -> Vec<u8> {

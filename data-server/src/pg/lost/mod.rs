@@ -3,17 +3,35 @@
 //! A replica that gets such a block stores zeros under the original checksum. So the block reads as corrupt there too, and
 //! any server that still has the bytes can repair it.
 
+mod replay;
+mod writes;
+
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use protocol::crc32c::crc32c;
 use protocol::mutant;
-use protocol::replication::Push;
+use protocol::replication::{LogOp, Push};
 
 use super::types::Context;
 use crate::store::{BLOCK_BYTES, LostBlock, ObjectKey, StoreError};
 
+pub(super) use replay::Payloads;
+pub(super) use writes::LostWrites;
+
 const BLOCK: u32 = BLOCK_BYTES as u32;
+
+/// Whether the operation may have changed this block of its object.
+pub(super) fn may_change(op: &LogOp, block: u32) -> bool {
+    let [start, end] = [block, block + 1].map(|block| block * BLOCK);
+    match *op {
+        LogOp::Write { cut, offset, length, .. } | LogOp::Zero { cut, offset, length, .. } => {
+            (offset < end && start < offset.saturating_add(length)) || cut.is_some_and(|cut| cut < end)
+        }
+        LogOp::Trim { .. } => true,
+        LogOp::Split { .. } => false,
+    }
+}
 
 /// Reads a range that begins with a block. Returns its bytes, with zeros for the corrupt blocks, and the numbers of those.
 pub(super) fn read_around(
@@ -73,6 +91,11 @@ pub(super) fn decode(
 /// An answer to a repair that has zeros for corrupt blocks. Its message has no checksum, so one follows the bytes.
 pub(super) fn seal_answer(bytes: &[u8]) -> Bytes {
     [bytes, &crc32c(bytes).to_le_bytes()].concat().into()
+}
+
+/// The bytes of an answer to a repair, without a checksum that follows them.
+pub(super) fn open_answer(crc: Option<u32>, payload: &Bytes) -> Bytes {
+    payload.slice(..payload.len().saturating_sub(if crc.is_some() { 0 } else { size_of::<u32>() }))
 }
 
 /// Whether an answer to a repair has arrived as it was sent. `crc` is that of its message.

@@ -72,6 +72,7 @@ impl Primary {
             let by_peers = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.written);
             let by_peers = by_peers.take(if mutant!("ack-before-all-members") { 1 } else { usize::MAX });
             self.committed = self.committed.max(by_peers.fold(written, u64::min));
+            g.payloads.release(self.committed);
         } else if !self.may_be_overruled(g) {
             self.committed = self.committed.max(self.inherited);
         }
@@ -120,6 +121,7 @@ impl Primary {
         let by_peers = by_peers.take(if mutant!("sync-forgets-members") { 0 } else { usize::MAX });
         let durable = by_peers.fold(durable, u64::min);
         for sync in self.syncs.extract_if(.., |sync| sync.upto <= durable) {
+            g.copy.synced = g.copy.synced.max(sync.upto);
             g.answer(sync.token, sync.reply, Bytes::new());
         }
     }
@@ -138,13 +140,19 @@ impl Primary {
         }
     }
 
-    /// Refuses everything that clients wait for. Operations that are ordered stay so.
-    pub(super) fn refuse_all(&mut self, g: &mut Group, error: &DataError) {
+    /// Refuses the requests whose answers wait for the members.
+    pub(super) fn refuse_held(&mut self, g: &mut Group, error: &DataError) {
         let mut tokens: Vec<RequestToken> =
             self.pending.iter_mut().flat_map(|p| p.tokens.drain(..)).collect();
         tokens.extend(self.reads.drain(..).map(|read| read.token));
         tokens.extend(self.syncs.drain(..).map(|sync| sync.token));
-        tokens.extend(self.queue.drain(..).map(|request| request.token));
+        tokens.into_iter().for_each(|token| super::order::refuse(g, token, error.clone()));
+    }
+
+    /// Refuses everything that clients wait for. Operations that are ordered stay so.
+    pub(super) fn refuse_all(&mut self, g: &mut Group, error: &DataError) {
+        self.refuse_held(g, error);
+        let mut tokens: Vec<RequestToken> = self.queue.drain(..).map(|request| request.token).collect();
         tokens.extend(self.unconfirmed.take_all().map(|request| request.token));
         tokens.extend(self.take_repair_waiters().into_iter().map(|request| request.token));
         tokens.into_iter().for_each(|token| super::order::refuse(g, token, error.clone()));

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
+use protocol::data::DataError;
 use protocol::replication::{Cursor, GroupObject, Push, StreamBody, Unit};
 use protocol::{DataServerId, InodeId, mutant};
 use std::collections::BTreeSet;
@@ -24,6 +25,8 @@ const BLOCK: u32 = BLOCK_BYTES as u32;
 enum Step {
     /// Bytes were sent.
     Sent(usize),
+    /// Bytes were sent, and blocks among them as lost.
+    Lost(usize),
     /// An object that had lost blocks has none any more.
     Healed(GroupObject),
     /// Nothing remains.
@@ -42,7 +45,7 @@ impl Primary {
         if self.phase == Phase::Broken && !mutant!("incomplete-copy-fills-others") {
             return;
         }
-        let (mut damaged, mut healed) = (Vec::new(), Vec::new());
+        let (mut damaged, mut healed, mut has_lost) = (Vec::new(), Vec::new(), false);
         let (has_quorum, indispensable) = (self.has_quorum(g), self.indispensable(g, cx.now));
         let awaits_repair =
             |fill: &FillProgress| fill.repairing.is_some_and(|object| self.is_repairing(object));
@@ -67,9 +70,11 @@ impl Primary {
             {
                 let allowed = if urgent { u32::MAX } else { self.credit.try_into().unwrap_or(u32::MAX) };
                 let allowed = (allowed / PIECE_UNIT_BYTES).max(1) * PIECE_UNIT_BYTES;
-                match step(g, cx, peer, &hopeless, allowed.min(g.settings.fill_piece_bytes)) {
-                    Ok(Step::Sent(_)) if urgent => {}
-                    Ok(Step::Sent(bytes)) => self.credit -= bytes.max(BLOCK_BYTES) as i64,
+                let step = step(g, cx, peer, &hopeless, allowed.min(g.settings.fill_piece_bytes));
+                has_lost |= matches!(step, Ok(Step::Lost(_)));
+                match step {
+                    Ok(Step::Sent(_) | Step::Lost(_)) if urgent => {}
+                    Ok(Step::Sent(bytes) | Step::Lost(bytes)) => self.credit -= bytes.max(BLOCK_BYTES) as i64,
                     Ok(Step::Healed(object)) => healed.push(object),
                     Ok(Step::Complete) => complete(g, peer),
                     Ok(Step::Unreadable) => break,
@@ -88,6 +93,10 @@ impl Primary {
                     }
                 }
             }
+        }
+        if has_lost {
+            // Their retries are checked against the loss.
+            self.refuse_held(g, &DataError::Unavailable("blocks of this group were lost".to_owned()));
         }
         healed.into_iter().for_each(|object| self.replace_lost(object));
         for (server, object, offset, length) in damaged {
@@ -247,12 +256,14 @@ fn lose(
     cx: &mut Context<'_>,
     object: GroupObject,
     corrupt: Vec<u32>,
+    pending_from: u64,
 ) -> Result<Vec<LostBlock>, StoreError> {
     let (key, mut lost) = (g.copy.key(object), Vec::new());
     for block in corrupt {
         let crc = cx.store.checksum(key, block)?.ok_or(StoreError::Corrupt { key, block })?;
         lost.push(LostBlock { key, block, crc });
     }
+    g.copy.keep_lost_writes(cx, object, &lost, pending_from)?;
     if g.copy.keep_lost(cx, object, true)? {
         tracing::warn!("{key} is copied with its corrupt blocks, so that the group takes writes again");
     }
@@ -301,7 +312,7 @@ fn send_piece(
                 fill.sought = None;
                 return Ok(Step::Doubtful(object, doubt));
             }
-            (data, lose(g, cx, object, corrupt)?)
+            (data, lose(g, cx, object, corrupt, hopeless.pending_from())?)
         }
         // The disk has read at the second attempt what it could not at the first.
         None => return Ok(Step::Damaged { object, offset: range.start, length: range.end - range.start }),
@@ -333,7 +344,7 @@ fn send_piece(
     let bytes = payload.len();
     peer.stream(g, StreamBody::Push(push), lost::encode(payload, &lost));
     g.outputs.push_back(Output::Copied { whole: last.is_some(), bytes });
-    Ok(Step::Sent(bytes))
+    Ok(if lost.is_empty() { Step::Sent(bytes) } else { Step::Lost(bytes) })
 }
 
 /// Offsets and lengths of what is stored in a range, and those bytes. Holes stay holes and zeros stay zeros, so that every

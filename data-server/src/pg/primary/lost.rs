@@ -31,7 +31,7 @@ impl Peer {
     /// The objects with lost blocks that it must be sent before it may become certain. That asks it for those blocks.
     pub(super) fn objects_to_recheck(&self, g: &Group) -> Vec<GroupObject> {
         let may_be_promoted = self.role != PeerRole::Certain && !g.is_undivided();
-        g.copy.lost.iter().copied().filter(|_| may_be_promoted).collect()
+        g.copy.lost.objects.iter().copied().filter(|_| may_be_promoted).collect()
     }
 }
 
@@ -50,7 +50,7 @@ impl Primary {
         };
         let lacking = g.view.min_size.saturating_sub(1 + self.peers.values().filter(is_complete).count());
         let mut filled: Vec<&Peer> = self.peers.values().filter(is_filled).collect();
-        filled.sort_by_key(|peer| (!peer.needed(), peer.waits_for_room()));
+        filled.sort_by_key(|peer| (!peer.needed(), peer.waits_for_room(), peer.role == PeerRole::Learner));
         filled.iter().take(lacking).map(|peer| peer.member.server).collect()
     }
 }
@@ -64,12 +64,19 @@ pub(super) enum Unrepaired {
         ranges: Vec<(GroupObject, Range<u32>)>,
         /// The blocks of later operations are excepted.
         doubtful_after: u64,
+        /// No operation from this sequence on has been acknowledged.
+        pending_from: u64,
     },
 }
 
 impl Unrepaired {
     pub(super) fn postpones(&self, object: GroupObject) -> bool {
         matches!(self, Self::Awaited(objects) if objects.contains(&object))
+    }
+
+    pub(super) fn pending_from(&self) -> u64 {
+        let Self::Lost { pending_from, .. } = self else { return u64::MAX };
+        *pending_from
     }
 
     /// Why these corrupt blocks must not be sent as lost after all.

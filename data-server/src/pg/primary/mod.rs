@@ -22,6 +22,7 @@ mod lost;
 mod order;
 mod peer;
 mod repair;
+mod retry;
 mod rollback;
 mod scrub;
 mod split;

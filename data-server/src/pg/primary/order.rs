@@ -11,6 +11,7 @@ use protocol::{InodeId, MapEpoch, RequestId, Truncation, mutant};
 
 use super::commit::{HeldRead, Pending};
 use super::peer::{Peer, Stage};
+use super::retry::Retry;
 use super::versions::{Change, Space};
 use super::{Primary, Request};
 use crate::pg::copy::OpBytes;
@@ -158,7 +159,9 @@ impl Primary {
             DataRequest::Sync { written, .. } => {
                 let is_there =
                     |at: &Position| g.config().holds(*at) || mutant!("lost-writes-pass-for-synced");
-                if !written.iter().flatten().all(is_there) {
+                if !written.iter().flatten().all(is_there)
+                    || written.iter().flatten().filter(|last| g.copy.report_lost_writes(**last)).count() > 0
+                {
                     return Err(DataError::LostWrites.into());
                 }
                 self.begin_sync(g, token, DataReply::Synced);
@@ -289,6 +292,8 @@ impl Primary {
             Seen::Ordered { .. } if mutant!("repetition-is-executed-again") => {}
             Seen::Superseded => return Err(DataError::Superseded.into()),
             Seen::Ordered { allocated, at } => {
+                let (object, payload) = (read::object(context), bytes.unwrap_or_default().bytes);
+                self.check_retry(g, cx, &Retry { request, at, object, offset, length, payload })?;
                 self.answer_again(g, token, allocated, at);
                 return Ok(());
             }
@@ -409,6 +414,7 @@ impl Primary {
         }
         self.pending.push_back(Pending { sequence, unit, bytes, reply, tokens });
         self.pending_bytes += bytes;
+        g.payloads.keep(position, &data.bytes, &g.settings);
         assert!(self.pending.len() <= g.settings.window_ops, "a certain member can be sent what it lacks");
         self.send_to_members(g, &entry, &data);
         Ok(submitted.allocated_delta)
@@ -423,23 +429,6 @@ impl Primary {
             };
             let OpBytes { bytes: payload, crc } = if apply { data.clone() } else { OpBytes::default() };
             peer.stream(g, StreamBody::Append { entry: entry.clone(), apply, crc }, payload);
-        }
-    }
-
-    /// A repetition of a request that was ordered before.
-    fn answer_again(&mut self, g: &mut Group, token: RequestToken, allocated: i64, at: u64) {
-        let entry = g.copy.log.after(at.saturating_sub(1)).next().map(|entry| entry.position);
-        // What was trimmed from the log was ordered no later than its floor.
-        let trimmed = Position { version: g.copy.log.floor().version, sequence: at };
-        let written = entry.filter(|position| position.sequence == at).unwrap_or(trimmed);
-        let reply = DataReply::Written { allocated, at: Position::default(), written };
-        if at <= self.committed {
-            g.answer(token, reply, Bytes::new());
-        } else if let Some(pending) = self.pending.iter_mut().find(|pending| pending.sequence == at) {
-            pending.tokens.push(token);
-        } else {
-            // Ordered by this server in an earlier tenure and not yet known to be everywhere.
-            self.reads.push(HeldRead { until: at, token, reply, payload: Bytes::new() });
         }
     }
 

@@ -120,7 +120,7 @@ impl Primary {
         let doubtful_after = self.doubtful_after(g);
         let Some(repair) = self.repairs.get_mut(&id) else { return };
         let asked = repair.asked.take();
-        match mend(g, cx, repair, &payload) {
+        match mend(g, cx, repair, &lost::open_answer(crc, &payload)) {
             Ok(mended) => {
                 g.copy.scrub.repaired += u64::from(mended.blocks > 0 && repair.waiters.is_empty());
                 if mended.blocks > 0 {
@@ -156,6 +156,14 @@ impl Primary {
         repair.asked = asked;
     }
 
+    /// Has the members asked again, because their older bytes may be of use now.
+    pub(super) fn reopen_repairs(&mut self, object: GroupObject) {
+        for repair in self.repairs.values_mut().filter(|repair| repair.object == object) {
+            repair.refused.clear();
+            repair.hopeless = None;
+        }
+    }
+
     /// Whether a member has yet to answer for bytes of the object.
     pub(super) fn is_repairing(&self, object: GroupObject) -> bool {
         self.repairs.values().any(|repair| repair.object == object && repair.hopeless.is_none())
@@ -175,7 +183,8 @@ impl Primary {
         let asked = hopeless.filter(|repair| repair.refused.contains(&server));
         let ranges =
             asked.map(|repair| (repair.object, repair.offset..repair.offset + repair.length)).collect();
-        Unrepaired::Lost { ranges, doubtful_after: self.doubtful_after(g) }
+        let pending_from = self.pending.front().map_or(u64::MAX, |pending| pending.sequence);
+        Unrepaired::Lost { ranges, doubtful_after: self.doubtful_after(g), pending_from }
     }
 
     pub(super) fn take_repair_waiters(&mut self) -> Vec<Request> {
@@ -274,13 +283,16 @@ fn mend(g: &mut Group, cx: &mut Context<'_>, repair: &Repair, payload: &Bytes) -
             Err(error) => return Err(error),
         }
         let at = (start - u64::from(repair.offset)) as usize;
-        if payload.len() < at + length
-            || !(cx.store.fits(key, start, &payload[at..at + length])? || mutant!("repair-not-verified"))
-        {
+        let theirs = payload.slice(payload.len().min(at)..payload.len().min(at + length));
+        let block = (start / BLOCK_BYTES as u64) as u32;
+        let mut data = g.payloads.replay(&g.copy.log, repair.object, block, &theirs).slice(..length);
+        if !cx.store.fits(key, start, &data)? {
+            data = theirs;
+        }
+        if data.len() < length || !(cx.store.fits(key, start, &data)? || mutant!("repair-not-verified")) {
             mended.left = true;
             continue;
         }
-        let data = payload.slice(at..at + length);
         let crc = crc32c(&data);
         let (truncate_seq, version) = (info.truncate_seq, info.version);
         ops.push(Op::Write { key, offset: start, data, crc, truncate_seq, version });

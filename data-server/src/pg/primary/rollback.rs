@@ -11,8 +11,8 @@ use protocol::replication::{GroupObject, LogOp, Unit};
 use super::peer::{Peer, PeerRole, Stage};
 use super::{Phase, Primary};
 use crate::pg::group::{Group, touches};
+use crate::pg::lost::may_change;
 use crate::pg::types::Tick;
-use crate::store::BLOCK_BYTES;
 
 /// A doubtful operation that has stopped a backfill.
 #[derive(Clone, Copy, Debug)]
@@ -30,17 +30,6 @@ impl Doubt {
         };
         let last = g.copy.log.after(after).filter(|entry| changes(&entry.op)).last()?;
         Some(Self { sequence: last.position.sequence, head: g.copy.head().sequence })
-    }
-}
-
-fn may_change(op: &LogOp, block: u32) -> bool {
-    let [start, end] = [block, block + 1].map(|block| block * BLOCK_BYTES as u32);
-    match *op {
-        LogOp::Write { cut, offset, length, .. } | LogOp::Zero { cut, offset, length, .. } => {
-            (offset < end && start < offset.saturating_add(length)) || cut.is_some_and(|cut| cut < end)
-        }
-        LogOp::Trim { .. } => true,
-        LogOp::Split { .. } => false,
     }
 }
 

@@ -26,6 +26,7 @@ mod meta;
 mod moments;
 mod pieces;
 mod reads;
+mod replay;
 mod resumed;
 mod rollback;
 mod scrub;

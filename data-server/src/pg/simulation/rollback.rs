@@ -1,4 +1,5 @@
 //! A write that was never acknowledged is corrupt on the primary, and the only other member lacks it.
+//! Its payload is gone, so it cannot be [replayed](super::replay).
 
 use protocol::DataServerId;
 use protocol::data::DataError;
@@ -10,7 +11,7 @@ use super::{check, seeds};
 use crate::store::ObjectKey;
 
 /// The group is down to its primary and one member, which have synced.
-fn with_two_members(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
+pub(super) fn with_two_members(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
     let (mut world, primary, [member, dropped]) = with_large_object(seed);
     world.stop(dropped, false, None);
     assert!(world.run_until(10_000, |world| world.meta.config().member(dropped).is_none()), "seed {seed}");
@@ -22,6 +23,7 @@ fn with_two_members(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
 
 fn write_and_rot(world: &mut World, primary: DataServerId, rotten_block: u64) {
     world.write_range(INODE, 9, 0..8, 7);
+    world.forget_payloads(primary);
     world.store(primary).damaged.insert((KEY, rotten_block));
 }
 
@@ -119,6 +121,7 @@ fn a_member_that_lost_power_is_filled() {
         assert!(world.run_until(5000, |world| world.meta.config().certain().count() == 1), "seed {seed}");
         assert!(world.run_until(30_000, |world| world.meta.config().certain().count() == 2), "seed {seed}");
         assert!(world.damaged(away).contains(&(KEY, 0)), "seed {seed}");
+        assert_eq!(world.store(away).older_blocks, [((KEY, 0), vec![5; 4096].into())].into(), "seed {seed}");
         check(&mut world, seed);
     }
 }

@@ -54,6 +54,7 @@ pub(super) struct SimStore {
     pub(super) damaged: BTreeSet<(ObjectKey, u64)>,
     /// Reads that have met one of them.
     pub(super) corrupt_reads: u64,
+    pub(super) older_blocks: BTreeMap<(ObjectKey, u32), Bytes>,
     pub(super) busy: bool,
     /// When it is full, ordinary writes are refused.
     pub(super) room: Room,
@@ -327,6 +328,16 @@ impl PgStore for SimStore {
         };
         CHECKSUMMED.with_borrow_mut(|known| known.insert(crc32c(bytes), Bytes::copy_from_slice(bytes)));
         Ok(Some(crc32c(bytes)))
+    }
+
+    fn save_older_blocks(
+        &mut self,
+        key: ObjectKey,
+        _: u64,
+        blocks: &[(u32, Bytes)],
+    ) -> Result<(), StoreError> {
+        self.older_blocks.extend(blocks.iter().map(|(offset, bytes)| ((key, *offset), bytes.clone())));
+        Ok(())
     }
 
     fn submit_with_lost(

@@ -246,6 +246,7 @@ pub(super) struct World {
     pub(super) problem: Option<String>,
     /// The answer to what no client asked.
     said: Option<DataResponse>,
+    known_answers: BTreeMap<u64, DataResponse>,
     pub(super) faults_seen: u64,
     /// Store transactions that crashes have taken back.
     pub(super) lost_transactions: u64,
@@ -311,6 +312,7 @@ impl World {
             recovery_credit: [100_000, 4096, 900][(seed % 3) as usize],
             problem: None,
             said: None,
+            known_answers: BTreeMap::new(),
             faults_seen: 0,
             lost_transactions: 0,
             digest: 0xcbf2_9ce4_8422_2325,
@@ -689,6 +691,9 @@ impl World {
             Output::Send { to, message, payload } => self.send(server, to, pg, message, payload),
             Output::Reply { token, response, .. } if token == known::ASKED_HERE => self.said = Some(response),
             Output::Reply { token, response, payload } => {
+                if token.0 >= known::FIRST_WRITE_TOKEN {
+                    self.known_answers.insert(token.0, response.clone());
+                }
                 self.check_reply(server, pg, &response);
                 if matches!(response, Ok(DataReply::Written { .. })) {
                     self.check_acknowledged(server, pg, token);

@@ -6,6 +6,8 @@ use protocol::ticket::Ticket;
 
 /// Of a request that no client made.
 pub(super) const ASKED_HERE: RequestToken = RequestToken(0);
+/// Tokens from here on are those of [`World::write_after`].
+pub(super) const FIRST_WRITE_TOKEN: u64 = u64::MAX - u32::MAX as u64;
 
 /// Requests (session, low-water mark, numbers) and truncation floors (inode, sequence).
 type Remembered = (Vec<(u64, u64, Vec<u64>)>, Vec<(u64, u64)>);
@@ -122,6 +124,16 @@ impl World {
         };
         self.said = None;
         self.with(primary, PG, |replica, cx| replica.handle_request(cx, ASKED_HERE, body, Bytes::new()));
+    }
+
+    /// Takes the last answer to the write with this number.
+    pub(in crate::pg::simulation) fn answer_to_write(&mut self, number: u64) -> Option<DataResponse> {
+        self.known_answers.remove(&(u64::MAX - number))
+    }
+
+    /// What a restart does to a primary's payloads, without its other effects.
+    pub(in crate::pg::simulation) fn forget_payloads(&mut self, server: DataServerId) {
+        self.with(server, PG, |replica, _| replica.group.payloads = Default::default());
     }
 
     pub(in crate::pg::simulation) fn has_late_answer(&self) -> bool {
