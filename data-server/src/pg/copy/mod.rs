@@ -15,15 +15,14 @@
 //! g PG n            ExtentRecord
 //! ```
 
+mod fill;
 mod losses;
+mod tail;
 
-use protocol::crc32c::crc32c;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use protocol::replication::{
-    Cursor, Fill, GroupObject, LogEntry, LogOp, Position, ScrubRecord, TableImage, Unit,
-};
+use protocol::replication::{Fill, GroupObject, LogEntry, LogOp, Position, ScrubRecord, TableImage, Unit};
 use protocol::{InodeId, PgId, mutant, split};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +32,7 @@ use super::types::{Context, PgStore};
 use super::{truncation, versions};
 use crate::store::{LostBlock, ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
 use losses::Losses;
+pub(super) use tail::{Tail, split_tail};
 
 /// Objects or records listed at once.
 const LIST_BATCH: usize = 1024;
@@ -371,29 +371,6 @@ impl LocalCopy {
         Ok(submitted)
     }
 
-    /// Executes operations that another member had, those already executed excepted. All of them become one
-    /// transaction, as their bytes are exact only together; a trim or a split needs to see what came before it and begins
-    /// another one.
-    pub(super) fn execute_tail(
-        &mut self,
-        cx: &mut Context<'_>,
-        entries: Vec<(LogEntry, Option<OpBytes>)>,
-        how: &How<'_>,
-    ) -> Result<(), StoreError> {
-        let head = self.head().sequence;
-        let mut batch = Vec::new();
-        for (entry, bytes) in entries.into_iter().filter(|(entry, _)| entry.position.sequence > head) {
-            if matches!(entry.op, LogOp::Trim { .. } | LogOp::Split { .. }) && !batch.is_empty() {
-                self.execute(cx, std::mem::take(&mut batch), how)?;
-            }
-            batch.push((entry, bytes));
-        }
-        if !batch.is_empty() {
-            self.execute(cx, batch, how)?;
-        }
-        Ok(())
-    }
-
     /// The primary learns the change of allocated bytes when it has submitted its own entry.
     pub(super) fn settle_allocated(&mut self, allocated: i64) {
         if let Some(entry) = self.log.last_mut() {
@@ -564,134 +541,10 @@ impl LocalCopy {
         }
     }
 
-    /// Deletes all objects between two places of a backfill, both excluded.
-    pub(super) fn clear_between(
-        &self,
-        cx: &mut Context<'_>,
-        after: Cursor,
-        before: Option<GroupObject>,
-        ops: &mut Vec<Op>,
-    ) -> Result<(), StoreError> {
-        let after = match after {
-            Cursor::Start => None,
-            Cursor::At(object) => Some((object.inode.0, object.chunk)),
-            Cursor::End => return Ok(()),
-        };
-        let to = before.map(|object| (object.inode.0, object.chunk));
-        let first = cx.store.list(self.pg.to_u64(), after, 1)?.first().map(|(key, _)| (key.inode, key.chunk));
-        if let Some(from) = first.filter(|first| to.is_none_or(|to| *first < to)) {
-            ops.push(Op::DeleteRange { pg: self.pg.to_u64(), from, to });
-        }
-        Ok(())
-    }
-
-    /// Starts anew from a primary's log and table, incomplete until [`Self::end_fill`].
-    pub(super) fn start_fill(
-        &mut self,
-        cx: &mut Context<'_>,
-        floor: Position,
-        log: Vec<LogEntry>,
-        table: &TableImage,
-        fill: Fill,
-        pg_num: u32,
-    ) -> Result<(), StoreError> {
-        let from_start = fill.cursor == Cursor::Start;
-        let split_at = if from_start { Position::default() } else { self.split_at };
-        let mut ops = vec![
-            keep_extent(self.pg, pg_num, split_at),
-            Op::DeleteMetaRange { from: log_key(self.pg, 0), to: log_key(self.pg, u64::MAX) },
-            Op::PutMeta { key: table_key(self.pg), value: encode(table) },
-            Op::PutMeta { key: fill_key(self.pg), value: encode(&fill) },
-        ];
-        if mutant!("fill-marker-in-memory") {
-            ops.pop();
-        }
-        let mut previous_allocated = 0;
-        for entry in &log {
-            let record = LogRecord { entry: entry.clone(), previous_allocated };
-            ops.push(Op::PutMeta { key: log_key(self.pg, entry.position.sequence), value: encode(&record) });
-            previous_allocated = entry.allocated;
-        }
-        self.submit(cx, ops, true)?;
-        (self.pg_num, self.split_at) = (pg_num, split_at);
-        self.table = Table::from_image(table);
-        self.log = OpLog::new(floor);
-        log.into_iter().for_each(|entry| self.log.append(entry));
-        self.fill = Some(fill);
-        self.reached.written = 0;
-        self.reached.durable = 0;
-        self.whole_at = None;
-        // Sequences of the log that was given up mean nothing any more.
-        (self.committed, self.synced) = (0, 0);
-        self.marks.clear();
-        self.syncs.clear();
-        Ok(())
-    }
-
-    /// The change that keeps the fill marker durably.
-    pub(super) fn keep_fill(&self, fill: &Fill) -> Op {
-        Op::PutMeta { key: fill_key(self.pg), value: encode(fill) }
-    }
-
     /// Keeps where the scrub is.
     pub(super) fn keep_scrub(&mut self, cx: &mut Context<'_>) -> Result<(), StoreError> {
         let record = Op::PutMeta { key: scrub_key(self.pg), value: encode(&self.scrub) };
         self.submit(cx, vec![record], true).map(drop)
-    }
-
-    /// The copy holds everything that its log says.
-    pub(super) fn end_fill(&mut self, cx: &mut Context<'_>) -> Result<(), StoreError> {
-        let Some(fill) = &self.fill else { return Ok(()) };
-        let base = fill.base.sequence;
-        let submitted = self.submit(cx, vec![Op::DeleteMeta { key: fill_key(self.pg) }], true)?;
-        self.fill = None;
-        let base = self.whole_at.map_or(base, |(_, earlier)| base.min(earlier));
-        self.whole_at = Some((submitted.ticket, base)).filter(|_| !mutant!("filled-copy-is-written-at-once"));
-        // What was copied is younger than the operations before it: only a later sync covers it.
-        if !mutant!("filled-copy-is-durable-at-once") {
-            self.reached.durable = self.reached.durable.min(base);
-            self.syncs.clear();
-        }
-        Ok(())
-    }
-
-    /// Operations behind a sequence with their bytes as they are now, to be executed elsewhere as one
-    /// transaction. (Later operations may show in the bytes of earlier ones; together they are exact.) Stops
-    /// before `bytes_max` unless the first one alone is larger, and before bytes that are damaged here.
-    pub(super) fn tail(
-        &self,
-        cx: &mut Context<'_>,
-        after: u64,
-        bytes_max: usize,
-    ) -> Result<Tail, StoreError> {
-        if self.log.after(after).skip(1).any(|entry| matches!(entry.op, LogOp::Split { .. })) {
-            let why = "operations before a split cannot be read any more: their objects moved".to_owned();
-            return Err(StoreError::Invalid(why));
-        }
-        let mut tail = Tail { entries: Vec::new(), payload: Bytes::new(), damage: None };
-        let mut payload = Vec::new();
-        for entry in self.log.after(after) {
-            if !tail.entries.is_empty() && payload.len() + entry.op.payload_len() > bytes_max {
-                break;
-            }
-            let mut crc = 0;
-            if let LogOp::Write { object, offset, length, .. } = &entry.op {
-                let mut bytes = match cx.store.read(self.key(*object), u64::from(*offset), *length as usize) {
-                    Ok(piece) => piece.map_or(Vec::new(), |piece| piece.data.to_vec()),
-                    Err(error @ StoreError::Corrupt { .. }) => {
-                        tail.damage = Some(error);
-                        break;
-                    }
-                    Err(error) => return Err(error),
-                };
-                bytes.resize(*length as usize, 0);
-                crc = crc32c(&bytes);
-                payload.append(&mut bytes);
-            }
-            tail.entries.push((entry.clone(), crc));
-        }
-        tail.payload = Bytes::from(payload);
-        Ok(tail)
     }
 
     /// Removes everything of the group from the store.
@@ -708,40 +561,6 @@ impl LocalCopy {
     pub(super) fn exists(&self) -> bool {
         self.exists
     }
-}
-
-/// The end of a log with its bytes.
-#[derive(Debug)]
-pub(super) struct Tail {
-    /// Operations, each with the crc32c of its bytes.
-    pub(super) entries: Vec<(LogEntry, u32)>,
-    pub(super) payload: Bytes,
-    /// What it ends before.
-    pub(super) damage: Option<StoreError>,
-}
-
-/// Cuts the payload of a tail that follows `after` into the bytes of its entries.
-///
-/// # Errors
-/// An entry is missing, or the payload has another length than the entries say.
-pub(super) fn split_tail(
-    after: Position,
-    entries: Vec<(LogEntry, u32)>,
-    mut payload: Bytes,
-) -> Result<Vec<(LogEntry, Option<OpBytes>)>, &'static str> {
-    let mut split = Vec::with_capacity(entries.len());
-    for ((entry, crc), sequence) in entries.into_iter().zip(after.sequence + 1..) {
-        if entry.position.sequence != sequence {
-            return Err("its operations do not follow each other");
-        }
-        let length = entry.op.payload_len();
-        if payload.len() < length {
-            return Err("its payload is too short");
-        }
-        let bytes = payload.split_to(length);
-        split.push((entry, Some(OpBytes { bytes, crc })));
-    }
-    if payload.is_empty() { Ok(split) } else { Err("its payload is too long") }
 }
 
 /// The record that a server syncs to time its disk. Keys that begin with `p` or `g` belong to groups.
