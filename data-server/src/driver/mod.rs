@@ -373,6 +373,7 @@ impl Driver {
                 self.primary_lease_until.get(),
                 version >= protocol::version::PRIMARY_LEASES,
             );
+            replica.enable_reinstatements();
             replica.set_cluster_version(version);
             event(replica, &mut cx);
             // Small transactions are mostly written when they are submitted: no need to wait for a wake-up.

@@ -151,10 +151,13 @@ impl Replica {
         (self.group.primary_lease_until, self.group.all_have_primary_leases) = (until, all_have_one);
     }
 
-    /// The cluster's [protocol version](protocol::version); without this call it is the oldest. A driver that calls this
-    /// must also poll [`Self::wanted_reinstatement`].
-    pub fn set_cluster_version(&mut self, version: u16) {
+    /// The driver polls [`Self::wanted_reinstatement`], so the group may wait for one.
+    pub fn enable_reinstatements(&mut self) {
         self.group.reinstates = true;
+    }
+
+    /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
+    pub fn set_cluster_version(&mut self, version: u16) {
         self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
     }
 

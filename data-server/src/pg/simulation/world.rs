@@ -450,6 +450,7 @@ impl World {
         let short = |replica: &Replica| {
             replica.is_active() && replica.certain_members() < replica.group.view.min_size
         };
+        replica.enable_reinstatements();
         replica.set_cluster_version(version);
         let before = short(&replica).then(|| replica.position());
         act(&mut replica, &mut cx);

@@ -187,6 +187,7 @@ impl Groups {
         let Some(replica) = self.replicas.get_mut(&pg) else { return Ok(()) };
         let (now, lease_until, store) = (self.now, self.lease_until, &mut Access::new(&self.store));
         replica.set_primary_lease(self.primary_lease_until, true);
+        replica.enable_reinstatements();
         replica.set_cluster_version(protocol::version::NEWEST);
         event(replica, &mut Context { now, lease_until, unix_s: now.0 / 1000, store });
         let outputs: Vec<Output> = std::iter::from_fn(|| replica.poll_output()).collect();
