@@ -81,7 +81,11 @@ fn the_block_is_rebuilt_from_an_incomplete_member_or_saved_there() {
         world.silence(member, primary, 3000);
         world.write_range(INODE + 1, 9, 1..2, 6);
         world.run_until(500, |_| false);
-        assert!(world.store(member).is_incomplete([super::world::PG].into_iter()), "seed {seed}");
+        assert!(
+            world.store(member).is_incomplete([super::world::PG].into_iter()),
+            "seed {seed}\n{}",
+            world.describe()
+        );
         world.silence(primary, member, 2500);
         write_and_rot(&mut world, primary, 0..8);
         if seed % 2 == 0 {
@@ -142,7 +146,8 @@ fn the_sync_of_a_write_whose_block_is_lost_fails() {
             world.run_until(10_000, |_| false);
             world.move_primary(primary);
         }
-        assert_eq!(finish_sync(&mut world, primary, written), Err(DataError::LostWrites), "seed {seed}");
+        let answer = finish_sync(&mut world, primary, written);
+        assert_eq!(answer, Err(DataError::LostWrites), "seed {seed}\n{}", world.describe());
         await_promotion(&mut world, seed);
         world.write_known(INODE + 2, WRITE + 1);
         let written = world.end(primary);

@@ -15,7 +15,7 @@ pub(super) fn with_two_members(seed: u64) -> (World, DataServerId, [DataServerId
     let (mut world, primary, [member, dropped]) = with_large_object(seed);
     world.stop(dropped, false, None);
     assert!(world.run_until(10_000, |world| world.meta.config().member(dropped).is_none()), "seed {seed}");
-    world.run_until(500, |_| false);
+    world.run_until(2000, |_| false);
     world.sync(primary, world.end(primary));
     world.run_until(500, |_| false);
     (world, primary, [member, dropped])
