@@ -100,6 +100,7 @@ impl Wanted {
 }
 
 /// A read that another member may answer.
+#[derive(Clone, Copy)]
 struct Plan {
     pg: PgId,
     choice: Choice,
@@ -216,11 +217,12 @@ impl DataClient {
         self: &Rc<Self>,
         generation: u64,
         mut wanted: Wanted,
-        mut source: Source,
+        source: Source,
     ) -> Result<ReadBytes, DataFailure> {
         let (piece, mut damaged) = (wanted.piece, 0);
+        let mut plan = self.plan(&wanted, source);
         while damaged < DAMAGED_READS_MAX {
-            let (reply, payload) = match self.plan(&wanted, source) {
+            let (reply, payload) = match plan {
                 Some(plan) => self.race(generation, &wanted, plan).await?,
                 None => self.ask_primary(generation, &wanted).await?,
             };
@@ -229,7 +231,7 @@ impl DataClient {
             };
             if crc != crc32c(&payload) && !mutant!("damage-on-the-way-is-read") {
                 tracing::warn!(object = %piece.object, "bytes were damaged on their way from a data server; reading again");
-                (source, damaged) = (Source::Primary, damaged + 1);
+                (plan, damaged) = (None, damaged + 1);
                 continue;
             }
             let stamp = Stamp { version: at.version, changed };
@@ -240,6 +242,8 @@ impl DataClient {
                     Some(bytes) => bytes,
                     None if wanted.near => {
                         wanted.near = false;
+                        // The same server has to read the blocks itself, or it never learns that they are corrupt.
+                        plan.iter_mut().for_each(|plan| plan.choice.primary_first = member.is_none());
                         continue;
                     }
                     None => {

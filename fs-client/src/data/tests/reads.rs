@@ -244,3 +244,23 @@ fn what_a_member_cannot_answer_the_primary_is_asked() {
         assert_eq!(world.borrow().floors, [(1, None)]);
     });
 }
+
+/// Another server would have valid bytes, and the corrupt ones would stay unnoticed.
+#[test]
+fn a_failed_short_circuit_read_is_repeated_at_the_same_server() {
+    run(async {
+        let Setup { world, client, map, addresses, .. } = &setup().await;
+        map.replace(map_with_members(addresses, 5));
+        client.read(&basis(), piece(), Source::Primary).await.expect("the primary knows the fence");
+        let (length, now) = (1 << 17, client.started.elapsed());
+        // Hedges come late, and the member is preferred as soon as the primary has been timed.
+        for (server, took) in [(9, Duration::from_secs(1)), (2, Duration::from_nanos(1))].repeat(64) {
+            client.policy.borrow_mut().answered(now, DataServerId(server), length, took);
+        }
+        let parts = vec![PlacedPart { at: Some(("/nonexistent/extents.00000".to_owned(), 0)), blocks: 32 }];
+        world.borrow_mut().placed = Some((Placement { parts, skip: 0, length }, Bytes::new()));
+        world.borrow_mut().floors.clear();
+        client.read(&basis(), Piece { length, ..piece() }, Source::Any).await.expect("it is read");
+        assert_eq!(world.borrow().floors, [(1, None), (1, None)]);
+    });
+}
