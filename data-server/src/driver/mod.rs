@@ -11,6 +11,7 @@
 //! | [`Driver::tick`] | time, credit for scrubs |
 //! | [`Driver::recover`] | credit for recovery |
 
+mod access;
 mod admission;
 mod cold;
 mod disk_watch;
@@ -29,12 +30,10 @@ mod sync_timer;
 mod unsettled;
 
 use crate::pg::{
-    Context, Fences, GroupView, Me, Output, PgStore, Replica, RequestToken, Settings, Tick, stored_groups,
+    Context, Fences, GroupView, Me, Output, Replica, RequestToken, Settings, Tick, stored_groups,
 };
-use crate::store::{
-    Digest, LostBlock, ObjectInfo, ObjectKey, Piece, Placed, Progress, Store, StoreError, Submitted, Ticket,
-    Transaction,
-};
+use crate::store::{Progress, Store, StoreError, Submitted, Ticket, Transaction};
+pub use access::Access;
 use admission::Admission;
 use bytes::Bytes;
 use disk_watch::DiskWatch;
@@ -43,7 +42,7 @@ use protocol::data::{DataRequest, DataResponse};
 use protocol::failover::PRIMARY_LEASE_MS;
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
-use protocol::replication::{Holding, PeerMessage, Room, StreamBody};
+use protocol::replication::{Holding, PeerMessage, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 use requests::Refinements;
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
@@ -51,7 +50,6 @@ use room::WriteRoom;
 pub use scrub::ScrubIntervals;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -604,115 +602,4 @@ pub fn now() -> Tick {
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
     assert_eq!(failed, 0, "CLOCK_BOOTTIME can be read");
     Tick(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)
-}
-
-/// The store as a replica sees it during one step.
-pub struct Access<'a> {
-    store: &'a Store,
-    ratios: FullRatios,
-    submitted: Option<Ticket>,
-    /// Of the contents that were submitted.
-    bytes: usize,
-}
-
-impl<'a> Access<'a> {
-    /// For one step.
-    pub fn new(store: &'a Store) -> Self {
-        Self { store, ratios: FullRatios::default(), submitted: None, bytes: 0 }
-    }
-}
-
-impl PgStore for Access<'_> {
-    fn submit(&mut self, transaction: Transaction) -> Result<Submitted, StoreError> {
-        self.submit_with_lost(transaction, &[])
-    }
-
-    fn checksum(&mut self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
-        self.store.checksum(key, block)
-    }
-
-    fn save_older_blocks(
-        &mut self,
-        key: ObjectKey,
-        version: u64,
-        blocks: &[(u32, Bytes)],
-    ) -> Result<(), StoreError> {
-        self.store.save_older_blocks(key, version, blocks)
-    }
-
-    fn submit_with_lost(
-        &mut self,
-        transaction: Transaction,
-        lost: &[LostBlock],
-    ) -> Result<Submitted, StoreError> {
-        let submitted = self.store.submit_with_lost(&transaction, lost)?;
-        self.submitted = Some(submitted.ticket);
-        for op in &transaction.ops {
-            if let crate::store::Op::Write { data, .. } = op {
-                self.bytes += data.len();
-            }
-        }
-        Ok(submitted)
-    }
-
-    fn read(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Piece>, StoreError> {
-        self.store.read(key, offset, len)
-    }
-
-    fn place(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Placed>, StoreError> {
-        self.store.place(key, offset, len)
-    }
-
-    fn info(&mut self, key: ObjectKey) -> Result<Option<ObjectInfo>, StoreError> {
-        self.store.info(key)
-    }
-
-    fn list(
-        &mut self,
-        pg: u64,
-        after: Option<(u64, u32)>,
-        limit: usize,
-    ) -> Result<Vec<(ObjectKey, ObjectInfo)>, StoreError> {
-        self.store.list(pg, after, limit)
-    }
-
-    fn get_meta(&mut self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.store.get_meta(key)
-    }
-
-    fn list_meta(
-        &mut self,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {
-        self.store.list_meta(prefix, after, limit)
-    }
-
-    fn digest(&mut self, key: ObjectKey) -> Result<Option<Digest>, StoreError> {
-        self.store.digest(key)
-    }
-
-    fn fits(&mut self, key: ObjectKey, offset: u64, bytes: &[u8]) -> Result<bool, StoreError> {
-        self.store.fits(key, offset, bytes)
-    }
-
-    fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
-        self.store.stored(key, bytes)
-    }
-
-    fn progress(&self) -> Progress {
-        self.store.progress().borrow().clone()
-    }
-
-    fn room(&self) -> Room {
-        let space = self.store.space();
-        if self.store.is_full() {
-            Room::Full
-        } else if space.used >= self.ratios.backfill_until(space.capacity) {
-            Room::Little
-        } else {
-            Room::Plenty
-        }
-    }
 }
