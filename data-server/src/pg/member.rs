@@ -348,7 +348,7 @@ impl MemberRole {
         let (payload, mut lost) = lost::decode(key, &push, payload).map_err(Problem::Peer)?;
         if push.first || !lost.is_empty() {
             g.copy.keep_lost(cx, push.object, !lost.is_empty())?;
-            g.copy.keep_lost_writes(cx, push.object, &lost, u64::MAX)?;
+            g.copy.keep_lost_writes(cx, push.object, &lost, version.saturating_add(1))?;
         }
         let mut ops = Vec::new();
         if let Some(after) = push.clear_after {

@@ -75,21 +75,19 @@ impl LocalCopy {
         Ok(changes)
     }
 
-    /// Records the unsynced writes to these blocks. Those from the sequence `pending_from` on were not acknowledged, and fail
-    /// by themselves.
+    /// Records the unsynced writes to these blocks. No acknowledged one has the sequence `end` or a later one.
     pub(in crate::pg) fn keep_lost_writes(
         &mut self,
         cx: &mut Context<'_>,
         object: GroupObject,
         lost: &[LostBlock],
-        pending_from: u64,
+        end: u64,
     ) -> Result<(), StoreError> {
         if lost.is_empty() {
             return Ok(());
         }
         let blocks: Vec<u32> = lost.iter().map(|lost| lost.block).collect();
-        let unsynced = self.log.after(self.synced).take_while(|entry| entry.position.sequence < pending_from);
-        if let Some(writes) = self.lost.writes.with(unsynced, object, &blocks) {
+        if let Some(writes) = self.lost.writes.with(&self.log, self.synced + 1..end, object, &blocks) {
             let record = Op::PutMeta { key: group_key(self.pg, WRITES_RECORD), value: encode(&writes) };
             self.submit(cx, vec![record], true)?;
             self.lost.writes = writes;

@@ -263,7 +263,9 @@ fn lose(
         let crc = cx.store.checksum(key, block)?.ok_or(StoreError::Corrupt { key, block })?;
         lost.push(LostBlock { key, block, crc });
     }
-    g.copy.keep_lost_writes(cx, object, &lost, pending_from)?;
+    let changed = g.copy.info(cx, object)?.map_or(0, |info| info.version);
+    // Pending writes fail by themselves.
+    g.copy.keep_lost_writes(cx, object, &lost, pending_from.min(changed + 1))?;
     if g.copy.keep_lost(cx, object, true)? {
         tracing::warn!("{key} is copied with its corrupt blocks, so that the group takes writes again");
     }

@@ -139,6 +139,11 @@ fn the_sync_of_a_write_whose_block_is_lost_fails() {
         write_and_rot(&mut world, primary, 0..8);
         assert!(finish_write(&mut world, 0..8).is_ok(), "seed {seed}");
         let written = world.end(primary);
+        // So many push it out of the log.
+        for number in 100..if seed % 4 < 2 { 100 } else { 400 } {
+            world.write_known(INODE + 1, number);
+            world.run_until(200, |_| false);
+        }
         others.into_iter().for_each(|other| world.destroy(other));
         if seed % 2 == 1 {
             primary = await_promotion(&mut world, seed);
