@@ -66,8 +66,9 @@ fn last_replica(scene: &Scene) -> anyhow::Result<()> {
         })
     };
     write_all("rotten")?;
-    flip_bytes_of(&cluster, Server::data(1))?;
+    // First, or a scrub could repair the blocks from them.
     stop_two_of_three(&cluster)?;
+    flip_bytes_of(&cluster, Server::data(1))?;
     replace_two_of_three(&cluster)?;
     write_all("new")?;
     let fresh = scene.mount(&cluster, "fresh")?;
