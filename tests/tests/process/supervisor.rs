@@ -42,7 +42,10 @@ pub(crate) fn run(number: usize, test: &Test, plan: &Plan) -> anyhow::Result<()>
     print!("{}", String::from_utf8_lossy(&fs::read(dir.join(OUTPUT)).unwrap_or_default()));
     let tails = if result.is_err() { cluster_logs(dir) } else { String::new() };
     clean_up(dir)?;
-    result.with_context(|| format!("{tails}everything is kept in {}", dir.display()))?;
+    if let Err(error) = result {
+        // `scripts/test` repeats the first line at its end.
+        anyhow::bail!("cause of {}: {error:#}\n{tails}everything is kept in {}", test.label(), dir.display());
+    }
     if !plan.keep {
         fs::remove_dir_all(dir).with_context(|| format!("remove {}", dir.display()))?;
     }
