@@ -3,9 +3,9 @@
 use super::*;
 use crate::testing::Ca;
 use bytes::Bytes;
-use protocol::call::Notice;
+use protocol::call::{Notice, Response};
 use protocol::identity::Role;
-use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaResponse, Push, SetAttr};
+use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaResponse, Push, SetAttr, WriteOp};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
 use protocol::transport::{Connection, Endpoint, TransportConfig};
 use protocol::{EntryName, Errno, channel_kind};
