@@ -263,3 +263,13 @@ fn an_outgrown_stat_zeroes_no_mapping() {
     let report = sim::run(38_400_011, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
     assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
 }
+
+/// A starved caller takes a size in a fenced view, and one of the view's own calls is about to overtake it.
+#[test]
+fn growth_in_a_view_zeroes_no_mapping() {
+    let variant = Variant { is_overloaded: true, ..Variant::default() };
+    for seed in [44_200_101, 44_200_201, 44_200_292] {
+        let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+        assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
+    }
+}

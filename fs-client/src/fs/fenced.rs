@@ -11,7 +11,7 @@ use super::open::FILE_FLAGS;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::{Entry, Filesystem, Interrupt, Opened, Operation, Reply, RequestHeader};
 use crate::meta::coordination::Claim;
-use crate::special::Node;
+use crate::special::{NAME, Node};
 use crate::watch;
 use protocol::coordination::Target;
 use protocol::{Attr, EntryName, Errno};
@@ -49,6 +49,18 @@ impl Views {
     pub(in crate::fs) fn check_open(&self, view: u64) -> Result<(), Errno> {
         let is_open = self.open.borrow().get(&view).is_some_and(|view| view.claim.has_session());
         if is_open { Ok(()) } else { Err(Errno::ESTALE) }
+    }
+
+    /// Below the mount point, with a slash at its end.
+    pub(in crate::fs) fn path(&self, view: u64) -> Option<Vec<u8>> {
+        let open = self.open.borrow();
+        let View { lock, token, .. } = &**open.get(&view)?;
+        Some([NAME, b"/fenced/", lock.as_bytes(), format!("/{token}/").as_bytes()].concat())
+    }
+
+    /// Whether a change is made in a view.
+    pub(in crate::fs) fn has_passed(&self, request: RequestHeader) -> bool {
+        self.changes.borrow().contains_key(&request.unique)
     }
 
     fn find(&self, lock: &EntryName, token: u64) -> Option<u64> {
@@ -94,7 +106,6 @@ impl ZabFs {
 
     pub(in crate::fs) fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
         let node = self.special.lookup(Node::Fenced(view, node));
-        self.lend_in_view(node, &attr);
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 

@@ -498,7 +498,7 @@ impl Filesystem for ZabFs {
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
             if self.special.node(node).is_none() {
-                self.pages.view_sizes.forget(node);
+                self.pages.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
             self.pages.forget(node);

@@ -160,7 +160,8 @@ impl ZabFs {
         }
         // It takes the size in this reply in any case, and without the file's lock.
         let (node, is_unseen) = (self.node_id(attr.inode), self.is_unseen_user(request.pid, attr.inode));
-        if is_unseen && self.pages.find(attr.inode).is_some_and(|pages| pages.opened.get() > 0)
+        if self.views.has_passed(request) && self.pages.view_sizes.has_inode(attr.inode)
+            || is_unseen && self.pages.find(attr.inode).is_some_and(|pages| pages.opened.get() > 0)
             || !self.rivals(&attr).is_empty()
         {
             return Err(Errno::ESTALE);

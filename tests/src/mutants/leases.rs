@@ -201,7 +201,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "an OPEN does not wait for callers that have yet to zero a page",
     ),
     mutant("stat-leaves-the-size", "caching: padding", LOSSES, "a larger size is not put in place for stat"),
-    mutant("views-take-every-size", "caching: padding", LOSSES, "a stat in a view takes a write's size"),
+    mutant("views-take-every-size", "caching: padding", LOSSES, "a size in a view overtakes another"),
     mutant(
         "loose-sizes-are-mapped",
         "caching: padding",

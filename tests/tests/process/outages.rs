@@ -1,5 +1,5 @@
 //! A bad day on a client: silence, a lost session, `sync`, and results that must stay true. The programs are
-//! `tests/scenarios/outages.py` and `results.py`.
+//! in `tests/scenarios`.
 
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::results_are_true_in_both_modes", (240, 600), results),
     ("outages::cached_pages_show_the_file", (240, 600), pages),
     ("outages::unseen_callers_uncover_no_padding", (240, 600), unseen),
+    ("outages::views_follow_changes_outside_them", (240, 600), views),
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
@@ -107,6 +108,19 @@ fn unseen(scene: &Scene) -> anyhow::Result<()> {
     stage.play("unseen", "a_starved_chmod_drops_no_mapped_page", &[&command(&stage)?])?;
     stage.play("unseen", "a_killed_container_leaves_no_hang", &[&command(&stage)?])?;
     stage.play("unseen", "a_starved_writer_uncovers_no_padding", &[&command(&stage)?])
+}
+
+fn views(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    let command = command(&stage)?;
+    [
+        "sizes_follow",
+        "a_mode_holds_after_the_views_own_write",
+        "a_new_file_opens_in_another_directory",
+        "a_store_outlasts_a_starved_chmod",
+    ]
+    .into_iter()
+    .try_for_each(|case| stage.play("views", case, &[&command]))
 }
 
 fn results(scene: &Scene) -> anyhow::Result<()> {

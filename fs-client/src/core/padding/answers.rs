@@ -1,6 +1,6 @@
 //! Answers with a size. The caller puts that in place when it wakes, which may be long after the mount has answered.
 
-use super::{Activity, Progress, Verdict, next_to_sweep};
+use super::{Activity, Pending, Progress, Verdict, next_to_sweep};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -180,6 +180,13 @@ impl Answers {
         self.of(node).chain(self.parked.get(&node).copied()).filter(move |answer| {
             answer.size < size && answer.zeroes() || answer.size > size && answer.is_forced()
         })
+    }
+
+    pub(crate) fn pending(&self, node: u64, size: u64) -> Pending {
+        Pending {
+            has_forced: self.parked.contains_key(&node) || self.of(node).any(|answer| answer.is_forced()),
+            has_rival: self.rivals(node, size).next().is_some(),
+        }
     }
 
     pub(crate) fn of(&self, node: u64) -> impl Iterator<Item = Untaken> {

@@ -27,7 +27,7 @@ pub(crate) use handover::Handover;
 pub use progress::Activity;
 pub(crate) use progress::{Progress, STEPS_MAX, Verdict};
 pub(crate) use turns::{Extent, Turns};
-pub(crate) use views::{Outcome, ViewSize};
+pub(crate) use views::{Offer, Outcome, Pending, ViewSize};
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -99,12 +99,12 @@ impl Kernel {
     /// that hide their descriptors.
     pub(in crate::fs) async fn awake_users(
         &self,
-        inode: InodeId,
+        (node, inode): (u64, InodeId),
         since: Duration,
         with_hidden: bool,
     ) -> Vec<u32> {
         if let Some(model) = self.model.get() {
-            let mut threads = model.threads_with_descriptor(inode.0);
+            let mut threads = model.threads_with_descriptor(node);
             threads
                 .retain(|thread| self.sees_threads(*thread) && model.activity(*thread) != Activity::Asleep);
             return threads;

@@ -12,6 +12,7 @@
 
 use super::Kernel;
 use super::callers::SEARCH_TIMEOUT;
+use crate::core::padding::Sizing;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Operation, Reply, RequestHeader};
 use crate::processes::{self, Device};
@@ -104,28 +105,52 @@ impl Kernel {
         self.call_somehow(inode, caller, LOOKUP_TIMEOUT, correct).await.ok()
     }
 
-    /// The same for the node of a fenced view, and at least `size`.
-    pub(in crate::fs) async fn raise_view_size(
+    /// The same for the node of a fenced view.
+    pub(in crate::fs) async fn correct_view_size(
         &self,
         (node, inode): (u64, InodeId),
         caller: u32,
-        size: u64,
+        wanted: RangeInclusive<u64>,
         patience: Duration,
     ) -> Option<u64> {
         if let Some(model) = self.model.get() {
-            return model.correct_size(node, size..=u64::MAX, patience).await;
+            return model.correct_size(node, wanted, patience).await;
         }
-        let correct = move |file| processes::correct_size(file, &(size..=u64::MAX), patience);
+        let correct = move |file| processes::correct_size(file, &wanted, patience);
+        self.call_in_view((node, inode), caller, correct).await.ok()
+    }
+
+    pub(in crate::fs) async fn reaches_in_view(&self, file: (u64, InodeId)) -> bool {
+        match self.model.get() {
+            Some(model) => model.is_reachable(),
+            None => self.call_in_view(file, 0, |_| Some(())).await != Err(Miss::Unreachable),
+        }
+    }
+
+    pub(in crate::fs) async fn knock_in_view(&self, file: (u64, InodeId)) {
+        match self.model.get() {
+            Some(model) => _ = model.knock(file.0).await,
+            None => _ = self.call_in_view(file, 0, knock).await,
+        }
+    }
+
+    /// Only the private name is sure to lead to a view's node.
+    async fn call_in_view<T: Send + 'static>(
+        &self,
+        (node, inode): (u64, InodeId),
+        caller: u32,
+        call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
+    ) -> Result<T, Miss> {
         for start in [Start::Mountpoint, Start::Spare]
             .into_iter()
             .chain(self.sees(caller).then_some(Start::Caller(caller)))
         {
-            match self.call(inode, (start, Way::PrivateName(node)), LOOKUP_TIMEOUT, correct).await {
+            match self.call(inode, (start, Way::PrivateName(node)), LOOKUP_TIMEOUT, call.clone()).await {
                 Err(Miss::Unreachable) => {}
-                believed => return believed.ok(),
+                result => return result,
             }
         }
-        None
+        Err(Miss::Unreachable)
     }
 
     /// Whether the mount can make calls on the file, now or when the root is unlocked.
@@ -227,16 +252,17 @@ fn knock(file: OwnedFd) -> Option<()> {
 impl ZabFs {
     /// As [`Kernel::knock`] for a directory.
     pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) -> bool {
-        if self.kernel.knock(directory).await {
+        let (top, outside) = match self.special.node(directory.0) {
+            Some(special::Node::Fenced(view, node)) => (self.views.path(view), self.inode(node)),
+            _ => (Some(Vec::new()), directory),
+        };
+        if (outside == directory || self.kernel.model.get().is_some()) && self.kernel.knock(directory).await {
             return true;
         }
-        let Some(path) = self.path_in_mount(directory).await else { return false };
+        let Some((top, below)) = top.zip(self.path_in_mount(outside).await) else { return false };
+        let path = [top, below].concat();
         for start in [Start::Mountpoint, Start::Spare] {
-            if self
-                .kernel
-                .call(directory, (start, Way::Path(path.clone())), Duration::MAX, knock)
-                .await
-                .is_ok()
+            if self.kernel.call(outside, (start, Way::Path(path.clone())), Duration::MAX, knock).await.is_ok()
             {
                 return true;
             }
@@ -247,7 +273,9 @@ impl ZabFs {
     /// The answer to a LOOKUP of a private name.
     pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, thread: u32, node: u64) -> Answer {
         if let Some(special::Node::Fenced(view, outside)) = self.special.node(node) {
-            return Ok(Reply::Entry(self.view_entry(view, outside, self.attr(outside).await?)));
+            let entry = self.view_entry(view, outside, self.attr(outside).await?);
+            self.offer_in_view(thread, (entry.node, entry.attr.size), Sizing::Offers);
+            return Ok(Reply::Entry(entry));
         }
         let attr = self.attr(node).await?;
         if attr.kind != FileKind::File || !self.names.lending.is_known(node) {

@@ -1,6 +1,7 @@
 //! Processes map a growing file for a moment each, on an overloaded mount in a cluster that has healed. Others there create,
 //! examine and touch it, and take its old sizes late. Any of them may be in another pid namespace. If all are, the mount may
-//! also be unable to reach the file. If it extends the file itself, all may use a fenced view.
+//! also be unable to reach the file. If it extends the file itself, all may use a fenced view, and
+//! some of the growth may bypass that.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -176,19 +177,30 @@ impl Growing {
         let Process { env, kernel, caller, .. } = process;
         self.linked.replace(Some(path.clone()));
         let file = kernel.open(*caller, path, libc::O_WRONLY).await?;
+        let outside = match path.directory != self.path.directory && env.chance(600) {
+            true => Some(kernel.open(*caller, &self.path, libc::O_WRONLY).await),
+            false => None,
+        };
         let until = env.time.get() + GROWING_MS_MAX;
         let appending = async {
             for index in (0..APPENDS).take_while(|_| env.time.get() < until) {
+                let file = match outside.as_ref().filter(|_| env.chance(600)) {
+                    Some(outside) => outside.as_ref().map_err(|errno| *errno)?,
+                    None => &file,
+                };
                 if env.chance(250) {
-                    kernel.ftruncate(*caller, &file, (index + 1) * WORD).await?;
+                    kernel.ftruncate(*caller, file, (index + 1) * WORD).await?;
                 } else {
-                    kernel.write(*caller, &file, Some(index * WORD), filled(1, u64::MAX)).await?;
+                    kernel.write(*caller, file, Some(index * WORD), filled(1, u64::MAX)).await?;
                 }
                 process.sleep(env.below(PAUSE_MS_MAX)).await;
             }
             kernel.fsync(*caller, &file).await
         };
         let appended = appending.await;
+        if let Some(Ok(outside)) = outside {
+            kernel.close(*caller, outside).await;
+        }
         kernel.close(*caller, file).await;
         self.is_finished.set(true);
         appended

@@ -222,7 +222,9 @@ impl ZabFs {
     }
 
     async fn awake_users(&self, node: &FilePages, since: Duration) -> Vec<u32> {
-        self.kernel.awake_users(node.inode, since, node.openers.has_stranger.get()).await
+        let id = self.node_id(node.inode);
+        let file = self.pages.get(self.file_of(id));
+        self.kernel.awake_users((id, file.inode), since, file.openers.has_stranger.get()).await
     }
 
     async fn outwait(

@@ -97,6 +97,7 @@ impl PageCache {
     pub(in crate::fs) fn forget(&self, node: u64) {
         self.answers.borrow_mut().forget(node);
         self.creations.borrow_mut().forget(node);
+        self.view_sizes.forget(node);
     }
 
     /// What that can free.

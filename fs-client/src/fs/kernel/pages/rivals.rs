@@ -106,12 +106,13 @@ impl ZabFs {
             let awaited = || fs.pages.creations.borrow().awaited_directory(id);
             while let Some(directory) = awaited() {
                 // A directory that the kernel has forgotten is not locked.
-                let is_known = || fs.names.lending.is_known(directory) || directory == ROOT_NODE;
+                let is_known = || fs.is_in_kernel(directory) || directory == ROOT_NODE;
                 if is_known() && !fs.knock_at_directory(fs.inode(directory)).await && is_known() {
                     fs.note_loose_size(id);
                 }
                 fs.pages.creations.borrow_mut().note_proven(id, directory);
                 fs.names.lending.note_size(id, 0);
+                fs.pages.view_sizes.with(id, |size| size.note_offered(0));
             }
         });
         let _ = proving.await;
@@ -119,14 +120,16 @@ impl ZabFs {
 
     /// The caller has created this, in the directory of its request. It forces the size when it wakes.
     pub(in crate::fs) fn note_creation(&self, request: RequestHeader, attr: &Attr) {
-        let id = self.node_id(attr.inode);
-        if attr.kind != FileKind::File {
-            return;
+        if attr.kind == FileKind::File {
+            self.note_creator(request.pid, request.node, (self.node_id(attr.inode), attr.size));
         }
-        if self.kernel.sees_threads(request.pid) {
-            self.note_answer(request.pid, (id, attr.size), Sizing::Creates);
+    }
+
+    pub(super) fn note_creator(&self, thread: u32, directory: u64, (id, size): (u64, u64)) {
+        if self.kernel.sees_threads(thread) {
+            self.note_answer(thread, (id, size), Sizing::Creates);
         } else {
-            self.pages.creations.borrow_mut().note(id, request.node);
+            self.pages.creations.borrow_mut().note(id, directory);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::fs::kernel::cache::Given;
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
-use protocol::{Attr, FileKind};
+use protocol::{Attr, FileKind, InodeId};
 use std::rc::Rc;
 
 /// A call that extends a file without a write: its node, and the end that it asks for or the offset that it copies to.
@@ -223,6 +223,15 @@ impl ZabFs {
         }
     }
 
+    pub(super) fn is_in_kernel(&self, node: u64) -> bool {
+        self.names.lending.is_known(node) || self.special.node(node).is_some()
+    }
+
+    /// The file of a node, which may be in a view.
+    pub(super) fn file_of(&self, node: u64) -> InodeId {
+        self.pages.view_sizes.with_file(node, |file| file.inode).unwrap_or(self.inode(node))
+    }
+
     /// Whether one look ends the wait for an answer.
     fn sweep(&self, answer: &Untaken) -> bool {
         self.settle_answer(answer, answer.judge(self.kernel.activity(answer.thread), os::boottime()))
@@ -232,7 +241,7 @@ impl ZabFs {
         let needs_proof = self.pages.find(self.inode(answer.node)).is_some_and(|node| node.has_seen_user());
         let mut answers = self.pages.answers.borrow_mut();
         let is_over = answers.settle(answer, verdict, needs_proof);
-        if is_over && !self.names.lending.is_known(answer.node) {
+        if is_over && !self.is_in_kernel(answer.node) {
             answers.take(answer);
         }
         is_over

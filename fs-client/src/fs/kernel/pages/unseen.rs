@@ -111,16 +111,18 @@ impl ZabFs {
     /// An unseen caller has a size, and nothing will show that it has taken it.
     pub(super) fn note_loose_size(&self, id: u64) {
         self.names.lending.amend(id, |given| given.has_loose_size = true);
+        self.pages.view_sizes.with_file(id, |file| file.has_loose_size = true);
     }
 
     pub(in crate::fs) fn has_loose_size(&self, id: u64) -> bool {
         self.names.lending.given(id).is_some_and(|given| given.has_loose_size)
+            || self.pages.view_sizes.with_file(id, |file| file.has_loose_size) == Some(true)
     }
 
     /// The error of a call after which a store to a mapping of the file might be dropped.
     pub(in crate::fs) fn refuse_stores(&self, id: u64) -> Errno {
         tracing::warn!(
-            inode = %self.inode(id),
+            inode = %self.file_of(id),
             "a call on a resized file fails: the mount can neither see its callers nor reach the file; mount again"
         );
         Errno::ESTALE
