@@ -4,9 +4,9 @@
 //! requests. A process in another pid namespace has the pid 0 and cannot be seen.
 
 use crate::fuse::mountinfo;
-use protocol::InodeId;
+use protocol::{Attr, InodeId};
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, openat, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, openat, statx};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::collections::BTreeSet;
 use std::io;
@@ -177,29 +177,45 @@ fn open_by_number(mountpoint: &Path, inode: InodeId) -> Option<OwnedFd> {
 /// Has the kernel ask for a file's size, unless it believes one that is `wanted`. Returns what it believes when that holds, or
 /// it has asked in vain, or after `patience`.
 pub(crate) fn correct_size(file: OwnedFd, wanted: &RangeInclusive<u64>, patience: Duration) -> Option<u64> {
-    let (deadline, size) = (Instant::now() + patience, kernel_size(&file, false)?);
-    if wanted.contains(&size) {
-        return Some(size);
+    correct(file, |stat| wanted.contains(&stat.stx_size), patience).map(|stat| stat.stx_size)
+}
+
+/// The same for the mode and the owners. Returns whether the kernel has them.
+pub(crate) fn correct_permissions(file: OwnedFd, attr: &Attr, patience: Duration) -> Option<bool> {
+    let is_current = |stat: &Statx| {
+        // A user namespace may show other owners.
+        let has_owners = (stat.stx_uid, stat.stx_gid) == (attr.uid, attr.gid)
+            || (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec)
+                == (attr.ctime.seconds, attr.ctime.nanoseconds);
+        (u32::from(stat.stx_mode) ^ attr.mode) & 0o7777 == 0 && has_owners
+    };
+    correct(file, is_current, patience).map(|stat| is_current(&stat))
+}
+
+fn correct(file: OwnedFd, is_wanted: impl Fn(&Statx) -> bool, patience: Duration) -> Option<Statx> {
+    let (deadline, stat) = (Instant::now() + patience, kernel_stat(&file, false)?);
+    if is_wanted(&stat) {
+        return Some(stat);
     }
     // The kernel takes the size, and then waits for the pages of a READ.
     let copy = file.try_clone().ok()?;
     let asking = std::thread::Builder::new()
-        .spawn(move || crate::threads::watched(|| kernel_size(&copy, true)))
+        .spawn(move || crate::threads::watched(|| kernel_stat(&copy, true)))
         .ok()?;
     loop {
         std::thread::sleep(Duration::from_micros(100));
         let is_over = asking.is_finished() || Instant::now() >= deadline;
-        let size = kernel_size(&file, false)?;
-        if is_over || wanted.contains(&size) {
-            return Some(size);
+        let stat = kernel_stat(&file, false)?;
+        if is_over || is_wanted(&stat) {
+            return Some(stat);
         }
     }
 }
 
-/// The size that the kernel has for a file; with `ask`, after a GETATTR.
-fn kernel_size(file: &OwnedFd, ask: bool) -> Option<u64> {
+/// The attributes that the kernel has for a file; with `ask`, after a GETATTR.
+fn kernel_stat(file: &OwnedFd, ask: bool) -> Option<Statx> {
     let sync = if ask { AtFlags::STATX_FORCE_SYNC } else { AtFlags::STATX_DONT_SYNC };
-    Some(statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::SIZE).ok()?.stx_size)
+    statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::BASIC_STATS).ok()
 }
 
 /// What a system call does with the name that it looks up.

@@ -88,6 +88,15 @@ pub trait Kernel {
     ) -> LocalFuture<Option<u64>> {
         Box::pin(std::future::ready(None))
     }
+    /// The same, unless the node has this mode and these owners. Resolves to whether it has them.
+    fn correct_permissions(
+        &self,
+        _node: u64,
+        _attr: protocol::Attr,
+        _patience: Duration,
+    ) -> LocalFuture<Option<bool>> {
+        Box::pin(std::future::ready(None))
+    }
     /// Whether the mount can make calls on its own files.
     fn is_reachable(&self) -> bool {
         true

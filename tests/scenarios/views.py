@@ -1,9 +1,10 @@
 """Files in a fenced view that change outside it, for callers that the mount sees and for those that it does not."""
 
+import multiprocessing
 import os
 from contextlib import contextmanager
 
-from scenario import expect, in_parallel, main, named_lock, outcome
+from scenario import expect, in_parallel, main, named_lock, outcome, sized
 from unseen import NO_HANDLES, container, resize, send_while_resized, store_beside_chmod
 
 NOBODY = 65534
@@ -34,19 +35,37 @@ def sizes_follow(a, b, command):
                     expect(log.seek(0, os.SEEK_END), size, f"the end for the {name} caller")
 
 
-def a_mode_holds_after_the_views_own_write(a, b, command):
-    def open_as_nobody(view, name, wanted):
-        os.chdir(view)
-        os.setuid(NOBODY)
-        expect(outcome(os.open, name, os.O_RDONLY), wanted, f"an open by the {name} caller")
-
+def permissions_hold_beside_a_writer(a, b, command):
+    """Also at the ordinary path. The kernel discards the attributes that a write overtakes."""
     with views(a, b, command) as both:
         for name, view in both:
-            with open(view / name, "ab", buffering=0) as log:
-                for mode, wanted in ((0o600, "EACCES"), (0o644, "ok")):
-                    log.write(b"secret")
-                    (b / name).chmod(mode)
-                    in_parallel((open_as_nobody, view, name, wanted))
+            for directory in (view, view.parents[4] / b.name):
+                with open(directory / name, "ab", buffering=0) as log:
+                    change_permissions(directory / name, b / name, log)
+                    writer = multiprocessing.Process(target=keep_writing, args=(log,), daemon=True)
+                    writer.start()
+                    change_permissions(directory / name, b / name, log)
+                    writer.kill()
+                    writer.join()
+
+
+def keep_writing(log):
+    while True:
+        log.write(b"x")
+
+
+def change_permissions(path, elsewhere, log):
+    def open_as_nobody(wanted):
+        os.chdir(path.parent)
+        os.setuid(NOBODY)
+        expect(outcome(os.open, path.name, os.O_RDONLY), wanted, f"an open of {path}")
+
+    steps = [(0o600, 0, "EACCES"), (0o600, NOBODY, "ok"), (0o600, 0, "EACCES"), (0o644, 0, "ok")]
+    for mode, owner, wanted in steps * sized(2, 20):
+        log.write(b"secret")
+        elsewhere.chmod(mode)
+        os.chown(elsewhere, owner, 0)
+        in_parallel((open_as_nobody, wanted))
 
 
 def a_new_file_opens_in_another_directory(a, b, command):

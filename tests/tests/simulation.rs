@@ -235,8 +235,13 @@ fn starved_threads_uncover_nothing_stale() {
     for seed in 0..size(10, 200) {
         total.add(&sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap().counts);
     }
-    let needed =
-        ["MappingsKeepTheirBytes", "StatShowsGrowth", "LateTimeoutsAreRevoked", "RenamesCarryNoStaleName"];
+    let needed = [
+        "MappingsKeepTheirBytes",
+        "StatShowsGrowth",
+        "AccessFollowsModes",
+        "LateTimeoutsAreRevoked",
+        "RenamesCarryNoStaleName",
+    ];
     assert_exercised(&total, |name| needed.contains(&name));
 }
 

@@ -15,6 +15,7 @@
 pub(crate) mod behind;
 pub(crate) mod cache;
 pub(crate) mod padding;
+pub(crate) mod permissions;
 pub(crate) mod prefetch;
 pub(crate) mod removers;
 pub(crate) mod timeouts;

@@ -106,6 +106,7 @@ impl ZabFs {
 
     pub(in crate::fs) fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
         let node = self.special.lookup(Node::Fenced(view, node));
+        self.offer_permissions(node, &attr);
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 

@@ -268,6 +268,9 @@ impl ZabFs {
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
         }
+        if self.needs_permissions(request.node, &operation) {
+            Box::pin(self.await_permissions(request, &operation, &interrupt)).await?;
+        }
         if InodeId::LOCAL_BASE <= request.node {
             return Box::pin(self.special_operation(request, operation, interrupt)).await;
         }
@@ -488,7 +491,11 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
+        let setter = matches!(operation, Operation::SetAttr(_)).then(|| interrupt.clone());
         let answer = self.clone().answer(request, operation, interrupt).await;
+        if let Ok(reply) = &answer {
+            self.note_permissions(request.node, reply, setter.is_some_and(|caller| !caller.is_abandoned()));
+        }
         self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);
         answer.unwrap_or_else(Reply::Error)

@@ -115,7 +115,7 @@ fn views(scene: &Scene) -> anyhow::Result<()> {
     let command = command(&stage)?;
     [
         "sizes_follow",
-        "a_mode_holds_after_the_views_own_write",
+        "permissions_hold_beside_a_writer",
         "a_new_file_opens_in_another_directory",
         "a_store_outlasts_a_starved_chmod",
     ]

@@ -1,6 +1,7 @@
 //! What the kernel caches under this mount's read leases: its inodes, and the timeouts in replies.
 
 use super::pages::FilePages;
+use crate::core::permissions::{Permissions, SentPermissions};
 use crate::fs::{UNCACHED, ZabFs};
 use crate::fuse::Entry;
 use crate::os;
@@ -34,6 +35,7 @@ pub(in crate::fs) struct Given {
     pub(in crate::fs) has_unseen_user: bool,
     /// One may take an old size at any time, and the mount cannot find out when it has.
     pub(in crate::fs) has_loose_size: bool,
+    pub(in crate::fs) permissions: SentPermissions,
 }
 
 impl Given {
@@ -174,6 +176,10 @@ impl ZabFs {
         let mut all = self.names.lending.lookups.borrow_mut();
         let given = all.entry(node).or_default();
         given.note_size(attr.size);
+        match given.lookups {
+            0 => given.permissions = SentPermissions::forced(Permissions::of(&attr)),
+            _ => _ = given.permissions.offer(Permissions::of(&attr)),
+        }
         given.lookups += 1;
         name.into_iter().for_each(|(parent, name)| given.note_place(place_digest(parent, name)));
         drop(all);

@@ -19,6 +19,7 @@ mod memory;
 pub(super) mod names;
 mod observer;
 pub(super) mod pages;
+pub(super) mod permissions;
 pub(super) mod reach;
 mod removals;
 mod stop;

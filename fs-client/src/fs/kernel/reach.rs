@@ -1,4 +1,4 @@
-//! How the mount gets hold of its own files, to have the kernel ask for their sizes or take their locks.
+//! How the mount gets hold of its own files, to have the kernel ask for their attributes or take their locks.
 //!
 //! | way | what it needs |
 //! |---|---|
@@ -17,7 +17,7 @@ use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Operation, Reply, RequestHeader};
 use crate::processes::{self, Device};
 use crate::{special, threads};
-use protocol::{Errno, FileKind, InodeId};
+use protocol::{Attr, Errno, FileKind, InodeId};
 use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
@@ -118,6 +118,26 @@ impl Kernel {
         }
         let correct = move |file| processes::correct_size(file, &wanted, patience);
         self.call_in_view((node, inode), caller, correct).await.ok()
+    }
+
+    /// Has the kernel ask for the node's attributes, unless it has this mode and these owners. Returns whether it has them
+    /// then; `None` if the file cannot be reached.
+    pub(in crate::fs) async fn correct_permissions(
+        &self,
+        node: u64,
+        caller: u32,
+        attr: Attr,
+        patience: Duration,
+    ) -> Option<bool> {
+        if let Some(model) = self.model.get() {
+            return model.correct_permissions(node, attr, patience).await;
+        }
+        let correct = move |file| processes::correct_permissions(file, &attr, patience);
+        let result = match node == attr.inode.0 {
+            true => self.call_somehow(attr.inode, caller, LOOKUP_TIMEOUT, correct).await,
+            false => self.call_in_view((node, attr.inode), caller, correct).await,
+        };
+        if result == Err(Miss::Late) { Some(false) } else { result.ok() }
     }
 
     pub(in crate::fs) async fn reaches_in_view(&self, file: (u64, InodeId)) -> bool {

@@ -1,5 +1,5 @@
 //! One mount extends a file. Then another examines it and begins to extend it further, in a cluster that has healed.
-//! The second may use a fenced view.
+//! Each may also change its mode. The second may use a fenced view.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use super::models::WORD;
 use super::process::Process;
 use super::syscalls::{File, Path};
 use super::views::View;
+use super::workloads::files::filled;
 use crate::sim::world::World;
 
 const ROUNDS: u64 = 4;
@@ -21,6 +22,7 @@ struct Shared {
     path: Path,
     /// The size that the last call which has returned gave it.
     words: Cell<u64>,
+    mode: Cell<u32>,
     is_finished: Cell<bool>,
     round_trip_ms: u64,
 }
@@ -35,6 +37,7 @@ impl World {
         let shared = Rc::new(Shared {
             path: Path::new(&format!("extended-{}/file", self.time)),
             words: Cell::new(0),
+            mode: Cell::new(0o644),
             is_finished: Cell::new(false),
             round_trip_ms: 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms,
         });
@@ -94,16 +97,39 @@ impl Shared {
         let examiner = Caller { pid: if env.chance(250) { 0 } else { env.fresh_value() as u32 }, ..*caller };
         let extending = async {
             process.sleep(env.below(2 * self.round_trip_ms + 1)).await;
+            if env.chance(300) {
+                kernel.write(*caller, file, Some(words * WORD), filled(1, u64::MAX)).await?;
+            }
             kernel.ftruncate(*caller, file, (words + 1) * WORD).await?;
             kernel.fsync(*caller, file).await
         };
-        let (stat, extended) = tokio::join!(kernel.fstat(examiner, file), extending);
+        let examining =
+            async { kernel.fstat(examiner, file).await.inspect(|_| self.check_mode(process, file)) };
+        let (stat, extended) = tokio::join!(examining, extending);
         let size = stat?.size;
         if size < words * WORD {
             let details = format!("it showed {size} bytes of a file that had {words} words before");
             process.fail(Invariant::StatShowsGrowth, &details);
         }
         env.exercise(Invariant::StatShowsGrowth, words > 0);
-        extended.map(|()| self.words.set(words + 1))
+        extended?;
+        if env.chance(300) {
+            self.mode.update(|mode| mode ^ 0o044);
+            kernel.chmod(*caller, &self.path, self.mode.get()).await?;
+        }
+        self.words.set(words + 1);
+        Ok(())
+    }
+
+    fn check_mode(&self, process: &Process, file: &File) {
+        let (kept, set) = (file.last_stat().mode, self.mode.get());
+        let has_kernel = process.kernel.library.get().is_none();
+        if has_kernel && kept != set {
+            process.fail(
+                Invariant::AccessFollowsModes,
+                &format!("the kernel has the mode {kept:o}, not {set:o}"),
+            );
+        }
+        process.env.exercise(Invariant::AccessFollowsModes, has_kernel && set != 0o644);
     }
 }

@@ -389,6 +389,27 @@ impl Kernel {
         self.scheduler.await_page(caller, inode.drop_pages(0..u64::MAX)).await;
     }
 
+    /// A thread of the mount asks for the attributes, unless the inode has wanted ones.
+    async fn correct(
+        self: &Rc<Self>,
+        inode: &Rc<Inode>,
+        is_wanted: impl Fn(Stat) -> bool,
+        patience: Duration,
+    ) {
+        let has_asked = Rc::new(Cell::new(is_wanted(inode.stat.get())));
+        if !has_asked.get() {
+            let (asking, inode, has_asked) = (self.clone(), inode.clone(), has_asked.clone());
+            self.executor.spawn(async move {
+                let _ = asking.ask_attributes(asking.scheduler.new_daemon_thread(), &inode, None).await;
+                has_asked.set(true);
+            });
+        }
+        let deadline = self.clock.monotonic() + patience;
+        while !has_asked.get() && !is_wanted(inode.stat.get()) && self.clock.monotonic() < deadline {
+            self.executor.sleep(1).await;
+        }
+    }
+
     /// On an overloaded machine: a direct write drops its pages before its request, and after it.
     pub(super) async fn drop_written_pages(&self, caller: Caller, inode: &Inode, bytes: Range<u64>) {
         if self.scheduler.is_overloaded.get() {
@@ -505,26 +526,25 @@ impl simulation::Kernel for Notifier {
         let (kernel, (sender, size)) = (self.0.clone(), oneshot::channel());
         self.0.executor.spawn(async move {
             let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
-            let has_asked = Rc::new(Cell::new(wanted.contains(&inode.stat.get().size)));
-            if !has_asked.get() {
+            if !wanted.contains(&inode.stat.get().size) {
                 let counts = &mut *kernel.env.counts.borrow_mut();
                 *(if *wanted.start() == 0 { &mut counts.lowered } else { &mut counts.raised }) += 1;
-                let (asking, inode, has_asked) = (kernel.clone(), inode.clone(), has_asked.clone());
-                kernel.executor.spawn(async move {
-                    let _ = asking.ask_attributes(asking.scheduler.new_daemon_thread(), &inode, None).await;
-                    has_asked.set(true);
-                });
             }
-            let deadline = kernel.clock.monotonic() + patience;
-            while !has_asked.get()
-                && !wanted.contains(&inode.stat.get().size)
-                && kernel.clock.monotonic() < deadline
-            {
-                kernel.executor.sleep(1).await;
-            }
+            kernel.correct(&inode, |stat| wanted.contains(&stat.size), patience).await;
             let _ = sender.send(inode.stat.get().size);
         });
         Box::pin(async move { size.await.ok() })
+    }
+
+    fn correct_permissions(&self, node: u64, attr: Attr, patience: Duration) -> LocalFuture<Option<bool>> {
+        let (kernel, (sender, is_taken)) = (self.0.clone(), oneshot::channel());
+        self.0.executor.spawn(async move {
+            let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
+            let is_current = |stat: Stat| (stat.mode, stat.gid) == (attr.mode, attr.gid);
+            kernel.correct(&inode, is_current, patience).await;
+            let _ = sender.send(is_current(inode.stat.get()));
+        });
+        Box::pin(async move { is_taken.await.ok() })
     }
 
     fn knock(&self, node: u64) -> LocalFuture<bool> {

@@ -51,6 +51,9 @@ impl ZabFs {
             let _ = timeout(PROOF_TIMEOUT, Box::pin(self.outwait_creator(request.node))).await;
         }
         let mut attr = self.stat(request).await?;
+        if handle.is_none() && self.settle_permissions(request.pid, request.node, &attr).await {
+            attr = self.stat(request).await?;
+        }
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
         let asker = handle.map_or(Asker::Stat, |_| if reads { Asker::Read } else { Asker::Locker });
         let may_wait = !reads && !self.is_correcting_size(request);

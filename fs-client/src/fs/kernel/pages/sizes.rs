@@ -228,7 +228,7 @@ impl ZabFs {
     }
 
     /// The file of a node, which may be in a view.
-    pub(super) fn file_of(&self, node: u64) -> InodeId {
+    pub(in crate::fs) fn file_of(&self, node: u64) -> InodeId {
         self.pages.view_sizes.with_file(node, |file| file.inode).unwrap_or(self.inode(node))
     }
 

@@ -6,6 +6,7 @@ mod forced;
 mod offers;
 
 use crate::core::padding::ViewSize;
+use crate::core::permissions::SentPermissions;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Interrupt, Operation, Reply, RequestHeader};
 use forced::Resize;
@@ -14,12 +15,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-pub(super) struct ViewFile {
+pub(in crate::fs) struct ViewFile {
     pub(super) inode: InodeId,
     /// The node in which the kernel found it first.
     directory: u64,
     size: ViewSize,
     pub(super) has_loose_size: bool,
+    pub(in crate::fs) permissions: SentPermissions,
 }
 
 /// By the view's node, for as long as the kernel has that.
@@ -27,7 +29,7 @@ pub(super) struct ViewFile {
 pub(in crate::fs) struct ViewSizes(RefCell<BTreeMap<u64, ViewFile>>);
 
 impl ViewSizes {
-    pub(super) fn with_file<T>(&self, id: u64, act: impl FnOnce(&mut ViewFile) -> T) -> Option<T> {
+    pub(in crate::fs) fn with_file<T>(&self, id: u64, act: impl FnOnce(&mut ViewFile) -> T) -> Option<T> {
         self.0.borrow_mut().get_mut(&id).map(act)
     }
 

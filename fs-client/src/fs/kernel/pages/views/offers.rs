@@ -2,6 +2,7 @@
 
 use super::ViewFile;
 use crate::core::padding::{Handover, Offer, Sizing, ViewSize};
+use crate::core::permissions::{Permissions, SentPermissions};
 use crate::fs::ZabFs;
 use crate::fs::kernel::pages::corrections::{CORRECTIONS_MAX, patience};
 use crate::fs::kernel::pages::grace::pauses;
@@ -33,7 +34,9 @@ impl ZabFs {
             return;
         }
         let first = sizes.with_file(id, |file| file.directory);
-        let file = ViewFile { inode, directory, size: ViewSize::new(size), has_loose_size: false };
+        let permissions = SentPermissions::forced(Permissions::of(&entry.attr));
+        let file =
+            ViewFile { inode, directory, size: ViewSize::new(size), has_loose_size: false, permissions };
         sizes.0.borrow_mut().entry(id).or_insert(file);
         let is_forced = !is_lookup || self.offer_in_view(thread, (id, size), Sizing::Offers) == Known::No;
         if is_forced {
@@ -60,6 +63,9 @@ impl ZabFs {
     /// Returns when the reply with these attributes may follow.
     pub(super) async fn stat_in_view(self: &Rc<Self>, stat: Stat, attr: &Attr) -> Result<(), Errno> {
         let (Stat { id, thread, has_lock, .. }, sizes) = (stat, &self.pages.view_sizes);
+        if !has_lock {
+            self.settle_permissions(thread, id, attr).await;
+        }
         let is_reached = os::is_own(thread) || self.correct_in_view(stat, attr).await;
         self.views.check_open(stat.view)?;
         if !is_reached && !has_lock && !self.kernel.sees_threads(thread) && !self.is_overlapped(stat) {
