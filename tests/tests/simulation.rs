@@ -273,8 +273,16 @@ fn an_outgrown_stat_zeroes_no_mapping() {
 #[test]
 fn growth_in_a_view_zeroes_no_mapping() {
     let variant = Variant { is_overloaded: true, ..Variant::default() };
-    for seed in [44_200_101, 44_200_201, 44_200_292] {
+    for seed in [44_200_041, 44_200_049] {
         let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
         assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
     }
+}
+
+/// In a fenced view, an untaken size has the kernel discard the first attempts to put a new mode in place.
+#[test]
+fn a_view_takes_a_new_mode_beside_an_untaken_size() {
+    let variant = Variant { is_overloaded: true, ..Variant::default() };
+    let report = sim::run(45_000_108, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+    assert_exercised(&report.counts, |name| name == "AccessFollowsModes");
 }

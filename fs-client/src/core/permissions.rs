@@ -22,6 +22,8 @@ impl Permissions {
 pub(crate) enum State {
     #[default]
     InPlace,
+    /// The caller of a SETATTR puts them there when it wakes.
+    Due,
     /// The kernel may have discarded them.
     Offered,
     /// It has discarded every attempt, so its checks prove nothing.
@@ -36,13 +38,26 @@ pub(crate) struct SentPermissions {
 }
 
 impl SentPermissions {
-    /// The kernel takes those of a new inode and of a SETATTR in any case.
-    pub(crate) fn forced(last: Permissions) -> Self {
+    /// Those of a new inode.
+    pub(crate) fn new(last: Permissions) -> Self {
         Self { last, state: State::InPlace }
     }
 
+    pub(crate) fn force(&mut self, permissions: Permissions) {
+        if self.offer(permissions) != State::InPlace {
+            self.state = State::Due;
+        }
+    }
+
+    /// All callers of a SETATTR have woken.
+    pub(crate) fn note_taken(&mut self) {
+        if self.state == State::Due {
+            self.state = State::InPlace;
+        }
+    }
+
     pub(crate) fn offer(&mut self, permissions: Permissions) -> State {
-        if std::mem::replace(&mut self.last, permissions) != permissions && self.state == State::InPlace {
+        if std::mem::replace(&mut self.last, permissions) != permissions && !self.are_ignored() {
             self.state = State::Offered;
         }
         self.state
@@ -71,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_change_is_in_doubt_until_the_last_one_is_seen() {
-        let mut sent = SentPermissions::forced(OPEN);
+        let mut sent = SentPermissions::new(OPEN);
         assert_eq!(
             [OPEN, CLOSED, OPEN].map(|it| sent.offer(it)),
             [State::InPlace, State::Offered, State::Offered]
@@ -83,8 +98,17 @@ mod tests {
     }
 
     #[test]
+    fn forced_ones_are_in_place_when_their_caller_has_woken() {
+        let mut sent = SentPermissions::new(OPEN);
+        sent.force(CLOSED);
+        assert_eq!(sent.offer(CLOSED), State::Due);
+        sent.note_taken();
+        assert_eq!(sent.offer(CLOSED), State::InPlace);
+    }
+
+    #[test]
     fn a_failure_stands_until_an_attempt_succeeds() {
-        let mut sent = SentPermissions::forced(OPEN);
+        let mut sent = SentPermissions::new(OPEN);
         sent.conclude(CLOSED, false);
         assert_eq!(sent.offer(CLOSED), State::Ignored);
         sent.conclude(CLOSED, true);

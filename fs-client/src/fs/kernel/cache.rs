@@ -177,7 +177,7 @@ impl ZabFs {
         let given = all.entry(node).or_default();
         given.note_size(attr.size);
         match given.lookups {
-            0 => given.permissions = SentPermissions::forced(Permissions::of(&attr)),
+            0 => given.permissions = SentPermissions::new(Permissions::of(&attr)),
             _ => _ = given.permissions.offer(Permissions::of(&attr)),
         }
         given.lookups += 1;

@@ -49,7 +49,7 @@ impl ZabFs {
     pub(in crate::fs) fn note_permissions(&self, node: u64, reply: &Reply, is_forced: bool) {
         match reply {
             Reply::Attributes(attr, _) if is_forced => {
-                self.with_permissions(node, |sent| *sent = SentPermissions::forced(Permissions::of(attr)));
+                self.with_permissions(node, |sent| sent.force(Permissions::of(attr)));
             }
             Reply::Attributes(attr, _) | Reply::Statx(attr, _) => _ = self.offer_permissions(node, attr),
             _ => {}
@@ -64,6 +64,10 @@ impl ZabFs {
         attr: &Attr,
     ) -> bool {
         let state = self.offer_permissions(node, attr);
+        if state == State::Due && !self.has_forced_answer(node) {
+            self.with_permissions(node, SentPermissions::note_taken);
+            return false;
+        }
         if state == State::InPlace || attr.kind != FileKind::File || os::is_own(thread) {
             return false;
         }
@@ -86,6 +90,10 @@ impl ZabFs {
             backoff.wait().await;
             let Ok(current) = self.attr(self.node_id(attr.inode)).await else { return };
             attr = current;
+            if node != self.node_id(attr.inode) {
+                // In a view, the mount's own GETATTR waits for nobody.
+                self.outwait_rivals_in_view(node, &attr).await;
+            }
         };
         self.with_permissions(node, |sent| sent.conclude(Permissions::of(&attr), is_taken));
     }

@@ -223,6 +223,10 @@ impl ZabFs {
         }
     }
 
+    pub(in crate::fs) fn has_forced_answer(&self, node: u64) -> bool {
+        self.pages.answers.borrow().pending(node, 0).has_forced
+    }
+
     pub(super) fn is_in_kernel(&self, node: u64) -> bool {
         self.names.lending.is_known(node) || self.special.node(node).is_some()
     }

@@ -34,7 +34,7 @@ impl ZabFs {
             return;
         }
         let first = sizes.with_file(id, |file| file.directory);
-        let permissions = SentPermissions::forced(Permissions::of(&entry.attr));
+        let permissions = SentPermissions::new(Permissions::of(&entry.attr));
         let file =
             ViewFile { inode, directory, size: ViewSize::new(size), has_loose_size: false, permissions };
         sizes.0.borrow_mut().entry(id).or_insert(file);
@@ -139,7 +139,7 @@ impl ZabFs {
     }
 
     /// False if an unseen caller has yet to show that it has woken. The lock that would prove it may be held by whoever asks.
-    async fn outwait_rivals_in_view(self: &Rc<Self>, id: u64, attr: &Attr) -> bool {
+    pub(in crate::fs) async fn outwait_rivals_in_view(self: &Rc<Self>, id: u64, attr: &Attr) -> bool {
         let rivals: Vec<_> = self.pages.answers.borrow().rivals(id, attr.size).collect();
         self.outwait_seen(&self.pages.get(self.inode(id)), &rivals).await;
         let is_proven =
