@@ -189,6 +189,17 @@ fn an_access_changes_only_an_access_time_that_is_due() {
 }
 
 #[test]
+fn a_change_that_was_checked_against_other_owners_is_refused() {
+    let mut rig = Rig::new();
+    let a = rig.mount(1);
+    let Attr { inode, uid, gid, mode, .. } = attr(rig.write(a, 0, create("file", None)));
+    for (uid, gid) in [(uid + 1, gid), (uid, gid + 1)] {
+        assert_eq!(rig.qualified(a, chmod(inode), Qualifier::Owners { uid, gid }), Err(Errno::EAGAIN.into()));
+    }
+    assert_ne!(attr(rig.qualified(a, chmod(inode), Qualifier::Owners { uid, gid })).mode, mode);
+}
+
+#[test]
 fn a_running_program_is_not_overwritten_and_a_reference_keeps_it() {
     let mut rig = Rig::new();
     let (a, b) = (rig.mount(1), rig.mount(2));
