@@ -333,6 +333,27 @@ fn has_capability(thread: u32, capability: u64) -> Option<bool> {
     Some(effective & capability != 0 && users(&thread.to_string()) == users("self"))
 }
 
+/// What a FUSE request does not say about its caller.
+pub(crate) struct Rights {
+    pub(crate) groups: Vec<u32>,
+    pub(crate) capabilities: u64,
+}
+
+/// Those of a thread for a file of `owner`. `None` if it cannot be seen, or acts as another user than `uid`, as below overlayfs.
+pub(crate) fn rights_of(thread: u32, uid: u32, owner: u32) -> Option<Rights> {
+    let numbers = |text: &str| -> Vec<u32> { text.split_whitespace().flat_map(str::parse).collect() };
+    let field = |name| crate::os::status_field(thread, name);
+    numbers(&field("Uid:")?).last().filter(|shown| **shown == uid)?;
+    // Capabilities in another user namespace count only for the users that it maps.
+    let users = |pid: &str| std::fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default();
+    let has_owner =
+        |line: &str| matches!(numbers(line)[..], [_, first, count] if owner.wrapping_sub(first) < count);
+    let mapped = users(&thread.to_string());
+    let is_mapped = mapped == users("self") || mapped.lines().any(has_owner);
+    let capabilities = if is_mapped { u64::from_str_radix(&field("CapEff:")?, 16).ok()? } else { 0 };
+    Some(Rights { groups: numbers(&field("Groups:")?), capabilities })
+}
+
 fn numbered_entries(directory: &str) -> Vec<u32> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()

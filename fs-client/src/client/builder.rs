@@ -1,10 +1,10 @@
 //! Finding a cluster, and starting the engine's thread.
 
-use super::permissions::Policy;
 use super::thread::{Link, Queue};
 use super::vfs::{Settings, Vfs};
 use super::{CacheMode, Client, Credentials, Dir, Error, Result};
 use crate::connection::{self, Connection};
+use crate::engine::permissions::Policy;
 use crate::meta::MetaConfig;
 use crate::mount::RunError;
 use crate::mount_options::SESSION_TIMEOUT_DEFAULT;

@@ -29,11 +29,11 @@ mod metadata;
 pub mod objects;
 #[doc(hidden)]
 pub mod path;
-mod permissions;
 mod read_dir;
 mod thread;
 mod vfs;
 
+pub use crate::engine::permissions::Credentials;
 pub use crate::mount_options::CacheMode;
 pub use builder::Builder;
 pub use dir::{Dir, Rename};
@@ -41,7 +41,6 @@ pub use error::{Error, Result};
 pub use file::{File, OpenOptions};
 pub use lock::{Lock, LockOptions};
 pub use metadata::{FileType, Metadata, SetAttributes, SetXattr, Space};
-pub use permissions::Credentials;
 pub use read_dir::{DirEntry, ReadDir};
 
 use crate::data::DataClient;
@@ -78,7 +77,11 @@ impl Client {
             cache,
             outlasts_silence: true,
         };
-        tokio::task::spawn_local(queue.serve(Vfs::new(data, settings, permissions::Policy::default())));
+        tokio::task::spawn_local(queue.serve(Vfs::new(
+            data,
+            settings,
+            crate::engine::permissions::Policy::default(),
+        )));
         Self { root: Dir::new(link, protocol::InodeId::ROOT, Credentials::new(0, 0).umask(0)) }
     }
 

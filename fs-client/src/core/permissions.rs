@@ -1,9 +1,14 @@
-//! The mode and owners that the kernel has for a file.
+//! The mode and owners that the kernel has for an inode.
 //!
-//! The kernel sends a GETATTR before it checks access, but then checks against its inode. If a write or an invalidation has
-//! made it discard the answer, that still has the old mode.
+//! The kernel sends a GETATTR before it checks access, but then checks against its inode. That still has the old mode if a
+//! write, an invalidation or another answer has made it discard this one. It takes the answer to a SETATTR however late.
 
-use protocol::Attr;
+use protocol::{Attr, FileKind};
+use std::time::Duration;
+
+/// For all attempts of one caller, without the waits for servers and for visible threads.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const STICKY: u16 = 0o1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Permissions {
@@ -16,102 +21,231 @@ impl Permissions {
     pub(crate) fn of(attr: &Attr) -> Self {
         Self { mode: (attr.mode & 0o7777) as u16, uid: attr.uid, gid: attr.gid }
     }
+
+    /// One bit for each thing that the mode allows.
+    fn grants(self) -> u16 {
+        self.mode ^ STICKY
+    }
+
+    fn owners(self) -> (u32, u32) {
+        (self.uid, self.gid)
+    }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum State {
-    #[default]
-    InPlace,
-    /// The caller of a SETATTR puts them there when it wakes.
-    Due,
-    /// The kernel may have discarded them.
-    Offered,
-    /// It has discarded every attempt, so its checks prove nothing.
-    Ignored,
+/// Why the kernel may have others than the last.
+#[derive(Clone, Copy, Debug, Default)]
+struct Doubt {
+    /// The caller of a SETATTR ends it by waking.
+    is_due: bool,
+    /// An untaken answer has a third value, which may yet replace the one that is seen.
+    has_detour: bool,
+    has_other_owners: bool,
+    /// Of all the others together.
+    grants: u16,
 }
 
 /// The last that the kernel was sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SentPermissions {
     last: Permissions,
-    state: State,
+    doubt: Option<Doubt>,
+    /// Another mount has changed the owners. A call that the kernel checked before may come at any later time.
+    had_other_owners: bool,
+    changes: u32,
+}
+
+/// One attempt to put them in place.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt {
+    /// An untaken SETATTR would bring older ones back, so it has to be awaited first.
+    pub(crate) awaits_setters: bool,
+    has_detour: bool,
+    changes: u32,
+}
+
+/// What an attempt has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    Taken,
+    /// Or an unseen caller has yet to show that it has woken. With the time that all attempts have taken.
+    Discarded(Duration),
+    Unreachable(FileKind),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Answer,
+    Refuse,
+    /// Make the kernel discard the answers that are on their way, and try again.
+    Invalidate,
+    /// Take the inode's lock, and try again.
+    Lock,
 }
 
 impl SentPermissions {
     /// Those of a new inode.
     pub(crate) fn new(last: Permissions) -> Self {
-        Self { last, state: State::InPlace }
+        Self { last, ..Self::default() }
     }
 
+    /// The kernel may discard these.
+    pub(crate) fn offer(&mut self, permissions: Permissions) {
+        let before = std::mem::replace(&mut self.last, permissions);
+        if before == permissions {
+            return;
+        }
+        let (earlier, has_new_owners) =
+            (self.doubt.unwrap_or_default(), before.owners() != permissions.owners());
+        self.doubt = Some(Doubt {
+            is_due: false,
+            has_detour: self.doubt.is_some(),
+            has_other_owners: earlier.has_other_owners || has_new_owners,
+            grants: earlier.grants | before.grants(),
+        });
+        self.had_other_owners |= has_new_owners;
+        self.changes = self.changes.wrapping_add(1);
+    }
+
+    /// A call that has the inode's lock will [`force`](Self::force) these, unless it is abandoned.
+    pub(crate) fn announce(&mut self, permissions: Permissions) {
+        let had_other_owners = self.had_other_owners;
+        self.offer(permissions);
+        self.had_other_owners = had_other_owners;
+    }
+
+    /// The kernel takes these in any case.
     pub(crate) fn force(&mut self, permissions: Permissions) {
-        if self.offer(permissions) != State::InPlace {
-            self.state = State::Due;
-        }
+        self.announce(permissions);
+        self.doubt = self.doubt.map(|doubt| Doubt { is_due: true, ..doubt });
     }
 
-    /// All callers of a SETATTR have woken.
-    pub(crate) fn note_taken(&mut self) {
-        if self.state == State::Due {
-            self.state = State::InPlace;
-        }
+    /// Offers these; `None` if they are in place. `has_setter`: whether a caller that forces attributes has yet to wake.
+    pub(crate) fn begin(
+        &mut self,
+        permissions: Permissions,
+        has_setter: impl Fn() -> bool,
+    ) -> Option<Attempt> {
+        self.doubt.take_if(|doubt| doubt.is_due && !has_setter());
+        self.offer(permissions);
+        let Doubt { is_due, has_detour, .. } = self.doubt?;
+        Some(Attempt { awaits_setters: !is_due, has_detour, changes: self.changes })
     }
 
-    pub(crate) fn offer(&mut self, permissions: Permissions) -> State {
-        if std::mem::replace(&mut self.last, permissions) != permissions && !self.are_ignored() {
-            self.state = State::Offered;
-        }
-        self.state
-    }
-
-    /// An attempt to put these in place has ended.
-    pub(crate) fn conclude(&mut self, permissions: Permissions, is_taken: bool) {
-        self.state = match (is_taken, permissions == self.last) {
-            (true, true) => State::InPlace,
-            (true, false) => State::Offered,
-            (false, _) => State::Ignored,
+    /// What follows an attempt for this user.
+    pub(crate) fn conclude(&mut self, attempt: Attempt, finding: Finding, uid: u32) -> Step {
+        let Some(doubt) = self.doubt else { return Step::Answer };
+        let lost = if doubt.has_other_owners { u16::MAX } else { doubt.grants & !self.last.grants() };
+        let is_over = match finding {
+            Finding::Taken if attempt.has_detour => {
+                self.doubt = Some(Doubt { has_detour: false, ..doubt });
+                return Step::Invalidate;
+            }
+            Finding::Taken => true,
+            Finding::Discarded(spent) if spent < TIMEOUT => return Step::Lock,
+            Finding::Discarded(_) => false,
+            // Nothing will ever show them. A refusal would cut off a whole tree, or follow each `chmod` on this mount.
+            Finding::Unreachable(kind) => kind == FileKind::Directory || doubt.is_due || lost == 0,
         };
+        self.doubt.take_if(|_| is_over && attempt.changes == self.changes);
+        // Root runs a program if anybody may.
+        let applying = if uid == self.last.uid { 0o7700 } else { 0o7077 } | if uid == 0 { 0o111 } else { 0 };
+        if is_over || lost & applying == 0 { Step::Answer } else { Step::Refuse }
     }
 
-    pub(crate) fn are_ignored(&self) -> bool {
-        self.state == State::Ignored
+    pub(crate) fn is_in_place(&self) -> bool {
+        self.doubt.is_none()
+    }
+
+    /// Whether the kernel has checked every call against these owners.
+    pub(crate) fn has_only_owners_of(&self, current: Permissions) -> bool {
+        let is_abandoned = self.doubt.is_some_and(|doubt| doubt.has_other_owners && !doubt.is_due);
+        !self.had_other_owners && !is_abandoned && self.last.owners() == current.owners()
+    }
+
+    /// A caller repeats its call, for the kernel to check it again.
+    pub(crate) fn forget_other_owners(&mut self) {
+        self.had_other_owners &= self.doubt.is_some();
+    }
+
+    /// Whether the user may remove only its own entries of this directory.
+    pub(crate) fn is_sticky_for(&self, uid: u32) -> bool {
+        self.last.mode & STICKY != 0 && self.last.uid != uid
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Finding::{Discarded, Taken, Unreachable};
+    use super::Step::{Answer, Invalidate, Lock, Refuse};
     use super::*;
 
     const OPEN: Permissions = Permissions { mode: 0o644, uid: 1, gid: 1 };
     const CLOSED: Permissions = Permissions { mode: 0o600, ..OPEN };
+    const GIVEN: Permissions = Permissions { uid: 2, ..OPEN };
+
+    /// `None` if no attempt is needed.
+    fn step(sent: &mut SentPermissions, current: Permissions, finding: Finding, uid: u32) -> Option<Step> {
+        sent.begin(current, || false).map(|attempt| sent.conclude(attempt, finding, uid))
+    }
 
     #[test]
-    fn a_change_is_in_doubt_until_the_last_one_is_seen() {
+    fn a_change_is_in_doubt_until_it_is_seen() {
         let mut sent = SentPermissions::new(OPEN);
+        let steps = [Discarded(Duration::ZERO), Discarded(TIMEOUT), Taken, Taken];
         assert_eq!(
-            [OPEN, CLOSED, OPEN].map(|it| sent.offer(it)),
-            [State::InPlace, State::Offered, State::Offered]
+            steps.map(|it| step(&mut sent, CLOSED, it, 2)),
+            [Some(Lock), Some(Refuse), Some(Answer), None]
         );
-        for (seen, state) in [(CLOSED, State::Offered), (OPEN, State::InPlace)] {
-            sent.conclude(seen, true);
-            assert_eq!(sent.offer(OPEN), state);
+    }
+
+    #[test]
+    fn a_change_and_its_reversal_during_an_attempt_leave_a_doubt() {
+        let mut sent = SentPermissions::new(OPEN);
+        let attempt = sent.begin(CLOSED, || false).unwrap();
+        [OPEN, CLOSED].into_iter().for_each(|it| sent.offer(it));
+        assert_eq!(sent.conclude(attempt, Taken, 2), Answer);
+        assert_eq!(
+            [(); 3].map(|()| step(&mut sent, CLOSED, Taken, 2)),
+            [Some(Invalidate), Some(Answer), None]
+        );
+    }
+
+    #[test]
+    fn only_a_setter_with_older_ones_is_awaited() {
+        let mut sent = SentPermissions::new(OPEN);
+        assert!(sent.begin(CLOSED, || true).unwrap().awaits_setters);
+        sent.force(CLOSED);
+        assert!(!sent.begin(CLOSED, || true).unwrap().awaits_setters);
+        assert!(sent.begin(CLOSED, || false).is_none());
+    }
+
+    #[test]
+    fn only_those_who_may_have_lost_a_right_are_refused() {
+        let with = |mode| Permissions { mode, ..OPEN };
+        for (current, steps) in [
+            (CLOSED, [Answer, Refuse]),
+            (with(0o444), [Refuse, Answer]),
+            (with(0o777), [Answer, Answer]),
+            (with(0o1644), [Refuse, Refuse]),
+            (GIVEN, [Refuse, Refuse]),
+        ] {
+            for finding in [Discarded(TIMEOUT), Unreachable(FileKind::File)] {
+                let found = [1, 2].map(|uid| step(&mut SentPermissions::new(OPEN), current, finding, uid));
+                assert_eq!(found, steps.map(Some), "{current:?} {finding:?}");
+            }
         }
     }
 
     #[test]
-    fn forced_ones_are_in_place_when_their_caller_has_woken() {
+    fn another_mounts_chown_is_remembered_after_the_kernel_has_taken_it() {
         let mut sent = SentPermissions::new(OPEN);
-        sent.force(CLOSED);
-        assert_eq!(sent.offer(CLOSED), State::Due);
-        sent.note_taken();
-        assert_eq!(sent.offer(CLOSED), State::InPlace);
-    }
-
-    #[test]
-    fn a_failure_stands_until_an_attempt_succeeds() {
-        let mut sent = SentPermissions::new(OPEN);
-        sent.conclude(CLOSED, false);
-        assert_eq!(sent.offer(CLOSED), State::Ignored);
-        sent.conclude(CLOSED, true);
-        assert!(!sent.are_ignored());
+        assert_eq!([CLOSED, GIVEN].map(|it| sent.has_only_owners_of(it)), [true, false]);
+        sent.offer(GIVEN);
+        sent.forget_other_owners();
+        step(&mut sent, GIVEN, Taken, 1);
+        assert!(!sent.has_only_owners_of(GIVEN));
+        sent.forget_other_owners();
+        sent.force(OPEN);
+        assert!(sent.has_only_owners_of(OPEN));
     }
 }

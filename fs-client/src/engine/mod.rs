@@ -7,6 +7,7 @@
 //! | [`Namespace`] | names, listings, attributes, extended attributes | `Files`, `Contents` |
 //! | [`Snapshots`] | `.snap`, and everything below it | |
 //! | [`Locks`] | acquire, release, delegation | |
+//! | [`permissions`] | Linux's rules of access, for the front ends | |
 //!
 //! A front end does what a kernel does for a local file system. It resolves paths and checks permissions. It runs one append,
 //! truncation or other change of a file's size at a time, and a rename alone in its directories. It polls every call to its
@@ -17,6 +18,7 @@ mod files;
 mod locks;
 mod namespace;
 mod observer;
+pub(crate) mod permissions;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod testing;

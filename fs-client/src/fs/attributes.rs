@@ -26,7 +26,6 @@ impl ZabFs {
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
         self.await_expiries(request).await?;
-        self.names.lending.note_acl_copy(request.node, false);
         let mut attr = self.attr(request.node).await?;
         self.names.lending.note_size(request.node, attr.size);
         self.count_mapped_blocks(&mut attr);
@@ -105,11 +104,13 @@ impl ZabFs {
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;
         }
-        let setting = self.engine.namespace.set_attr(begun, (self.inode(node), open), wanted(change));
+        let (namespace, subject, wanted) = (&self.engine.namespace, (self.inode(node), open), wanted(change));
+        let check = async |wanted: &mut _| self.check_change(request, wanted).await;
         let attr = match size {
-            Some(_) => self.pages.get(self.inode(node)).resize(setting).await?,
-            None => setting.await?,
+            Some(_) => self.pages.get(subject.0).resize(namespace.set_attr(begun, subject, wanted)).await?,
+            None => namespace.set_attr_checked(begun, subject, &wanted, check).await?,
         };
+        self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))

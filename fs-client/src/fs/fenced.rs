@@ -14,7 +14,7 @@ use crate::meta::coordination::Claim;
 use crate::special::{NAME, Node};
 use crate::watch;
 use protocol::coordination::Target;
-use protocol::{Attr, EntryName, Errno};
+use protocol::{Attr, EntryName, Errno, InodeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -110,6 +110,14 @@ impl ZabFs {
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 
+    /// The node under which the caller of a change knows an inode.
+    pub(in crate::fs) fn node_for(&self, request: RequestHeader, inode: InodeId) -> Option<u64> {
+        match self.views.changes.borrow().get(&request.unique) {
+            Some(view) => self.special.id(&Node::Fenced(*view, self.node_id(inode))),
+            None => Some(self.node_id(inode)),
+        }
+    }
+
     /// An operation in a view. `request` names the node outside it.
     pub(crate) async fn view_operation(
         self: &Rc<Self>,
@@ -138,7 +146,14 @@ impl ZabFs {
             Passed(&self.views, request.unique)
         });
         let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
-        let answer = self.answer_here(request, operation, interrupt).await;
+        let answer = match operation {
+            // The ordinary inode gets nothing of these, and needs no correction.
+            Operation::GetAttr { .. } => {
+                self.stat(request).await.map(|attr| Reply::Attributes(attr, UNCACHED))
+            }
+            Operation::Statx { .. } => self.stat(request).await.map(|attr| Reply::Statx(attr, UNCACHED)),
+            _ => self.answer_here(request, operation, interrupt).await,
+        };
         if passed.is_some() {
             // The kernel has another inode for the ordinary path, and does not know that this one has changed.
             self.kernel.invalidate_attributes(request.node);
@@ -160,8 +175,6 @@ impl ZabFs {
             (Reply::Entry(entry), _) => Reply::Entry(inside(entry)),
             (Reply::Created(entry, opened), _) => Reply::Created(inside(entry), self.opened_in_view(opened)),
             (Reply::Opened(opened), _) => Reply::Opened(self.opened_in_view(opened)),
-            (Reply::Attributes(attr, _), _) => Reply::Attributes(attr, UNCACHED),
-            (Reply::Statx(attr, _), _) => Reply::Statx(attr, UNCACHED),
             (Reply::Directory(listing), Some(size)) => Reply::Directory(listing.into_plus(size)),
             (reply, _) => reply,
         })

@@ -42,6 +42,7 @@ pub(crate) use kernel::pages::PAGES_PATIENCE;
 pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
+use crate::core::padding::Sizing;
 use crate::core::removers;
 use crate::data::DataClient;
 use crate::engine::{Engine, EngineConfig};
@@ -57,6 +58,7 @@ use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
 use kernel::pages::PageCache;
+use kernel::permissions::{KernelPermissions, sizing_of};
 use open::Opening;
 use protocol::{Attr, Errno, InodeId};
 use std::cell::{Cell, RefCell};
@@ -129,6 +131,7 @@ pub struct ZabFs {
     pub(crate) fence: Fence,
     names: Names,
     pages: PageCache,
+    permissions: KernelPermissions,
     views: fenced::Views,
     state: MountState,
 }
@@ -151,6 +154,7 @@ impl ZabFs {
             kernel: Kernel::default(),
             fence: Fence::default(),
             names: Names::default(),
+            permissions: KernelPermissions::default(),
             pages: PageCache::default(),
             views: fenced::Views::default(),
             state: MountState::default(),
@@ -260,6 +264,7 @@ impl ZabFs {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
         }
         if matches!(&operation, Operation::RemoveXattr { name } if name == KNOCK.as_bytes()) {
+            Box::pin(self.hold_knock(request.node)).await;
             return Err(Errno(libc::ENODATA));
         }
         if let Some(node) = kernel::reach::privately_named(request, &operation) {
@@ -268,9 +273,7 @@ impl ZabFs {
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
         }
-        if self.needs_permissions(request.node, &operation) {
-            Box::pin(self.await_permissions(request, &operation, &interrupt)).await?;
-        }
+        let _holder = self.note_lock_holder(request, &operation);
         if InodeId::LOCAL_BASE <= request.node {
             return Box::pin(self.special_operation(request, operation, interrupt)).await;
         }
@@ -328,6 +331,9 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.check_running(request.pid, &operation)?;
+        if self.needs_owner(request, &operation) {
+            Box::pin(self.check_owners(request, &operation)).await?;
+        }
         let node = request.node;
         let growth = self.note_growth(request, &operation);
         self.note_act(request, &operation);
@@ -491,10 +497,14 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
-        let setter = matches!(operation, Operation::SetAttr(_)).then(|| interrupt.clone());
+        let (sizing, caller) = (sizing_of(&operation), interrupt.clone());
         let answer = self.clone().answer(request, operation, interrupt).await;
         if let Ok(reply) = &answer {
-            self.note_permissions(request.node, reply, setter.is_some_and(|caller| !caller.is_abandoned()));
+            self.note_permissions(
+                request,
+                reply,
+                if caller.is_abandoned() { Sizing::Offers } else { sizing },
+            );
         }
         self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);
@@ -506,6 +516,7 @@ impl Filesystem for ZabFs {
             self.special.forget(node, lookups);
             if self.special.node(node).is_none() {
                 self.pages.forget(node);
+                self.permissions.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
             self.pages.forget(node);

@@ -109,6 +109,7 @@ impl ZabFs {
         }
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let attr = self.engine.namespace.link(change, self.inode(source), place.clone()).await?;
+        self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, false, caller).await;
         Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
     }

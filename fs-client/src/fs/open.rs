@@ -294,7 +294,7 @@ impl ZabFs {
 }
 
 /// Whether the permission bits alone allow it, whatever other groups the caller is in.
-pub(super) fn is_plainly_allowed(attr: &Attr, request: RequestHeader, flags: u32) -> bool {
+fn is_plainly_allowed(attr: &Attr, request: RequestHeader, flags: u32) -> bool {
     let wanted = match flags as i32 & libc::O_ACCMODE {
         libc::O_RDONLY => 4,
         libc::O_WRONLY => 2,

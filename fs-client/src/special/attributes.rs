@@ -2,9 +2,10 @@
 
 use super::nodes::{FIXED, Family, Node, Report};
 use super::{ROOT, STATUS_PATIENCE};
+use crate::engine::permissions::OwnersRight;
 use crate::fs::{Answer, UNCACHED, ZabFs};
 use crate::fuse::operation::SetAttr;
-use crate::fuse::{Entry, Reply};
+use crate::fuse::{Entry, Reply, RequestHeader};
 use protocol::coordination::{Permissions, Subject, barrier_parties};
 use protocol::meta::ReadOp;
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
@@ -67,16 +68,12 @@ impl ZabFs {
     /// One more lookup of a node. The kernel asks for current attributes before it relies on them.
     pub(super) fn special_entry(&self, node: Node) -> Entry {
         let id = self.special.lookup(node.clone());
-        Entry {
-            node: id,
-            generation: 0,
-            attr: self.known_attr(id, &node),
-            entry_valid: UNCACHED,
-            attr_valid: UNCACHED,
-        }
+        let attr = self.known_attr(id, &node);
+        self.offer_permissions(id, &attr);
+        Entry { node: id, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 
-    pub(super) async fn special_attr(&self, id: u64, node: &Node) -> Result<Attr, Errno> {
+    pub(crate) async fn special_attr(&self, id: u64, node: &Node) -> Result<Attr, Errno> {
         match node {
             Node::Family(_) | Node::Named(..) => self.learn_permissions().await?,
             Node::Instance(service, name) => {
@@ -99,6 +96,16 @@ impl ZabFs {
         Ok(self.known_attr(id, node))
     }
 
+    /// For a GETATTR, which may precede a check of access.
+    pub(super) async fn special_stat(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Node,
+    ) -> Result<Attr, Errno> {
+        let attr = self.special_attr(request.node, node).await?;
+        self.settle_permissions(request, &attr).await.map(|_| attr)
+    }
+
     /// While no server answers the last known ones count, so that `ls -l .zabfs` works, and an `open` gets as far as the wait
     /// that a signal ends.
     async fn learn_permissions(&self) -> Result<(), Errno> {
@@ -119,11 +126,24 @@ impl ZabFs {
         if may { Ok(()) } else { Err(Errno::EPERM) }
     }
 
-    pub(super) async fn special_setattr(&self, id: u64, node: &Node, change: &SetAttr) -> Answer {
+    pub(super) async fn special_setattr(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Node,
+        change: &SetAttr,
+    ) -> Answer {
+        let id = request.node;
         // O_TRUNC and `touch` mean nothing here and harm nothing.
         if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
             let subject = subject(node).ok_or(Errno::EPERM)?;
             self.meta.refresh_permissions().await?;
+            let mut checked = protocol::meta::SetAttr {
+                mode: change.mode,
+                uid: change.uid,
+                gid: change.gid,
+                ..Default::default()
+            };
+            self.check_right(request, &self.known_attr(id, node), OwnersRight::Change(&mut checked)).await?;
             let Permissions { uid, gid, mode } = self.permissions_of(node);
             let wanted = Permissions {
                 uid: change.uid.unwrap_or(uid),

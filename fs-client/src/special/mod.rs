@@ -101,6 +101,10 @@ impl Special {
         self.nodes.borrow_mut().forget(node, lookups);
     }
 
+    pub(crate) fn id(&self, node: &Node) -> Option<u64> {
+        self.nodes.borrow().id(node)
+    }
+
     pub(crate) fn node(&self, id: u64) -> Option<Node> {
         self.nodes.borrow().get(id)
     }
@@ -145,9 +149,11 @@ impl ZabFs {
         };
         match operation {
             Operation::Lookup { name } => self.special_lookup(request.pid, id, node, name).await,
-            Operation::GetAttr { .. } => Ok(Reply::Attributes(self.special_attr(id, &node).await?, UNCACHED)),
-            Operation::Statx { .. } => Ok(Reply::Statx(self.special_attr(id, &node).await?, UNCACHED)),
-            Operation::SetAttr(change) => self.special_setattr(id, &node, &change).await,
+            Operation::GetAttr { .. } => {
+                Ok(Reply::Attributes(self.special_stat(request, &node).await?, UNCACHED))
+            }
+            Operation::Statx { .. } => Ok(Reply::Statx(self.special_stat(request, &node).await?, UNCACHED)),
+            Operation::SetAttr(change) => self.special_setattr(request, &node, &change).await,
             Operation::Open { flags, .. } => {
                 self.special_open(request, node, flags, interrupt).await.map(Reply::Opened)
             }

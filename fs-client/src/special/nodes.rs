@@ -80,6 +80,15 @@ pub(crate) enum Node {
 }
 
 impl Node {
+    /// Below the mount point, for those whose permissions can change.
+    pub(crate) fn path(&self) -> Option<Vec<u8>> {
+        let (parent, name) = match self {
+            Self::Named(family, name) => (Self::Family(*family).path()?, name.as_bytes()),
+            _ => (super::NAME.to_vec(), FIXED.iter().find(|(_, node)| node == self)?.0),
+        };
+        Some([&parent[..], b"/", name].concat())
+    }
+
     pub(super) fn is_directory(&self) -> bool {
         matches!(
             self,
@@ -140,6 +149,10 @@ impl Nodes {
         });
         self.nodes.entry(id).or_insert((node, 0)).1 += 1;
         id
+    }
+
+    pub(super) fn id(&self, node: &Node) -> Option<u64> {
+        fixed_id(node).or_else(|| self.ids.get(node).copied())
     }
 
     pub(super) fn forget(&mut self, id: u64, lookups: u64) {

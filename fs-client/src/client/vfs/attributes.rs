@@ -1,13 +1,14 @@
 //! Attributes and extended attributes.
 
 use super::{Call, Subject};
-use crate::client::permissions::{READ, WRITE, XattrRule};
 use crate::core::removers::Act;
+use crate::engine::permissions::{READ, WRITE, XattrRule};
 use crate::engine::{OpenFile, check_live};
 use protocol::meta::{SetAttr, XattrMode};
 use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
 use protocol::quota::Capacity;
 use protocol::{Attr, Errno, FileKind};
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -51,16 +52,24 @@ impl Call<'_> {
         subject.file().map_or(Ok(()), OpenFile::check_change)?;
         self.with(subject, async |attr| {
             check_live(attr.inode)?;
-            let (change, mut wanted) = (self.change()?, wanted.clone());
+            let (change, namespace, who) = (self.change()?, &self.vfs.engine.namespace, &self.from.who);
             if attr.kind == FileKind::Symlink && wanted.mode.is_some() {
                 return Err(Errno::EOPNOTSUPP);
             }
-            if self.from.who.prepare(&attr, &mut wanted)? {
-                self.check(&attr, WRITE).await?;
-            }
+            let found = Cell::new(Some(attr));
+            let check = async |wanted: &mut SetAttr| {
+                let attr = match found.take() {
+                    Some(attr) => attr,
+                    None => namespace.attr(attr.inode).await?,
+                };
+                if who.prepare(&attr, wanted)? {
+                    self.check(&attr, WRITE).await?;
+                }
+                Ok((!who.is_root()).then_some(attr))
+            };
             self.alone(
                 attr.inode,
-                self.vfs.engine.namespace.set_attr(change, (attr.inode, subject.file()), wanted),
+                namespace.set_attr_checked(change, (attr.inode, subject.file()), &wanted, check),
             )
             .await
             .map(drop)

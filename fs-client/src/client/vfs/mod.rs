@@ -22,11 +22,11 @@ pub(super) use order::{Order, Ticket};
 pub(super) use walk::Subject;
 
 use super::CacheMode;
-use super::permissions::Policy;
 use super::thread::Caller;
 use crate::core::cache::Name;
 use crate::core::removers::{Act, Removers};
 use crate::data::DataClient;
+use crate::engine::permissions::Policy;
 use crate::engine::{Change, Engine, EngineConfig, Listing, OpenFile};
 use crate::interrupt::Interrupt;
 use crate::meta::MetaClient;

@@ -3,9 +3,9 @@
 use super::walk::{Node, replaced, retrying};
 use super::{Call, Subject};
 use crate::client::path::{Last, LastLink, Parent};
-use crate::client::permissions::{READ, SEARCH, WRITE};
 use crate::core::cache::Name;
 use crate::core::removers::Act;
+use crate::engine::permissions::{READ, SEARCH, WRITE};
 use crate::engine::{NewInode, Rename, check_live};
 use crate::os;
 use protocol::meta::{RenameMode, SYMLINK_MAX};

@@ -2,7 +2,7 @@
 
 use super::Call;
 use crate::client::path::{self, Ancestry, LastLink, Parent, Target, Tree};
-use crate::client::permissions::{SEARCH, WRITE};
+use crate::engine::permissions::{SEARCH, WRITE};
 use crate::engine::{OpenFile, check_live};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 

@@ -88,13 +88,19 @@ impl Behind {
     pub(crate) fn defer(
         &mut self,
         now: Duration,
-        (op, qualifier): (&WriteOp, Option<Qualifier>),
+        (op, mut qualifier): (&WriteOp, Option<Qualifier>),
         may_ask: bool,
         is_open: impl Fn(InodeId) -> bool,
     ) -> Checked<Prediction> {
         require(self.is_enabled && self.has_room(now))?;
         self.ask_for_missing(now, op, may_ask)?;
         let moved = self.check(op, is_open)?;
+        if let (WriteOp::Setattr { inode, .. }, Some(Qualifier::Owners { uid, gid })) = (op, qualifier) {
+            let attr = &self.leases[inode].attr;
+            require((attr.uid, attr.gid) == (uid, gid))?;
+            // The lease keeps them.
+            qualifier = None;
+        }
         let (quota, growth) = self.growth(op);
         self.spend(quota, growth, may_ask)?;
         let bytes = CHANGE_BYTES + self.payload(op, moved);

@@ -182,6 +182,13 @@ impl Answers {
         })
     }
 
+    /// Those that force all attributes.
+    pub(crate) fn setters(&self, node: u64) -> impl Iterator<Item = Untaken> {
+        self.of(node)
+            .chain(self.parked.get(&node).copied())
+            .filter(|answer| answer.is_forced() && answer.zeroes())
+    }
+
     pub(crate) fn pending(&self, node: u64, size: u64) -> Pending {
         Pending {
             has_forced: self.parked.contains_key(&node) || self.of(node).any(|answer| answer.is_forced()),

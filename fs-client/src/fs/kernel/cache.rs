@@ -178,7 +178,7 @@ impl ZabFs {
         given.note_size(attr.size);
         match given.lookups {
             0 => given.permissions = SentPermissions::new(Permissions::of(&attr)),
-            _ => _ = given.permissions.offer(Permissions::of(&attr)),
+            _ => given.permissions.offer(Permissions::of(&attr)),
         }
         given.lookups += 1;
         name.into_iter().for_each(|(parent, name)| given.note_place(place_digest(parent, name)));
@@ -210,7 +210,7 @@ impl ZabFs {
         }
         // `fstat` has to come here and wait until stale pages are dropped. The readers of a growing file must be known.
         let must_ask = |node: Rc<FilePages>| node.cached_pages.are_stale() || node.turns().is_watched();
-        if self.pages.find(attr.inode).is_some_and(must_ask) {
+        if self.pages.find(attr.inode).is_some_and(must_ask) || self.may_revert(attr) {
             UNCACHED
         } else {
             self.lend(thread, (attr.inode, None), |now| self.meta.lend_attr(now, attr))

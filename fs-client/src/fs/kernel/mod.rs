@@ -9,6 +9,7 @@
 //! | `timeouts` | revoking those that began late, or stood still |
 //! | `names` | names that other mounts remove or move while the kernel uses them |
 //! | `pages` | the page cache: mappings, write-back, sizes |
+//! | `permissions` | the modes and owners that the kernel checks against |
 //! | `fence`, `stop`, `removals` | refusing changes after the loss of a lock, or of deferred work |
 //! | `memory` | `-o memory` |
 

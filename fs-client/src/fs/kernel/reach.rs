@@ -4,8 +4,8 @@
 //! |---|---|
 //! | the file handle | `CAP_DAC_READ_SEARCH` |
 //! | a descriptor in `/proc` | a visible process that has one |
-//! | a private name in `.zabfs` | a regular file. Like any lookup, it voids the sizes that are on their way |
-//! | the path | a directory, which cannot have a second name |
+//! | a private name in `.zabfs` | no directory. Like any lookup, it voids the sizes that are on their way |
+//! | the path | a special file; or a directory, which cannot have a second name |
 //!
 //! All but the descriptor begin at the mount point. If that is gone, hidden or read-only, they begin at a
 //! [spare mount](crate::fuse::spare), or else above the directory from which the caller has reached the file.
@@ -120,26 +120,6 @@ impl Kernel {
         self.call_in_view((node, inode), caller, correct).await.ok()
     }
 
-    /// Has the kernel ask for the node's attributes, unless it has this mode and these owners. Returns whether it has them
-    /// then; `None` if the file cannot be reached.
-    pub(in crate::fs) async fn correct_permissions(
-        &self,
-        node: u64,
-        caller: u32,
-        attr: Attr,
-        patience: Duration,
-    ) -> Option<bool> {
-        if let Some(model) = self.model.get() {
-            return model.correct_permissions(node, attr, patience).await;
-        }
-        let correct = move |file| processes::correct_permissions(file, &attr, patience);
-        let result = match node == attr.inode.0 {
-            true => self.call_somehow(attr.inode, caller, LOOKUP_TIMEOUT, correct).await,
-            false => self.call_in_view((node, attr.inode), caller, correct).await,
-        };
-        if result == Err(Miss::Late) { Some(false) } else { result.ok() }
-    }
-
     pub(in crate::fs) async fn reaches_in_view(&self, file: (u64, InodeId)) -> bool {
         match self.model.get() {
             Some(model) => model.is_reachable(),
@@ -154,6 +134,12 @@ impl Kernel {
         }
     }
 
+    fn starts(&self, caller: u32) -> impl Iterator<Item = Start> {
+        [Start::Mountpoint, Start::Spare]
+            .into_iter()
+            .chain(self.sees(caller).then_some(Start::Caller(caller)))
+    }
+
     /// Only the private name is sure to lead to a view's node.
     async fn call_in_view<T: Send + 'static>(
         &self,
@@ -161,10 +147,7 @@ impl Kernel {
         caller: u32,
         call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
-        for start in [Start::Mountpoint, Start::Spare]
-            .into_iter()
-            .chain(self.sees(caller).then_some(Start::Caller(caller)))
-        {
+        for start in self.starts(caller) {
             match self.call(inode, (start, Way::PrivateName(node)), LOOKUP_TIMEOUT, call.clone()).await {
                 Err(Miss::Unreachable) => {}
                 result => return result,
@@ -270,24 +253,86 @@ fn knock(file: OwnedFd) -> Option<()> {
 }
 
 impl ZabFs {
+    /// Has the kernel ask for the attributes of the request's node, unless it has this mode and these owners. Returns whether
+    /// it has them then; `None` if the node cannot be reached.
+    pub(in crate::fs) async fn correct_permissions(
+        &self,
+        request: RequestHeader,
+        attr: Attr,
+        patience: Duration,
+    ) -> Option<bool> {
+        if let Some(model) = self.kernel.model.get() {
+            return model.correct_permissions(request.node, attr, patience).await;
+        }
+        let correct = move |file| processes::correct_permissions(file, &attr, patience);
+        let result = self.call_for(request, &attr, correct).await;
+        if result == Err(Miss::Late) { Some(false) } else { result.ok() }
+    }
+
+    /// As [`Kernel::knock`] for the request's node, of any kind. False if it cannot be reached.
+    pub(in crate::fs) async fn knock_for(&self, request: RequestHeader, attr: &Attr) -> bool {
+        match self.kernel.model.get() {
+            Some(model) => model.knock(request.node).await,
+            None => self.call_for(request, attr, knock).await != Err(Miss::Unreachable),
+        }
+    }
+
     /// As [`Kernel::knock`] for a directory.
     pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) -> bool {
-        let (top, outside) = match self.special.node(directory.0) {
-            Some(special::Node::Fenced(view, node)) => (self.views.path(view), self.inode(node)),
-            _ => (Some(Vec::new()), directory),
-        };
-        if (outside == directory || self.kernel.model.get().is_some()) && self.kernel.knock(directory).await {
-            return true;
-        }
-        let Some((top, below)) = top.zip(self.path_in_mount(outside).await) else { return false };
-        let path = [top, below].concat();
-        for start in [Start::Mountpoint, Start::Spare] {
-            if self.kernel.call(outside, (start, Way::Path(path.clone())), Duration::MAX, knock).await.is_ok()
-            {
-                return true;
+        let is_plain = !special::is_local(directory.0) || self.kernel.model.get().is_some();
+        is_plain && self.kernel.knock(directory).await
+            || self.call_by_path(self.node_id(directory), 0, Duration::MAX, knock).await.is_ok()
+    }
+
+    async fn call_for<T: Send + 'static>(
+        &self,
+        RequestHeader { node, pid, .. }: RequestHeader,
+        &Attr { inode, kind, .. }: &Attr,
+        call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
+    ) -> Result<T, Miss> {
+        let has_handle = node == inode.0 && self.kernel.opens_by_handle.get();
+        for start in [Start::Mountpoint, Start::Spare].into_iter().filter(|_| has_handle) {
+            match self.kernel.call(inode, (start, Way::Caller(0)), LOOKUP_TIMEOUT, call.clone()).await {
+                Err(Miss::Unreachable) => {}
+                result => return result,
             }
         }
-        false
+        if kind == FileKind::Directory || special::is_local(inode.0) {
+            self.call_by_path(node, pid, LOOKUP_TIMEOUT, call).await
+        } else if node != inode.0 || self.pages.view_sizes.has_inode(inode) {
+            // A descriptor does not show whether it is a view's.
+            self.kernel.call_in_view((node, inode), pid, call).await
+        } else {
+            self.kernel.call_somehow(inode, pid, LOOKUP_TIMEOUT, call).await
+        }
+    }
+
+    /// For a special file, or a directory, which may be in a view. `caller` may be 0.
+    async fn call_by_path<T: Send + 'static>(
+        &self,
+        node: u64,
+        caller: u32,
+        limit: Duration,
+        call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
+    ) -> Result<T, Miss> {
+        let (top, outside) = match self.special.node(node) {
+            Some(special::Node::Fenced(view, node)) => (self.views.path(view), self.inode(node)),
+            Some(special) => (special.path(), InodeId(node)),
+            None => (Some(Vec::new()), self.inode(node)),
+        };
+        let below = if outside == self.config.root || special::is_local(outside.0) {
+            Some(Vec::new())
+        } else {
+            self.path_in_mount(outside).await
+        };
+        let path = top.zip(below).map(|(top, below)| [top, below].concat()).ok_or(Miss::Unreachable)?;
+        for start in self.kernel.starts(caller) {
+            match self.kernel.call(outside, (start, Way::Path(path.clone())), limit, call.clone()).await {
+                Err(Miss::Unreachable) => {}
+                result => return result,
+            }
+        }
+        Err(Miss::Unreachable)
     }
 
     /// The answer to a LOOKUP of a private name.
@@ -298,7 +343,7 @@ impl ZabFs {
             return Ok(Reply::Entry(entry));
         }
         let attr = self.attr(node).await?;
-        if attr.kind != FileKind::File || !self.names.lending.is_known(node) {
+        if attr.kind == FileKind::Directory || !self.names.lending.is_known(node) {
             return Err(Errno::ENOENT);
         }
         let entry = self.made(thread, attr, None);

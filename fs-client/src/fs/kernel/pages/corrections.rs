@@ -50,8 +50,9 @@ impl ZabFs {
         if self.awaits_creator(request.node) && !os::is_own(request.pid) {
             let _ = timeout(PROOF_TIMEOUT, Box::pin(self.outwait_creator(request.node))).await;
         }
+        self.names.lending.note_acl_copy(request.node, false);
         let mut attr = self.stat(request).await?;
-        if handle.is_none() && self.settle_permissions(request.pid, request.node, &attr).await {
+        if handle.is_none() && self.settle_permissions(request, &attr).await? {
             attr = self.stat(request).await?;
         }
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));

@@ -172,7 +172,7 @@ impl ZabFs {
     }
 
     /// The same, except all that wait for a page.
-    pub(super) async fn outwait_visible(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
+    pub(in crate::fs) async fn outwait_visible(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) {
         let seen = answers.iter().filter(|answer| answer.thread != 0);
         self.outwait(node, seen.copied().map(Awaited::Caller).collect(), |_| false).await;
     }

@@ -78,7 +78,6 @@ pub(in crate::fs) struct PageCache {
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
     pub(in crate::fs) view_sizes: views::ViewSizes,
-    pub(in crate::fs) write_pauses: super::permissions::WritePauses,
 }
 
 impl PageCache {

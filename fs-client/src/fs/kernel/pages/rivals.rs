@@ -11,7 +11,7 @@
 
 use super::FilePages;
 use crate::core::padding::{Sizing, Untaken};
-use crate::fs::{ROOT_NODE, ZabFs};
+use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use protocol::{Attr, FileKind, InodeId};
 use std::rc::Rc;
@@ -53,6 +53,17 @@ impl ZabFs {
         let node = self.pages.get(inode);
         self.outwait_seen(&node, rivals).await;
         let _ = timeout(PROOF_TIMEOUT, self.outwait_unseen(&node, rivals)).await;
+    }
+
+    /// Returns when the visible callers have woken that force a size, and those that are rivals of this one.
+    pub(in crate::fs) async fn outwait_takers(self: &Rc<Self>, id: u64, size: Option<u64>) {
+        let node = self.pages.get(self.inode(id));
+        let forced: Vec<_> = self.pages.answers.borrow().of(id).filter(Untaken::is_forced).collect();
+        self.outwait_visible(&node, &forced).await;
+        if let Some(size) = size {
+            let rivals: Vec<_> = self.pages.answers.borrow().rivals(id, size).collect();
+            self.outwait_seen(&node, &rivals).await;
+        }
     }
 
     /// The rivals of an operation that forces `end`. It has the file's lock, which no unseen one has any more.
@@ -106,7 +117,7 @@ impl ZabFs {
             let awaited = || fs.pages.creations.borrow().awaited_directory(id);
             while let Some(directory) = awaited() {
                 // A directory that the kernel has forgotten is not locked.
-                let is_known = || fs.is_in_kernel(directory) || directory == ROOT_NODE;
+                let is_known = || fs.is_in_kernel(directory);
                 if is_known() && !fs.knock_at_directory(fs.inode(directory)).await && is_known() {
                     fs.note_loose_size(id);
                 }

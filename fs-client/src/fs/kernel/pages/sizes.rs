@@ -2,8 +2,8 @@
 
 use super::FilePages;
 use crate::core::padding::{Sizing, Untaken, Verdict};
-use crate::fs::ZabFs;
 use crate::fs::kernel::cache::Given;
+use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
@@ -42,9 +42,14 @@ impl ZabFs {
             Operation::GetAttr { handle: Some(handle) } if !self.reads_pages(*handle) => {
                 Some((request.node, true))
             }
-            Operation::Fallocate { .. } | Operation::SetAttr(_) | Operation::RemoveXattr { .. } => {
-                Some((request.node, true))
-            }
+            Operation::Fallocate { .. }
+            | Operation::SetAttr(_)
+            | Operation::RemoveXattr { .. }
+            | Operation::Create { .. }
+            | Operation::MkDir { .. }
+            | Operation::Unlink { .. }
+            | Operation::RmDir { .. }
+            | Operation::Rename { .. } => Some((request.node, true)),
             Operation::CopyFileRange { target_node: node, .. } | Operation::Link { source: node, .. } => {
                 Some((*node, true))
             }
@@ -209,7 +214,7 @@ impl ZabFs {
         }
     }
 
-    pub(super) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
+    pub(in crate::fs) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
         let thread = if self.kernel.sees_threads(thread) { thread } else { 0 };
         let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
@@ -223,12 +228,12 @@ impl ZabFs {
         }
     }
 
-    pub(in crate::fs) fn has_forced_answer(&self, node: u64) -> bool {
-        self.pages.answers.borrow().pending(node, 0).has_forced
+    pub(in crate::fs) fn untaken_setters(&self, node: u64) -> Vec<Untaken> {
+        self.pages.answers.borrow().setters(node).collect()
     }
 
     pub(super) fn is_in_kernel(&self, node: u64) -> bool {
-        self.names.lending.is_known(node) || self.special.node(node).is_some()
+        node == ROOT_NODE || self.names.lending.is_known(node) || self.special.node(node).is_some()
     }
 
     /// The file of a node, which may be in a view.

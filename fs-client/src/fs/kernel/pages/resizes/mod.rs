@@ -37,11 +37,16 @@ impl FilePages {
         call.await
     }
 
+    /// Has a copy that runs now return short.
+    pub(in crate::fs) fn hurry_resizes(&self) {
+        self.resizes.is_awaited.set(self.resizes.ended.get() < self.resizes.begun.get());
+    }
+
     /// Returns when those that run now have ended.
     pub(super) async fn outwait_resizes(&self) {
         let (begun, mut backoff) = (self.resizes.begun.get(), pauses());
         while self.resizes.ended.get() < begun {
-            self.resizes.is_awaited.set(true);
+            self.hurry_resizes();
             backoff.wait().await;
         }
     }

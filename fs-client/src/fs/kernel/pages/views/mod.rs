@@ -6,7 +6,6 @@ mod forced;
 mod offers;
 
 use crate::core::padding::ViewSize;
-use crate::core::permissions::SentPermissions;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Interrupt, Operation, Reply, RequestHeader};
 use forced::Resize;
@@ -21,7 +20,6 @@ pub(in crate::fs) struct ViewFile {
     directory: u64,
     size: ViewSize,
     pub(super) has_loose_size: bool,
-    pub(in crate::fs) permissions: SentPermissions,
 }
 
 /// By the view's node, for as long as the kernel has that.
@@ -68,6 +66,9 @@ impl ZabFs {
             return self.resize_in_view(resize, request.pid, answering, &caller).await;
         }
         let reply = answering.await?;
+        if let (Reply::Attributes(attr, _) | Reply::Statx(attr, _), false) = (&reply, has_lock) {
+            self.settle_permissions(RequestHeader { node: id, ..request }, attr).await?;
+        }
         match (&reply, ended) {
             (Reply::Attributes(attr, _) | Reply::Statx(attr, _), Some(ended)) => {
                 self.stat_in_view(offers::Stat { view, id, thread: request.pid, has_lock, ended }, attr)

@@ -2,7 +2,6 @@
 
 use super::ViewFile;
 use crate::core::padding::{Handover, Offer, Sizing, ViewSize};
-use crate::core::permissions::{Permissions, SentPermissions};
 use crate::fs::ZabFs;
 use crate::fs::kernel::pages::corrections::{CORRECTIONS_MAX, patience};
 use crate::fs::kernel::pages::grace::pauses;
@@ -34,9 +33,7 @@ impl ZabFs {
             return;
         }
         let first = sizes.with_file(id, |file| file.directory);
-        let permissions = SentPermissions::new(Permissions::of(&entry.attr));
-        let file =
-            ViewFile { inode, directory, size: ViewSize::new(size), has_loose_size: false, permissions };
+        let file = ViewFile { inode, directory, size: ViewSize::new(size), has_loose_size: false };
         sizes.0.borrow_mut().entry(id).or_insert(file);
         let is_forced = !is_lookup || self.offer_in_view(thread, (id, size), Sizing::Offers) == Known::No;
         if is_forced {
@@ -63,9 +60,6 @@ impl ZabFs {
     /// Returns when the reply with these attributes may follow.
     pub(super) async fn stat_in_view(self: &Rc<Self>, stat: Stat, attr: &Attr) -> Result<(), Errno> {
         let (Stat { id, thread, has_lock, .. }, sizes) = (stat, &self.pages.view_sizes);
-        if !has_lock {
-            self.settle_permissions(thread, id, attr).await;
-        }
         let is_reached = os::is_own(thread) || self.correct_in_view(stat, attr).await;
         self.views.check_open(stat.view)?;
         if !is_reached && !has_lock && !self.kernel.sees_threads(thread) && !self.is_overlapped(stat) {
@@ -139,7 +133,7 @@ impl ZabFs {
     }
 
     /// False if an unseen caller has yet to show that it has woken. The lock that would prove it may be held by whoever asks.
-    pub(in crate::fs) async fn outwait_rivals_in_view(self: &Rc<Self>, id: u64, attr: &Attr) -> bool {
+    async fn outwait_rivals_in_view(self: &Rc<Self>, id: u64, attr: &Attr) -> bool {
         let rivals: Vec<_> = self.pages.answers.borrow().rivals(id, attr.size).collect();
         self.outwait_seen(&self.pages.get(self.inode(id)), &rivals).await;
         let is_proven =

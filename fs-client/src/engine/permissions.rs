@@ -5,22 +5,23 @@ use protocol::meta::{SetAttr, SetTime};
 use protocol::posix_acl::{Acl, is_acl};
 use protocol::{Attr, Errno, FileKind};
 
-pub(super) const READ: u32 = 4;
-pub(super) const WRITE: u32 = 2;
-pub(super) const SEARCH: u32 = 1;
+pub(crate) const READ: u32 = 4;
+pub(crate) const WRITE: u32 = 2;
+pub(crate) const SEARCH: u32 = 1;
 
 /// The user that calls are made as. User 0 has every privilege.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
-    pub(super) uid: u32,
-    pub(super) gid: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
     groups: Vec<u32>,
-    pub(super) umask: u32,
+    pub(crate) umask: u32,
+    is_privileged: bool,
 }
 
 /// Which rights beside the permission bits an extended attribute needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum XattrRule {
+pub(crate) enum XattrRule {
     Granted,
     /// The file's read or write permission decides.
     ByPermissions,
@@ -29,7 +30,12 @@ pub(super) enum XattrRule {
 impl Credentials {
     /// A user with one group and the umask 022.
     pub fn new(uid: u32, gid: u32) -> Self {
-        Self { uid, gid, groups: Vec::new(), umask: 0o022 }
+        Self { uid, gid, groups: Vec::new(), umask: 0o022, is_privileged: uid == 0 }
+    }
+
+    /// One without capabilities, even if it is user 0.
+    pub(crate) fn unprivileged(uid: u32, gid: u32) -> Self {
+        Self { is_privileged: false, ..Self::new(uid, gid) }
     }
 
     /// The effective user, the groups and the umask of this process.
@@ -53,8 +59,8 @@ impl Credentials {
         Self { umask: umask & 0o777, ..self }
     }
 
-    pub(super) fn is_root(&self) -> bool {
-        self.uid == 0
+    pub(crate) fn is_root(&self) -> bool {
+        self.is_privileged
     }
 
     fn is_member(&self, gid: u32) -> bool {
@@ -62,21 +68,21 @@ impl Credentials {
     }
 
     /// Whether the user may have setgid on a file of this group.
-    pub(super) fn may_set_gid(&self, gid: u32) -> bool {
+    pub(crate) fn may_set_gid(&self, gid: u32) -> bool {
         self.is_root() || self.is_member(gid)
     }
 
-    pub(super) fn owns(&self, attr: &Attr) -> bool {
+    pub(crate) fn owns(&self, attr: &Attr) -> bool {
         self.is_root() || self.uid == attr.uid
     }
 
     /// Whether an access ACL of the inode would count for this user.
-    pub(super) fn needs_acl(&self, attr: &Attr) -> bool {
+    pub(crate) fn needs_acl(&self, attr: &Attr) -> bool {
         !self.owns(attr) && attr.mode & 0o070 != 0
     }
 
     /// Whether the user has all of `wanted`. `acl` is the inode's access ACL, if that [counts](Self::needs_acl).
-    pub(super) fn permits(&self, attr: &Attr, acl: Option<&Acl>, wanted: u32) -> bool {
+    pub(crate) fn permits(&self, attr: &Attr, acl: Option<&Acl>, wanted: u32) -> bool {
         let granted = match acl {
             _ if self.is_root() => wanted,
             _ if self.uid == attr.uid => attr.mode >> 6,
@@ -88,20 +94,20 @@ impl Credentials {
     }
 
     /// In a sticky directory only its owner and the entry's may remove or replace the entry.
-    pub(super) fn check_sticky(&self, directory: &Attr, entry: &Attr) -> Result<(), Errno> {
+    pub(crate) fn check_sticky(&self, directory: &Attr, entry: &Attr) -> Result<(), Errno> {
         let is_allowed = directory.mode & libc::S_ISVTX == 0 || self.owns(directory) || self.owns(entry);
         if is_allowed { Ok(()) } else { Err(Errno::EPERM) }
     }
 
     /// The mode of a new file. It would get the group of a setgid directory, which the user must not run programs as.
-    pub(super) fn file_mode(&self, directory: &Attr, mode: u32) -> u32 {
+    pub(crate) fn file_mode(&self, directory: &Attr, mode: u32) -> u32 {
         let runs_as_group = mode & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID | libc::S_IXGRP;
         let is_foreign = directory.mode & libc::S_ISGID != 0 && !self.may_set_gid(directory.gid);
         if runs_as_group && is_foreign { mode & !libc::S_ISGID } else { mode }
     }
 
     /// Checks chown, chmod and utimensat, and adds their side effects. Returns whether write permission is needed too.
-    pub(super) fn prepare(&self, attr: &Attr, change: &mut SetAttr) -> Result<bool, Errno> {
+    pub(crate) fn prepare(&self, attr: &Attr, change: &mut SetAttr) -> Result<bool, Errno> {
         let is_owner = self.uid == attr.uid;
         let may_give = change.uid.is_none_or(|uid| is_owner && uid == attr.uid)
             && change.gid.is_none_or(|gid| is_owner && (gid == attr.gid || self.is_member(gid)));
@@ -121,7 +127,7 @@ impl Credentials {
     }
 
     /// Checks an access to an extended attribute, by its namespace.
-    pub(super) fn xattr_rule(&self, attr: &Attr, name: &[u8], writes: bool) -> Result<XattrRule, Errno> {
+    pub(crate) fn xattr_rule(&self, attr: &Attr, name: &[u8], writes: bool) -> Result<XattrRule, Errno> {
         let granted_if = |is_granted: bool| match (is_granted, writes) {
             (true, _) => Ok(XattrRule::Granted),
             (false, true) => Err(Errno::EPERM),
@@ -144,9 +150,60 @@ impl Credentials {
     }
 }
 
+/// What an inode's owner may do, and others only on conditions.
+pub(crate) enum OwnersRight<'a> {
+    /// To set an ACL, or to remove a name from another user's sticky directory.
+    Exclusive,
+    Link,
+    Change(&'a mut SetAttr),
+}
+
+impl OwnersRight<'_> {
+    /// Any of these gives the right too.
+    pub(crate) fn capabilities(&self) -> u64 {
+        const CHOWN: u64 = 1 << 0;
+        const DAC_OVERRIDE: u64 = 1 << 1;
+        const FOWNER: u64 = 1 << 3;
+        match self {
+            Self::Change(change) if change.uid.or(change.gid).is_some() => CHOWN,
+            Self::Link
+            | Self::Change(SetAttr {
+                mode: None,
+                atime: Some(SetTime::Now),
+                mtime: Some(SetTime::Now),
+                ..
+            }) => FOWNER | DAC_OVERRIDE,
+            Self::Exclusive | Self::Change(_) => FOWNER,
+        }
+    }
+
+    /// False if a change has lost its setgid bit.
+    pub(crate) fn check(
+        self,
+        who: &Credentials,
+        (attr, acl): (&Attr, Option<&Acl>),
+        policy: impl FnOnce() -> Policy,
+    ) -> Result<bool, Errno> {
+        match self {
+            Self::Exclusive if !who.owns(attr) => Err(Errno::EPERM),
+            Self::Link if policy().check_link(who, attr)? && !who.permits(attr, acl, READ | WRITE) => {
+                Err(Errno::EPERM)
+            }
+            Self::Exclusive | Self::Link => Ok(true),
+            Self::Change(change) => {
+                let mut allowed = change.clone();
+                if who.prepare(attr, &mut allowed)? && !who.permits(attr, acl, WRITE) {
+                    return Err(Errno::EACCES);
+                }
+                Ok(std::mem::replace(&mut change.mode, allowed.mode) == allowed.mode)
+            }
+        }
+    }
+}
+
 /// The machine's rules against traps in shared directories, which a mount's kernel would apply: the sysctls `protected_*`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Policy {
+pub(crate) struct Policy {
     hardlinks: bool,
     symlinks: bool,
     regular: u32,
@@ -154,7 +211,7 @@ pub(super) struct Policy {
 
 impl Policy {
     /// Debian's values stand in for those that cannot be read.
-    pub(super) fn of_machine() -> Self {
+    pub(crate) fn of_machine() -> Self {
         let is_on = |what| os::protection_level(what) != Some(0);
         Self {
             hardlinks: is_on("hardlinks"),
@@ -164,7 +221,7 @@ impl Policy {
     }
 
     /// Checks a new link to a file. Returns whether the user needs read and write permission for it.
-    pub(super) fn check_link(self, who: &Credentials, source: &Attr) -> Result<bool, Errno> {
+    pub(crate) fn check_link(self, who: &Credentials, source: &Attr) -> Result<bool, Errno> {
         let runs_as_group = source.mode & (libc::S_ISGID | libc::S_IXGRP) == libc::S_ISGID | libc::S_IXGRP;
         match self.hardlinks && !who.owns(source) {
             true if source.kind != FileKind::File || source.mode & libc::S_ISUID != 0 || runs_as_group => {
@@ -175,12 +232,12 @@ impl Policy {
     }
 
     /// Checks following a symbolic link at the end of a path.
-    pub(super) fn check_follow(self, who: &Credentials, directory: &Attr, link: &Attr) -> Result<(), Errno> {
+    pub(crate) fn check_follow(self, who: &Credentials, directory: &Attr, link: &Attr) -> Result<(), Errno> {
         if self.symlinks && is_planted(who, directory, link, 0o002) { Err(Errno::EACCES) } else { Ok(()) }
     }
 
     /// Checks `O_CREAT` on a name that exists.
-    pub(super) fn check_create(self, who: &Credentials, directory: &Attr, file: &Attr) -> Result<(), Errno> {
+    pub(crate) fn check_create(self, who: &Credentials, directory: &Attr, file: &Attr) -> Result<(), Errno> {
         let writers = match file.kind {
             FileKind::File => [0, 0o002, 0o022][self.regular.min(2) as usize],
             FileKind::Directory => 0,
