@@ -239,6 +239,7 @@ fn starved_threads_uncover_nothing_stale() {
         "MappingsKeepTheirBytes",
         "StatShowsGrowth",
         "AccessFollowsModes",
+        "FormerOwnersChangeNothing",
         "LateTimeoutsAreRevoked",
         "RenamesCarryNoStaleName",
     ];

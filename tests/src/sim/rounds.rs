@@ -91,7 +91,7 @@ impl World {
                 self.demand_revoked_timeouts()?;
             }
         }
-        Ok(())
+        self.demand_current_permissions()
     }
 
     fn heal(&mut self) {

@@ -22,6 +22,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::cached_pages_show_the_file", (240, 600), pages),
     ("outages::unseen_callers_uncover_no_padding", (240, 600), unseen),
     ("outages::views_follow_changes_outside_them", (240, 600), views),
+    ("outages::access_follows_chmod_and_chown_elsewhere", (240, 600), permissions),
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
@@ -121,6 +122,26 @@ fn views(scene: &Scene) -> anyhow::Result<()> {
     ]
     .into_iter()
     .try_for_each(|case| stage.play("views", case, &[&command]))
+}
+
+fn permissions(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "suid")?;
+    let (command, server) = (command(&stage)?, stage.pid(&Target::Server(Server::data(1)))?);
+    for case in [
+        "a_former_owner_changes_nothing",
+        "a_queue_follows_too",
+        "a_starved_stat_keeps_no_old_mode_of_a_directory",
+        "a_starved_touch_brings_no_old_mode_back",
+        "allocations_keep_no_old_mode",
+    ] {
+        stage.play("permissions", case, &[&command])?;
+    }
+    for mode in ["full", "strict"] {
+        stage.play_in(mode, "permissions", "a_racing_owner_makes_no_setuid_file_for_root", &[])?;
+        stage.mounts.reverse();
+    }
+    stage.mounts.reverse();
+    stage.play("permissions", "a_check_waits_for_a_blocked_resize", &[&server])
 }
 
 fn results(scene: &Scene) -> anyhow::Result<()> {

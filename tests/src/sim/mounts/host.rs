@@ -148,7 +148,7 @@ impl Host {
     /// Starts a process, if the machine has its mount.
     pub(super) fn spawn<F: Future<Output = ()> + 'static>(&self, program: impl FnOnce(Process) -> F) {
         let Some(Mounted { kernel, .. }) = &self.mounted else { return };
-        let caller = Caller { pid: self.env.fresh_value() as u32, gid: 0 };
+        let caller = Caller { pid: self.env.fresh_value() as u32, uid: 0, gid: 0 };
         kernel.executor.spawn(program(Process {
             env: self.env.clone(),
             kernel: kernel.clone(),

@@ -16,8 +16,10 @@ pub(super) enum Invariant {
     ReadsEndWithTheFile,
     /// Beside an extension on its own mount, `stat` shows the growth that another mount has finished.
     StatShowsGrowth,
-    /// After a GETATTR beside a write, the kernel checks access against the mode that another mount has set.
+    /// After a GETATTR beside other calls, the kernel checks access against the mode that another mount has set.
     AccessFollowsModes,
+    /// A user's `chmod` takes no effect after another mount has given the file away.
+    FormerOwnersChangeNothing,
     /// A size that a caller takes late zeroes no mapped byte of a file that only grows.
     MappingsKeepTheirBytes,
     /// A change whose caller got no result takes effect before its session ends, or never.

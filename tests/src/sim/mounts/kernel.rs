@@ -55,6 +55,7 @@ type Queue = Rc<RefCell<VecDeque<Message>>>;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller {
     pub(super) pid: u32,
+    pub(super) uid: u32,
     pub(super) gid: u32,
 }
 
@@ -67,12 +68,13 @@ pub(super) struct Stat {
     pub(super) ctime: Timestamp,
     pub(super) mode: u32,
     pub(super) nlink: u32,
+    pub(super) uid: u32,
     pub(super) gid: u32,
 }
 
 impl From<Attr> for Stat {
-    fn from(Attr { inode, size, mtime, ctime, mode, nlink, gid, .. }: Attr) -> Self {
-        Self { inode: inode.0, size, mtime, ctime, mode, nlink, gid }
+    fn from(Attr { inode, size, mtime, ctime, mode, nlink, uid, gid, .. }: Attr) -> Self {
+        Self { inode: inode.0, size, mtime, ctime, mode, nlink, uid, gid }
     }
 }
 
@@ -222,7 +224,7 @@ impl Kernel {
         self.env.log(|| {
             format!("kernel {} pid {} #{unique} node {node}: {}", self.mount, caller.pid, brief(&operation))
         });
-        let header = RequestHeader { unique, node, uid: 0, gid: caller.gid, pid: caller.pid };
+        let header = RequestHeader { unique, node, uid: caller.uid, gid: caller.gid, pid: caller.pid };
         let (reply, receiver) = oneshot::channel();
         self.queue.borrow_mut().push_back(Message::Request {
             header,
@@ -540,7 +542,7 @@ impl simulation::Kernel for Notifier {
         let (kernel, (sender, is_taken)) = (self.0.clone(), oneshot::channel());
         self.0.executor.spawn(async move {
             let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
-            let is_current = |stat: Stat| (stat.mode, stat.gid) == (attr.mode, attr.gid);
+            let is_current = |stat: Stat| (stat.mode, stat.uid, stat.gid) == (attr.mode, attr.uid, attr.gid);
             kernel.correct(&inode, is_current, patience).await;
             let _ = sender.send(is_current(inode.stat.get()));
         });

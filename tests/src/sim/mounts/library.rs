@@ -64,6 +64,7 @@ fn stat_of(metadata: Metadata) -> Stat {
         ctime: stamp(metadata.changed()),
         mode: metadata.permissions(),
         nlink: metadata.nlink(),
+        uid: metadata.uid(),
         gid: metadata.gid(),
     }
 }

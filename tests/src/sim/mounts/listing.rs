@@ -46,6 +46,7 @@ fn found(entry: &[u8]) -> Found {
         ctime: Timestamp { seconds: u64_at(entry, 80) as i64, nanoseconds: u32_at(entry, 96) },
         mode: u32_at(entry, 100) & 0o7777,
         nlink: u32_at(entry, 104),
+        uid: u32_at(entry, 108),
         gid: u32_at(entry, 112),
     };
     Found {

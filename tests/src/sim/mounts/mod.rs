@@ -33,6 +33,7 @@ mod mappings;
 mod models;
 mod mtimes;
 mod operator;
+mod permissions;
 mod process;
 mod reads;
 mod resizes;

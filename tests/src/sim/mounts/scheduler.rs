@@ -80,7 +80,7 @@ impl Scheduler {
     }
 
     pub(super) fn new_daemon_thread(&self) -> Caller {
-        Caller { pid: DAEMON_PID - 1 - self.next_number() % DAEMON_THREADS, gid: 0 }
+        Caller { pid: DAEMON_PID - 1 - self.next_number() % DAEMON_THREADS, uid: 0, gid: 0 }
     }
 
     /// `None` if the daemon is gone.
@@ -117,7 +117,7 @@ impl Kernel {
 
     /// Passes the descriptor to a new thread, of which the daemon hears nothing.
     pub(super) fn hand_over(&self, file: &File) -> Caller {
-        let heir = Caller { pid: self.env.fresh_value() as u32, gid: 0 };
+        let heir = Caller { pid: self.env.fresh_value() as u32, uid: 0, gid: 0 };
         self.scheduler.descriptors.borrow_mut().insert(file.handle, (file.dentry.inode.node, heir.pid));
         heir
     }

@@ -171,7 +171,12 @@ impl Kernel {
     }
 
     /// Each step checks permissions, for which it needs attributes.
-    async fn directory(&self, caller: Caller, path: &str, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+    pub(super) async fn directory(
+        &self,
+        caller: Caller,
+        path: &str,
+        distrust: bool,
+    ) -> Result<Rc<Dentry>, Errno> {
         let mut directory = Rc::new(Dentry { inode: self.root.clone(), expires: Cell::default() });
         self.attributes(caller, &self.root, None).await?;
         for name in path.split_terminator('/') {
@@ -181,7 +186,12 @@ impl Kernel {
         Ok(directory)
     }
 
-    async fn resolve(&self, caller: Caller, path: &Path, distrust: bool) -> Result<Rc<Dentry>, Errno> {
+    pub(super) async fn resolve(
+        &self,
+        caller: Caller,
+        path: &Path,
+        distrust: bool,
+    ) -> Result<Rc<Dentry>, Errno> {
         let directory = self.directory(caller, &path.directory, distrust).await?;
         self.lookup(caller, &directory.inode, &path.name, distrust).await
     }
@@ -259,8 +269,16 @@ impl Kernel {
         self.attributes(caller, &file.dentry.inode, None).await
     }
 
-    async fn setattr(&self, caller: Caller, inode: &Rc<Inode>, change: SetAttr) -> Result<(), Errno> {
+    pub(super) async fn setattr(
+        &self,
+        caller: Caller,
+        inode: &Rc<Inode>,
+        change: SetAttr,
+    ) -> Result<(), Errno> {
         let _lock = inode.lock.write().await;
+        if caller.uid != 0 && caller.uid != inode.stat.get().uid {
+            return Err(Errno::EPERM);
+        }
         inode.truncation.set(change.size);
         if change.size.is_some() {
             self.preempt(caller).await;

@@ -120,7 +120,7 @@ async fn starve(process: &Process, scene: &Rc<Scene>) -> Result<(), Errno> {
     let pid = if stall == Stall::Unseen { 0 } else { env.fresh_value() as u32 };
     // That disk answers when this function has returned.
     let (_hung_disk, disk_answer) = tokio::sync::oneshot::channel::<()>();
-    let (starved, has_run) = (Caller { pid, gid: 0 }, Rc::new(Cell::new(false)));
+    let (starved, has_run) = (Caller { pid, uid: 0, gid: 0 }, Rc::new(Cell::new(false)));
     let borrower = (starved.pid, scene.old.get());
     kernel.scheduler.borrowers.borrow_mut().insert(borrower, (stall, 400 + env.below(2 * TERM_MS)));
     let (machine, path, ran) = (kernel.clone(), scene.path("file"), has_run.clone());
