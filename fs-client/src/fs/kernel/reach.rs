@@ -315,24 +315,28 @@ impl ZabFs {
         limit: Duration,
         call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
-        let (top, outside) = match self.special.node(node) {
-            Some(special::Node::Fenced(view, node)) => (self.views.path(view), self.inode(node)),
-            Some(special) => (special.path(), InodeId(node)),
-            None => (Some(Vec::new()), self.inode(node)),
-        };
-        let below = if outside == self.config.root || special::is_local(outside.0) {
-            Some(Vec::new())
-        } else {
-            self.path_in_mount(outside).await
-        };
-        let path = top.zip(below).map(|(top, below)| [top, below].concat()).ok_or(Miss::Unreachable)?;
+        let (path, inode) = self.path_of(node).await.ok_or(Miss::Unreachable)?;
         for start in self.kernel.starts(caller) {
-            match self.kernel.call(outside, (start, Way::Path(path.clone())), limit, call.clone()).await {
+            match self.kernel.call(inode, (start, Way::Path(path.clone())), limit, call.clone()).await {
                 Err(Miss::Unreachable) => {}
                 result => return result,
             }
         }
-        Err(Miss::Unreachable)
+        let has_moved = self.path_of(node).await.is_some_and(|(current, _)| current != path);
+        Err(if has_moved { Miss::Late } else { Miss::Unreachable })
+    }
+
+    /// Below the mount point, with the inode's number that `stat` shows there.
+    async fn path_of(&self, node: u64) -> Option<(Vec<u8>, InodeId)> {
+        let (mut path, inode) = match self.special.node(node) {
+            Some(special::Node::Fenced(view, node)) => (self.views.path(view)?, self.inode(node)),
+            Some(special) => return Some((special.path()?, InodeId(node))),
+            None => (Vec::new(), self.inode(node)),
+        };
+        if inode != self.config.root {
+            path.extend(self.path_in_mount(inode).await?);
+        }
+        Some((path, inode))
     }
 
     /// The answer to a LOOKUP of a private name.
