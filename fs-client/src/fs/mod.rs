@@ -58,7 +58,7 @@ use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
 use kernel::pages::PageCache;
-use kernel::permissions::{KernelPermissions, sizing_of};
+use kernel::permissions::sizing_of;
 use open::Opening;
 use protocol::{Attr, Errno, InodeId};
 use std::cell::{Cell, RefCell};
@@ -131,7 +131,6 @@ pub struct ZabFs {
     pub(crate) fence: Fence,
     names: Names,
     pages: PageCache,
-    permissions: KernelPermissions,
     views: fenced::Views,
     state: MountState,
 }
@@ -154,7 +153,6 @@ impl ZabFs {
             kernel: Kernel::default(),
             fence: Fence::default(),
             names: Names::default(),
-            permissions: KernelPermissions::default(),
             pages: PageCache::default(),
             views: fenced::Views::default(),
             state: MountState::default(),
@@ -516,7 +514,7 @@ impl Filesystem for ZabFs {
             self.special.forget(node, lookups);
             if self.special.node(node).is_none() {
                 self.pages.forget(node);
-                self.permissions.forget(node);
+                self.kernel.permissions.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
             self.pages.forget(node);

@@ -63,6 +63,7 @@ pub(crate) struct Kernel {
     opens_by_handle: Cell<bool>,
     limitations: Cell<Limitations>,
     watchdog: OnceCell<Option<Watchdog>>,
+    pub(in crate::fs) permissions: permissions::KernelPermissions,
 }
 
 impl Kernel {

@@ -49,7 +49,7 @@ impl ZabFs {
     /// Returns when a knock may be answered. Until then it has the inode's lock, so no write voids an attempt.
     pub(in crate::fs) async fn hold_knock(&self, node: u64) {
         let mut backoff = pauses();
-        while self.permissions.has(node, Role::Excluder) {
+        while self.kernel.permissions.has(node, Role::Excluder) {
             backoff.wait().await;
         }
     }
@@ -93,7 +93,7 @@ impl Correction<'_> {
     /// One at a time: all walks through a directory may come at once, and each attempt takes threads.
     async fn attempt(&mut self, attempt: Attempt) -> Finding {
         let (fs, node, begun, mut backoff) = (self.fs, self.request.node, os::boottime(), pauses());
-        let is_busy = || fs.permissions.has(node, Role::Corrector);
+        let is_busy = || fs.kernel.permissions.has(node, Role::Corrector);
         while is_busy() && os::boottime() < begun + ATTEMPT_TIMEOUT {
             backoff.wait().await;
         }
@@ -122,7 +122,7 @@ impl Correction<'_> {
     /// Asks for the inode's lock, and waits for its known holders. It does not wait for the lock, which this caller may hold.
     async fn lock(&self) {
         let (fs, request @ RequestHeader { node, .. }) = (self.fs, self.request);
-        if !fs.permissions.has(node, Role::Knocker) && !self.cannot_lock.get() {
+        if !fs.kernel.permissions.has(node, Role::Knocker) && !self.cannot_lock.get() {
             let knocker = fs.take_role(node, Role::Knocker, request);
             let (fs, attr, cannot_lock) = (fs.clone(), self.attr, self.cannot_lock.clone());
             spawn_local(async move {
@@ -137,7 +137,7 @@ impl Correction<'_> {
 
     /// Returns when the other requests are answered that have the node's lock now, in a role up to `last`.
     async fn outwait_requests(&self, last: Role) {
-        let (permissions, mut backoff) = (&self.fs.permissions, pauses());
+        let (permissions, mut backoff) = (&self.fs.kernel.permissions, pauses());
         for holder in permissions.requests(self.request.node, Role::Setter..=last) {
             while holder.2 != self.request.unique && permissions.roles.borrow().contains(&holder) {
                 self.fs.pages.get(self.attr.inode).hurry_resizes();

@@ -48,7 +48,7 @@ pub(in crate::fs) struct RoleGuard(Rc<ZabFs>, (u64, Role, u64));
 
 impl Drop for RoleGuard {
     fn drop(&mut self) {
-        self.0.permissions.roles.borrow_mut().remove(&self.1);
+        self.0.kernel.permissions.roles.borrow_mut().remove(&self.1);
     }
 }
 
@@ -82,7 +82,7 @@ pub(in crate::fs) fn sizing_of(operation: &Operation) -> Sizing {
 impl ZabFs {
     fn with_permissions<T>(&self, node: u64, act: impl FnOnce(&mut SentPermissions) -> T) -> Option<T> {
         if node == ROOT_NODE || special::is_local(node) {
-            return self.permissions.unlent.borrow_mut().get_mut(&node).map(act);
+            return self.kernel.permissions.unlent.borrow_mut().get_mut(&node).map(act);
         }
         let mut result = None;
         self.names.lending.amend(node, |given| result = Some(act(&mut given.permissions)));
@@ -90,7 +90,7 @@ impl ZabFs {
     }
 
     fn take_role(self: &Rc<Self>, node: u64, role: Role, request: RequestHeader) -> RoleGuard {
-        self.permissions.roles.borrow_mut().insert((node, role, request.unique));
+        self.kernel.permissions.roles.borrow_mut().insert((node, role, request.unique));
         RoleGuard(self.clone(), (node, role, request.unique))
     }
 
@@ -124,7 +124,7 @@ impl ZabFs {
                     Some(Node::Fenced(..) | Node::Family(_) | Node::Named(..))
                 ))
         {
-            self.permissions.unlent.borrow_mut().insert(node, SentPermissions::new(permissions));
+            self.kernel.permissions.unlent.borrow_mut().insert(node, SentPermissions::new(permissions));
         }
     }
 
@@ -156,7 +156,7 @@ impl ZabFs {
 
     /// Whether a caller that forces attributes has yet to wake.
     fn has_setter(&self, node: u64) -> bool {
-        self.permissions.has(node, Role::Setter) || !self.untaken_setters(node).is_empty()
+        self.kernel.permissions.has(node, Role::Setter) || !self.untaken_setters(node).is_empty()
     }
 
     /// Whether such a caller may replace these by older ones. Then the kernel has to ask before each check.
