@@ -72,7 +72,7 @@ impl World {
             self.demand_rest(self.time + HEALING_MS)?;
             self.begin_round()?;
             if self.time >= simulated_ms {
-                return Ok(());
+                return self.demand_current_permissions();
             }
         }
     }

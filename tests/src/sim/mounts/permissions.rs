@@ -5,10 +5,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use fs_client::fuse::operation::{SetAttr, TimeOrNow};
+use fs_client::fuse::{Operation, Reply};
 use protocol::Errno;
 
 use super::invariant::Invariant;
-use super::kernel::{Caller, Inode};
+use super::kernel::{Caller, Inode, Kernel};
 use super::process::Process;
 use super::syscalls::{File, Path};
 use super::views::View;
@@ -86,6 +87,20 @@ async fn take_part(process: Process, shared: Rc<Shared>, is_changer: bool) {
 /// The mount cannot see one in four.
 fn new_caller(Process { env, caller, .. }: &Process) -> Caller {
     Caller { pid: if env.chance(250) { 0 } else { env.fresh_value() as u32 }, ..*caller }
+}
+
+/// Its caller may be starved before it takes the answer.
+async fn touch(kernel: &Kernel, caller: Caller, inode: &Rc<Inode>) -> Result<(), Errno> {
+    let _lock = inode.lock.write().await;
+    let change = Operation::SetAttr(SetAttr { atime: Some(TimeOrNow::Now), ..SetAttr::default() });
+    let Reply::Attributes(attr, valid) = kernel.request(caller, inode.node, change).await? else {
+        return Err(Errno(libc::EPROTO));
+    };
+    if kernel.env.chance(300) {
+        kernel.starve(caller).await;
+    }
+    kernel.take_attributes(caller, inode, (attr.into(), valid), None).await;
+    Ok(())
 }
 
 impl Shared {
@@ -180,11 +195,7 @@ impl Shared {
     async fn disturb(&self, process: &Process, inode: &Rc<Inode>, file: &File) -> Result<(), Errno> {
         let (Process { env, kernel, .. }, caller) = (process, new_caller(process));
         match env.below(if self.is_directory { 3 } else { 5 }) {
-            0 => {
-                kernel
-                    .setattr(caller, inode, SetAttr { atime: Some(TimeOrNow::Now), ..SetAttr::default() })
-                    .await
-            }
+            0 => touch(kernel, caller, inode).await,
             1 | 2 => kernel.attributes(caller, inode, None).await.map(drop),
             3 => kernel.ftruncate(caller, file, env.below(100)).await,
             _ => kernel.write(caller, file, Some(env.below(100)), filled(1, u64::MAX)).await,
