@@ -70,10 +70,12 @@ impl World {
             self.demand_service_beside_the_sick()?;
             self.demand_rollbacks()?;
             self.demand_rest(self.time + HEALING_MS)?;
-            self.begin_round()?;
             if self.time >= simulated_ms {
-                return self.demand_current_permissions();
+                self.demand_current_permissions()?;
+                self.demand_rest(self.time + HEALING_MS)?;
+                return self.begin_round();
             }
+            self.begin_round()?;
         }
     }
 
