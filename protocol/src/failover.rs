@@ -30,7 +30,8 @@ impl PrimaryLease {
     }
 }
 
-/// A primary's request to make a member certain again that was only away, so that it can take over.
+/// A request to make a member certain again that was only away, so that it can take over. The primary asks; if there is
+/// none, the member itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Reinstatement {

@@ -1,4 +1,4 @@
-//! Asks the metadata leader for the [reinstatements](protocol::failover::Reinstatement) that primaries want.
+//! Asks the metadata leader for the [reinstatements](protocol::failover::Reinstatement) that replicas want.
 
 use super::Driver;
 use crate::pg::Replica;

@@ -16,6 +16,7 @@
 //! | `read` | what both do alike in reading, and when a member may answer |
 //! | `lost`, `primary/lost` | blocks that no replica can read, and the backfills that go on without them |
 //! | `primary/rollback` | corrupt writes that another member can still undo |
+//! | `absence` | when a member that was away may lead in place of the last certain one |
 //! | `survey` | where a file has data |
 //! | `versions`, `primary/versions` | what chunks held at earlier revisions |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
@@ -26,6 +27,7 @@
 //! * A copy with a fill marker acknowledges nothing beyond the marker's base, and never leads.
 //! * A member takes messages only of the newest configuration version that it knows, of one link, in order.
 
+mod absence;
 mod copy;
 mod fences;
 mod group;
@@ -79,6 +81,7 @@ const CLOCKS_DIFFER_S: u64 = 3600;
 pub struct Replica {
     group: Group,
     role: Role,
+    absence: absence::Absence,
     /// What came while the store was busy, in order.
     inbox: VecDeque<(DataServerId, PeerMessage, Bytes)>,
     /// The pool was removed: nobody needs what lies here.
@@ -138,6 +141,7 @@ impl Replica {
         Replica {
             group,
             role: Role::Outside,
+            absence: absence::Absence::default(),
             inbox: VecDeque::new(),
             orphaned: false,
             stray_since: None,
@@ -171,11 +175,16 @@ impl Replica {
 
     /// What to ask the metadata leader for, about once a second.
     pub fn wanted_reinstatement(&self) -> Option<Reinstatement> {
-        if let Role::Primary(primary) = &self.role { primary.wanted_reinstatement(&self.group) } else { None }
+        match &self.role {
+            Role::Primary(primary) => primary.wanted_reinstatement(&self.group),
+            Role::Member(_) => self.absence.wanted_reinstatement(&self.group),
+            Role::Outside => None,
+        }
     }
 
     /// The leader has answered with [`NotReinstated`](protocol::call::Reply::NotReinstated), or is too old to be asked.
     pub fn handle_not_reinstated(&mut self, cx: &mut Context<'_>, asked: Reinstatement) {
+        self.absence.note_refusal(asked);
         if let Role::Primary(primary) = &mut self.role
             && asked.version == self.group.version()
         {
@@ -186,6 +195,15 @@ impl Replica {
     /// Position up to which this store holds everything.
     pub fn position(&self) -> Position {
         self.group.copy.fill.as_ref().map_or(self.group.copy.head(), |fill| fill.base)
+    }
+
+    /// The sequence up to which all certain members are known to have the log.
+    fn committed(&self) -> u64 {
+        self.group.copy.committed.max(match &self.role {
+            Role::Primary(primary) => primary.committed(),
+            Role::Member(member) => member.committed().unwrap_or(0).min(self.position().sequence),
+            Role::Outside => 0,
+        })
     }
 
     /// For the registration of its server.
@@ -264,6 +282,7 @@ impl Replica {
     /// The map changed, or was received for the first time.
     pub fn handle_view(&mut self, cx: &mut Context<'_>, view: GroupView) {
         let config = view.config.clone();
+        self.absence.note_map(&self.group, config.version, self.committed());
         let known = std::mem::replace(&mut self.group.view, view);
         if known.config.version > config.version {
             // A peer told of a newer configuration before the map did.
@@ -552,13 +571,8 @@ impl Replica {
         let config = self.group.config();
         let member = config.member(me.server).is_some_and(|member| me.is(member));
         let leads = member && config.primary == Some(me.server) && config.in_sync_member(me.server).is_some();
+        self.group.copy.committed = self.committed();
         let old = std::mem::replace(&mut self.role, Role::Outside);
-        let committed = match &old {
-            Role::Primary(primary) => primary.committed(),
-            Role::Member(member) => member.committed().unwrap_or(0).min(self.position().sequence),
-            Role::Outside => 0,
-        };
-        self.group.copy.committed = self.group.copy.committed.max(committed);
         if !leads {
             self.group.payloads = lost::Payloads::default();
         }

@@ -137,7 +137,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// Not while the member is silent: the planner would make it uncertain again.
     pub(super) fn reinstate(&mut self, client: ClientId, asked: Reinstatement) -> Flow {
         self.session(client)?;
-        let (primary, server) = (self.data_server(client), asked.server);
+        let (from, server) = (self.data_server(client), asked.server);
         let is_up = self.core.machine.map().data_servers.get(&server).is_some_and(|info| info.up);
         if !is_up || self.core.leader.failovers.noticed.contains_key(&server) {
             return Err(MetaError::Refused(format!("data server {server} is not back yet")));
@@ -146,7 +146,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             true => Step::Say(Ok(MetaReply::Done)),
             false => Step::Answer(Reply::NotReinstated(asked)),
         };
-        self.change(|prep| prep.reinstate(primary, asked), answer)
+        self.change(|prep| prep.reinstate(from, asked), answer)
     }
 
     pub(super) fn failover_warnings(&self) -> Vec<String> {

@@ -393,6 +393,7 @@ impl Metadata {
         let was_absent = self.absent.remove(&server);
         if was_absent {
             self.take_over_with(pg, server, false);
+            self.appoint(pg);
         }
         Some(was_absent)
     }

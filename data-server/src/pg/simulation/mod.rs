@@ -16,6 +16,7 @@
 //! One seed is one run: `SEED=17 cargo test -p data-server --lib pg::simulation` repeats one. `SEEDS=100000` runs so
 //! many, `FIRST=500000` begins there.
 
+mod absence;
 mod check;
 mod clients;
 mod failover;

@@ -4,7 +4,8 @@
 //! the new primary goes too, the member is certain again.
 //!
 //! After that it still lacks nothing that was acknowledged, until the group has `min_size` certain members. So a primary
-//! that cannot read the last writes may have it *reinstated*, and hand over to it.
+//! that cannot read the last writes may have it *reinstated*, and hand over to it. If the primary goes, the member may ask
+//! for that itself.
 
 use super::version::cluster_version;
 use super::{Prep, Result};
@@ -49,7 +50,10 @@ impl Prep<'_> {
     /// Makes the member certain and begins a takeover. False if it may lack acknowledged writes.
     pub(crate) fn reinstate(&mut self, from: DataServerId, asked: Reinstatement) -> Result<bool> {
         let Reinstatement { pg, version, server, .. } = asked;
-        let mut config = self.group_led_by(from, pg, version)?;
+        let mut config = match self.group(pg)? {
+            Some(config) if (config.primary, config.version, from) == (None, version, server) => config,
+            _ => self.group_led_by(from, pg, version)?,
+        };
         let Absent { servers, earlier, .. } = self.absences(pg)?;
         if !is_uncertain(&config, server) || !(servers.contains(&server) || earlier.contains(&server)) {
             return Ok(false);

@@ -346,7 +346,7 @@ impl Prep<'_> {
         Ok(groups)
     }
 
-    fn group(&self, pg: PgId) -> Result<Option<PgConfig>> {
+    pub(super) fn group(&self, pg: PgId) -> Result<Option<PgConfig>> {
         self.load(&key::pg(pg))
     }
 

@@ -197,3 +197,26 @@ fn a_member_that_is_away_is_remembered_through_other_changes() {
     farm.pass(500, &[]);
     assert_eq!(is_reinstated(&mut farm, pg), Some(true));
 }
+
+#[test]
+fn a_member_that_was_only_away_asks_for_itself_when_the_primary_is_lost() {
+    for (clean, min_size) in [(true, 2), (false, 2), (true, 1)] {
+        let (mut farm, pg) = taking_over_from_a_stalled_server();
+        let ask = |farm: &mut Farm, from: u32| {
+            let asked =
+                protocol::failover::Reinstatement::new(pg, farm.map().pgs[&pg].version, DataServerId(1));
+            farm.call(farm.servers[&from], Request::Reinstate(asked))
+                .ok()
+                .map(|reply| reply != Reply::NotReinstated(asked))
+        };
+        farm.pass(500, &[1]);
+        restart(&mut farm, 1, clean);
+        farm.set_pool(2, min_size);
+        assert_eq!(ask(&mut farm, 1), None, "there is a primary");
+        farm.pass(12_000, &[2]);
+        let lacks_nothing = clean && min_size == 2;
+        assert_eq!([3, 1].map(|from| ask(&mut farm, from)), [None, Some(lacks_nothing)]);
+        farm.pass(500, &[2]);
+        assert_eq!(farm.map().pgs[&pg].primary, lacks_nothing.then_some(DataServerId(1)));
+    }
+}

@@ -67,7 +67,7 @@ impl World {
     fn infect(&mut self, illness: Illness, [sick, other]: [u32; 2], mount: u32) -> Result<(), String> {
         match illness {
             Illness::StallThenDeath => {
-                let until = self.time + self.rng.between(1_000, 6_000);
+                let until = self.time + self.rng.between(1_000, 12_000);
                 self.ways.paused_until.insert(DATA_SERVERS + other, until);
                 self.run_until(until - 1)?;
                 self.end_data_server(sick, End::Killed)?;
