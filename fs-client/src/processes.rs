@@ -326,6 +326,12 @@ pub(crate) fn keeps_set_id(thread: u32) -> Option<bool> {
     has_capability(thread, CAP_FSETID)
 }
 
+/// Likewise for `CAP_LINUX_IMMUTABLE`, and `None` as for [`rights_of`].
+pub(crate) fn may_change_flags(thread: u32, uid: u32) -> Option<bool> {
+    const CAP_LINUX_IMMUTABLE: u64 = 1 << 9;
+    rights_of(thread, uid, uid).and_then(|_| has_capability(thread, CAP_LINUX_IMMUTABLE))
+}
+
 fn has_capability(thread: u32, capability: u64) -> Option<bool> {
     let effective = u64::from_str_radix(&crate::os::status_field(thread, "CapEff:")?, 16).ok()?;
     // Readable by everyone, unlike the link to the namespace itself.
@@ -337,6 +343,8 @@ fn has_capability(thread: u32, capability: u64) -> Option<bool> {
 pub(crate) struct Rights {
     pub(crate) groups: Vec<u32>,
     pub(crate) capabilities: u64,
+    /// It is in another user namespace, so its capabilities depend on the owner.
+    pub(crate) is_confined: bool,
 }
 
 /// Those of a thread for a file of `owner`. `None` if it cannot be seen, or acts as another user than `uid`, as below overlayfs.
@@ -349,9 +357,10 @@ pub(crate) fn rights_of(thread: u32, uid: u32, owner: u32) -> Option<Rights> {
     let has_owner =
         |line: &str| matches!(numbers(line)[..], [_, first, count] if owner.wrapping_sub(first) < count);
     let mapped = users(&thread.to_string());
-    let is_mapped = mapped == users("self") || mapped.lines().any(has_owner);
+    let is_confined = mapped != users("self");
+    let is_mapped = !is_confined || mapped.lines().any(has_owner);
     let capabilities = if is_mapped { u64::from_str_radix(&field("CapEff:")?, 16).ok()? } else { 0 };
-    Some(Rights { groups: numbers(&field("Groups:")?), capabilities })
+    Some(Rights { groups: numbers(&field("Groups:")?), capabilities, is_confined })
 }
 
 fn numbered_entries(directory: &str) -> Vec<u32> {

@@ -7,9 +7,11 @@ use crate::batch::{Batch, Batched};
 use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
-use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push};
+use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push, WriteOp};
 use crate::object;
+use crate::precondition::Precondition;
 use crate::qualifier::Qualifier;
+use crate::version::PRECONDITIONS;
 use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +23,7 @@ pub struct Call {
     pub request: Request,
     /// From [`Reply::Queued`].
     pub ticket: Option<QueueTicket>,
-    /// Refines the operation of a [`MetaRequest::Write`] or a [`Request::ChangeLease`].
+    /// Refines the operation of a [`MetaRequest::Write`], a [`Request::ConditionalWrite`] or a [`Request::ChangeLease`].
     pub qualifier: Option<Qualifier>,
 }
 
@@ -44,6 +46,18 @@ impl Call {
             Request::ExtendedBatch { sequence, low_water, batch, .. } if version < crate::version::TERMS => {
                 Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
             }
+            &Request::ConditionalWrite { sequence, low_water, ref op, .. } if version < PRECONDITIONS => {
+                Request::Meta(MetaRequest::Write { sequence, low_water, op: op.clone() })
+            }
+            &Request::Coordinate {
+                sequence,
+                low_water,
+                op: coordination::Op::ReplacePermissions { ref subject, new, .. },
+            } if version < PRECONDITIONS => Request::Coordinate {
+                sequence,
+                low_water,
+                op: coordination::Op::SetPermissions(subject.clone(), new),
+            },
             _ if qualifier == self.qualifier => return None,
             request => request.clone(),
         };
@@ -185,6 +199,18 @@ pub enum Request {
     /// Since [`ABSENT_MEMBERS`](crate::version::ABSENT_MEMBERS) → [`MetaReply::Done`] or [`Reply::NotReinstated`]. After an
     /// error it may succeed later.
     Reinstate(crate::failover::Reinstatement),
+    /// A [`MetaRequest::Write`] that fails with `EAGAIN` if it would succeed, but a precondition is not met. Since
+    /// [`PRECONDITIONS`] → as there
+    ConditionalWrite {
+        /// As there, and from the same series.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The change.
+        op: WriteOp,
+        /// At most [`PRECONDITIONS_MAX`](crate::precondition::PRECONDITIONS_MAX).
+        preconditions: Vec<Precondition>,
+    },
 }
 
 /// A successful answer to a [`Call`].

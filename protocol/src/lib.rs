@@ -6,7 +6,7 @@
 //! | [`id`], [`name`], [`attr`], [`errno`] | the vocabulary |
 //! | [`meta`] | client and data server → metadata cluster |
 //! | [`call`], [`lease`] | a session's calls, and the leases that they carry |
-//! | [`qualifier`], [`handle`] | what refines a change; what a handle is for |
+//! | [`qualifier`], [`precondition`], [`handle`] | what refines a change; what it depends on; what a handle is for |
 //! | [`posix_acl`], [`inode_flags`] | access control lists; the flags of chattr(1) |
 //! | [`znode`] | the exported directory as znodes |
 //! | [`coordination`] | queues, barriers, services, watches and transactions |
@@ -65,6 +65,7 @@ pub mod mutant;
 pub mod name;
 pub mod object;
 pub mod posix_acl;
+pub mod precondition;
 pub mod presence;
 pub mod qualifier;
 pub mod quota;

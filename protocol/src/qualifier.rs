@@ -26,13 +26,6 @@ pub enum Qualifier {
     Written(crate::Timestamp),
     /// Of an unlink, rmdir or rename: who removes the name.
     Removal(crate::trash::Removal),
-    /// Of a change of attributes: the owners that its permission was checked against. With others it fails with `EAGAIN`.
-    Owners {
-        /// User.
-        uid: u32,
-        /// Group.
-        gid: u32,
-    },
 }
 
 impl Qualifier {
@@ -44,7 +37,6 @@ impl Qualifier {
             }
             Self::Written(_) => crate::version::WRITE_TIMES,
             Self::Removal(_) => crate::version::REMOVALS,
-            Self::Owners { .. } => crate::version::CHECKED_OWNERS,
         }
     }
 

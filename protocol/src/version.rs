@@ -26,8 +26,9 @@ pub const AUTOSCALING: u16 = 23;
 pub const STALE_SESSIONS: u16 = 24;
 /// From this version on a connection carries [`Qualifier::Written`](crate::qualifier::Qualifier::Written).
 pub const WRITE_TIMES: u16 = 24;
-/// From this version on a connection carries [`Qualifier::Owners`](crate::qualifier::Qualifier::Owners).
-pub const CHECKED_OWNERS: u16 = 24;
+/// From this version on a connection carries [`Request::ConditionalWrite`](crate::call::Request::ConditionalWrite) and
+/// [`Op::ReplacePermissions`](crate::coordination::Op::ReplacePermissions).
+pub const PRECONDITIONS: u16 = 24;
 /// From this version on a connection carries [`Removal`](crate::trash::Removal)s and surveys of the trash, and a cluster
 /// records the former and counts the size of its trash.
 pub const REMOVALS: u16 = 24;

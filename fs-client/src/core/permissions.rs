@@ -3,12 +3,18 @@
 //! The kernel sends a GETATTR before it checks access, but then checks against its inode. That still has the old mode if a
 //! write, an invalidation or another answer has made it discard this one. It takes the answer to a SETATTR however late.
 
-use protocol::{Attr, FileKind};
+use super::cache::Name;
+use protocol::precondition::AclDigest;
+use protocol::{Attr, FileKind, InodeId};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// For all attempts of one caller, without the waits for servers and for visible threads.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const STICKY: u16 = 0o1000;
+const SETGID: u16 = 0o2000;
+/// Removals that the kernel may be repeating at one time. Beyond it the oldest caller gets ESTALE.
+const REMOVALS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Permissions {
@@ -27,9 +33,35 @@ impl Permissions {
         self.mode ^ STICKY
     }
 
-    fn owners(self) -> (u32, u32) {
+    pub(crate) fn owners(self) -> (u32, u32) {
         (self.uid, self.gid)
     }
+
+    /// Setgid restricts the modes of new files. The first bit for the group puts an ACL in force, which may deny.
+    fn allows_all_of(self, before: Self) -> bool {
+        let enables_acl = before.mode & 0o070 == 0 && self.mode & 0o070 != 0;
+        self.owners() == before.owners()
+            && (before.grants() ^ SETGID) & !(self.grants() ^ SETGID) == 0
+            && !(enables_acl && before.mode & 0o002 != 0)
+    }
+
+    /// Whether the kernel reads the access ACL for this user.
+    pub(crate) fn needs_acl(self, uid: u32) -> bool {
+        self.uid != uid && self.mode & 0o070 != 0
+    }
+
+    /// Whether the user may remove only its own entries of this directory.
+    pub(crate) fn is_sticky_for(self, uid: u32) -> bool {
+        self.mode & STICKY != 0 && self.uid != uid
+    }
+}
+
+/// What a check depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Grounds {
+    Owners,
+    /// The mode and the ACL too. Such a caller has the inode's lock from its check to its answer.
+    Access,
 }
 
 /// Why the kernel may have others than the last.
@@ -51,6 +83,10 @@ pub(crate) struct SentPermissions {
     doubt: Option<Doubt>,
     /// Another mount has changed the owners. A call that the kernel checked before may come at any later time.
     had_other_owners: bool,
+    /// Likewise for any change that may have taken a right away.
+    had_other_access: bool,
+    /// `None` until the kernel asks.
+    acl: Option<AclDigest>,
     changes: u32,
 }
 
@@ -103,14 +139,19 @@ impl SentPermissions {
             grants: earlier.grants | before.grants(),
         });
         self.had_other_owners |= has_new_owners;
+        self.had_other_access |= !permissions.allows_all_of(before);
         self.changes = self.changes.wrapping_add(1);
+    }
+
+    pub(crate) fn offer_acl(&mut self, acl: AclDigest) {
+        self.had_other_access |= self.acl.replace(acl).is_some_and(|before| before != acl);
     }
 
     /// A call that has the inode's lock will [`force`](Self::force) these, unless it is abandoned.
     pub(crate) fn announce(&mut self, permissions: Permissions) {
-        let had_other_owners = self.had_other_owners;
+        let before = (self.had_other_owners, self.had_other_access);
         self.offer(permissions);
-        self.had_other_owners = had_other_owners;
+        (self.had_other_owners, self.had_other_access) = before;
     }
 
     /// The kernel takes these in any case.
@@ -156,20 +197,61 @@ impl SentPermissions {
         self.doubt.is_none()
     }
 
-    /// Whether the kernel has checked every call against these owners.
-    pub(crate) fn has_only_owners_of(&self, current: Permissions) -> bool {
-        let is_abandoned = self.doubt.is_some_and(|doubt| doubt.has_other_owners && !doubt.is_due);
-        !self.had_other_owners && !is_abandoned && self.last.owners() == current.owners()
+    pub(crate) fn last(&self) -> (Permissions, Option<AclDigest>) {
+        (self.last, self.acl)
     }
 
-    /// A caller repeats its call, for the kernel to check it again.
-    pub(crate) fn forget_other_owners(&mut self) {
-        self.had_other_owners &= self.doubt.is_some();
+    /// Whether the kernel has checked every call against these.
+    pub(crate) fn has_only(
+        &self,
+        grounds: Grounds,
+        (current, acl): (Permissions, Option<AclDigest>),
+    ) -> bool {
+        let doubt = self.doubt.filter(|doubt| !doubt.is_due);
+        match grounds {
+            Grounds::Owners => {
+                !self.had_other_owners
+                    && doubt.is_none_or(|doubt| !doubt.has_other_owners)
+                    && self.last.owners() == current.owners()
+            }
+            Grounds::Access => {
+                !self.had_other_access
+                    && doubt.is_none()
+                    && self.last == current
+                    && (acl.is_none() || acl == self.acl)
+            }
+        }
     }
 
-    /// Whether the user may remove only its own entries of this directory.
-    pub(crate) fn is_sticky_for(&self, uid: u32) -> bool {
-        self.last.mode & STICKY != 0 && self.last.uid != uid
+    /// The one caller that may have been checked against others is checked again.
+    pub(crate) fn forget_others(&mut self, grounds: Grounds) {
+        match grounds {
+            Grounds::Owners => self.had_other_owners &= self.doubt.is_some(),
+            Grounds::Access => self.had_other_access &= self.doubt.is_some(),
+        }
+    }
+}
+
+/// Removals of another user's entry from a sticky directory that were sent back to the kernel. If one comes again, the
+/// kernel has allowed it for that very inode.
+#[derive(Debug, Default)]
+pub(crate) struct StickyRemovals(VecDeque<(u32, Name, InodeId)>);
+
+impl StickyRemovals {
+    /// Notes the user's call if it is the first.
+    pub(crate) fn is_repeated(&mut self, uid: u32, name: &Name, entry: &Attr) -> bool {
+        let removal = (uid, name.clone(), entry.inode);
+        if self.0.contains(&removal) {
+            return true;
+        }
+        self.0.truncate(REMOVALS_MAX - 1);
+        self.0.push_front(removal);
+        false
+    }
+
+    /// The kernel learns what has this name now.
+    pub(crate) fn note_entry(&mut self, name: (InodeId, &[u8]), found: Option<InodeId>) {
+        self.0.retain(|(_, noted, inode)| (noted.0, noted.1.as_bytes()) != name || Some(*inode) == found);
     }
 }
 
@@ -239,13 +321,47 @@ mod tests {
     #[test]
     fn another_mounts_chown_is_remembered_after_the_kernel_has_taken_it() {
         let mut sent = SentPermissions::new(OPEN);
-        assert_eq!([CLOSED, GIVEN].map(|it| sent.has_only_owners_of(it)), [true, false]);
+        assert_eq!([CLOSED, GIVEN].map(|it| sent.has_only(Grounds::Owners, (it, None))), [true, false]);
         sent.offer(GIVEN);
-        sent.forget_other_owners();
+        sent.forget_others(Grounds::Owners);
         step(&mut sent, GIVEN, Taken, 1);
-        assert!(!sent.has_only_owners_of(GIVEN));
-        sent.forget_other_owners();
+        assert!(!sent.has_only(Grounds::Owners, (GIVEN, None)));
+        sent.forget_others(Grounds::Owners);
         sent.force(OPEN);
-        assert!(sent.has_only_owners_of(OPEN));
+        assert!(sent.has_only(Grounds::Owners, (OPEN, None)));
+    }
+
+    #[test]
+    fn another_mounts_chmod_is_remembered_until_a_change_has_the_lock() {
+        let mut sent = SentPermissions::new(OPEN);
+        step(&mut sent, CLOSED, Taken, 1);
+        assert_eq!(
+            [Grounds::Owners, Grounds::Access].map(|it| sent.has_only(it, sent.last())),
+            [true, false]
+        );
+        sent.forget_others(Grounds::Access);
+        sent.force(OPEN);
+        assert!(sent.has_only(Grounds::Access, (OPEN, None)));
+    }
+
+    #[test]
+    fn a_grant_voids_no_check() {
+        let with = |mode| Permissions { mode, ..OPEN };
+        let changes = [(0o700, 0o777), (0o3777, 0o777), (0o777, 0o1777), (0o777, 0o2777), (0o707, 0o777)];
+        assert_eq!(
+            changes.map(|(old, new)| with(new).allows_all_of(with(old))),
+            [true, true, false, false, false]
+        );
+    }
+
+    #[test]
+    fn a_removal_is_repeated_only_while_the_kernel_finds_the_same_inode() {
+        let (mut removals, entry) = (StickyRemovals::default(), crate::engine::testing::attr(5, 0));
+        let name = (InodeId(2), protocol::EntryName::new("f").unwrap());
+        let after_lookup = |found: Option<u64>| {
+            removals.note_entry((name.0, b"f"), found.map(InodeId));
+            removals.is_repeated(7, &name, &entry)
+        };
+        assert_eq!([Some(5), Some(5), None, Some(6)].map(after_lookup), [false, true, false, false]);
     }
 }

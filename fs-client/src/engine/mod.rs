@@ -8,11 +8,13 @@
 //! | [`Snapshots`] | `.snap`, and everything below it | |
 //! | [`Locks`] | acquire, release, delegation | |
 //! | [`permissions`] | Linux's rules of access, for the front ends | |
+//! | [`Approval`] | ties a check of permissions to its change | |
 //!
 //! A front end does what a kernel does for a local file system. It resolves paths and checks permissions. It runs one append,
 //! truncation or other change of a file's size at a time, and a rename alone in its directories. It polls every call to its
 //! end, and holds back later calls that conflict with one whose caller is gone.
 
+mod approval;
 mod contents;
 mod files;
 mod locks;
@@ -23,6 +25,7 @@ mod snapshots;
 #[cfg(test)]
 pub(crate) mod testing;
 
+pub(crate) use approval::{Approval, rechecking};
 pub(crate) use contents::{Allocation, Contents, CopyRange, Position, Write};
 pub(crate) use files::{Files, Lost, OpenFile, OpenMode};
 pub(crate) use locks::{LockClass, Locks, RELEASE_TIMEOUT, Release};
@@ -70,6 +73,7 @@ pub(crate) struct Change<'a> {
     /// The same if a lock may have been held. Without one, other changes may go on in the next session.
     binding: Option<u64>,
     caller: &'a Interrupt,
+    approval: Option<&'a Approval>,
 }
 
 /// One session's engine.
@@ -140,7 +144,12 @@ impl Engine {
     /// Begins a change. Nothing may be awaited between the front end's check for lost locks and this.
     pub(crate) fn begin<'a>(&self, caller: &'a Interrupt) -> Result<Change<'a>, Errno> {
         self.check_writable()?;
-        Ok(Change { generation: self.meta.generation(), binding: self.locks.binding(), caller })
+        Ok(Change {
+            generation: self.meta.generation(),
+            binding: self.locks.binding(),
+            caller,
+            approval: None,
+        })
     }
 
     /// Opens an existing file. With a `truncation` it is emptied; the flag says whether that clears setuid and setgid.

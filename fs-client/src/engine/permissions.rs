@@ -94,9 +94,10 @@ impl Credentials {
     }
 
     /// In a sticky directory only its owner and the entry's may remove or replace the entry.
-    pub(crate) fn check_sticky(&self, directory: &Attr, entry: &Attr) -> Result<(), Errno> {
-        let is_allowed = directory.mode & libc::S_ISVTX == 0 || self.owns(directory) || self.owns(entry);
-        if is_allowed { Ok(()) } else { Err(Errno::EPERM) }
+    /// Returns whether the right depends on the entry's owner.
+    pub(crate) fn check_sticky(&self, directory: &Attr, entry: Option<&Attr>) -> Result<bool, Errno> {
+        let applies = directory.mode & libc::S_ISVTX != 0 && !self.owns(directory);
+        if applies && entry.is_some_and(|entry| !self.owns(entry)) { Err(Errno::EPERM) } else { Ok(applies) }
     }
 
     /// The mode of a new file. It would get the group of a setgid directory, which the user must not run programs as.
@@ -146,57 +147,6 @@ impl Credentials {
                 granted_if(false)
             }
             _ => Ok(XattrRule::ByPermissions),
-        }
-    }
-}
-
-/// What an inode's owner may do, and others only on conditions.
-pub(crate) enum OwnersRight<'a> {
-    /// To set an ACL, or to remove a name from another user's sticky directory.
-    Exclusive,
-    Link,
-    Change(&'a mut SetAttr),
-}
-
-impl OwnersRight<'_> {
-    /// Any of these gives the right too.
-    pub(crate) fn capabilities(&self) -> u64 {
-        const CHOWN: u64 = 1 << 0;
-        const DAC_OVERRIDE: u64 = 1 << 1;
-        const FOWNER: u64 = 1 << 3;
-        match self {
-            Self::Change(change) if change.uid.or(change.gid).is_some() => CHOWN,
-            Self::Link
-            | Self::Change(SetAttr {
-                mode: None,
-                atime: Some(SetTime::Now),
-                mtime: Some(SetTime::Now),
-                ..
-            }) => FOWNER | DAC_OVERRIDE,
-            Self::Exclusive | Self::Change(_) => FOWNER,
-        }
-    }
-
-    /// False if a change has lost its setgid bit.
-    pub(crate) fn check(
-        self,
-        who: &Credentials,
-        (attr, acl): (&Attr, Option<&Acl>),
-        policy: impl FnOnce() -> Policy,
-    ) -> Result<bool, Errno> {
-        match self {
-            Self::Exclusive if !who.owns(attr) => Err(Errno::EPERM),
-            Self::Link if policy().check_link(who, attr)? && !who.permits(attr, acl, READ | WRITE) => {
-                Err(Errno::EPERM)
-            }
-            Self::Exclusive | Self::Link => Ok(true),
-            Self::Change(change) => {
-                let mut allowed = change.clone();
-                if who.prepare(attr, &mut allowed)? && !who.permits(attr, acl, WRITE) {
-                    return Err(Errno::EACCES);
-                }
-                Ok(std::mem::replace(&mut change.mode, allowed.mode) == allowed.mode)
-            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Attributes of inodes and of the whole file system.
 
 use super::kernel::pages::WHOLE_FILE;
+use super::kernel::permissions::{Need, Right};
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
@@ -105,10 +106,14 @@ impl ZabFs {
             self.outlast_changes(node).await;
         }
         let (namespace, subject, wanted) = (&self.engine.namespace, (self.inode(node), open), wanted(change));
-        let check = async |wanted: &mut _| self.check_change(request, wanted).await;
         let attr = match size {
             Some(_) => self.pages.get(subject.0).resize(namespace.set_attr(begun, subject, wanted)).await?,
-            None => namespace.set_attr_checked(begun, subject, &wanted, check).await?,
+            None => {
+                let set = async |approval| {
+                    namespace.set_attr(begun.approved(&approval), subject, wanted.clone()).await
+                };
+                self.checked(request, &[Need::Right(subject.0, Right::Change(&wanted))], set).await?
+            }
         };
         self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;

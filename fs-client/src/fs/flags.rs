@@ -6,7 +6,8 @@
 #![allow(clippy::host_endian_bytes, reason = "the arguments of an ioctl are in this machine's byte order")]
 
 use super::{Answer, ZabFs};
-use crate::fuse::{Interrupt, Reply};
+use crate::fuse::{Interrupt, Reply, RequestHeader};
+use crate::processes;
 use protocol::Errno;
 use protocol::inode_flags::Flags;
 use std::rc::Rc;
@@ -41,7 +42,7 @@ fn wanted_flags(command: u32, input: &[u8]) -> Result<Flags, Errno> {
 impl ZabFs {
     pub(super) async fn ioctl(
         self: &Rc<Self>,
-        node: u64,
+        request @ RequestHeader { node, .. }: RequestHeader,
         command: u32,
         (input, output_size): (&[u8], u32),
         caller: &Interrupt,
@@ -52,7 +53,7 @@ impl ZabFs {
                 (self.meta.flags(self.inode(node)).await?.bits() >> shift).to_ne_bytes().to_vec()
             }
             SET_FLAGS | SET_FSXATTR => {
-                self.set_flags(node, wanted_flags(command, input)?, caller).await?;
+                self.set_flags(request, wanted_flags(command, input)?, caller).await?;
                 Vec::new()
             }
             _ => return Err(Errno::ENOTTY),
@@ -61,8 +62,23 @@ impl ZabFs {
         Ok(Reply::Ioctl(0, output.into()))
     }
 
-    async fn set_flags(self: &Rc<Self>, node: u64, flags: Flags, caller: &Interrupt) -> Result<(), Errno> {
-        let change = self.engine.begin(caller)?;
+    async fn set_flags(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        flags: Flags,
+        caller: &Interrupt,
+    ) -> Result<(), Errno> {
+        let (node, change) = (request.node, self.engine.begin(caller)?);
+        // The kernel lets an owner set the flags that it has just read. That must not undo another mount's change.
+        let is_privileged =
+            self.kernel.device().and_then(|_| processes::may_change_flags(request.pid, request.uid));
+        if !is_privileged.unwrap_or(request.uid == 0) {
+            return if self.meta.flags(self.inode(node)).await? == flags {
+                Ok(())
+            } else {
+                Err(Errno::EPERM)
+            };
+        }
         // What was written before must not be refused later.
         self.fetch_mapped_pages(node, caller).await?;
         self.outlast_changes(node).await;

@@ -58,7 +58,8 @@ use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
 use kernel::pages::PageCache;
-use kernel::permissions::sizing_of;
+pub(crate) use kernel::permissions::Right;
+use kernel::permissions::{reads_acl, sizing_of};
 use open::Opening;
 use protocol::{Attr, Errno, InodeId};
 use std::cell::{Cell, RefCell};
@@ -329,9 +330,6 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.check_running(request.pid, &operation)?;
-        if self.needs_owner(request, &operation) {
-            Box::pin(self.check_owners(request, &operation)).await?;
-        }
         let node = request.node;
         let growth = self.note_growth(request, &operation);
         self.note_act(request, &operation);
@@ -424,17 +422,11 @@ impl ZabFs {
             }
             Operation::Fsync { handle, .. } => Box::pin(self.fsync(handle)).await,
             Operation::SetXattr { name, value, flags, kill_sgid } => {
-                self.setxattr(node, name, &value, (flags, kill_sgid), &interrupt).await
+                Box::pin(self.setxattr(request, name, &value, (flags, kill_sgid), &interrupt)).await
             }
             Operation::GetXattr { name, size } => self.getxattr(node, name, size).await,
             Operation::ListXattr { size } => self.listxattr(request, size).await,
-            Operation::RemoveXattr { name } => {
-                self.engine
-                    .namespace
-                    .remove_xattr(self.engine.begin(&interrupt)?, self.inode(node), name)
-                    .await?;
-                Ok(Reply::Done)
-            }
+            Operation::RemoveXattr { name } => Box::pin(self.removexattr(request, name, &interrupt)).await,
             Operation::OpenDir { flags } => Ok(self.opendir(node, flags)),
             Operation::ReadDir { handle, offset, size, plus } => {
                 Box::pin(self.readdir(request, handle, offset, size, plus)).await
@@ -457,7 +449,7 @@ impl ZabFs {
             }
             Operation::SyncFs => Box::pin(self.sync_for_kernel(request)).await,
             Operation::Ioctl { command, input, output_size, .. } => {
-                Box::pin(self.ioctl(node, command, (&input, output_size), &interrupt)).await
+                Box::pin(self.ioctl(request, command, (&input, output_size), &interrupt)).await
             }
             Operation::Seek { handle, offset, whence } => {
                 Box::pin(self.seek(node, handle, (offset, whence), &interrupt)).await
@@ -495,7 +487,7 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
-        let (sizing, caller) = (sizing_of(&operation), interrupt.clone());
+        let (sizing, is_acl, caller) = (sizing_of(&operation), reads_acl(&operation), interrupt.clone());
         let answer = self.clone().answer(request, operation, interrupt).await;
         if let Ok(reply) = &answer {
             self.note_permissions(
@@ -503,6 +495,9 @@ impl Filesystem for ZabFs {
                 reply,
                 if caller.is_abandoned() { Sizing::Offers } else { sizing },
             );
+        }
+        if is_acl {
+            self.note_acl(request.node, &answer);
         }
         self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);

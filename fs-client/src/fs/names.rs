@@ -1,6 +1,7 @@
 //! Names: looking up, making, removing, moving.
 
 use super::kernel::cache::place_digest;
+use super::kernel::permissions::{Need, Right};
 use super::{Answer, ZabFs};
 use crate::core::cache::Name;
 use crate::engine::{NewInode, Rename};
@@ -21,7 +22,9 @@ impl ZabFs {
             return Ok(Reply::Entry(self.special_root()));
         }
         let arrived = self.meta.earliest_request();
-        let attr = self.look_again(request.pid, async || self.look(request.node, &name).await).await?;
+        let found = self.look_again(request.pid, async || self.look(request.node, &name).await).await;
+        let attr = found
+            .inspect_err(|_| self.kernel.permissions.note_entry((self.inode(request.node), &name), None))?;
         if crate::engine::is_alias(attr.inode) {
             return Ok(Reply::Entry(self.snapshot_entry(self.inode(request.node), attr)));
         }
@@ -51,7 +54,7 @@ impl ZabFs {
     }
 
     pub(super) async fn symlink(
-        &self,
+        self: &Rc<Self>,
         request: RequestHeader,
         name: Vec<u8>,
         target: Vec<u8>,
@@ -63,7 +66,7 @@ impl ZabFs {
     }
 
     pub(super) async fn mknod(
-        &self,
+        self: &Rc<Self>,
         request: RequestHeader,
         name: Vec<u8>,
         mode: (u32, u32),
@@ -80,7 +83,7 @@ impl ZabFs {
     }
 
     pub(super) async fn mkdir(
-        &self,
+        self: &Rc<Self>,
         request: RequestHeader,
         name: Vec<u8>,
         mode: (u32, u32),
@@ -90,9 +93,18 @@ impl ZabFs {
             .await
     }
 
-    async fn make(&self, request: RequestHeader, name: Vec<u8>, new: NewInode, caller: &Interrupt) -> Answer {
+    async fn make(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        new: NewInode,
+        caller: &Interrupt,
+    ) -> Answer {
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
-        let attr = self.engine.namespace.make(change, place.clone(), new).await?;
+        let make = async |approval| {
+            self.engine.namespace.make(change.approved(&approval), place.clone(), new.clone()).await
+        };
+        let attr = self.checked(request, &[Need::Right(place.0, Right::Entries(new.mode))], make).await?;
         self.note_creation(request, &attr);
         Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
     }
@@ -108,7 +120,12 @@ impl ZabFs {
             return Err(self.special.refusal(source));
         }
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
-        let attr = self.engine.namespace.link(change, self.inode(source), place.clone()).await?;
+        let source = self.inode(source);
+        let needs = [Need::Right(source, Right::Link), Need::Right(place.0, Right::Entries(0))];
+        let link = async |approval| {
+            self.engine.namespace.link(change.approved(&approval), source, place.clone()).await
+        };
+        let attr = self.checked(request, &needs, link).await?;
         self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, false, caller).await;
         Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
@@ -129,7 +146,11 @@ impl ZabFs {
             self.names.removers.borrow_mut().remove(os::boottime(), (request.pid, place.0), os::process_of);
         let names = [place.clone()];
         let must_yield = self.must_yield(request.pid, &names);
-        let removed = self.engine.namespace.remove(change, place, (is_directory, removal), must_yield).await;
+        let remove = async |approval| {
+            let change = change.approved(&approval);
+            self.engine.namespace.remove(change, place.clone(), (is_directory, removal), &must_yield).await
+        };
+        let removed = self.checked(request, &[Need::Take(&place)], remove).await;
         self.end_name_change((request.pid, caller), &names, removed)
     }
 
@@ -162,8 +183,17 @@ impl ZabFs {
         let whiteout = (flags & libc::RENAME_WHITEOUT != 0).then_some((request.uid, request.gid));
         let removal = self.names.removers.borrow_mut().replace();
         let rename = Rename { from, to, mode, expects_target: moved[1].is_some(), whiteout, removal };
-        let renamed =
-            self.engine.namespace.rename(change, &rename, self.must_yield(request.pid, &places)).await;
+        let target = match mode {
+            RenameMode::NoReplace => Need::Right(rename.to.0, Right::Entries(0)),
+            RenameMode::Replace | RenameMode::Exchange => Need::Take(&rename.to),
+        };
+        let renamed = {
+            let must_yield = self.must_yield(request.pid, &places);
+            let send = async |approval| {
+                self.engine.namespace.rename(change.approved(&approval), &rename, &must_yield).await
+            };
+            self.checked(request, &[Need::Take(&rename.from), target], send).await
+        };
         self.end_name_change((request.pid, caller), &places, renamed)?;
         self.move_timeout(&rename.from, &rename.to);
         if mode == RenameMode::Exchange {

@@ -2,6 +2,7 @@
 
 use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kernel::pages::{FilePages, WHOLE_FILE};
+use super::kernel::permissions::{Need, Right};
 use super::{Answer, ZabFs};
 use crate::engine::{Change, NewInode, OpenFile, OpenMode, Release};
 use crate::fuse::abi::fopen;
@@ -113,9 +114,16 @@ impl ZabFs {
     ) -> Answer {
         let change = self.engine.begin(opening.caller)?;
         let (parent, name) = self.new_name(opening.request.node, name)?;
-        for _ in 0..RACES_MAX {
+        let create = async |approval| {
             let (place, writes) = ((parent, name.clone()), opening.mode().writes);
-            match self.engine.namespace.create(change, place, opening.new_file(mode), writes).await {
+            self.engine
+                .namespace
+                .create(change.approved(&approval), place, opening.new_file(mode), writes)
+                .await
+        };
+        for _ in 0..RACES_MAX {
+            match self.checked(opening.request, &[Need::Right(parent, Right::Entries(mode.0))], &create).await
+            {
                 Ok((attr, file)) => {
                     self.note_creation(opening.request, &attr);
                     return Ok(Reply::Created(

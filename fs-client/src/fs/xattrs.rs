@@ -1,5 +1,6 @@
 //! Extended attributes.
 
+use super::kernel::permissions::{Need, Right};
 use super::{Answer, ROOT_NODE, ZabFs};
 use crate::engine::Namespace;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
@@ -13,13 +14,13 @@ use std::rc::Rc;
 impl ZabFs {
     pub(super) async fn setxattr(
         self: &Rc<Self>,
-        node: u64,
+        request: RequestHeader,
         name: Vec<u8>,
         value: &[u8],
         (flags, clears_setgid): (u32, bool),
         caller: &Interrupt,
     ) -> Answer {
-        let change = self.engine.begin(caller)?;
+        let (node, change) = (request.node, self.engine.begin(caller)?);
         let mode = match flags as i32 {
             0 => XattrMode::Either,
             libc::XATTR_CREATE => XattrMode::Create,
@@ -31,10 +32,26 @@ impl ZabFs {
             self.fetch_mapped_pages(node, caller).await?;
             self.outlast_changes(node).await;
         }
-        self.engine
-            .namespace
-            .set_xattr(change, self.inode(node), (name, value), (mode, clears_setgid))
-            .await?;
+        let (namespace, inode) = (&self.engine.namespace, self.inode(node));
+        self.checked(request, &[Need::Right(inode, Right::Xattr(&name))], async |approval| {
+            let approval = approval.clearing_setgid(clears_setgid);
+            namespace.set_xattr(change.approved(&approval), inode, (name.clone(), value), mode).await
+        })
+        .await?;
+        Ok(Reply::Done)
+    }
+
+    pub(super) async fn removexattr(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        name: Vec<u8>,
+        caller: &Interrupt,
+    ) -> Answer {
+        let (inode, change) = (self.inode(request.node), self.engine.begin(caller)?);
+        self.checked(request, &[Need::Right(inode, Right::Xattr(&name))], async |approval| {
+            self.engine.namespace.remove_xattr(change.approved(&approval), inode, name.clone()).await
+        })
+        .await?;
         Ok(Reply::Done)
     }
 

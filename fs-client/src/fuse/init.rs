@@ -81,6 +81,11 @@ impl Granted {
         self.version <= (7, 45) || !self.missing().is_empty()
     }
 
+    /// Whether the mount is without `default_permissions`.
+    pub(crate) fn ignores_permissions(&self) -> bool {
+        (self.offered - self.granted).contains(InitFlags::FUSE_POSIX_ACL)
+    }
+
     /// Wanted but not offered: an older kernel.
     pub fn missing(&self) -> InitFlags {
         wanted() & !self.granted & !(self.offered & InitFlags::FUSE_POSIX_ACL)

@@ -187,7 +187,7 @@ impl MetaClient {
     pub(crate) async fn defer(
         &self,
         generation: Option<u64>,
-        Qualified { op, qualifier }: &Qualified,
+        Qualified { op, qualifier, preconditions }: &Qualified,
     ) -> Result<Option<MetaReply>, MetaFailure> {
         self.check_privilege(op)?;
         // A reference is announced with the batch, if the kernel has not dropped it by then.
@@ -195,8 +195,9 @@ impl MetaClient {
             let handles = &self.state.borrow().handles;
             handles.iter().any(|(handle, open)| *open == inode && Purpose::of(*handle) != Purpose::Reference)
         };
-        let deferring = self
-            .clear_way(generation, |core, now, may_ask| core.defer(now, (op, *qualifier), may_ask, is_open));
+        let deferring = self.clear_way(generation, |core, now, may_ask| {
+            core.defer(now, (op, *qualifier, preconditions), may_ask, is_open)
+        });
         let Some(prediction) = deferring.await? else { return Ok(None) };
         self.follow_prediction(&prediction);
         if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {

@@ -176,17 +176,14 @@ impl MetaClient {
     pub(super) async fn write_once(
         self: &Rc<Self>,
         generation: Option<u64>,
-        Qualified { op, qualifier }: &Qualified,
+        change: &Qualified,
         ticket: Option<QueueTicket>,
     ) -> Result<Attempt<MetaReply>, MetaFailure> {
-        let write = |sequence, low_water| MetaRequest::Write { sequence, low_water, op: op.clone() };
-        let call = |sequence, low_water| {
-            Call::new(Request::Meta(write(sequence, low_water)), ticket).qualified(*qualifier)
-        };
+        let call = |sequence, low_water| change.call(sequence, low_water, ticket);
         let done = |reply| {
             if let Reply::Changed(reply, _) | Reply::Meta(reply) = reply { Some(reply) } else { None }
         };
-        self.attempt(generation, Targets::of(op), call, done).await
+        self.attempt(generation, Targets::of(&change.op), call, done).await
     }
 
     /// Has one call executed at most once. `call` makes it from sequence number and low-water mark.

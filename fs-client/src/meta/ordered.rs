@@ -79,6 +79,7 @@ impl Ordered {
         let entry = self.entries.get_mut(&position)?;
         if numbers(&entry.request).is_some_and(|(_, said)| said > low_water)
             && let Request::Meta(MetaRequest::Write { low_water: said, .. })
+            | Request::ConditionalWrite { low_water: said, .. }
             | Request::ChangeLease { low_water: said, .. }
             | Request::Batch { low_water: said, .. }
             | Request::ExtendedBatch { low_water: said, .. }
@@ -140,6 +141,7 @@ impl Ordered {
 fn numbers(call: &Call) -> Option<(u64, u64)> {
     match call.request {
         Request::Meta(MetaRequest::Write { sequence, low_water, .. })
+        | Request::ConditionalWrite { sequence, low_water, .. }
         | Request::ChangeLease { sequence, low_water, .. }
         | Request::Batch { sequence, low_water, .. }
         | Request::ExtendedBatch { sequence, low_water, .. }

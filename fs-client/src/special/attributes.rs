@@ -2,8 +2,8 @@
 
 use super::nodes::{FIXED, Family, Node, Report};
 use super::{ROOT, STATUS_PATIENCE};
-use crate::engine::permissions::OwnersRight;
-use crate::fs::{Answer, UNCACHED, ZabFs};
+use crate::engine::rechecking;
+use crate::fs::{Answer, Right, UNCACHED, ZabFs};
 use crate::fuse::operation::SetAttr;
 use crate::fuse::{Entry, Reply, RequestHeader};
 use protocol::coordination::{Permissions, Subject, barrier_parties};
@@ -135,25 +135,36 @@ impl ZabFs {
         let id = request.node;
         // O_TRUNC and `touch` mean nothing here and harm nothing.
         if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
-            let subject = subject(node).ok_or(Errno::EPERM)?;
-            self.meta.refresh_permissions().await?;
-            let mut checked = protocol::meta::SetAttr {
-                mode: change.mode,
-                uid: change.uid,
-                gid: change.gid,
+            let SetAttr { mode, uid, gid, .. } = *change;
+            let change = protocol::meta::SetAttr {
+                mode: mode.map(|mode| mode & 0o777),
+                uid,
+                gid,
                 ..Default::default()
             };
-            self.check_right(request, &self.known_attr(id, node), OwnersRight::Change(&mut checked)).await?;
-            let Permissions { uid, gid, mode } = self.permissions_of(node);
-            let wanted = Permissions {
-                uid: change.uid.unwrap_or(uid),
-                gid: change.gid.unwrap_or(gid),
-                mode: change.mode.unwrap_or(mode) & 0o777,
-            };
-            let wanted = Some(wanted).filter(|wanted| *wanted != self.default_permissions(node));
-            self.meta.set_permissions(subject, wanted).await?;
+            rechecking(async |_| self.change_permissions(request, node, &change).await).await?;
         }
         Ok(Reply::Attributes(self.special_attr(id, node).await?, UNCACHED))
+    }
+
+    /// EAGAIN if another mount has changed them meanwhile.
+    async fn change_permissions(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        node: &Node,
+        change: &protocol::meta::SetAttr,
+    ) -> Result<(), Errno> {
+        let subject = subject(node).ok_or(Errno::EPERM)?;
+        self.meta.refresh_permissions().await?;
+        let (old, attr) = (self.meta.permissions(&subject), self.known_attr(request.node, node));
+        self.check_special(request, &attr, Right::Change(change)).await?;
+        let new = Permissions {
+            uid: change.uid.unwrap_or(attr.uid),
+            gid: change.gid.unwrap_or(attr.gid),
+            mode: change.mode.unwrap_or(attr.mode),
+        };
+        let new = Some(new).filter(|new| *new != self.default_permissions(node));
+        Ok(self.meta.replace_permissions(subject, old, new).await?)
     }
 
     fn default_permissions(&self, node: &Node) -> Permissions {

@@ -59,8 +59,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         match request {
             Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {
-                self.write(client, (sequence, low_water), Change::Called(&op, ticket, qualifier))
+                self.write(client, (sequence, low_water), Change::Called(&op, ticket, qualifier, &[]))
             }
+            Request::ConditionalWrite { sequence, low_water, op, preconditions } => self.write(
+                client,
+                (sequence, low_water),
+                Change::Called(&op, ticket, qualifier, &preconditions),
+            ),
             Request::ChangeLease { sequence, low_water, change } => {
                 self.write(client, (sequence, low_water), Change::Lease(&change, ticket, qualifier))
             }

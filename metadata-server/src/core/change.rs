@@ -23,6 +23,7 @@ use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
 use protocol::object;
+use protocol::precondition::Precondition;
 use protocol::qualifier::Qualifier;
 use protocol::terms::Extras;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
@@ -39,7 +40,7 @@ const FORGET_MAX: usize = 256;
 pub(super) enum Change<'a> {
     /// A plain request: it is told *busy* while a lease is in its way.
     Plain(&'a WriteOp),
-    Called(&'a WriteOp, Option<QueueTicket>, Option<Qualifier>),
+    Called(&'a WriteOp, Option<QueueTicket>, Option<Qualifier>, &'a [Precondition]),
     Lease(&'a LeaseChange, Option<QueueTicket>, Option<Qualifier>),
     /// Its stored reply is [`MetaReply::Bytes`] of its outcomes.
     Znodes(&'a [Op], Option<QueueTicket>),
@@ -119,7 +120,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Ok(allowed) => self.execute(session, (sequence, &finished), change, allowed),
             Err(error) => (self.core.last_proposed, Err(error)),
         };
-        if let Change::Called(_, ticket, _)
+        if let Change::Called(_, ticket, ..)
         | Change::Lease(_, ticket, _)
         | Change::Znodes(_, ticket)
         | Change::Batch(_, ticket, _)
@@ -236,8 +237,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let scope = matches!(change, Change::Coordination(..)).then(|| self.core.scope(client)).flatten();
         let (zxid, result) = self.propose_in_slices(asking, |prep| {
             let reply = match change {
-                Change::Plain(op) | Change::Called(op, _, None) => prep.execute(session, op)?,
-                Change::Called(op, _, Some(qualifier)) => prep.execute_qualified(session, op, qualifier)?,
+                Change::Plain(op) => prep.execute(session, op)?,
+                Change::Called(op, _, qualifier, preconditions) => {
+                    prep.execute_if(session, (op, qualifier), preconditions)?
+                }
                 Change::Lease(change, _, qualifier) => {
                     prep.qualifier = qualifier;
                     prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?

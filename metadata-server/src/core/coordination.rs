@@ -19,7 +19,7 @@ use protocol::{EntryName, InodeId, SessionId};
 
 /// Whether it is refused while the leader's disk is nearly full.
 pub(super) fn needs_space(op: &Op) -> bool {
-    matches!(op, Op::Enqueue(..) | Op::Transact(_) | Op::SetPermissions(..))
+    matches!(op, Op::Enqueue(..) | Op::Transact(_) | Op::SetPermissions(..) | Op::ReplacePermissions { .. })
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {

@@ -118,8 +118,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let check = |guard: &Guard<'_>| {
             match change {
                 Change::Lease(change, ..) => return guard.lease(change),
-                Change::Plain(op) | Change::Called(op, _, None) => guard.change(op)?,
-                Change::Called(op, _, Some(qualifier)) => guard.qualified_change(op, qualifier)?,
+                Change::Plain(op) | Change::Called(op, _, None, _) => guard.change(op)?,
+                Change::Called(op, _, Some(qualifier), _) => guard.qualified_change(op, qualifier)?,
                 Change::Znodes(..) | Change::Objects(..) => guard.superuser()?,
                 Change::Batch(batch, ..) => guard.batch(batch)?,
                 Change::Coordination(op, _) => guard.coordinate(op)?,

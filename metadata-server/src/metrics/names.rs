@@ -7,6 +7,7 @@ use protocol::meta::{MetaRequest, ReadOp, WriteOp};
 pub(crate) fn of_call(request: &Request) -> &'static str {
     match request {
         Request::Meta(request) => of_request(request),
+        Request::ConditionalWrite { op, .. } => of_write(op),
         Request::Fetch(Fetch::Attributes(_)) => "getattr",
         Request::Fetch(Fetch::Entry { .. }) => "lookup",
         Request::Fetch(Fetch::Entries { .. }) => "readdir",

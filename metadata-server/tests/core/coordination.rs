@@ -210,6 +210,24 @@ fn a_barrier_counts_only_those_that_still_wait() {
 }
 
 #[test]
+fn permissions_are_replaced_only_by_one_who_knows_them() {
+    let mut rig = Rig::new();
+    let (owner, subject) = (rig.mount(1), (Kind::Lock, Some(name("n"))));
+    let replace = |old, new| Op::ReplacePermissions { subject: subject.clone(), old, new };
+    let (first, second) = (Some(PERMISSIONS), Some(Permissions { uid: 2, ..PERMISSIONS }));
+    rig.apply(owner, [replace(None, first), replace(first, second)]);
+    for old in [None, first] {
+        assert_eq!(rig.coordinate(owner, replace(old, first)), Err(Errno::EAGAIN.into()));
+    }
+    rig.apply(owner, [replace(second, None)]);
+    let call = |op| protocol::call::Call::from(Request::Coordinate { sequence: 1, low_water: 1, op });
+    assert_eq!(
+        call(replace(None, first)).reduced_to(23),
+        Some(call(Op::SetPermissions(subject.clone(), first)))
+    );
+}
+
+#[test]
 fn limits_refuse_with_their_errors() {
     let mut rig = Rig::new();
     let owner = rig.mount(1);

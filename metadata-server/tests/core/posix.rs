@@ -9,6 +9,7 @@ use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::lease::{Fetch, Release, WriteMode};
 use protocol::meta::{RenameMode, SetAttr, XattrMode};
 use protocol::posix_acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
+use protocol::precondition::{AclDigest, Precondition};
 use protocol::qualifier::Qualifier;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -55,9 +56,27 @@ fn attr(response: MetaResponse) -> Attr {
 
 impl Rig {
     pub(super) fn qualified(&mut self, owner: Owner, op: WriteOp, qualifier: Qualifier) -> MetaResponse {
+        let write = MetaRequest::Write { sequence: self.sequence + 1, low_water: 0, op };
+        self.called(owner, Call::from(write).qualified(Some(qualifier)))
+    }
+
+    fn conditional(&self, op: WriteOp, preconditions: &[Precondition]) -> Call {
+        let (sequence, preconditions) = (self.sequence + 1, preconditions.to_vec());
+        Request::ConditionalWrite { sequence, low_water: 0, op, preconditions }.into()
+    }
+
+    fn write_if(
+        &mut self,
+        owner: Owner,
+        op: WriteOp,
+        preconditions: &[Precondition],
+    ) -> Result<(), MetaError> {
+        self.called(owner, self.conditional(op, preconditions)).map(drop)
+    }
+
+    fn called(&mut self, owner: Owner, call: Call) -> MetaResponse {
         (self.asked, self.sequence) = (self.asked + 1, self.sequence + 1);
-        let write = MetaRequest::Write { sequence: self.sequence, low_water: 0, op };
-        let (call, token, now) = (Call::from(write).qualified(Some(qualifier)), self.asked, self.now());
+        let (token, now) = (self.asked, self.now());
         self.core.handle_call(owner.connection, token, call, &mut self.quorum, now);
         self.poll();
         self.settle();
@@ -189,14 +208,39 @@ fn an_access_changes_only_an_access_time_that_is_due() {
 }
 
 #[test]
-fn a_change_that_was_checked_against_other_owners_is_refused() {
+fn a_change_with_an_unmet_precondition_does_nothing() {
     let mut rig = Rig::new();
     let a = rig.mount(1);
-    let Attr { inode, uid, gid, mode, .. } = attr(rig.write(a, 0, create("file", None)));
-    for (uid, gid) in [(uid + 1, gid), (uid, gid + 1)] {
-        assert_eq!(rig.qualified(a, chmod(inode), Qualifier::Owners { uid, gid }), Err(Errno::EAGAIN.into()));
+    let directory = attr(rig.write(a, 0, make(ROOT, "d", FileKind::Directory, 0o700))).inode;
+    rig.write(a, 0, set(directory, ACCESS_XATTR, acl(0o770))).expect("an ACL");
+    let (creation, owners) =
+        (|| make(directory, "f", FileKind::File, 0), |owners| Precondition::owners(directory, owners));
+    let access = |mode, acl: Option<Acl>| owners((1, 1)).with_access(mode, Some(AclDigest::of(acl.as_ref())));
+    let current = Acl::decode(&acl(0o700)).ok();
+    for unmet in [owners((2, 1)), owners((1, 2)), access(0o777, current.clone()), access(0o770, None)] {
+        assert_eq!(rig.write_if(a, creation(), &[unmet, owners((1, 1))]), Err(Errno::EAGAIN.into()));
     }
-    assert_ne!(attr(rig.qualified(a, chmod(inode), Qualifier::Owners { uid, gid })).mode, mode);
+    assert_eq!(rig.write_if(a, creation(), &[access(0o770, current)]), Ok(()));
+    assert_eq!(rig.write_if(a, creation(), &[owners((2, 1))]), Err(Errno::EEXIST.into()));
+    let for_older_leader = rig.conditional(chmod(directory), &[owners((2, 1))]).reduced_to(23);
+    rig.called(a, for_older_leader.expect("it differs")).expect("a plain change");
+}
+
+#[test]
+fn a_precondition_is_about_a_name_or_an_inode_of_its_change() {
+    let mut rig = Rig::new();
+    let a = rig.mount(1);
+    let inode = attr(rig.write(a, 0, make(ROOT, "f", FileKind::File, 0))).inode;
+    let entry = |text, uid| Precondition::entry((ROOT, name(text)), uid);
+    for (preconditions, wanted) in [
+        (vec![entry("f", 2)], Err(Errno::EAGAIN.into())),
+        (vec![entry("other", 1)], Err(Errno::EINVAL.into())),
+        (vec![Precondition::owners(inode, (1, 1))], Err(Errno::EINVAL.into())),
+        (vec![entry("f", 1); 5], Err(Errno::EINVAL.into())),
+        (vec![entry("f", 1), entry("free", 2)], Ok(())),
+    ] {
+        assert_eq!(rig.write_if(a, rename("f", "free"), &preconditions), wanted);
+    }
 }
 
 #[test]

@@ -108,6 +108,7 @@ impl Rights {
                 WriteMode::None | WriteMode::Extending => row(Clients, Reads, Guarded),
                 WriteMode::Shared | WriteMode::Exclusive => row(Clients, Writes, Guarded),
             },
+            Request::ConditionalWrite { op, .. } => row(Clients, effect_of(op), Guarded),
             Request::Batch { .. } | Request::ExtendedBatch { .. } => row(Clients, Writes, Guarded),
             Request::ChangeZnodes { .. } => row(Clients, Writes, Superuser),
             Request::ReadZnode(_) | Request::ZnodeEvents(_) | Request::Export(export::Step::Show) => {
@@ -234,7 +235,7 @@ impl Rights {
             | Op::Claim { target: Target::Record(_) | Target::Instance(..) | Target::Token(..), .. } => {
                 row(Clients, Writes, Guarded)
             }
-            Op::SetPermissions(..) => row(Clients, Writes, Superuser),
+            Op::SetPermissions(..) | Op::ReplacePermissions { .. } => row(Clients, Writes, Superuser),
         }
     }
 

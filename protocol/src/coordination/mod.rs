@@ -100,6 +100,15 @@ pub enum Op {
     Watch(Vec<u8>),
     /// → `Bytes` of a [`transaction::Failure`] if nothing was changed
     Transact(Vec<transaction::Step>),
+    /// [`Self::SetPermissions`] as a compare-and-set. Since [`PRECONDITIONS`](crate::version::PRECONDITIONS).
+    ReplacePermissions {
+        /// Whose they are.
+        subject: Subject,
+        /// EAGAIN unless it has these.
+        old: Option<Permissions>,
+        /// `None` restores the default.
+        new: Option<Permissions>,
+    },
 }
 
 /// A linearizable read. Each is answered by the [`Reading`] of the same name.

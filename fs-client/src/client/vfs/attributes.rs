@@ -8,7 +8,6 @@ use protocol::meta::{SetAttr, XattrMode};
 use protocol::posix_acl::{ACCESS_XATTR, DEFAULT_XATTR};
 use protocol::quota::Capacity;
 use protocol::{Attr, Errno, FileKind};
-use std::cell::Cell;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
@@ -50,29 +49,19 @@ impl Call<'_> {
         wanted: SetAttr,
     ) -> Result<(), Errno> {
         subject.file().map_or(Ok(()), OpenFile::check_change)?;
-        self.with(subject, async |attr| {
+        self.changing(subject, async |attr| {
             check_live(attr.inode)?;
             let (change, namespace, who) = (self.change()?, &self.vfs.engine.namespace, &self.from.who);
             if attr.kind == FileKind::Symlink && wanted.mode.is_some() {
                 return Err(Errno::EOPNOTSUPP);
             }
-            let found = Cell::new(Some(attr));
-            let check = async |wanted: &mut SetAttr| {
-                let attr = match found.take() {
-                    Some(attr) => attr,
-                    None => namespace.attr(attr.inode).await?,
-                };
-                if who.prepare(&attr, wanted)? {
-                    self.check(&attr, WRITE).await?;
-                }
-                Ok((!who.is_root()).then_some(attr))
+            let mut allowed = wanted.clone();
+            let approval = match who.prepare(&attr, &mut allowed)? {
+                true => self.approve(&attr, WRITE).await?,
+                false => self.approval_by_owners(&attr),
             };
-            self.alone(
-                attr.inode,
-                namespace.set_attr_checked(change, (attr.inode, subject.file()), &wanted, check),
-            )
-            .await
-            .map(drop)
+            let set = namespace.set_attr(change.approved(&approval), (attr.inode, subject.file()), allowed);
+            self.alone(attr.inode, set).await.map(drop)
         })
         .await
     }
@@ -92,7 +81,7 @@ impl Call<'_> {
             subject.file().map_or(Ok(()), OpenFile::check_change)?;
             self.note(Act::Writes);
         }
-        self.with(subject, async |attr| {
+        let work = async |attr: Attr| {
             if access.changes() {
                 check_live(attr.inode)?;
             }
@@ -102,28 +91,27 @@ impl Call<'_> {
                 XattrCall::Set(..) => return Err(Errno::EACCES),
                 XattrCall::Remove => return Ok(Vec::new()),
             }
-            if who.xattr_rule(&attr, &name, access.changes())? == XattrRule::ByPermissions {
-                self.check(&attr, if access.changes() { WRITE } else { READ }).await?;
-            }
-            let (inode, clears_setgid) = (attr.inode, name == ACCESS_XATTR && !who.may_set_gid(attr.gid));
+            let approval = match who.xattr_rule(&attr, &name, access.changes())? {
+                XattrRule::ByPermissions => {
+                    self.approve(&attr, if access.changes() { WRITE } else { READ }).await?
+                }
+                XattrRule::Granted => self.approval_by_owners(&attr),
+            };
+            let approval = approval.clearing_setgid(name == ACCESS_XATTR && !who.may_set_gid(attr.gid));
+            let (inode, change) = (attr.inode, || self.change().map(|change| change.approved(&approval)));
             match &access {
                 XattrCall::Get => return namespace.xattr(inode, name.clone()).await,
                 XattrCall::Set(value, mode) => {
-                    let set = namespace.set_xattr(
-                        self.change()?,
-                        inode,
-                        (name.clone(), value),
-                        (*mode, clears_setgid),
-                    );
-                    self.alone(inode, set).await?;
+                    self.alone(inode, namespace.set_xattr(change()?, inode, (name.clone(), value), *mode))
+                        .await?
                 }
                 XattrCall::Remove => {
-                    self.alone(inode, namespace.remove_xattr(self.change()?, inode, name.clone())).await?
+                    self.alone(inode, namespace.remove_xattr(change()?, inode, name.clone())).await?
                 }
             }
             Ok(Vec::new())
-        })
-        .await
+        };
+        if access.changes() { self.changing(subject, work).await } else { self.with(subject, work).await }
     }
 
     pub(in crate::client) async fn list_xattrs(self, subject: Subject<'_>) -> Result<Vec<OsString>, Errno> {

@@ -1,14 +1,15 @@
 //! Creating, linking, removing and renaming, with Linux's checks in Linux's order.
 
-use super::walk::{Node, replaced, retrying};
+use super::walk::{Node, replaced, retrying_change};
 use super::{Call, Subject};
 use crate::client::path::{Last, LastLink, Parent};
 use crate::core::cache::Name;
 use crate::core::removers::Act;
 use crate::engine::permissions::{READ, SEARCH, WRITE};
-use crate::engine::{NewInode, Rename, check_live};
+use crate::engine::{Approval, Change, NewInode, Rename, check_live, rechecking};
 use crate::os;
 use protocol::meta::{RenameMode, SYMLINK_MAX};
+use protocol::precondition::Precondition;
 use protocol::trash::{Motive, Removal};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 
@@ -42,27 +43,55 @@ impl Call<'_> {
         NewInode::new(kind, (mode, who.umask), (who.uid, who.gid))
     }
 
-    /// Checks a new entry of a directory.
-    pub(super) async fn may_create(self, directory: &Node, name: &EntryName) -> Result<(), Errno> {
+    fn check_new_name(self, directory: &Node, name: &EntryName) -> Result<(), Errno> {
         check_live(directory.inode)?;
         if directory.inode == self.vfs.root && name.as_bytes() == RESERVED {
-            return Err(Errno::EPERM);
+            Err(Errno::EPERM)
+        } else {
+            Ok(())
         }
-        self.check_node(directory, WRITE | SEARCH).await
+    }
+
+    /// Checks a new entry of a directory.
+    pub(super) async fn may_create(self, directory: &Node, name: &EntryName) -> Result<Approval, Errno> {
+        self.check_new_name(directory, name)?;
+        if self.from.who.is_root() {
+            return Ok(Approval::default());
+        }
+        self.approve(&self.attr_of(directory).await?, WRITE | SEARCH).await
+    }
+
+    /// Checks taking a name from its entry. Another client may give it one before the change.
+    async fn may_take(
+        self,
+        (directory, name): (&Node, &EntryName),
+        entry: Option<&Attr>,
+    ) -> Result<Approval, Errno> {
+        let who = &self.from.who;
+        if who.is_root() {
+            return Ok(Approval::default());
+        }
+        let directory = self.attr_of(directory).await?;
+        let approval = self.approve(&directory, WRITE | SEARCH).await?;
+        Ok(match who.check_sticky(&directory, entry)? {
+            true => approval.and(Precondition::entry((directory.inode, name.clone()), who.uid)),
+            false => approval,
+        })
     }
 
     /// Checks the removal of an entry by a call that expects a directory, or expects none.
-    async fn may_delete(self, directory: &Node, entry: &Attr, expects_directory: bool) -> Result<(), Errno> {
+    async fn may_delete(
+        self,
+        place: (&Node, &EntryName),
+        entry: &Attr,
+        expects_directory: bool,
+    ) -> Result<Approval, Errno> {
         check_live(entry.inode)?;
-        if !self.from.who.is_root() {
-            let directory = self.attr_of(directory).await?;
-            self.check(&directory, WRITE | SEARCH).await?;
-            self.from.who.check_sticky(&directory, entry)?;
-        }
+        let approval = self.may_take(place, Some(entry)).await?;
         match (expects_directory, is_directory(entry)) {
             (true, false) => Err(Errno::ENOTDIR),
             (false, true) => Err(Errno::EISDIR),
-            _ => Ok(()),
+            _ => Ok(approval),
         }
     }
 
@@ -70,8 +99,8 @@ impl Call<'_> {
     async fn on_free_name(
         self,
         (place, is_directory): ((InodeId, &[u8]), bool),
-        check: impl AsyncFnOnce() -> Result<(), Errno>,
-        create: impl AsyncFnOnce(Name) -> Result<Attr, Errno>,
+        check: impl AsyncFnOnce() -> Result<Approval, Errno>,
+        create: impl AsyncFnOnce(Change<'_>, Name) -> Result<Attr, Errno>,
     ) -> Result<(), Errno> {
         let Parent { directory, last, has_trailing_slash } = self.resolve_parent(place).await?;
         let (directory, name) = (directory.into_node(), last.name().ok_or(Errno::EEXIST)??);
@@ -81,12 +110,12 @@ impl Call<'_> {
                 return Err(Errno::ENOENT);
             }
             self.change()?;
-            check().await?;
-            self.may_create(&directory, &place.1).await
+            Ok(check().await?.and(self.may_create(&directory, &place.1).await?))
         };
+        let create = async |approval| create(self.change()?.approved(&approval), place.clone()).await;
         // A name that is taken comes before every other refusal. It is looked up only then, as the creation finds it too.
         let refusal = match allowed.await {
-            Ok(()) => match self.holding(&[&place], create(place.clone())).await {
+            Ok(approval) => match self.holding(&[&place], create(approval)).await {
                 Err(errno @ (Errno::EPERM | Errno::ENOENT)) => errno,
                 created => return created.map(drop),
             },
@@ -97,8 +126,10 @@ impl Call<'_> {
 
     async fn make(self, path: &[u8], new: NewInode) -> Result<(), Errno> {
         let place = ((self.from.directory, path), new.kind == FileKind::Directory);
-        let make = async |name| self.vfs.engine.namespace.make(self.change()?, name, new.clone()).await;
-        retrying(async || self.on_free_name(place, async || Ok(()), &make).await).await
+        let make =
+            async |change: Change<'_>, name| self.vfs.engine.namespace.make(change, name, new.clone()).await;
+        retrying_change(async || self.on_free_name(place, async || Ok(Approval::default()), &make).await)
+            .await
     }
 
     pub(in crate::client) async fn create_directory(self, path: &[u8], mode: u32) -> Result<(), Errno> {
@@ -151,24 +182,24 @@ impl Call<'_> {
             check_live(source.inode).map_err(|_| Errno::EXDEV)?;
             let check = async || match self.vfs.policy.check_link(&self.from.who, &source)? {
                 true => self
-                    .check(&source, READ | WRITE)
+                    .approve(&source, READ | WRITE)
                     .await
                     .map_err(|errno| if errno == Errno::EACCES { Errno::EPERM } else { errno }),
-                false => Ok(()),
+                false => Ok(self.approval_by_owners(&source)),
             };
-            let link = async |name| {
-                self.vfs.engine.namespace.link(self.change()?, source.inode, name).await.map_err(gone)
+            let link = async |change: Change<'_>, name| {
+                self.vfs.engine.namespace.link(change, source.inode, name).await.map_err(gone)
             };
             self.on_free_name((to, false), check, link).await
         };
         match source {
             Subject::Path(path, last) => {
-                retrying(async || link(self.resolve(path, last).await?, replaced).await).await
+                retrying_change(async || link(self.resolve(path, last).await?, replaced).await).await
             }
             Subject::File(file) => {
                 file.check_change()?;
                 self.ticket.outlast(file.inode()).await;
-                link(self.stat(source).await?, |errno| errno).await
+                rechecking(async |_| link(self.stat(source).await?, |errno| errno).await).await
             }
         }
     }
@@ -180,7 +211,7 @@ impl Call<'_> {
         wants_directory: bool,
         tree: Option<u64>,
     ) -> Result<(), Errno> {
-        retrying(async || {
+        retrying_change(async || {
             let Parent { directory, last, has_trailing_slash } =
                 self.resolve_parent((self.from.directory, path)).await?;
             let (directory, name) = match last {
@@ -197,7 +228,7 @@ impl Call<'_> {
                 if has_trailing_slash && !wants_directory {
                     return Err(if is_directory(&entry) { Errno::EISDIR } else { Errno::ENOTDIR });
                 }
-                self.may_delete(&directory, &entry, wants_directory).await?;
+                let approval = self.may_delete((&directory, &place.1), &entry, wants_directory).await?;
                 let single =
                     || self.vfs.removers.borrow_mut().remove(os::boottime(), (0, place.0), |process| process);
                 let removal = tree.map_or_else(single, |run| Removal::new(run, Motive::Listed));
@@ -205,7 +236,7 @@ impl Call<'_> {
                     .vfs
                     .engine
                     .namespace
-                    .remove(change, place.clone(), (wants_directory, removal), || false)
+                    .remove(change.approved(&approval), place.clone(), (wants_directory, removal), || false)
                     .await;
                 self.vfs.removers.borrow_mut().end(os::boottime(), 0);
                 removed.map(drop)
@@ -222,7 +253,7 @@ impl Call<'_> {
         mode: RenameMode,
     ) -> Result<(), Errno> {
         self.note(Act::Writes);
-        retrying(async || {
+        retrying_change(async || {
             let (old, new) =
                 (self.resolve_parent((self.from.directory, from)).await?, self.resolve_parent(to).await?);
             let busy = if mode == RenameMode::NoReplace { Errno::EEXIST } else { Errno::EBUSY };
@@ -239,9 +270,9 @@ impl Call<'_> {
                 let source = self.lookup(from.0, &from.1).await?.ok_or(Errno::ENOENT)?;
                 let target = self.lookup(to.0, &to.1).await?;
                 check_rename((&old, &source), (&new, target.as_ref()), mode)?;
-                match self
+                let approval = match self
                     .may_rename(
-                        (old.directory.node(), &source),
+                        (old.directory.node(), &from.1, &source),
                         (new.directory.node(), &to.1, target.as_ref()),
                         mode,
                     )
@@ -251,7 +282,7 @@ impl Call<'_> {
                     // may have made this very rename between the two lookups.
                     Err(_) if target.is_some_and(|target| target.inode == source.inode) => return Ok(()),
                     allowed => allowed?,
-                }
+                };
                 let (expects_target, removal) = (target.is_some(), self.vfs.removers.borrow_mut().replace());
                 let rename = Rename {
                     from: from.clone(),
@@ -261,7 +292,12 @@ impl Call<'_> {
                     whiteout: None,
                     removal,
                 };
-                self.vfs.engine.namespace.rename(change, &rename, || false).await.map(drop)
+                self.vfs
+                    .engine
+                    .namespace
+                    .rename(change.approved(&approval), &rename, || false)
+                    .await
+                    .map(drop)
             };
             self.holding(&[&from, &to], rename).await
         })
@@ -270,16 +306,21 @@ impl Call<'_> {
 
     async fn may_rename(
         self,
-        (old, source): (&Node, &Attr),
+        (old, old_name, source): (&Node, &EntryName, &Attr),
         (new, name, target): (&Node, &EntryName, Option<&Attr>),
         mode: RenameMode,
-    ) -> Result<(), Errno> {
+    ) -> Result<Approval, Errno> {
         let exchanged = target.filter(|_| mode == RenameMode::Exchange);
-        self.may_delete(old, source, is_directory(source)).await?;
-        match target {
-            Some(target) => self.may_delete(new, target, is_directory(exchanged.unwrap_or(source))).await?,
-            None => self.may_create(new, name).await?,
-        }
+        let from = self.may_delete((old, old_name), source, is_directory(source)).await?;
+        let to = match target {
+            Some(target) => {
+                self.may_delete((new, name), target, is_directory(exchanged.unwrap_or(source))).await?
+            }
+            None => {
+                self.check_new_name(new, name)?;
+                self.may_take((new, name), None).await?
+            }
+        };
         // A directory that gets another parent has its `..` changed.
         for moved in [Some(source), exchanged]
             .into_iter()
@@ -288,7 +329,7 @@ impl Call<'_> {
         {
             self.check(moved, WRITE).await?;
         }
-        Ok(())
+        Ok(from.and(to))
     }
 }
 

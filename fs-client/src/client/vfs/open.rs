@@ -1,6 +1,6 @@
 //! Opening and closing files and directories.
 
-use super::walk::{Node, replaced, retrying};
+use super::walk::{Node, replaced, retrying, retrying_change};
 use super::{Call, Subject};
 use crate::client::OpenOptions;
 use crate::client::path::{LastLink, Target};
@@ -41,7 +41,7 @@ impl Call<'_> {
         }
         let link = if options.follow && !options.create_new { LastLink::Follow } else { LastLink::Keep };
         let opened = match options.creates() {
-            true => retrying(async || self.open_or_create(path, link, options).await).await,
+            true => retrying_change(async || self.open_or_create(path, link, options).await).await,
             false => {
                 self.with(Subject::Path(path, link), async |attr| self.open_existing(&attr, options).await)
                     .await
@@ -106,12 +106,17 @@ impl Call<'_> {
         options: OpenOptions,
     ) -> Result<Rc<OpenFile>, Errno> {
         let change = self.change()?;
-        self.may_create(directory, &name).await?;
+        let approval = self.may_create(directory, &name).await?;
         let (new, place) = (self.new_file(directory, options.mode).await?, (directory.inode, name));
         match self
             .holding(
                 &[&place],
-                self.vfs.engine.namespace.create(change, place.clone(), new, options.writes()),
+                self.vfs.engine.namespace.create(
+                    change.approved(&approval),
+                    place.clone(),
+                    new,
+                    options.writes(),
+                ),
             )
             .await
         {

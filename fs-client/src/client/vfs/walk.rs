@@ -3,7 +3,9 @@
 use super::Call;
 use crate::client::path::{self, Ancestry, LastLink, Parent, Target, Tree};
 use crate::engine::permissions::{SEARCH, WRITE};
-use crate::engine::{OpenFile, check_live};
+use crate::engine::{Approval, OpenFile, check_live, rechecking};
+use protocol::posix_acl::Acl;
+use protocol::precondition::{AclDigest, Precondition};
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 
 /// A call fails with ESTALE after other clients have replaced its file so often between the lookup and the use.
@@ -92,6 +94,11 @@ pub(super) async fn retrying<T>(call: impl AsyncFn() -> Result<T, Errno>) -> Res
     call().await
 }
 
+/// The same for a change with an [`Approval`].
+pub(super) async fn retrying_change<T>(call: impl AsyncFn() -> Result<T, Errno>) -> Result<T, Errno> {
+    rechecking(async |_| retrying(&call).await).await
+}
+
 impl Call<'_> {
     /// An entry, after the abandoned changes of its file.
     pub(super) async fn lookup(self, directory: InodeId, name: &EntryName) -> Result<Option<Attr>, Errno> {
@@ -117,6 +124,29 @@ impl Call<'_> {
 
     /// EACCES unless the user has all of the permissions `wanted`.
     pub(super) async fn check(self, attr: &Attr, wanted: u32) -> Result<(), Errno> {
+        self.check_with_acl(attr, wanted).await.map(drop)
+    }
+
+    /// The same for a change of that inode.
+    pub(super) async fn approve(self, attr: &Attr, wanted: u32) -> Result<Approval, Errno> {
+        let (who, acl) = (&self.from.who, self.check_with_acl(attr, wanted).await?);
+        if who.is_root() {
+            return Ok(Approval::default());
+        }
+        let acl = who.needs_acl(attr).then(|| AclDigest::of(acl.as_ref()));
+        Ok(Precondition::owners(attr.inode, (attr.uid, attr.gid)).with_access(attr.mode, acl).into())
+    }
+
+    /// For a change that was allowed whatever the mode is.
+    pub(super) fn approval_by_owners(self, attr: &Attr) -> Approval {
+        match self.from.who.is_root() {
+            true => Approval::default(),
+            false => Precondition::owners(attr.inode, (attr.uid, attr.gid)).into(),
+        }
+    }
+
+    /// Returns the ACL, if one has counted.
+    async fn check_with_acl(self, attr: &Attr, wanted: u32) -> Result<Option<Acl>, Errno> {
         let who = &self.from.who;
         if wanted & WRITE != 0 {
             check_live(attr.inode)?;
@@ -126,7 +156,7 @@ impl Call<'_> {
         } else {
             None
         };
-        if who.permits(attr, acl.as_ref(), wanted) { Ok(()) } else { Err(Errno::EACCES) }
+        if who.permits(attr, acl.as_ref(), wanted) { Ok(acl) } else { Err(Errno::EACCES) }
     }
 
     pub(super) async fn check_node(self, node: &Node, wanted: u32) -> Result<(), Errno> {
@@ -180,6 +210,15 @@ impl Call<'_> {
             path::resolve_for_create(tree, start, path, link).await
         })
         .await
+    }
+
+    /// [`with`](Self::with) for a change with an [`Approval`].
+    pub(super) async fn changing<T>(
+        self,
+        subject: Subject<'_>,
+        work: impl AsyncFn(Attr) -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        rechecking(async |_| self.with(subject, &work).await).await
     }
 
     /// Runs `work` with the subject's attributes. A path is resolved again if its file is gone meanwhile.

@@ -12,6 +12,8 @@ use protocol::attr_rules::{self, LINKS_MAX};
 use protocol::batch::{Deferred, Grant};
 use protocol::lease::Parts;
 use protocol::meta::{NewNode, RenameMode, SetAttr, WriteOp};
+use protocol::posix_acl::ACCESS_XATTR;
+use protocol::precondition::{Precondition, Subject};
 use protocol::qualifier::Qualifier;
 use protocol::terms::Amount;
 use protocol::{Attr, EntryName, FileKind, InodeId, Timestamp};
@@ -88,19 +90,14 @@ impl Behind {
     pub(crate) fn defer(
         &mut self,
         now: Duration,
-        (op, mut qualifier): (&WriteOp, Option<Qualifier>),
+        (op, qualifier, preconditions): (&WriteOp, Option<Qualifier>, &[Precondition]),
         may_ask: bool,
         is_open: impl Fn(InodeId) -> bool,
     ) -> Checked<Prediction> {
         require(self.is_enabled && self.has_room(now))?;
         self.ask_for_missing(now, op, may_ask)?;
         let moved = self.check(op, is_open)?;
-        if let (WriteOp::Setattr { inode, .. }, Some(Qualifier::Owners { uid, gid })) = (op, qualifier) {
-            let attr = &self.leases[inode].attr;
-            require((attr.uid, attr.gid) == (uid, gid))?;
-            // The lease keeps them.
-            qualifier = None;
-        }
+        preconditions.iter().try_for_each(|precondition| self.check_precondition(precondition))?;
         let (quota, growth) = self.growth(op);
         self.spend(quota, growth, may_ask)?;
         let bytes = CHANGE_BYTES + self.payload(op, moved);
@@ -237,6 +234,17 @@ impl Behind {
     fn movable(&self, parent: InodeId, name: &EntryName) -> Checked<&Lease> {
         let lease = self.usable(self.entry(parent, name)?.ok_or(Verdict::Synchronous)?)?;
         require(lease.covers_names).map(|()| lease)
+    }
+
+    /// The leases keep it met until the change is committed, so the batch need not carry it.
+    fn check_precondition(&self, precondition: &Precondition) -> Checked<()> {
+        let inode = match &precondition.subject {
+            Subject::Inode(inode) => Some(*inode),
+            Subject::Entry(parent, name) => self.entry(*parent, name)?,
+        };
+        let Some(lease) = inode.map(|inode| self.usable(inode)).transpose()? else { return Ok(()) };
+        let acl = precondition.acl.and_then(|_| lease.xattrs.all()?.acl(ACCESS_XATTR));
+        require(precondition.is_met_by(&lease.attr, acl.as_ref()))
     }
 
     /// Whether the change would succeed. Returns the files whose names it changes.

@@ -5,6 +5,7 @@ use crate::engine::testing::attr;
 use protocol::batch::{self, Batch, Batched, Grant};
 use protocol::lease::{Item, Update};
 use protocol::meta::{NewNode, RenameMode, WriteOp};
+use protocol::precondition::Precondition;
 
 const NOW: Duration = Duration::from_secs(100);
 const SOON: Duration = Duration::from_millis(100_200);
@@ -35,7 +36,7 @@ fn unlink(text: &str) -> WriteOp {
 
 impl Behind {
     fn try_at(&mut self, now: Duration, op: &WriteOp) -> Result<Prediction, Verdict> {
-        self.defer(now, (op, None), true, |_| false)
+        self.defer(now, (op, None, &[]), true, |_| false)
     }
 
     fn made(&mut self, parent: InodeId, text: &str, kind: FileKind) -> InodeId {
@@ -121,7 +122,22 @@ fn what_could_fail_or_form_a_cycle_is_synchronous() {
         assert_eq!(behind.try_at(NOW, &op), Err(Verdict::Synchronous), "{op:?}");
     }
     behind.made(DIRECTORY, "open", FileKind::File);
-    assert_eq!(behind.defer(NOW, (&unlink("open"), None), true, |_| true), Err(Verdict::Synchronous));
+    assert_eq!(behind.defer(NOW, (&unlink("open"), None, &[]), true, |_| true), Err(Verdict::Synchronous));
+}
+
+#[test]
+fn a_change_is_deferred_only_if_the_copies_meet_its_preconditions() {
+    let mut behind = leased();
+    let directory = behind.made(DIRECTORY, "d", FileKind::Directory);
+    behind.made(directory, "f", FileKind::File);
+    let op = rename((directory, "f"), (directory, "free"));
+    let mode = |mode| Precondition::owners(directory, (1, 1)).with_access(mode, None);
+    let entry = |text, uid| Precondition::entry((directory, name(text)), uid);
+    let mut defer =
+        |preconditions: &[_]| behind.defer(NOW, (&op, None, preconditions), true, |_| false).map(drop);
+    assert_eq!(defer(&[mode(0o777)]), Err(Verdict::Synchronous));
+    assert_eq!(defer(&[mode(0o755), entry("f", 2)]), Err(Verdict::Synchronous));
+    assert_eq!(defer(&[mode(0o755), entry("f", 1), entry("free", 2)]), Ok(()));
 }
 
 #[test]

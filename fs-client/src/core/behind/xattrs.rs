@@ -71,7 +71,7 @@ impl Xattrs {
         acl.map(|acl| acl.with_mode(mode).encode()).or_else(|| self.0.get(name).cloned())
     }
 
-    fn acl(&self, name: &[u8]) -> Option<Acl> {
+    pub(super) fn acl(&self, name: &[u8]) -> Option<Acl> {
         Acl::decode(self.0.get(name)?).ok()
     }
 

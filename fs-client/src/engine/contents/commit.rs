@@ -90,7 +90,7 @@ impl Contents {
     ) -> Result<Round, Errno> {
         let is_inline = matches!(op, WriteOp::WriteInline { .. });
         let qualifier = self.files.time_of_round(node.inode).filter(|_| is_buffered).map(Qualifier::Written);
-        match self.meta.write_qualified(Some(generation), Qualified { op, qualifier }).await {
+        match self.meta.write_qualified(Some(generation), Qualified::new(op, qualifier)).await {
             Ok(MetaReply::Written { attr, .. }) if is_inline => node.note_inline(attr.size),
             Ok(MetaReply::Written { attr, data_revision, .. }) => {
                 node.note_commit(attr, data_revision, node.lease.owns_size());

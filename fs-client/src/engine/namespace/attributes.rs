@@ -19,39 +19,10 @@ impl Namespace {
     pub(crate) async fn set_attr(
         &self,
         change: Change<'_>,
-        subject: (InodeId, Option<&OpenFile>),
-        wanted: SetAttr,
-    ) -> Result<Attr, Errno> {
-        self.set_attr_qualified(change, subject, wanted, None).await
-    }
-
-    /// The same for `chmod`, `chown` and `utimensat`. `check` returns the attributes whose owners allow the change, unless
-    /// any would. It is repeated if a `chown` comes in between.
-    pub(crate) async fn set_attr_checked(
-        &self,
-        change: Change<'_>,
-        subject: (InodeId, Option<&OpenFile>),
-        wanted: &SetAttr,
-        check: impl AsyncFn(&mut SetAttr) -> Result<Option<Attr>, Errno>,
-    ) -> Result<Attr, Errno> {
-        loop {
-            let mut allowed = wanted.clone();
-            let owners =
-                check(&mut allowed).await?.map(|Attr { uid, gid, .. }| Qualifier::Owners { uid, gid });
-            match self.set_attr_qualified(change, subject, allowed, owners).await {
-                Err(Errno::EAGAIN) if owners.is_some() => {}
-                result => return result,
-            }
-        }
-    }
-
-    async fn set_attr_qualified(
-        &self,
-        change: Change<'_>,
         (inode, file): (InodeId, Option<&OpenFile>),
-        wanted: SetAttr,
-        qualifier: Option<Qualifier>,
+        mut wanted: SetAttr,
     ) -> Result<Attr, Errno> {
+        wanted.mode = wanted.mode.map(|mode| change.allowed_mode(mode));
         file.map_or(Ok(()), OpenFile::check_change)?;
         // What was overwritten before must not get a later time than what is set now.
         self.files.settle_inode(inode).await;
@@ -62,10 +33,7 @@ impl Namespace {
             // What is asked of an open file ends with the session that it was asked in.
             let generation = file.map(|_| change.generation).or(change.binding);
             let op = WriteOp::Setattr { inode, change: wanted };
-            expect_attr(
-                self.meta.write_qualified(generation, Qualified { op, qualifier }).await?,
-                "a setattr",
-            )?
+            expect_attr(self.meta.write_qualified(generation, change.request(op, None)).await?, "a setattr")?
         };
         if gives_mode {
             self.files.node(inode).privileges.given();
@@ -86,7 +54,7 @@ impl Namespace {
         if self.is_atime_due(inode, is_frozen).await {
             let op = WriteOp::Setattr { inode, change: SetAttr::default() };
             if let Err(failure) =
-                self.meta.write_qualified(None, Qualified { op, qualifier: Some(Qualifier::Access) }).await
+                self.meta.write_qualified(None, Qualified::new(op, Some(Qualifier::Access))).await
             {
                 tracing::debug!(%inode, %failure, "an access time was not updated");
             }

@@ -45,14 +45,12 @@ pub(crate) struct Rename {
 
 impl Namespace {
     /// The creation that `op` makes of the inode, with what the leader needs below a default ACL.
-    fn creation(&self, new: NewInode, op: impl FnOnce(NewNode) -> WriteOp) -> Qualified {
+    fn creation(&self, change: Change<'_>, new: NewInode, op: impl FnOnce(NewNode) -> WriteOp) -> Qualified {
         let NewInode { kind, mode, umask, owner, rdev, target } = new;
         let (uid, gid) = self.map_owner(owner);
-        let node = NewNode { kind, mode: mode & !umask & 0o7777, uid, gid, rdev, target };
-        Qualified {
-            op: op(node),
-            qualifier: (mode & umask != 0).then_some(Qualifier::Unmasked(mode & 0o777)),
-        }
+        let node =
+            NewNode { kind, mode: change.allowed_mode(mode) & !umask & 0o7777, uid, gid, rdev, target };
+        change.request(op(node), (mode & umask != 0).then_some(Qualifier::Unmasked(mode & 0o777)))
     }
 
     fn map_owner(&self, (uid, gid): (u32, u32)) -> (u32, u32) {
@@ -69,7 +67,8 @@ impl Namespace {
         if new.target.len() > SYMLINK_MAX {
             return Err(Errno::ENAMETOOLONG);
         }
-        let creation = self.creation(new, |node| WriteOp::Create { parent, name, node, handle: None });
+        let creation =
+            self.creation(change, new, |node| WriteOp::Create { parent, name, node, handle: None });
         expect_attr(self.meta.write_qualified(change.binding, creation).await?, "a creation")
     }
 
@@ -83,7 +82,7 @@ impl Namespace {
     ) -> Result<(Attr, Rc<OpenFile>), Errno> {
         let number = self.files.next_number();
         let creation =
-            self.creation(new, |node| WriteOp::Create { parent, name, node, handle: Some(number) });
+            self.creation(change, new, |node| WriteOp::Create { parent, name, node, handle: Some(number) });
         let (attr, view) = match self.meta.defer(Some(change.generation), &creation).await? {
             Some(reply) => (expect_attr(reply, "a creation")?, None),
             None => {
@@ -103,7 +102,7 @@ impl Namespace {
         writes: bool,
     ) -> Result<(Attr, Rc<OpenFile>), Errno> {
         let handle = self.files.next_number();
-        let creation = self.creation(new, |node| WriteOp::Tmpfile { parent, node, handle });
+        let creation = self.creation(change, new, |node| WriteOp::Tmpfile { parent, node, handle });
         let view = self.meta.create_open(change.generation, handle, creation).await?;
         Ok((view.attr, self.files.register(handle, view.attr.inode, writes, Some(view))))
     }
@@ -115,10 +114,8 @@ impl Namespace {
         (parent, name): Name,
     ) -> Result<Attr, Errno> {
         self.files.drain_before_naming(inode).await?;
-        expect_attr(
-            self.meta.write_in(change.binding, WriteOp::Link { inode, parent, name }).await?,
-            "a link",
-        )
+        let link = change.request(WriteOp::Link { inode, parent, name }, None);
+        expect_attr(self.meta.write_qualified(change.binding, link).await?, "a link")
     }
 
     /// Removes a name. `false` if `give_up` said so while the change waited, unexecuted, for another session's lease.
@@ -131,7 +128,7 @@ impl Namespace {
     ) -> Result<bool, Errno> {
         let op =
             if is_directory { WriteOp::Rmdir { parent, name } } else { WriteOp::Unlink { parent, name } };
-        let removal = Qualified { op, qualifier: Some(Qualifier::Removal(removal)) };
+        let removal = change.request(op, Some(Qualifier::Removal(removal)));
         Ok(self.meta.write_unless(change.binding, removal, give_up).await?.is_some())
     }
 
@@ -159,7 +156,7 @@ impl Namespace {
             self.check_binding(change)?;
             let ((parent, name), (new_parent, new_name)) = (from.clone(), to.clone());
             let op = WriteOp::Rename { parent, name, new_parent, new_name, mode };
-            let rename = Qualified { op, qualifier: Some(qualifier) };
+            let rename = change.request(op, Some(qualifier));
             Ok(self.meta.write_unless(change.binding, rename, &give_up).await?.is_some())
         };
         // Only a rename that replaces has to wait for disks, and another client may have made the target just now.

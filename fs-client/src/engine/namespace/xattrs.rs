@@ -2,7 +2,6 @@
 
 use super::Namespace;
 use crate::engine::{Change, is_alias};
-use crate::meta::Qualified;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::meta::{MetaReply, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
@@ -15,13 +14,12 @@ impl Namespace {
     /// Every write clears this attribute.
     pub(crate) const CAPABILITY_XATTR: &[u8] = protocol::terms::CAPABILITY_XATTR;
 
-    /// `clears_setgid`: the caller sets an access ACL, and is not in the file's group.
     pub(crate) async fn set_xattr(
         &self,
         change: Change<'_>,
         inode: InodeId,
         (name, value): (Vec<u8>, &[u8]),
-        (mode, clears_setgid): (XattrMode, bool),
+        mode: XattrMode,
     ) -> Result<(), Errno> {
         check_name(&name)?;
         if value.len() > XATTR_VALUE_MAX {
@@ -30,8 +28,8 @@ impl Namespace {
         // An earlier write must not be lost without this, nor take a capability away again.
         self.files.settle_inode(inode).await;
         let op = WriteOp::Setxattr { inode, name, value: value.to_vec(), mode };
-        let qualifier = clears_setgid.then_some(Qualifier::ClearSetgid);
-        self.meta.write_qualified(change.binding, Qualified { op, qualifier }).await?;
+        let qualifier = change.clears_setgid().then_some(Qualifier::ClearSetgid);
+        self.meta.write_qualified(change.binding, change.request(op, qualifier)).await?;
         self.files.node(inode).privileges.given();
         Ok(())
     }
@@ -115,7 +113,9 @@ impl Namespace {
     ) -> Result<(), Errno> {
         check_name(&name)?;
         self.files.settle_inode(inode).await;
-        self.meta.write_in(change.binding, WriteOp::Removexattr { inode, name }).await?;
+        self.meta
+            .write_qualified(change.binding, change.request(WriteOp::Removexattr { inode, name }, None))
+            .await?;
         Ok(())
     }
 

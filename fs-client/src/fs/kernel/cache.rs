@@ -185,6 +185,7 @@ impl ZabFs {
         drop(all);
         if let Some((parent, name)) = name {
             self.pages.usages.note_name(attr.inode, name.as_bytes());
+            self.kernel.permissions.note_entry((parent, name.as_bytes()), Some(attr.inode));
             if attr.kind == FileKind::Directory && self.kernel.device().is_some() {
                 self.names.moves.place(attr.inode, parent, name);
             }

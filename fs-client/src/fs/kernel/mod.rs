@@ -61,6 +61,7 @@ pub(crate) struct Kernel {
     sees_processor_time: Cell<bool>,
     census: RefCell<threads::Census>,
     opens_by_handle: Cell<bool>,
+    ignores_permissions: Cell<bool>,
     limitations: Cell<Limitations>,
     watchdog: OnceCell<Option<Watchdog>>,
     pub(in crate::fs) permissions: permissions::KernelPermissions,
@@ -84,6 +85,7 @@ impl Kernel {
         self.sees_processes.set(fatal::proc_is_ours());
         self.sees_processor_time.set(threads::show_processor_time());
         self.opens_by_handle.set(processes::opens_by_handle());
+        self.ignores_permissions.set(mount.granted().ignores_permissions());
         self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
     }
@@ -91,6 +93,10 @@ impl Kernel {
     /// The number by which `/proc` names the mount; `None` if `/proc` does not show its callers.
     pub(in crate::fs) fn device(&self) -> Option<Device> {
         self.device.get().filter(|_| self.sees_processes.get())
+    }
+
+    fn checks_access(&self) -> bool {
+        !self.ignores_permissions.get()
     }
 
     pub(crate) fn limitations(&self) -> Limitations {

@@ -131,12 +131,14 @@ impl MetaClient {
         }
     }
 
-    pub(crate) async fn set_permissions(
+    /// EAGAIN unless the subject has the `old` ones.
+    pub(crate) async fn replace_permissions(
         self: &Rc<Self>,
         subject: Subject,
-        permissions: Option<Permissions>,
+        old: Option<Permissions>,
+        new: Option<Permissions>,
     ) -> Result<(), MetaFailure> {
-        let result = self.coordinate(None, Op::SetPermissions(subject, permissions)).await;
+        let result = self.coordinate(None, Op::ReplacePermissions { subject, old, new }).await;
         // The reply may overtake the notice.
         self.listeners.notice(Topic::Permissions);
         result.map(drop)

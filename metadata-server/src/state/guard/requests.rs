@@ -247,7 +247,7 @@ impl Guard<'_> {
             Op::Watch(path) => self.watch(path),
             Op::Transact(steps) => steps.iter().try_for_each(|step| self.step(step)),
             Op::Release { .. } => Ok(()),
-            Op::SetPermissions(..) => self.superuser(),
+            Op::SetPermissions(..) | Op::ReplacePermissions { .. } => self.superuser(),
             Op::Lock { name, request, .. } => self.named_lock(name, request),
             Op::Enqueue(name, _) => self.named(Kind::Queue, name, WRITE),
             Op::Claim { target: Target::Record(name), .. } => self.named(Kind::Queue, name, READ),

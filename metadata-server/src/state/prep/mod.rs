@@ -23,6 +23,7 @@ mod node;
 mod object;
 mod placement;
 pub(crate) mod pool;
+mod precondition;
 mod protect;
 mod qualified;
 mod restore;

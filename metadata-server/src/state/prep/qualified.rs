@@ -14,14 +14,6 @@ impl Prep<'_> {
         qualifier: Qualifier,
     ) -> Result<MetaReply> {
         self.qualifier = Some(qualifier);
-        if let (WriteOp::Setattr { inode, .. }, Qualifier::Owners { uid, gid }) = (op, qualifier) {
-            self.check_open(session)?;
-            let inode = self.inode(*inode)?;
-            self.check_deferral(session, &inode)?;
-            if (inode.attr.uid, inode.attr.gid) != (uid, gid) {
-                return Err(Errno::EAGAIN.into());
-            }
-        }
         match (op, qualifier.whiteout(op)) {
             (WriteOp::Setattr { inode, .. }, _) if qualifier == Qualifier::Access => {
                 self.check_open(session)?;

@@ -4,17 +4,24 @@
 //! |---|---|
 //! | this one | the [`SentPermissions`] of each node, and the calls that hold its lock |
 //! | `correction` | the checks that follow a GETATTR |
-//! | `owners` | those that the kernel makes without asking |
+//! | `checks` | those that precede a change |
+//! | `rights` | their rules |
 
+mod checks;
 mod correction;
-mod owners;
+mod rights;
+
+pub(in crate::fs) use checks::Need;
+pub(crate) use rights::Right;
 
 use crate::core::padding::Sizing;
-use crate::core::permissions::{Permissions, SentPermissions};
-use crate::fs::{ROOT_NODE, ZabFs};
+use crate::core::permissions::{Permissions, SentPermissions, StickyRemovals};
+use crate::fs::{Answer, ROOT_NODE, ZabFs};
 use crate::fuse::{Operation, Reply, RequestHeader};
 use crate::special::{self, Node};
-use protocol::{Attr, FileKind};
+use protocol::posix_acl::{ACCESS_XATTR, Acl};
+use protocol::precondition::AclDigest;
+use protocol::{Attr, Errno, FileKind, InodeId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -41,6 +48,7 @@ pub(in crate::fs) struct KernelPermissions {
     unlent: RefCell<BTreeMap<u64, SentPermissions>>,
     /// By node, with the request's number.
     roles: RefCell<BTreeSet<(u64, Role, u64)>>,
+    removals: RefCell<StickyRemovals>,
 }
 
 /// Ends a role when it is dropped.
@@ -65,6 +73,10 @@ impl KernelPermissions {
         !self.requests(node, role..=role).is_empty()
     }
 
+    pub(in crate::fs) fn note_entry(&self, name: (InodeId, &[u8]), found: Option<InodeId>) {
+        self.removals.borrow_mut().note_entry(name, found);
+    }
+
     pub(in crate::fs) fn forget(&self, node: u64) {
         self.unlent.borrow_mut().remove(&node);
     }
@@ -77,6 +89,10 @@ pub(in crate::fs) fn sizing_of(operation: &Operation) -> Sizing {
         Operation::MkDir { .. } | Operation::MkNod { .. } => Sizing::Creates,
         _ => Sizing::Offers,
     }
+}
+
+pub(in crate::fs) fn reads_acl(operation: &Operation) -> bool {
+    matches!(operation, Operation::GetXattr { name, .. } if name == ACCESS_XATTR)
 }
 
 impl ZabFs {
@@ -152,6 +168,16 @@ impl ZabFs {
         if is_awaited && (attr.kind != FileKind::File || special::is_local(attr.inode.0)) {
             self.note_answer(request.pid, (node, attr.size), sizing);
         }
+    }
+
+    /// A request that [`reads_acl`] has this answer.
+    pub(in crate::fs) fn note_acl(&self, node: u64, answer: &Answer) {
+        let acl = match answer {
+            Ok(Reply::Data(value)) => Acl::decode(value).ok(),
+            Err(Errno::ENODATA) => None,
+            _ => return,
+        };
+        self.with_permissions(node, |sent| sent.offer_acl(AclDigest::of(acl.as_ref())));
     }
 
     /// Whether a caller that forces attributes has yet to wake.

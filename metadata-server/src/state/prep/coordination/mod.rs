@@ -53,6 +53,12 @@ impl Prep<'_> {
             Op::Publish(name, owner, value) => self.publish(name, (session, *owner), value)?,
             Op::Update(number, value) => self.update_instance((session, *number), value)?,
             Op::SetPermissions(subject, permissions) => self.set_permissions(subject, *permissions)?,
+            Op::ReplacePermissions { subject, old, new } => {
+                if self.load(&rows::permissions(subject).ok_or(Errno::EINVAL)?)? != *old {
+                    return Err(Errno::EAGAIN.into());
+                }
+                self.set_permissions(subject, *new)?;
+            }
             Op::Enqueue(name, record) => self.enqueue_record(name, record)?,
             _ => return Err(Errno::EINVAL.into()),
         }
