@@ -136,8 +136,18 @@ fn permissions(scene: &Scene) -> anyhow::Result<()> {
     ] {
         stage.play("permissions", case, &[&command])?;
     }
+    stage.play("revocation", "a_user_who_keeps_the_right_notices_nothing", &[&command])?;
     for mode in ["full", "strict"] {
         stage.play_in(mode, "permissions", "a_racing_owner_makes_no_setuid_file_for_root", &[])?;
+        for case in [
+            "a_chmod_undoes_no_chown_of_a_lock",
+            "no_change_of_a_file_follows_its_chown",
+            "no_entry_changes_in_a_closed_directory",
+            "a_sticky_directory_keeps_another_users_file",
+            "an_owner_clears_no_flag",
+        ] {
+            stage.play_in(&format!("{mode}-{case}"), "revocation", case, &[])?;
+        }
         stage.mounts.reverse();
     }
     stage.mounts.reverse();

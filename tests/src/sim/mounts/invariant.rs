@@ -20,6 +20,8 @@ pub(super) enum Invariant {
     AccessFollowsModes,
     /// A user's `chmod` takes no effect after another mount has given the file away.
     FormerOwnersChangeNothing,
+    /// No change that is under way lands after another mount has taken the right to it away.
+    RevokedRightsChangeNothing,
     /// A size that a caller takes late zeroes no mapped byte of a file that only grows.
     MappingsKeepTheirBytes,
     /// A change whose caller got no result takes effect before its session ends, or never.

@@ -37,6 +37,7 @@ mod permissions;
 mod process;
 mod reads;
 mod resizes;
+mod revocations;
 mod routing;
 mod scheduler;
 mod silence;

@@ -33,6 +33,7 @@ struct Shared {
 impl World {
     pub(crate) fn demand_current_permissions(&mut self) -> Result<(), String> {
         let [changer, user, ..] = self.mount_ids()[..] else { return Ok(()) };
+        let round_trip_ms = 1 + 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms;
         for is_directory in [false, true] {
             let shared = Rc::new(Shared {
                 path: Path::new(&format!("protected-{}/file", self.time)),
@@ -40,7 +41,7 @@ impl World {
                 unchecked: Cell::new(None),
                 is_contested: Cell::new(false),
                 is_finished: Cell::new(false),
-                round_trip_ms: 1 + 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms,
+                round_trip_ms,
             });
             let made = shared.clone();
             self.run_program(changer, async move |Process { kernel, caller, .. }| {
@@ -56,7 +57,7 @@ impl World {
             self.wait_for_idle_mounts()?;
             self.host(user).set_overloaded(false);
         }
-        Ok(())
+        self.demand_lasting_revocations((changer, user), round_trip_ms)
     }
 }
 

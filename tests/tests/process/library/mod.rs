@@ -2,6 +2,7 @@
 
 mod beside_ext4;
 mod commands;
+mod revocation;
 
 use std::fs;
 use std::io::ErrorKind;
@@ -32,6 +33,7 @@ pub(crate) const TESTS: &[Row] = &[
         beside_a_mount,
     ),
     ("library::random_calls_of_several_users_give_the_results_of_ext4", (120, 1800), beside_ext4::compare),
+    ("library::no_change_lands_after_another_client_has_revoked_its_right", (90, 90), revocation::race),
     ("library::tasks_share_a_file_and_drop_their_futures", (90, 90), tasks),
     ("library::a_lost_lock_fences_its_file_and_no_path_leaves_the_root", (90, 90), fences),
     ("library::the_commands_copy_trees_and_lose_nothing_on_bad_input", (120, 120), commands::run),
