@@ -35,6 +35,8 @@ pub enum Subject {
 pub struct Precondition {
     /// One that the change names.
     pub subject: Subject,
+    /// Its number.
+    pub inode: Option<InodeId>,
     /// Its owner.
     pub uid: u32,
     /// Its group.
@@ -48,12 +50,17 @@ pub struct Precondition {
 impl Precondition {
     /// The name is free, or its inode is this user's.
     pub fn entry((parent, name): (InodeId, EntryName), uid: u32) -> Self {
-        Self { subject: Subject::Entry(parent, name), uid, gid: None, mode: None, acl: None }
+        Self { subject: Subject::Entry(parent, name), inode: None, uid, gid: None, mode: None, acl: None }
+    }
+
+    /// The name is free, or has this very inode with this owner.
+    pub fn same_entry(name: (InodeId, EntryName), attr: &Attr) -> Self {
+        Self { inode: Some(attr.inode), ..Self::entry(name, attr.uid) }
     }
 
     /// The inode has this owner and group.
     pub fn owners(inode: InodeId, (uid, gid): (u32, u32)) -> Self {
-        Self { subject: Subject::Inode(inode), uid, gid: Some(gid), mode: None, acl: None }
+        Self { subject: Subject::Inode(inode), inode: None, uid, gid: Some(gid), mode: None, acl: None }
     }
 
     /// It also has this mode and ACL.
@@ -65,6 +72,7 @@ impl Precondition {
     /// Whether an inode with these attributes and this access ACL meets it.
     pub fn is_met_by(&self, attr: &Attr, acl: Option<&Acl>) -> bool {
         self.uid == attr.uid
+            && self.inode.is_none_or(|inode| inode == attr.inode)
             && self.gid.is_none_or(|gid| gid == attr.gid)
             && self.mode.is_none_or(|mode| mode == attr.mode & 0o7777)
             && self.acl.is_none_or(|digest| digest == AclDigest::of(acl))

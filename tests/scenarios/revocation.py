@@ -34,7 +34,7 @@ def places(a, b, mode):
 
 @contextmanager
 def repeating(directory, call, refusal):
-    """The user repeats `call`, with a running number, until the block makes it fail."""
+    """The user repeats `call`, with a running number, until it fails or the block has ended."""
 
     def repeat():
         become_user(directory)
@@ -138,6 +138,16 @@ def an_owner_clears_no_flag(a, b):
             flags(file, FS_IOC_SETFLAGS, FS_APPEND_FL)
         expect(flags(file, FS_IOC_GETFLAGS), FS_APPEND_FL, "the flags")
         flags(file, FS_IOC_SETFLAGS)
+
+
+def a_repeated_check_reads_the_acl(a, b):
+    """Only the file's ACL lets the user link it. A change of the directory has that checked again."""
+    for here, there in places(a, b, 0o777):
+        (there / "f").touch()
+        os.setxattr(there / "f", ACCESS, acl_with_writer(USER))
+        with repeating(here, lambda number: os.link("f", str(number)), "ok"):
+            for mode in [0o773, 0o777] * 10:
+                there.chmod(mode)
 
 
 def a_user_who_keeps_the_right_notices_nothing(a, b, command):

@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn a_removal_is_repeated_only_while_the_kernel_finds_the_same_inode() {
         let (mut removals, entry) = (StickyRemovals::default(), crate::engine::testing::attr(5, 0));
-        let name = (InodeId(2), protocol::EntryName::new("f").unwrap());
+        let name = (InodeId(2), protocol::EntryName::new("f").expect("a legal name"));
         let after_lookup = |found: Option<u64>| {
             removals.note_entry((name.0, b"f"), found.map(InodeId));
             removals.is_repeated(7, &name, &entry)

@@ -230,14 +230,16 @@ fn a_change_with_an_unmet_precondition_does_nothing() {
 fn a_precondition_is_about_a_name_or_an_inode_of_its_change() {
     let mut rig = Rig::new();
     let a = rig.mount(1);
-    let inode = attr(rig.write(a, 0, make(ROOT, "f", FileKind::File, 0))).inode;
+    let file @ Attr { inode, .. } = attr(rig.write(a, 0, make(ROOT, "f", FileKind::File, 0)));
+    let same = |inode| Precondition::same_entry((ROOT, name("f")), &Attr { inode, ..file });
     let entry = |text, uid| Precondition::entry((ROOT, name(text)), uid);
     for (preconditions, wanted) in [
         (vec![entry("f", 2)], Err(Errno::EAGAIN.into())),
         (vec![entry("other", 1)], Err(Errno::EINVAL.into())),
         (vec![Precondition::owners(inode, (1, 1))], Err(Errno::EINVAL.into())),
         (vec![entry("f", 1); 5], Err(Errno::EINVAL.into())),
-        (vec![entry("f", 1), entry("free", 2)], Ok(())),
+        (vec![same(ROOT)], Err(Errno::EAGAIN.into())),
+        (vec![entry("f", 1), same(inode), entry("free", 2)], Ok(())),
     ] {
         assert_eq!(rig.write_if(a, rename("f", "free"), &preconditions), wanted);
     }

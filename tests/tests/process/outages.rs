@@ -147,6 +147,7 @@ fn permissions(scene: &Scene) -> anyhow::Result<()> {
             "no_entry_changes_in_a_closed_directory",
             "a_sticky_directory_keeps_another_users_file",
             "an_owner_clears_no_flag",
+            "a_repeated_check_reads_the_acl",
         ] {
             stage.play_in(&format!("{mode}-{case}"), "revocation", case, &[])?;
         }

@@ -109,7 +109,7 @@ impl Check<'_> {
             |current| self.with_sent(inode, |sent| sent.has_only(grounds, current)) != Some(false);
         let needs_acl = permissions.needs_acl(uid)
             && !special::is_local(inode.0)
-            && (grounds == Grounds::Access || !is_checked((permissions, None)));
+            && (grounds == Grounds::Access || self.is_repeated || !is_checked((permissions, None)));
         let acl = if needs_acl { self.fs.engine.namespace.access_acl(inode).await? } else { None };
         let current = (permissions, needs_acl.then(|| AclDigest::of(acl.as_ref())));
         let approval = Approval::from(right.precondition(uid, inode, current));
@@ -140,11 +140,12 @@ impl Check<'_> {
         let (uid, owned_by) = (self.request.uid, |uid| Ok(Precondition::entry(name.clone(), uid).into()));
         let attr = match self.fs.meta.lookup(name.0, name.1.clone()).await.map_err(Errno::from) {
             Err(Errno::ENOENT) => return owned_by(uid),
+            Ok(attr) if attr.uid == uid => return owned_by(uid),
             found => found?,
         };
         // overlayfs replaces a whiteout as the caller, with capabilities that `/proc` does not show.
-        if attr.uid == uid || (attr.kind, attr.rdev) == (FileKind::CharDevice, 0) {
-            return owned_by(attr.uid);
+        if (attr.kind, attr.rdev) == (FileKind::CharDevice, 0) {
+            return Ok(Precondition::same_entry(name.clone(), &attr).into());
         }
         match self.judge(Right::Remove, &attr, None) {
             Verdict::Refused(errno) => Err(errno),
