@@ -15,7 +15,8 @@
 
 use crate::id::{InodeId, SessionId};
 use crate::identity::Fingerprint;
-use aws_lc_rs::{constant_time, hmac};
+use aws_lc_rs::constant_time;
+use ring::hmac;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
