@@ -1,5 +1,6 @@
 //! The runtime that every long-running command uses: one thread, local tasks.
 
+use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::runtime::{Builder, LocalOptions};
@@ -13,10 +14,17 @@ const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
 ///
 /// Not a `LocalSet`: a message that wakes one of its tasks wakes the set first, through an eventfd and another `epoll_wait`.
 pub(crate) fn block_on_local<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let mut result = None;
+    run_to_end(Box::pin(future.map(|ended| result = Some(ended))))?;
+    result.expect("the future has ended")
+}
+
+/// Not generic, so that the scheduler is compiled once, and not for each command.
+fn run_to_end(future: LocalBoxFuture<'_, ()>) -> std::io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
-    let result = runtime.block_on(future);
+    runtime.block_on(future);
     runtime.shutdown_timeout(LEFT_OVER_MAX);
-    result
+    Ok(())
 }
 
 /// A server that has a bug in one of its tasks must not go on with the others: what they share may be half changed, and its peers

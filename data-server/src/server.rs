@@ -10,6 +10,7 @@ use crate::store::{Op, Store, StoreConfig, StoreError};
 use crate::unread::{self, Unread};
 use crate::watchdog;
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::crc32c::crc32c;
 use protocol::data::DataRequest;
 use protocol::data_call::DataCall;
@@ -89,6 +90,25 @@ pub async fn run(
 /// # Errors
 /// As there.
 pub async fn run_with_resolver(
+    config: DataServerConfig,
+    resolver: Resolver,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
+    run_boxed(config, resolver, ready, Box::pin(shutdown)).await
+}
+
+/// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+fn run_boxed(
+    config: DataServerConfig,
+    resolver: Resolver,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: LocalBoxFuture<'_, ()>,
+) -> LocalBoxFuture<'_, Result<(), ServerError>> {
+    Box::pin(start_and_serve(config, resolver, ready, shutdown))
+}
+
+async fn start_and_serve(
     config: DataServerConfig,
     resolver: Resolver,
     ready: oneshot::Sender<SocketAddr>,

@@ -13,6 +13,7 @@ use crate::meta::MetaConfig;
 use crate::mount_flags::FlagChanges;
 use crate::mount_options::{CacheMode, CacheOptions, MountConfig};
 use crate::os;
+use futures_util::future::LocalBoxFuture;
 use protocol::Errno;
 use protocol::access::is_revoked_message;
 use protocol::identity::Identity;
@@ -115,6 +116,25 @@ pub struct RunOptions {
 /// # Errors
 /// As there.
 pub async fn run_with_options(
+    config: MountConfig,
+    options: RunOptions,
+    ready: oneshot::Sender<()>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), RunError> {
+    run_boxed(config, options, ready, Box::pin(shutdown)).await
+}
+
+/// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+fn run_boxed(
+    config: MountConfig,
+    options: RunOptions,
+    ready: oneshot::Sender<()>,
+    shutdown: LocalBoxFuture<'_, ()>,
+) -> LocalBoxFuture<'_, Result<(), RunError>> {
+    Box::pin(mount_and_serve(config, options, ready, shutdown))
+}
+
+async fn mount_and_serve(
     config: MountConfig,
     options: RunOptions,
     ready: oneshot::Sender<()>,

@@ -25,6 +25,7 @@ use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
 use crate::{access, trims};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::call::Call;
 use protocol::identity::{Identity, Role, Roles};
 use protocol::meta::{MetaRequest, MetaResponse};
@@ -153,6 +154,25 @@ impl Default for ServerOptions {
 /// # Errors
 /// As there.
 pub async fn run_with_options(
+    config: MetadataServerConfig,
+    options: ServerOptions,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServerError> {
+    run_boxed(config, options, ready, Box::pin(shutdown)).await
+}
+
+/// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+fn run_boxed(
+    config: MetadataServerConfig,
+    options: ServerOptions,
+    ready: oneshot::Sender<SocketAddr>,
+    shutdown: LocalBoxFuture<'_, ()>,
+) -> LocalBoxFuture<'_, Result<(), ServerError>> {
+    Box::pin(start_and_serve(config, options, ready, shutdown))
+}
+
+async fn start_and_serve(
     config: MetadataServerConfig,
     options: ServerOptions,
     ready: oneshot::Sender<SocketAddr>,

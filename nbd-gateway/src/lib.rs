@@ -17,6 +17,7 @@ pub mod wire;
 
 use exports::Exports;
 use fs_client::client::{Client, Error};
+use futures_util::future::BoxFuture;
 use stats::Stats;
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +26,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -120,6 +121,22 @@ impl Server {
 
     /// Serves until `stop`. Then it answers the requests in progress, and closes the connections.
     pub async fn serve(self, listener: Listener, stop: impl Future<Output = ()>) {
+        // `stop` stays outside the box, as it need not be `Send`.
+        let (stopping, stopped) = oneshot::channel();
+        let mut serving = self.serve_boxed(listener, stopped);
+        tokio::select! {
+            () = stop => drop(stopping),
+            () = &mut serving => return,
+        }
+        serving.await;
+    }
+
+    /// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+    fn serve_boxed(self, listener: Listener, stopped: oneshot::Receiver<()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.serve_until(listener, async { drop(stopped.await) }))
+    }
+
+    async fn serve_until(self, listener: Listener, stop: impl Future<Output = ()>) {
         let mut connections = JoinSet::new();
         tokio::select! {
             () = stop => {}

@@ -26,11 +26,13 @@ pub use http::{chunks, screen};
 
 use fs_client::client::objects::Objects;
 use fs_client::client::{Dir, Error};
+use futures_util::future::BoxFuture;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
 /// The settings of a gateway.
@@ -69,6 +71,22 @@ impl Gateway {
 
     /// Serves until `stop`, and then gives the requests in progress a few seconds to finish.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
+        // `stop` stays outside the box, as it need not be `Send`.
+        let (stopping, stopped) = oneshot::channel();
+        let mut serving = self.serve_boxed(listener, stopped);
+        tokio::select! {
+            () = stop => drop(stopping),
+            () = &mut serving => return,
+        }
+        serving.await;
+    }
+
+    /// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+    fn serve_boxed(self, listener: TcpListener, stopped: oneshot::Receiver<()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.serve_until(listener, async { drop(stopped.await) }))
+    }
+
+    async fn serve_until(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let keys = keys::Keys::new(self.store.objects.clone());
         let mut builder = S3ServiceBuilder::new(api::Api { store: self.store.clone(), keys: keys.clone() });
         let mut config = S3Config::default();

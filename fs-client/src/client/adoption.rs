@@ -3,6 +3,7 @@
 use crate::data::DataClient;
 use crate::engine::{Engine, EngineConfig};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::znode::DATA_BYTES_MAX;
 use protocol::{Attr, Errno, InodeId};
 use std::rc::Rc;
@@ -19,6 +20,10 @@ impl Reader {
 
     /// A file's attributes, with the contents that belong to them if it is in chunks and fits into a znode.
     pub async fn read(&self, inode: InodeId) -> Result<(Attr, Option<Bytes>), Errno> {
-        self.0.contents.read_settled(inode, DATA_BYTES_MAX as u32).await
+        self.read_boxed(inode).await
+    }
+
+    fn read_boxed(&self, inode: InodeId) -> LocalBoxFuture<'_, Result<(Attr, Option<Bytes>), Errno>> {
+        Box::pin(self.0.contents.read_settled(inode, DATA_BYTES_MAX as u32))
     }
 }

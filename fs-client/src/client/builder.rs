@@ -116,9 +116,13 @@ impl Builder {
         }
         let credentials = self.credentials.take().unwrap_or_else(Credentials::of_process);
         let ((link, queue), (ready, connected)) = (Link::new(), oneshot::channel());
-        let failed = |error: &dyn std::fmt::Display| {
-            Error::new(Errno::EIO, format!("cannot start the client's thread: {error}"))
-        };
+        self.spawn(queue, ready)?;
+        let root = connected.await.map_err(thread_error)??;
+        Ok(Client { root: Dir::new(link, root, credentials) })
+    }
+
+    /// Starts the engine's thread.
+    fn spawn(self, queue: Queue, ready: oneshot::Sender<Result<InodeId>>) -> Result<()> {
         let run = move || match tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build_local(LocalOptions::default())
@@ -127,14 +131,9 @@ impl Builder {
                 runtime.block_on(self.run(queue, ready));
                 runtime.shutdown_background();
             }
-            Err(error) => drop(ready.send(Err(failed(&error)))),
+            Err(error) => drop(ready.send(Err(thread_error(error)))),
         };
-        std::thread::Builder::new()
-            .name("zabfs-client".to_owned())
-            .spawn(run)
-            .map_err(|error| failed(&error))?;
-        let root = connected.await.map_err(|error| failed(&error))??;
-        Ok(Client { root: Dir::new(link, root, credentials) })
+        std::thread::Builder::new().name("zabfs-client".to_owned()).spawn(run).map(drop).map_err(thread_error)
     }
 
     async fn run(self, queue: Queue, ready: oneshot::Sender<Result<InodeId>>) {
@@ -204,4 +203,8 @@ impl Builder {
         })?;
         Ok(file.metadata.into_iter().map(|server| server.address).collect())
     }
+}
+
+fn thread_error(error: impl std::fmt::Display) -> Error {
+    Error::new(Errno::EIO, format!("cannot start the client's thread: {error}"))
 }

@@ -10,6 +10,7 @@ use crate::meta::{MetaClient, MetaFailure};
 use crate::mount::bind;
 use crate::os;
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::identity::Identity;
 use protocol::meta::{MetaReply, NewNode, ReadOp, WriteOp};
 use protocol::transport::TransportError;
@@ -98,6 +99,23 @@ pub enum BenchError {
 /// # Errors
 /// The cluster cannot be reached, or an operation failed for good.
 pub async fn run(metadata: Vec<SocketAddr>, identity: Identity, plan: Plan) -> Result<Vec<Row>, BenchError> {
+    run_boxed(metadata, identity, plan).await
+}
+
+/// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+fn run_boxed(
+    metadata: Vec<SocketAddr>,
+    identity: Identity,
+    plan: Plan,
+) -> LocalBoxFuture<'static, Result<Vec<Row>, BenchError>> {
+    Box::pin(connect_and_measure(metadata, identity, plan))
+}
+
+async fn connect_and_measure(
+    metadata: Vec<SocketAddr>,
+    identity: Identity,
+    plan: Plan,
+) -> Result<Vec<Row>, BenchError> {
     let endpoint = bind(&metadata, identity)?;
     let data = connection::open(&endpoint, connection::config(metadata, "(bench)"))
         .await

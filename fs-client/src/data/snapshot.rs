@@ -4,6 +4,7 @@ use super::attempt::Target;
 use super::write_data::Payload;
 use super::{Basis, DataClient, DataFailure, Piece, room, within};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest};
 use protocol::data_call::{Findings, Question, Survey, Versioning};
@@ -58,53 +59,61 @@ impl DataClient {
     }
 
     /// All bytes of a piece, with zeros where its object has none.
-    pub(crate) async fn read_at(
+    pub(crate) fn read_at(
         self: Rc<Self>,
         snapshot: u64,
         view: Rc<FileView>,
         piece: Piece,
-    ) -> Result<Bytes, DataFailure> {
-        let basis = Basis::new(self.meta.generation(), &view);
-        let (context, Piece { offset, length, .. }) = (self.context(&basis, piece.object), piece);
-        let request = DataRequest::Read { context, offset, length, floor: None, near: false, lease: false };
-        let reading = self.execute(
-            basis.generation,
-            Target::Object(piece.object),
-            &request,
-            versioned(Versioning::At(snapshot)),
-        );
-        let bytes = checked(within(room(&self.reading_kib, length).await, reading).await?)?;
-        if bytes.len() == length as usize {
-            return Ok(bytes);
-        }
-        let mut padded = bytes.to_vec();
-        padded.resize(length as usize, 0);
-        Ok(padded.into())
+    ) -> LocalBoxFuture<'static, Result<Bytes, DataFailure>> {
+        Box::pin(async move {
+            let basis = Basis::new(self.meta.generation(), &view);
+            let (context, Piece { offset, length, .. }) = (self.context(&basis, piece.object), piece);
+            let request =
+                DataRequest::Read { context, offset, length, floor: None, near: false, lease: false };
+            let reading = self.execute(
+                basis.generation,
+                Target::Object(piece.object),
+                &request,
+                versioned(Versioning::At(snapshot)),
+            );
+            let bytes = checked(within(room(&self.reading_kib, length).await, reading).await?)?;
+            if bytes.len() == length as usize {
+                return Ok(bytes);
+            }
+            let mut padded = bytes.to_vec();
+            padded.resize(length as usize, 0);
+            Ok(padded.into())
+        })
     }
 
     /// Asks about some bytes of a chunked file, which are not empty. The answer may be about a first part of them.
-    pub(crate) async fn survey_at(
-        self: &Rc<Self>,
-        (snapshot, view): (u64, &FileView),
+    pub(crate) fn survey_at<'a>(
+        self: &'a Rc<Self>,
+        (snapshot, view): (u64, &'a FileView),
         bytes: Range<u64>,
-        question: &Question,
-    ) -> Result<Findings, DataFailure> {
-        let file = self.chunked(view).await;
-        // A file can be extended beyond its last possible chunk.
-        if bytes.start >= file.size_max() {
-            return Ok(Findings::new(Stored::new(Vec::new(), bytes.end), Vec::new()));
-        }
-        let bytes = bytes.start..bytes.end.min(file.size_max());
-        let survey =
-            Survey::new(FileRange::new(view, bytes.clone(), self.meta.fence()), snapshot, question.clone());
-        let mut asking = JoinSet::new();
-        for group in self.groups_of(&file, bytes.clone()) {
-            asking.spawn_local(self.clone().survey_group_at(group, survey.clone()));
-        }
-        if asking.is_empty() {
-            return Err(DataFailure::Rejected(format!("pool {} has no groups", file.pool)));
-        }
-        Ok(Findings::merge(asking.join_all().await.into_iter().collect::<Result<_, _>>()?, bytes.end))
+        question: &'a Question,
+    ) -> LocalBoxFuture<'a, Result<Findings, DataFailure>> {
+        Box::pin(async move {
+            let file = self.chunked(view).await;
+            // A file can be extended beyond its last possible chunk.
+            if bytes.start >= file.size_max() {
+                return Ok(Findings::new(Stored::new(Vec::new(), bytes.end), Vec::new()));
+            }
+            let bytes = bytes.start..bytes.end.min(file.size_max());
+            let survey = Survey::new(
+                FileRange::new(view, bytes.clone(), self.meta.fence()),
+                snapshot,
+                question.clone(),
+            );
+            let mut asking = JoinSet::new();
+            for group in self.groups_of(&file, bytes.clone()) {
+                asking.spawn_local(self.clone().survey_group_at(group, survey.clone()));
+            }
+            if asking.is_empty() {
+                return Err(DataFailure::Rejected(format!("pool {} has no groups", file.pool)));
+            }
+            Ok(Findings::merge(asking.join_all().await.into_iter().collect::<Result<_, _>>()?, bytes.end))
+        })
     }
 
     async fn survey_group_at(self: Rc<Self>, group: Extent, survey: Survey) -> Result<Findings, DataFailure> {

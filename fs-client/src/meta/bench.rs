@@ -8,6 +8,7 @@ mod work;
 use super::{MetaClient, MetaFailure};
 use crate::connection;
 use crate::mount::bind;
+use futures_util::future::LocalBoxFuture;
 use protocol::identity::Identity;
 use protocol::transport::TransportError;
 use serde::Serialize;
@@ -112,6 +113,25 @@ pub const ROWS: [&str; 6] = ["fill", "create", "set", "get", "mixed", "paced_set
 /// # Errors
 /// The cluster cannot be reached, refused an operation for good, or `interrupted` came first.
 pub async fn run(
+    metadata: Vec<SocketAddr>,
+    identity: Identity,
+    plan: Plan,
+    interrupted: impl Future<Output = ()>,
+) -> Result<Vec<Row>, BenchError> {
+    run_boxed(metadata, identity, plan, Box::pin(interrupted)).await
+}
+
+/// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
+fn run_boxed(
+    metadata: Vec<SocketAddr>,
+    identity: Identity,
+    plan: Plan,
+    interrupted: LocalBoxFuture<'_, ()>,
+) -> LocalBoxFuture<'_, Result<Vec<Row>, BenchError>> {
+    Box::pin(connect_and_measure(metadata, identity, plan, interrupted))
+}
+
+async fn connect_and_measure(
     metadata: Vec<SocketAddr>,
     identity: Identity,
     plan: Plan,

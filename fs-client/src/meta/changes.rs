@@ -5,6 +5,7 @@ use super::ordered::{ORDERED_MAX, Outcome, Verdict, failure_of};
 use super::{Attachment, MetaClient, MetaFailure, Qualified, Wait, presence};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
+use futures_util::future::LocalBoxFuture;
 use protocol::call::{Call, QueueTicket, Reply, Request, Response};
 use protocol::lease::{LeaseChange, WriteGrant};
 use protocol::meta::{MetaError, MetaReply, MetaRequest, WriteOp};
@@ -42,13 +43,15 @@ impl MetaClient {
         self.write_qualified(generation, op.into()).await
     }
 
-    pub(crate) async fn write_qualified(
+    pub(crate) fn write_qualified(
         self: &Rc<Self>,
         generation: Option<u64>,
         change: Qualified,
-    ) -> Result<MetaReply, MetaFailure> {
-        let reply = self.write_unless(generation, change, || false).await?;
-        Ok(reply.expect("it is never given up"))
+    ) -> LocalBoxFuture<'_, Result<MetaReply, MetaFailure>> {
+        Box::pin(async move {
+            let reply = self.write_unless(generation, change, || false).await?;
+            Ok(reply.expect("it is never given up"))
+        })
     }
 
     /// As [`write_in`](Self::write_in), but `None` once `give_up` says so while the change waits unexecuted.

@@ -60,6 +60,7 @@ pub(crate) use caching::{BufferOwner, CacheObserver};
 pub(crate) use changes::Attempt;
 pub(crate) use counts::CacheKind;
 pub use error::MetaFailure;
+use futures_util::future::LocalBoxFuture;
 pub use locks::{LockAsk, LockWait};
 pub(crate) use progress::Wait as DataWait;
 pub(crate) use protection::Protection;
@@ -442,11 +443,13 @@ impl MetaClient {
     }
 
     /// Sends something idempotent until a leader answers it.
-    async fn ask(&self, request: MetaRequest) -> Result<MetaReply, MetaFailure> {
-        match self.call(Request::Meta(request), InodeId(0)).await? {
-            (_, Reply::Meta(reply)) => Ok(reply),
-            _ => Err(MetaFailure::Unexpected("a request")),
-        }
+    fn ask(&self, request: MetaRequest) -> LocalBoxFuture<'_, Result<MetaReply, MetaFailure>> {
+        Box::pin(async move {
+            match self.call(Request::Meta(request), InodeId(0)).await? {
+                (_, Reply::Meta(reply)) => Ok(reply),
+                _ => Err(MetaFailure::Unexpected("a request")),
+            }
+        })
     }
 
     /// Likewise for any request, about `subject`. The answer comes with the number of its attachment.

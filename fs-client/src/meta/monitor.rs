@@ -4,6 +4,7 @@ use super::MetaClient;
 use super::link::SessionLink;
 use super::search::{self, Miss};
 use super::status::ask_cluster;
+use futures_util::future::LocalBoxFuture;
 use protocol::Timestamp;
 use protocol::call::{self, Call, Response};
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
@@ -159,33 +160,35 @@ impl Monitor {
     }
 
     /// For a request that connections carry from protocol version `since` on.
-    async fn ask_leader_since(
+    fn ask_leader_since(
         &mut self,
         since: u16,
         request: Request,
         limit: Duration,
-    ) -> Result<Reply, String> {
-        let (call, mut kept) = (&Call::from(call::Request::Monitor(request)), self.leader.take());
-        kept.take_if(|link| !link.is_open());
-        let (last, this) = (kept.as_ref().map(|link| link.address), &*self);
-        let servers = || last.into_iter().chain(this.addresses()).collect();
-        let ask = |server| {
-            let kept = kept.take_if(|link| link.address == server);
-            async move {
-                let link = match kept {
-                    Some(link) => link,
-                    None => this.open(server).await.map_err(Miss::Unreachable)?,
-                };
-                Ok((ask_since(&link, since, call).await?, link))
+    ) -> LocalBoxFuture<'_, Result<Reply, String>> {
+        Box::pin(async move {
+            let (call, mut kept) = (&Call::from(call::Request::Monitor(request)), self.leader.take());
+            kept.take_if(|link| !link.is_open());
+            let (last, this) = (kept.as_ref().map(|link| link.address), &*self);
+            let servers = || last.into_iter().chain(this.addresses()).collect();
+            let ask = |server| {
+                let kept = kept.take_if(|link| link.address == server);
+                async move {
+                    let link = match kept {
+                        Some(link) => link,
+                        None => this.open(server).await.map_err(Miss::Unreachable)?,
+                    };
+                    Ok((ask_since(&link, since, call).await?, link))
+                }
+            };
+            let (reply, link) =
+                search::find(servers, limit, ask).await.map_err(|failure| failure.message(limit))?;
+            if !self.addresses().contains(&link.address) {
+                self.members.push(link.address);
             }
-        };
-        let (reply, link) =
-            search::find(servers, limit, ask).await.map_err(|failure| failure.message(limit))?;
-        if !self.addresses().contains(&link.address) {
-            self.members.push(link.address);
-        }
-        self.leader = Some(link);
-        Ok(reply)
+            self.leader = Some(link);
+            Ok(reply)
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
+use futures_util::future::LocalBoxFuture;
 use protocol::call::{Call, Reply, Request};
 use protocol::object::{AccessKey, Context, KeyRequest, Op, Outcome, Read, Reading, Refusal};
 use protocol::{InodeId, version};
@@ -19,46 +20,56 @@ impl MetaClient {
     }
 
     /// Changes objects, exactly once.
-    pub(crate) async fn change_objects(
-        self: &Rc<Self>,
-        context: &Context,
-        op: &Op,
-    ) -> Result<Result<Outcome, Refusal>, MetaFailure> {
-        self.check_objects_exist().await?;
-        let (mut backoff, mut ticket) = (Backoff::short(), None);
-        loop {
-            let place = ticket.take();
-            let call = |sequence, low_water| {
-                Call::new(
-                    Request::ChangeObjects { sequence, low_water, context: context.clone(), op: op.clone() },
-                    place,
-                )
-            };
-            let done = |reply| if let Reply::ObjectsChanged(outcome) = reply { Some(outcome) } else { None };
-            // No targets: the leader recalls this session's read leases like any other's.
-            match self.attempt(None, Targets::default(), call, done).await? {
-                Attempt::Done(outcome) => return Ok(outcome),
-                Attempt::Busy => backoff.wait().await,
-                Attempt::Queued(wait) => {
-                    ticket = Some(wait.ticket);
-                    wait.woken().await;
+    pub(crate) fn change_objects<'a>(
+        self: &'a Rc<Self>,
+        context: &'a Context,
+        op: &'a Op,
+    ) -> LocalBoxFuture<'a, Result<Result<Outcome, Refusal>, MetaFailure>> {
+        Box::pin(async move {
+            self.check_objects_exist().await?;
+            let (mut backoff, mut ticket) = (Backoff::short(), None);
+            loop {
+                let place = ticket.take();
+                let call = |sequence, low_water| {
+                    Call::new(
+                        Request::ChangeObjects {
+                            sequence,
+                            low_water,
+                            context: context.clone(),
+                            op: op.clone(),
+                        },
+                        place,
+                    )
+                };
+                let done =
+                    |reply| if let Reply::ObjectsChanged(outcome) = reply { Some(outcome) } else { None };
+                // No targets: the leader recalls this session's read leases like any other's.
+                match self.attempt(None, Targets::default(), call, done).await? {
+                    Attempt::Done(outcome) => return Ok(outcome),
+                    Attempt::Busy => backoff.wait().await,
+                    Attempt::Queued(wait) => {
+                        ticket = Some(wait.ticket);
+                        wait.woken().await;
+                    }
                 }
             }
-        }
+        })
     }
 
-    pub(crate) async fn read_objects(
+    pub(crate) fn read_objects(
         &self,
         context: Context,
         read: Read,
-    ) -> Result<Result<Reading, Refusal>, MetaFailure> {
-        self.check_objects_exist().await?;
-        // A lost session is reported where changes are synced, and reading goes on.
-        let _ = self.commit_deferred().await;
-        match self.call(Request::ReadObjects(context, read), InodeId(0)).await?.1 {
-            Reply::ObjectsRead(reading) => Ok(reading),
-            _ => Err(WRONG_REPLY),
-        }
+    ) -> LocalBoxFuture<'_, Result<Result<Reading, Refusal>, MetaFailure>> {
+        Box::pin(async move {
+            self.check_objects_exist().await?;
+            // A lost session is reported where changes are synced, and reading goes on.
+            let _ = self.commit_deferred().await;
+            match self.call(Request::ReadObjects(context, read), InodeId(0)).await?.1 {
+                Reply::ObjectsRead(reading) => Ok(reading),
+                _ => Err(WRONG_REPLY),
+            }
+        })
     }
 
     /// Makes one request about the access keys of S3 clients.

@@ -1,5 +1,6 @@
 //! The process's UDP socket: opening and accepting connections.
 
+use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -248,26 +249,28 @@ impl Drop for Inner {
 }
 
 impl Inner {
-    async fn open(
+    fn open(
         &self,
         address: SocketAddr,
         config: quinn::ClientConfig,
-    ) -> Result<Connection, TransportError> {
-        let traffic = Traffic::default();
-        let connecting = traffic
-            .attach(|| self.quic.connect_with(config, address, "zabfs"))
-            .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
-        let quic = connecting.await.map_err(|error| open_error(address, error, &self.config))?;
-        let peer =
-            verified_peer(&quic, &self.refusals).map_err(|why| TransportError::Refused { address, why })?;
-        let cluster = self.identity.me().cluster;
-        let version = welcome::receive(&quic, cluster).await.map_err(|error| match error {
-            welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
-            welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
-        })?;
-        let (refusals, probing) =
-            (self.refusals.clone(), probing(&self.config, self.identity.me().role, peer.0.role));
-        Ok(Connection::new((quic, traffic), peer, (cluster, Some(version)), probing, refusals))
+    ) -> BoxFuture<'_, Result<Connection, TransportError>> {
+        Box::pin(async move {
+            let traffic = Traffic::default();
+            let connecting = traffic
+                .attach(|| self.quic.connect_with(config, address, "zabfs"))
+                .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
+            let quic = connecting.await.map_err(|error| open_error(address, error, &self.config))?;
+            let peer = verified_peer(&quic, &self.refusals)
+                .map_err(|why| TransportError::Refused { address, why })?;
+            let cluster = self.identity.me().cluster;
+            let version = welcome::receive(&quic, cluster).await.map_err(|error| match error {
+                welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
+                welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
+            })?;
+            let (refusals, probing) =
+                (self.refusals.clone(), probing(&self.config, self.identity.me().role, peer.0.role));
+            Ok(Connection::new((quic, traffic), peer, (cluster, Some(version)), probing, refusals))
+        })
     }
 
     fn client_config(

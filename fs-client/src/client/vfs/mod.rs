@@ -33,6 +33,7 @@ use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
 use crate::os;
 use crate::weak_table::{InodeTable, WeakTable};
+use futures_util::future::LocalBoxFuture;
 use order::Running;
 use protocol::meta::LockHolderInfo;
 use protocol::{Errno, InodeId};
@@ -122,6 +123,8 @@ impl Vfs {
 }
 
 /// One call in progress.
+///
+/// The methods that handles call return boxed futures. Otherwise every crate that uses the library would compile the engine.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
     vfs: &'a Vfs,
@@ -154,10 +157,12 @@ impl<'a> Call<'a> {
         self.vfs.removers.borrow_mut().begin(os::boottime(), 0, act, |process| process);
     }
 
-    pub(super) async fn sync_all(self) -> Result<(), Errno> {
-        let synced = self.vfs.engine.files.sync_all().await;
-        let losses = self.vfs.engine.files.losses();
-        if self.vfs.reported.replace(losses) == losses { synced } else { Err(Errno::EIO) }
+    pub(super) fn sync_all(self) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            let synced = self.vfs.engine.files.sync_all().await;
+            let losses = self.vfs.engine.files.losses();
+            if self.vfs.reported.replace(losses) == losses { synced } else { Err(Errno::EIO) }
+        })
     }
 
     pub(super) fn resume(self) {

@@ -8,6 +8,7 @@ use crate::core::removers::Act;
 use crate::engine::permissions::{READ, SEARCH, WRITE};
 use crate::engine::{Approval, Change, NewInode, Rename, check_live, rechecking};
 use crate::os;
+use futures_util::future::LocalBoxFuture;
 use protocol::meta::{RenameMode, SYMLINK_MAX};
 use protocol::precondition::Precondition;
 use protocol::trash::{Motive, Removal};
@@ -20,7 +21,7 @@ fn is_directory(attr: &Attr) -> bool {
     attr.kind == FileKind::Directory
 }
 
-impl Call<'_> {
+impl<'a> Call<'a> {
     /// Runs `work` while this client makes no other change of these names.
     pub(super) async fn holding<T>(self, names: &[&Name], work: impl Future<Output = T>) -> T {
         let mut names = names.to_vec();
@@ -132,176 +133,203 @@ impl Call<'_> {
             .await
     }
 
-    pub(in crate::client) async fn create_directory(self, path: &[u8], mode: u32) -> Result<(), Errno> {
-        self.make(path, self.new_inode(FileKind::Directory, mode & 0o1777)).await
+    pub(in crate::client) fn create_directory(
+        self,
+        path: &'a [u8],
+        mode: u32,
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move { self.make(path, self.new_inode(FileKind::Directory, mode & 0o1777)).await })
     }
 
-    pub(in crate::client) async fn create_special(
+    pub(in crate::client) fn create_special(
         self,
-        path: &[u8],
+        path: &'a [u8],
         mode: u32,
         rdev: u32,
-    ) -> Result<(), Errno> {
-        let kinds = [FileKind::Fifo, FileKind::Socket, FileKind::CharDevice, FileKind::BlockDevice];
-        let kind =
-            kinds.into_iter().find(|kind| kind.mode_bits() == mode & libc::S_IFMT).ok_or(Errno::EINVAL)?;
-        let (new, is_device) = (self.new_inode(kind, mode & 0o1777), kinds[2..].contains(&kind));
-        if is_device && new.owner.0 != 0 {
-            return Err(Errno::EPERM);
-        }
-        self.make(path, NewInode { rdev: if is_device { rdev } else { 0 }, ..new }).await
-    }
-
-    pub(in crate::client) async fn create_symlink(self, path: &[u8], target: Vec<u8>) -> Result<(), Errno> {
-        match target.len() {
-            0 => Err(Errno::ENOENT),
-            _ if target.contains(&0) => Err(Errno::EINVAL),
-            length if length > SYMLINK_MAX => Err(Errno::ENAMETOOLONG),
-            _ => {
-                self.make(path, NewInode { target, umask: 0, ..self.new_inode(FileKind::Symlink, 0o777) })
-                    .await
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            let kinds = [FileKind::Fifo, FileKind::Socket, FileKind::CharDevice, FileKind::BlockDevice];
+            let kind = kinds
+                .into_iter()
+                .find(|kind| kind.mode_bits() == mode & libc::S_IFMT)
+                .ok_or(Errno::EINVAL)?;
+            let (new, is_device) = (self.new_inode(kind, mode & 0o1777), kinds[2..].contains(&kind));
+            if is_device && new.owner.0 != 0 {
+                return Err(Errno::EPERM);
             }
-        }
-    }
-
-    pub(in crate::client) async fn read_link(self, path: &[u8]) -> Result<Vec<u8>, Errno> {
-        self.with(Subject::Path(path, LastLink::Keep), async |link| match link.kind {
-            FileKind::Symlink => self.vfs.engine.namespace.read_link(link.inode).await,
-            _ => Err(Errno::EINVAL),
+            self.make(path, NewInode { rdev: if is_device { rdev } else { 0 }, ..new }).await
         })
-        .await
     }
 
-    pub(in crate::client) async fn link(
+    pub(in crate::client) fn create_symlink(
         self,
-        source: Subject<'_>,
-        to: (InodeId, &[u8]),
-    ) -> Result<(), Errno> {
-        self.note(Act::Writes);
-        let link = async |source: Attr, gone: fn(Errno) -> Errno| {
-            check_live(source.inode).map_err(|_| Errno::EXDEV)?;
-            let check = async || match self.vfs.policy.check_link(&self.from.who, &source)? {
-                true => self
-                    .approve(&source, READ | WRITE)
-                    .await
-                    .map_err(|errno| if errno == Errno::EACCES { Errno::EPERM } else { errno }),
-                false => Ok(self.approval_by_owners(&source)),
-            };
-            let link = async |change: Change<'_>, name| {
-                self.vfs.engine.namespace.link(change, source.inode, name).await.map_err(gone)
-            };
-            self.on_free_name((to, false), check, link).await
-        };
-        match source {
-            Subject::Path(path, last) => {
-                retrying_change(async || link(self.resolve(path, last).await?, replaced).await).await
+        path: &'a [u8],
+        target: Vec<u8>,
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            match target.len() {
+                0 => Err(Errno::ENOENT),
+                _ if target.contains(&0) => Err(Errno::EINVAL),
+                length if length > SYMLINK_MAX => Err(Errno::ENAMETOOLONG),
+                _ => {
+                    self.make(path, NewInode { target, umask: 0, ..self.new_inode(FileKind::Symlink, 0o777) })
+                        .await
+                }
             }
-            Subject::File(file) => {
-                file.check_change()?;
-                self.ticket.outlast(file.inode()).await;
-                rechecking(async |_| link(self.stat(source).await?, |errno| errno).await).await
+        })
+    }
+
+    pub(in crate::client) fn read_link(self, path: &'a [u8]) -> LocalBoxFuture<'a, Result<Vec<u8>, Errno>> {
+        Box::pin(async move {
+            self.with(Subject::Path(path, LastLink::Keep), async |link| match link.kind {
+                FileKind::Symlink => self.vfs.engine.namespace.read_link(link.inode).await,
+                _ => Err(Errno::EINVAL),
+            })
+            .await
+        })
+    }
+
+    pub(in crate::client) fn link(
+        self,
+        source: Subject<'a>,
+        to: (InodeId, &'a [u8]),
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            self.note(Act::Writes);
+            let link = async |source: Attr, gone: fn(Errno) -> Errno| {
+                check_live(source.inode).map_err(|_| Errno::EXDEV)?;
+                let check = async || match self.vfs.policy.check_link(&self.from.who, &source)? {
+                    true => self
+                        .approve(&source, READ | WRITE)
+                        .await
+                        .map_err(|errno| if errno == Errno::EACCES { Errno::EPERM } else { errno }),
+                    false => Ok(self.approval_by_owners(&source)),
+                };
+                let link = async |change: Change<'_>, name| {
+                    self.vfs.engine.namespace.link(change, source.inode, name).await.map_err(gone)
+                };
+                self.on_free_name((to, false), check, link).await
+            };
+            match source {
+                Subject::Path(path, last) => {
+                    retrying_change(async || link(self.resolve(path, last).await?, replaced).await).await
+                }
+                Subject::File(file) => {
+                    file.check_change()?;
+                    self.ticket.outlast(file.inode()).await;
+                    rechecking(async |_| link(self.stat(source).await?, |errno| errno).await).await
+                }
             }
-        }
+        })
     }
 
     /// `tree` numbers the removal of a whole tree that this is a part of.
-    pub(in crate::client) async fn remove(
+    pub(in crate::client) fn remove(
         self,
-        path: &[u8],
+        path: &'a [u8],
         wants_directory: bool,
         tree: Option<u64>,
-    ) -> Result<(), Errno> {
-        retrying_change(async || {
-            let Parent { directory, last, has_trailing_slash } =
-                self.resolve_parent((self.from.directory, path)).await?;
-            let (directory, name) = match last {
-                Last::Name(name) => (directory.into_node(), name),
-                Last::Illegal(errno) => return Err(errno),
-                _ if !wants_directory => return Err(Errno::EISDIR),
-                Last::Dot => return Err(Errno::EINVAL),
-                Last::DotDot => return Err(Errno::ENOTEMPTY),
-                Last::Root => return Err(Errno::EBUSY),
-            };
-            let (change, place) = (self.change()?, (directory.inode, name));
-            let remove = async {
-                let entry = self.lookup(place.0, &place.1).await?.ok_or(Errno::ENOENT)?;
-                if has_trailing_slash && !wants_directory {
-                    return Err(if is_directory(&entry) { Errno::EISDIR } else { Errno::ENOTDIR });
-                }
-                let approval = self.may_delete((&directory, &place.1), &entry, wants_directory).await?;
-                let single =
-                    || self.vfs.removers.borrow_mut().remove(os::boottime(), (0, place.0), |process| process);
-                let removal = tree.map_or_else(single, |run| Removal::new(run, Motive::Listed));
-                let removed = self
-                    .vfs
-                    .engine
-                    .namespace
-                    .remove(change.approved(&approval), place.clone(), (wants_directory, removal), || false)
-                    .await;
-                self.vfs.removers.borrow_mut().end(os::boottime(), 0);
-                removed.map(drop)
-            };
-            self.holding(&[&place], remove).await
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            retrying_change(async || {
+                let Parent { directory, last, has_trailing_slash } =
+                    self.resolve_parent((self.from.directory, path)).await?;
+                let (directory, name) = match last {
+                    Last::Name(name) => (directory.into_node(), name),
+                    Last::Illegal(errno) => return Err(errno),
+                    _ if !wants_directory => return Err(Errno::EISDIR),
+                    Last::Dot => return Err(Errno::EINVAL),
+                    Last::DotDot => return Err(Errno::ENOTEMPTY),
+                    Last::Root => return Err(Errno::EBUSY),
+                };
+                let (change, place) = (self.change()?, (directory.inode, name));
+                let remove = async {
+                    let entry = self.lookup(place.0, &place.1).await?.ok_or(Errno::ENOENT)?;
+                    if has_trailing_slash && !wants_directory {
+                        return Err(if is_directory(&entry) { Errno::EISDIR } else { Errno::ENOTDIR });
+                    }
+                    let approval = self.may_delete((&directory, &place.1), &entry, wants_directory).await?;
+                    let single = || {
+                        self.vfs.removers.borrow_mut().remove(os::boottime(), (0, place.0), |process| process)
+                    };
+                    let removal = tree.map_or_else(single, |run| Removal::new(run, Motive::Listed));
+                    let removed = self
+                        .vfs
+                        .engine
+                        .namespace
+                        .remove(change.approved(&approval), place.clone(), (wants_directory, removal), || {
+                            false
+                        })
+                        .await;
+                    self.vfs.removers.borrow_mut().end(os::boottime(), 0);
+                    removed.map(drop)
+                };
+                self.holding(&[&place], remove).await
+            })
+            .await
         })
-        .await
     }
 
-    pub(in crate::client) async fn rename(
+    pub(in crate::client) fn rename(
         self,
-        from: &[u8],
-        to: (InodeId, &[u8]),
+        from: &'a [u8],
+        to: (InodeId, &'a [u8]),
         mode: RenameMode,
-    ) -> Result<(), Errno> {
-        self.note(Act::Writes);
-        retrying_change(async || {
-            let (old, new) =
-                (self.resolve_parent((self.from.directory, from)).await?, self.resolve_parent(to).await?);
-            let busy = if mode == RenameMode::NoReplace { Errno::EEXIST } else { Errno::EBUSY };
-            let (old_name, new_name) = (old.last.name().ok_or(Errno::EBUSY)?, new.last.name().ok_or(busy)?);
-            let from = (old.directory.node().inode, old_name?);
-            let to = match new_name {
-                Ok(name) => (new.directory.node().inode, name),
-                Err(errno) => {
-                    return Err(self.lookup(from.0, &from.1).await?.map_or(Errno::ENOENT, |_| errno));
-                }
-            };
-            let change = self.change()?;
-            let rename = async {
-                let source = self.lookup(from.0, &from.1).await?.ok_or(Errno::ENOENT)?;
-                let target = self.lookup(to.0, &to.1).await?;
-                check_rename((&old, &source), (&new, target.as_ref()), mode)?;
-                let approval = match self
-                    .may_rename(
-                        (old.directory.node(), &from.1, &source),
-                        (new.directory.node(), &to.1, target.as_ref()),
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            self.note(Act::Writes);
+            retrying_change(async || {
+                let (old, new) =
+                    (self.resolve_parent((self.from.directory, from)).await?, self.resolve_parent(to).await?);
+                let busy = if mode == RenameMode::NoReplace { Errno::EEXIST } else { Errno::EBUSY };
+                let (old_name, new_name) =
+                    (old.last.name().ok_or(Errno::EBUSY)?, new.last.name().ok_or(busy)?);
+                let from = (old.directory.node().inode, old_name?);
+                let to = match new_name {
+                    Ok(name) => (new.directory.node().inode, name),
+                    Err(errno) => {
+                        return Err(self.lookup(from.0, &from.1).await?.map_or(Errno::ENOENT, |_| errno));
+                    }
+                };
+                let change = self.change()?;
+                let rename = async {
+                    let source = self.lookup(from.0, &from.1).await?.ok_or(Errno::ENOENT)?;
+                    let target = self.lookup(to.0, &to.1).await?;
+                    check_rename((&old, &source), (&new, target.as_ref()), mode)?;
+                    let approval = match self
+                        .may_rename(
+                            (old.directory.node(), &from.1, &source),
+                            (new.directory.node(), &to.1, target.as_ref()),
+                            mode,
+                        )
+                        .await
+                    {
+                        // Renaming a file to itself needs no permission. With permission the leader decides, because another client
+                        // may have made this very rename between the two lookups.
+                        Err(_) if target.is_some_and(|target| target.inode == source.inode) => return Ok(()),
+                        allowed => allowed?,
+                    };
+                    let (expects_target, removal) =
+                        (target.is_some(), self.vfs.removers.borrow_mut().replace());
+                    let rename = Rename {
+                        from: from.clone(),
+                        to: to.clone(),
                         mode,
-                    )
-                    .await
-                {
-                    // Renaming a file to itself needs no permission. With permission the leader decides, because another client
-                    // may have made this very rename between the two lookups.
-                    Err(_) if target.is_some_and(|target| target.inode == source.inode) => return Ok(()),
-                    allowed => allowed?,
+                        expects_target,
+                        whiteout: None,
+                        removal,
+                    };
+                    self.vfs
+                        .engine
+                        .namespace
+                        .rename(change.approved(&approval), &rename, || false)
+                        .await
+                        .map(drop)
                 };
-                let (expects_target, removal) = (target.is_some(), self.vfs.removers.borrow_mut().replace());
-                let rename = Rename {
-                    from: from.clone(),
-                    to: to.clone(),
-                    mode,
-                    expects_target,
-                    whiteout: None,
-                    removal,
-                };
-                self.vfs
-                    .engine
-                    .namespace
-                    .rename(change.approved(&approval), &rename, || false)
-                    .await
-                    .map(drop)
-            };
-            self.holding(&[&from, &to], rename).await
+                self.holding(&[&from, &to], rename).await
+            })
+            .await
         })
-        .await
     }
 
     async fn may_rename(

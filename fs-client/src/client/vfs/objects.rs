@@ -4,6 +4,7 @@ use super::Call;
 use super::walk::replaced;
 use crate::engine::{NewInode, OpenFile, OpenMode};
 use crate::meta::MetaClient;
+use futures_util::future::LocalBoxFuture;
 use protocol::handle::Purpose;
 use protocol::{Errno, FileKind, InodeId};
 use std::rc::Rc;
@@ -13,34 +14,46 @@ impl<'a> Call<'a> {
         &self.vfs.meta
     }
 
-    pub(in crate::client) async fn open_inode(
+    pub(in crate::client) fn open_inode(
         self,
         inode: InodeId,
         writes: bool,
-    ) -> Result<Rc<OpenFile>, Errno> {
-        let mode = OpenMode { writes, appends: false, purpose: Purpose::Access };
-        Ok(self.register(self.vfs.engine.open(inode, mode, None).await?))
+    ) -> LocalBoxFuture<'a, Result<Rc<OpenFile>, Errno>> {
+        Box::pin(async move {
+            let mode = OpenMode { writes, appends: false, purpose: Purpose::Access };
+            Ok(self.register(self.vfs.engine.open(inode, mode, None).await?))
+        })
     }
 
-    pub(in crate::client) async fn create_unnamed_in(
+    pub(in crate::client) fn create_unnamed_in(
         self,
         directory: InodeId,
         owner: (u32, u32),
-    ) -> Result<Rc<OpenFile>, Errno> {
-        let new = NewInode::new(FileKind::File, (0o666, 0o022), owner);
-        Ok(self.register(
-            self.vfs.engine.namespace.create_unnamed(self.change()?, directory, new, true).await?.1,
-        ))
+    ) -> LocalBoxFuture<'a, Result<Rc<OpenFile>, Errno>> {
+        Box::pin(async move {
+            let new = NewInode::new(FileKind::File, (0o666, 0o022), owner);
+            Ok(self.register(
+                self.vfs.engine.namespace.create_unnamed(self.change()?, directory, new, true).await?.1,
+            ))
+        })
     }
 
-    pub(in crate::client) async fn grow(self, file: &OpenFile, size: u64) -> Result<(), Errno> {
-        let grow = self.vfs.engine.contents.grow(self.change_of(file)?, file, size);
-        self.alone(file.inode(), grow).await.map_err(replaced)
+    pub(in crate::client) fn grow(
+        self,
+        file: &'a OpenFile,
+        size: u64,
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            let grow = self.vfs.engine.contents.grow(self.change_of(file)?, file, size);
+            self.alone(file.inode(), grow).await.map_err(replaced)
+        })
     }
 
-    pub(in crate::client) async fn settle(self, file: &OpenFile) -> Result<(), Errno> {
-        self.sync(file).await?;
-        self.vfs.engine.files.return_lease(file).await;
-        Ok(())
+    pub(in crate::client) fn settle(self, file: &'a OpenFile) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            self.sync(file).await?;
+            self.vfs.engine.files.return_lease(file).await;
+            Ok(())
+        })
     }
 }

@@ -9,6 +9,7 @@ use crate::core::removers::Act;
 use crate::engine::permissions::{READ, SEARCH, WRITE};
 use crate::engine::{NewInode, OpenFile, OpenMode, Position};
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use protocol::handle::Purpose;
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 /// Entries of a listing that one call returns.
 const BATCH: u32 = 1024;
 
-impl Call<'_> {
+impl<'a> Call<'a> {
     pub(in crate::client) fn file(self, number: u64) -> Result<Rc<OpenFile>, Errno> {
         self.vfs.files.borrow().get(&number).cloned().ok_or(Errno::EBADF)
     }
@@ -31,23 +32,27 @@ impl Call<'_> {
         Ok(())
     }
 
-    pub(in crate::client) async fn open(
+    pub(in crate::client) fn open(
         self,
-        path: &[u8],
+        path: &'a [u8],
         options: OpenOptions,
-    ) -> Result<Rc<OpenFile>, Errno> {
-        if !options.is_valid() {
-            return Err(Errno::EINVAL);
-        }
-        let link = if options.follow && !options.create_new { LastLink::Follow } else { LastLink::Keep };
-        let opened = match options.creates() {
-            true => retrying_change(async || self.open_or_create(path, link, options).await).await,
-            false => {
-                self.with(Subject::Path(path, link), async |attr| self.open_existing(&attr, options).await)
-                    .await
+    ) -> LocalBoxFuture<'a, Result<Rc<OpenFile>, Errno>> {
+        Box::pin(async move {
+            if !options.is_valid() {
+                return Err(Errno::EINVAL);
             }
-        };
-        Ok(self.register(opened?))
+            let link = if options.follow && !options.create_new { LastLink::Follow } else { LastLink::Keep };
+            let opened = match options.creates() {
+                true => retrying_change(async || self.open_or_create(path, link, options).await).await,
+                false => {
+                    self.with(Subject::Path(path, link), async |attr| {
+                        self.open_existing(&attr, options).await
+                    })
+                    .await
+                }
+            };
+            Ok(self.register(opened?))
+        })
     }
 
     async fn open_or_create(
@@ -126,74 +131,105 @@ impl Call<'_> {
         }
     }
 
-    pub(in crate::client) async fn create_unnamed(
+    pub(in crate::client) fn create_unnamed(
         self,
-        path: &[u8],
+        path: &'a [u8],
         mode: u32,
-    ) -> Result<Rc<OpenFile>, Errno> {
-        let created = self.with(Subject::Path(path, LastLink::Follow), async |attr| {
-            let (directory, change) = (Node::of(require_directory(attr)?), self.change()?);
-            self.check(&attr, WRITE | SEARCH).await?;
-            let new = self.new_file(&directory, mode & 0o7777).await?;
-            self.vfs.engine.namespace.create_unnamed(change, attr.inode, new, true).await
-        });
-        Ok(self.register(created.await?.1))
+    ) -> LocalBoxFuture<'a, Result<Rc<OpenFile>, Errno>> {
+        Box::pin(async move {
+            let created = self.with(Subject::Path(path, LastLink::Follow), async |attr| {
+                let (directory, change) = (Node::of(require_directory(attr)?), self.change()?);
+                self.check(&attr, WRITE | SEARCH).await?;
+                let new = self.new_file(&directory, mode & 0o7777).await?;
+                self.vfs.engine.namespace.create_unnamed(change, attr.inode, new, true).await
+            });
+            Ok(self.register(created.await?.1))
+        })
     }
 
-    pub(in crate::client) async fn write_file(self, path: &[u8], data: Bytes) -> Result<(), Errno> {
-        let file = self.open(path, OpenOptions::new().write(true).create(true).truncate(true)).await?;
-        let written = self.write(&file, Position::At(0), data).await.and(self.flush(&file).await);
-        written.and(self.close(file.number()))
+    pub(in crate::client) fn write_file(
+        self,
+        path: &'a [u8],
+        data: Bytes,
+    ) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            let file = self.open(path, OpenOptions::new().write(true).create(true).truncate(true)).await?;
+            let written = self.write(&file, Position::At(0), data).await.and(self.flush(&file).await);
+            written.and(self.close(file.number()))
+        })
     }
 
-    pub(in crate::client) async fn find_directory(self, path: &[u8]) -> Result<InodeId, Errno> {
-        Ok(require_directory(self.stat(Subject::Path(path, LastLink::Follow)).await?)?.inode)
+    pub(in crate::client) fn find_directory(
+        self,
+        path: &'a [u8],
+    ) -> LocalBoxFuture<'a, Result<InodeId, Errno>> {
+        Box::pin(async move {
+            Ok(require_directory(self.stat(Subject::Path(path, LastLink::Follow)).await?)?.inode)
+        })
     }
 
     /// The directory that has the last name of `path` itself, and not through a link.
-    pub(in crate::client) async fn enter(self, path: &[u8]) -> Result<InodeId, Errno> {
-        let parent = retrying(async || self.resolve_parent((self.from.directory, path)).await).await?;
-        let name = &parent.last.name().ok_or(Errno::EINVAL)??;
-        Ok(require_directory(self.lookup(parent.directory.node().inode, name).await?.ok_or(Errno::ENOENT)?)?
+    pub(in crate::client) fn enter(self, path: &'a [u8]) -> LocalBoxFuture<'a, Result<InodeId, Errno>> {
+        Box::pin(async move {
+            let parent = retrying(async || self.resolve_parent((self.from.directory, path)).await).await?;
+            let name = &parent.last.name().ok_or(Errno::EINVAL)??;
+            Ok(require_directory(
+                self.lookup(parent.directory.node().inode, name).await?.ok_or(Errno::ENOENT)?,
+            )?
             .inode)
+        })
     }
 
     /// Returns the directory and the number of its listing.
-    pub(in crate::client) async fn open_listing(self, path: &[u8]) -> Result<(InodeId, u64), Errno> {
-        let readable = async |attr| self.check(&require_directory(attr)?, READ).await.map(|()| attr.inode);
-        let inode = self.with(Subject::Path(path, LastLink::Follow), readable).await?;
-        let (number, listing) =
-            (self.vfs.engine.files.next_number(), self.vfs.engine.namespace.open_directory(inode));
-        self.vfs.listings.borrow_mut().insert(number, Rc::new(listing));
-        self.note(Act::Lists(inode));
-        Ok((inode, number))
+    pub(in crate::client) fn open_listing(
+        self,
+        path: &'a [u8],
+    ) -> LocalBoxFuture<'a, Result<(InodeId, u64), Errno>> {
+        Box::pin(async move {
+            let readable =
+                async |attr| self.check(&require_directory(attr)?, READ).await.map(|()| attr.inode);
+            let inode = self.with(Subject::Path(path, LastLink::Follow), readable).await?;
+            let (number, listing) =
+                (self.vfs.engine.files.next_number(), self.vfs.engine.namespace.open_directory(inode));
+            self.vfs.listings.borrow_mut().insert(number, Rc::new(listing));
+            self.note(Act::Lists(inode));
+            Ok((inode, number))
+        })
     }
 
     /// The next entries of a listing of the call's directory.
-    pub(in crate::client) async fn list(self, number: u64, after: Option<u64>) -> Result<Vec<Listed>, Errno> {
-        let (listing, namespace) = (
-            self.vfs.listings.borrow().get(&number).cloned().ok_or(Errno::EBADF)?,
-            &self.vfs.engine.namespace,
-        );
-        let may_stat = self.check_node(&Node::bare(self.from.directory), SEARCH).await.is_ok();
-        let (cursor, mut entries) = (namespace.seek(&listing, after).await, Vec::new());
-        let take = |entry: &Listed| {
-            // Attributes of a file that this client has open may lack its last writes.
-            let attr = entry.attr.filter(|attr| may_stat && !self.vfs.engine.files.is_in_use(attr.inode));
-            entries.push(Listed { attr, ..entry.clone() });
-            true
-        };
-        namespace.list(&listing, cursor, (BATCH, true), take).await?;
-        Ok(entries)
+    pub(in crate::client) fn list(
+        self,
+        number: u64,
+        after: Option<u64>,
+    ) -> LocalBoxFuture<'a, Result<Vec<Listed>, Errno>> {
+        Box::pin(async move {
+            let (listing, namespace) = (
+                self.vfs.listings.borrow().get(&number).cloned().ok_or(Errno::EBADF)?,
+                &self.vfs.engine.namespace,
+            );
+            let may_stat = self.check_node(&Node::bare(self.from.directory), SEARCH).await.is_ok();
+            let (cursor, mut entries) = (namespace.seek(&listing, after).await, Vec::new());
+            let take = |entry: &Listed| {
+                // Attributes of a file that this client has open may lack its last writes.
+                let attr = entry.attr.filter(|attr| may_stat && !self.vfs.engine.files.is_in_use(attr.inode));
+                entries.push(Listed { attr, ..entry.clone() });
+                true
+            };
+            namespace.list(&listing, cursor, (BATCH, true), take).await?;
+            Ok(entries)
+        })
     }
 
     pub(in crate::client) fn close_listing(self, number: u64) {
         self.vfs.listings.borrow_mut().remove(&number);
     }
 
-    pub(in crate::client) async fn sync_directory(self) -> Result<(), Errno> {
-        let namespace = &self.vfs.engine.namespace;
-        namespace.sync_directory(&namespace.open_directory(self.from.directory)).await
+    pub(in crate::client) fn sync_directory(self) -> LocalBoxFuture<'a, Result<(), Errno>> {
+        Box::pin(async move {
+            let namespace = &self.vfs.engine.namespace;
+            namespace.sync_directory(&namespace.open_directory(self.from.directory)).await
+        })
     }
 }
 

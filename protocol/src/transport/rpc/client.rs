@@ -77,8 +77,8 @@ impl<Req: Serialize, Resp: DeserializeOwned> RpcClient<Req, Resp> {
             queued_kib: Arc::new(Semaphore::new(QUEUED_BYTES_MAX >> 10)),
             pending: Mutex::default(),
         });
-        let driver = tokio::spawn(drive(shared.clone(), kind)).abort_handle();
-        RpcClient { inner: Arc::new(Inner { shared, _driver: AbortOnDrop(driver) }), types: PhantomData }
+        let driver = spawn_driver(shared.clone(), kind);
+        RpcClient { inner: Arc::new(Inner { shared, _driver: driver }), types: PhantomData }
     }
 
     /// The connection that carries the calls.
@@ -189,6 +189,11 @@ async fn acquire(semaphore: &Arc<Semaphore>, count: u32) -> Option<OwnedSemaphor
         Ok(permit) => Some(permit),
         Err(_) => semaphore.clone().acquire_many_owned(count).await.ok(),
     }
+}
+
+/// Not generic, so that only this crate compiles the task.
+fn spawn_driver(shared: Arc<Shared>, kind: u8) -> AbortOnDrop {
+    AbortOnDrop(tokio::spawn(drive(shared, kind)).abort_handle())
 }
 
 async fn drive(shared: Arc<Shared>, kind: u8) {
