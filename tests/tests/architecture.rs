@@ -68,6 +68,7 @@ const CORES: &[&str] = &[
 /// What a pure core never names, and why.
 const IMPURE: &[(&str, &str)] = &[
     ("tokio", "a core has no tasks"),
+    ("std::{", "a list would hide the names below; import one module per line"),
     ("std::fs", "a core does no I/O"),
     ("std::net", "a core does no I/O"),
     ("std::thread", "a core has no threads"),
@@ -137,8 +138,10 @@ fn cores_have_no_io_clock_randomness_or_tasks() {
 fn the_client_decides_nothing_at_random() {
     let mut faults = Vec::new();
     for part in ["client", "core", "data", "engine", "fs", "meta"] {
-        for path in files_below(&root().join("fs-client/src").join(part), &["rs"]) {
-            if path.to_string_lossy().contains("/bench") {
+        let files = files_below(&root().join("fs-client/src").join(part), &["rs"]);
+        assert!(!files.is_empty(), "{part} is gone; change this test with it");
+        for path in files {
+            if shown(&path).contains("/bench") {
                 continue;
             }
             let text = fs::read_to_string(&path).unwrap();
@@ -231,9 +234,10 @@ fn dependencies(member: &str) -> Vec<String> {
     found
 }
 
-/// Numbered lines of a file before its test module; a file that is a test module has none.
+/// Numbered lines of a file without its `#[cfg(test)]` items; a file that is a test module has none.
 fn production_lines<'a>(path: &Path, text: &'a str) -> Vec<(usize, &'a str)> {
-    let is_test = path.components().any(|part| {
+    // Only the path within the tree counts: the clone may lie in a directory named `test`.
+    let is_test = path.strip_prefix(root()).unwrap_or(path).components().any(|part| {
         let part = part.as_os_str().to_string_lossy();
         let part = part.strip_suffix(".rs").unwrap_or(&part);
         ["tests", "test", "simulation", "testing"].contains(&part) || part.ends_with("_tests")
@@ -241,8 +245,33 @@ fn production_lines<'a>(path: &Path, text: &'a str) -> Vec<(usize, &'a str)> {
     if is_test {
         return Vec::new();
     }
-    let lines = text.lines().enumerate().map(|(number, line)| (number + 1, line));
-    lines.take_while(|(_, line)| !line.trim_start().starts_with("#[cfg(test)]")).collect()
+    let (mut lines, mut kept) = ((1..).zip(text.lines()), Vec::new());
+    while let Some((number, line)) = lines.next() {
+        let Some(indent) = line.strip_suffix("#[cfg(test)]").filter(|indent| indent.trim().is_empty()) else {
+            kept.push((number, line));
+            continue;
+        };
+        // rustfmt ends an item at the indentation of its attribute.
+        let is_end = |code: &str| !code.starts_with([' ', '/']) && code.ends_with([';', '}', ',']);
+        let end = lines.find(|(_, line)| line.strip_prefix(indent).is_some_and(is_end));
+        assert!(end.is_some(), "{}:{number}: this item has no end", shown(path));
+    }
+    kept
+}
+
+#[test]
+fn product_code_goes_on_after_a_test_item() {
+    let text = [
+        "#[cfg(test)]\n#[path = \"t.rs\"]\nmod tests;",
+        "impl A {",
+        "    #[cfg(test)]\n    fn probe(\n        &self,\n    ) {\n        hidden();\n    }",
+        "    fn kept() {}",
+        "}",
+        "#[cfg(test)]\nmod more {\n    fn hidden() {}\n}",
+    ]
+    .join("\n");
+    let kept = production_lines(&root().join("zab/src/a.rs"), &text);
+    assert_eq!(kept, [(4, "impl A {"), (11, "    fn kept() {}"), (12, "}")]);
 }
 
 /// Every Rust file and script of the tree.
