@@ -22,7 +22,7 @@ def run(gateway, key, bucket, tmp_path, a):
 def test_awscli(run):
     run("""
         aws s3 sync source s3://$B; diff -r source $D
-        [ -z "$(aws s3 sync --delete --size-only source s3://$B)" ]
+        again=$(aws s3 sync --delete --size-only source s3://$B); [ -z "$again" ]
         aws s3 cp s3://$B/é/large s3://$B/copy; cmp $D/copy source/é/large; rm $D/copy
         aws s3 sync s3://$B back; diff -r source back
         aws s3 rb --force s3://$B; [ ! -e $D ]""")

@@ -114,7 +114,7 @@ on node1 systemd-analyze security zabfs | tail -n 1
 on node5 dpkg --install /root/zabfs.deb > /dev/null
 on node5 systemctl is-active --quiet zabfs
 on node5 dpkg --purge zabfs > /dev/null
-on node5 sh -ec '! systemctl is-active --quiet zabfs; [ -z "$(find /etc/systemd /usr/sbin -name "*zabfs*")" ]; ls -d /var/lib/zabfs/data-*/store'
+on node5 sh -ec 'if systemctl is-active --quiet zabfs; then exit 1; fi; [ -z "$(find /etc/systemd /usr/sbin -name "*zabfs*")" ]; ls -d /var/lib/zabfs/data-*/store'
 on node5 dpkg --install /root/zabfs.deb > /dev/null
 is_whole
 echo "all $(written) checksums are right"

@@ -500,15 +500,14 @@ mod tests {
     #[test]
     fn every_patch_applies() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
-        for mutant in leases::MUTANTS {
+        let patches: Vec<_> =
+            std::fs::read_dir(root.join("tests/mutants")).expect("the patches").flatten().collect();
+        assert!(patches.len() >= leases::MUTANTS.len());
+        for path in patches.iter().map(std::fs::DirEntry::path) {
             let mut patch = std::process::Command::new("patch");
             patch.args(["--dry-run", "--strip=1", "--batch", "--forward", "--quiet"]).current_dir(root);
-            let status = patch.arg(format!("--input=tests/mutants/{}.patch", mutant.name)).status();
-            assert!(
-                status.expect("patch(1) is installed").success(),
-                "{} does not apply any more",
-                mutant.name
-            );
+            let status = patch.arg("--input").arg(&path).status().expect("patch(1) is installed");
+            assert!(status.success(), "{} does not apply any more", path.display());
         }
     }
 }

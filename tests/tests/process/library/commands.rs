@@ -21,16 +21,16 @@ z put -q <(printf 'two\n') /a/plain
 is "$(z ls /a | wc -l)" 3
 is "$(z cat $'/a/line\nbreak' /a/plain)" $'one\ntwo'
 is "$(z get /a/plain -)" two
-z get /a/plain /dev/null && [ -c /dev/null ]
+z get /a/plain /dev/null; [ -c /dev/null ]
 is "$(z cat /copy/sparse.img 2>&1 | head -c 1 | wc -c)" 1
 z ls -l /a | grep '^-rw-r--r--   1     0     0            4 20.*Z plain$' > /dev/null
 z stat --json /a/plain | grep -q '"size":4'
-z mv /a/plain /a/b && z stat /a/b/plain | grep -x 'type      file' > /dev/null
+z mv /a/plain /a/b; z stat /a/b/plain | grep -x 'type      file' > /dev/null
 
 # A copy replaces files, merges directories, and keeps owners only on request.
-mkdir -p new/b && echo three > new/b/plain && chown 7:8 new/b/plain && chmod 4755 new/b/plain
-z put -q new/. /a && is "$(stat -c '%u %a' mnt/a/b/plain) $(cat mnt/a/b/plain) $(ls mnt/a/b | wc -l)" '0 755 three 2'
-z put -q --owners new/b/plain /a/b && is "$(stat -c '%u %g %a' mnt/a/b/plain)" '7 8 4755'
+mkdir -p new/b; echo three > new/b/plain; chown 7:8 new/b/plain; chmod 4755 new/b/plain
+z put -q new/. /a; is "$(stat -c '%u %a' mnt/a/b/plain) $(cat mnt/a/b/plain) $(ls mnt/a/b | wc -l)" '0 755 three 2'
+z put -q --owners new/b/plain /a/b; is "$(stat -c '%u %g %a' mnt/a/b/plain)" '7 8 4755'
 
 # Bad input changes nothing.
 fails 'No such file' cat /missing
@@ -43,21 +43,21 @@ fails '-r removes a tree' rm /a
 fails 'refusing to remove' rm -r /
 fails 'Invalid argument' rm -r /a/.
 fails 'into itself' put mnt/a/b /a/b/c
-mkfifo new/fifo && fails 'incomplete' put new /partly && is "$(cat mnt/partly/b/plain)" three
-z mkdir /limited && "$ZABFS" quota set /limited --bytes 100K > /dev/null && echo old | z put -q - /limited/file
-head -c 5M /dev/zero > large && fails 'quota' put large /limited/file
+mkfifo new/fifo; fails 'incomplete' put new /partly; is "$(cat mnt/partly/b/plain)" three
+z mkdir /limited; "$ZABFS" quota set /limited --bytes 100K > /dev/null; echo old | z put -q - /limited/file
+head -c 5M /dev/zero > large; fails 'quota' put large /limited/file
 is "$(ls -A mnt/limited) $(cat mnt/limited/file mnt/a/b/plain)" $'file old\nthree'
 
 # A link that is in the way is not followed.
-mkdir -p trap/a elsewhere && ln -s ../../elsewhere trap/a/b
-fails 'is not one' get /a trap && is "$(ls elsewhere)" ''
+mkdir -p trap/a elsewhere; ln -s ../../elsewhere trap/a/b
+fails 'is not one' get /a trap; is "$(ls elsewhere)" ''
 
 # A removed tree comes back from the trash whole.
 "$ZABFS" config set trash 1d > /dev/null
-z rm -r /copy && z rm -f /copy && [ ! -e mnt/copy ]
+z rm -r /copy; z rm -f /copy; [ ! -e mnt/copy ]
 "$ZABFS" trash restore /copy > /dev/null
 diff -r --no-dereference tree mnt/copy
-is "$("$ZABFS" session list | grep -c zabfs-fs || true)" 0
+"$ZABFS" session list > sessions; is "$(grep -c zabfs-fs sessions)" 0
 "#;
 
 pub(super) fn run(scene: &Scene) -> anyhow::Result<()> {

@@ -74,8 +74,8 @@ fn example(scene: &Scene) -> anyhow::Result<()> {
     let output = scene.bash(
         40,
         &format!(
-            "mkdir -p own/client && cp -r {cluster:?}/client/tls own/client/ && cp {cluster:?}/cluster.json {example:?} in own/
-             chown -R 65534 own && cd own
+            "mkdir -p own/client; cp -r {cluster:?}/client/tls own/client/; cp {cluster:?}/cluster.json {example:?} in own/
+             chown -R 65534 own; cd own
              unshare --mount sh -ec 'mount --bind /dev/null /dev/fuse
                  setpriv --reuid 65534 --regid 65534 --clear-groups ./copy . in /shared/object out'
              cmp in out"

@@ -96,7 +96,8 @@ pub(super) fn subtree(scene: &Scene) -> anyhow::Result<()> {
         limited() { zabfs snapshot "$@" --identity $ZABFS_DIR/limited/tls; }
         is "$(limited list --json)" '[]'
         fails administrators limited create a/own x
-        ! limited send / whole > stream 2> /dev/null; ! grep -q secret stream"#;
+        if limited send / whole > stream; then echo 'it has sent the whole tree' >&2; false; fi
+        is "$(grep -c secret stream)" 0"#;
     scene.bash(30, &format!("{prelude}{script}")).map(drop)
 }
 
