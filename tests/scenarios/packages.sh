@@ -14,8 +14,6 @@ fails() {
     [[ $said = *"$1"* ]] || { echo "$said" >&2; return 1; }
 }
 
-# A copy of another test's mount would keep that alive.
-awk '/ - fuse[. ]/ { print $5 }' /proc/self/mountinfo | xargs -r umount -l -i -c || true
 here=$PWD
 mkdir layers
 mount -t tmpfs layers layers

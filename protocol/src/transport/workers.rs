@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,8 @@ const BULK_FRAME_BYTES: usize = 32 << 10;
 const WINDOW: Duration = Duration::from_millis(100);
 /// It moves away at the first number of bytes per second, and back below the second.
 const BUSY_RATES: (f64, f64) = (30e6, 8e6);
+/// With this variable, any bulk data moves a connection. Tests set it, since a development build seldom reaches those rates.
+static IS_EAGER: LazyLock<bool> = LazyLock::new(|| std::env::var_os("ZABFS_EAGER_NETWORK_THREADS").is_some());
 
 /// `usize::MAX` until it is set.
 static WANTED: AtomicUsize = AtomicUsize::new(usize::MAX);
@@ -132,7 +134,8 @@ impl Meter {
         let window = Some(now - self.since).filter(|window| *window >= WINDOW)?;
         self.since = now;
         let rate = self.traffic.0.swap(0, Ordering::Relaxed) as f64 / window.as_secs_f64();
-        Some(rate >= if is_on_worker { BUSY_RATES.1 } else { BUSY_RATES.0 })
+        let busy = if is_on_worker { BUSY_RATES.1 } else { BUSY_RATES.0 };
+        Some(rate >= busy || (rate > 0.0 && *IS_EAGER))
     }
 }
 

@@ -114,10 +114,12 @@ impl Power {
     /// Takes the disk away. What is mounted from it is gone already, cut or cleanly stopped.
     pub fn off(&self, disk: &CutDisk) -> anyhow::Result<()> {
         detach(&disk.place)?;
+        let own = backing_file(&self.device).context("the loop device has no file")?;
         programs::run(Command::new("losetup").args(["-d", &self.device]), SHORT)?.success()?;
+        // Another test may take the device as soon as it is free.
         wait_until("the loop device to be free", SHORT, || {
             let backing = backing_file(&self.device);
-            if backing.is_none() { Ok(()) } else { Err(format!("it has {backing:?}")) }
+            if backing.as_ref() != Some(&own) { Ok(()) } else { Err(format!("it has {backing:?}")) }
         })?;
         detach(&disk.serve)?;
         self.server.end()

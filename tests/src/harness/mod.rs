@@ -14,7 +14,7 @@ mod wait;
 pub use cluster::{Cluster, MountCall, Options, Server, ServerRole, Settings, Target};
 pub use cut_disk::{CutDisk, Power, clean_up_cut_disk};
 pub use layout::{Layout, log_tails};
-pub use mounts::{detach, is_mounted, mounts_below};
+pub use mounts::{detach, is_mounted, isolate_mounts, mounts_below};
 pub use netns::{Namespace, isolate_network};
 pub use outage::{Outage, OutageKind};
 pub use ports::{free_ports, is_free};

@@ -36,6 +36,24 @@ pub fn detach(mountpoint: &Path) -> anyhow::Result<bool> {
     }
 }
 
+/// Moves this process, which must have one thread, into a private mount namespace.
+///
+/// A namespace copies every mount of its parent, and the kernel ends a file system only with its last mount. So tests
+/// that share a namespace keep each other's mounts and loop devices alive whenever one of them starts a container.
+#[allow(unsafe_code, reason = "unshare(2) and mount(2) are not in std")]
+pub fn isolate_mounts() -> anyhow::Result<()> {
+    let (none, flags) = (std::ptr::null(), libc::MS_REC | libc::MS_PRIVATE);
+    // SAFETY: the path is a NUL-terminated literal, and a change of propagation reads none of the other pointers.
+    let is_isolated = unsafe {
+        libc::unshare(libc::CLONE_NEWNS) == 0
+            && libc::mount(none, c"/".as_ptr(), none, flags, none.cast()) == 0
+    };
+    if is_isolated {
+        return Ok(());
+    }
+    Err(std::io::Error::last_os_error()).context("create a mount namespace (needs root)")
+}
+
 /// (mountpoint, file system type) in mount order.
 fn mounts() -> Vec<(PathBuf, String)> {
     let text = fs::read("/proc/self/mountinfo").unwrap_or_default();

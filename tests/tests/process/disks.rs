@@ -29,7 +29,7 @@ const ROOMY: u64 = 6 << 30;
 fn prepared(scene: &Scene, bytes: u64) -> anyhow::Result<(CutDisk, Power, Cluster)> {
     let disk = CutDisk::create(scene.dir(), bytes)?;
     let power = disk.power_on()?;
-    let cluster = Cluster::create(&scene.dir().join("cluster"), &Options::default())?;
+    let cluster = scene.stopped_cluster(&Options::default())?;
     disk.take_server(&cluster, Server::data(VICTIM))?;
     Ok((disk, power, cluster))
 }

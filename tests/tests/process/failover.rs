@@ -10,6 +10,7 @@ use cluster_tests::group_writer::GroupWriter;
 use cluster_tests::harness::{Cluster, Outage, OutageKind, Server, Signal, Status, Target};
 
 use crate::Row;
+use crate::growth::network_threads_of;
 use crate::load::Load;
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
@@ -43,7 +44,7 @@ fn zab_epoch(cluster: &Cluster) -> anyhow::Result<u64> {
 /// As a machine that carries all of them does when its host has no time for it.
 fn all_pause(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
-    keeps_its_leader(scene, &cluster, || {
+    keeps_its_leader(&cluster, || {
         for _ in 0..scene.size(5, 50) {
             for signal in [Signal::STOP, Signal::CONT] {
                 for id in 1..=3 {
@@ -56,23 +57,13 @@ fn all_pause(scene: &Scene) -> anyhow::Result<()> {
     })
 }
 
-/// Does something under which no leader may lose its office. Repeated in CI, because its machine may have let the leader alone
-/// stand still, and then an election is right.
-fn keeps_its_leader(
-    scene: &Scene,
-    cluster: &Cluster,
-    act: impl Fn() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    for _ in 0..scene.size(3, 1) {
-        let before = zab_epoch(cluster)?;
-        act()?;
-        let after = zab_epoch(cluster)?;
-        if after == before {
-            return Ok(());
-        }
-        println!("leaders of epochs {before} to {after} while nothing failed");
-    }
-    anyhow::bail!("a leader lost its office each time while nothing failed")
+/// Runs `act`, which must cause no election.
+fn keeps_its_leader(cluster: &Cluster, act: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let before = zab_epoch(cluster)?;
+    act()?;
+    let after = zab_epoch(cluster)?;
+    ensure!(after == before, "leaders of epochs {before} to {after} while nothing failed");
+    Ok(())
 }
 
 /// As many transactions as the machine can do, for an hour in a soak: a leader that is only busy keeps its office.
@@ -81,7 +72,7 @@ fn full_load(scene: &Scene) -> anyhow::Result<()> {
     let seconds = scene.sizes(5_u64, 15, 3_600);
     let overload = seconds.to_string();
     let arguments = ["bench", "metadata", "--rows", "set", "--seconds", "1", "--overload", &overload];
-    keeps_its_leader(scene, &cluster, || {
+    keeps_its_leader(&cluster, || {
         let said = zabfs(&cluster, &arguments, Duration::from_secs(seconds + 60))?.success()?;
         println!("{said}");
         let lost = said.split_whitespace().last();
@@ -101,6 +92,8 @@ fn under_load(scene: &Scene) -> anyhow::Result<()> {
     data_server_then_one_of_each(scene, &cluster, &load)?;
     all_six(&cluster, &load)?;
 
+    let threads = network_threads_of(cluster.find(&Target::Mount(mnt))?.1.pid())?;
+    ensure!((threads > 0) == scene.has_network_threads(), "the mount has used {threads} network threads");
     let calls = load.calls();
     let finished = load.finish()?;
     finished.verify()?;
@@ -256,7 +249,8 @@ fn frozen_data_server(scene: &Scene) -> anyhow::Result<()> {
     }
     let status = fs::read_to_string(reader.join(".zabfs/status"))?;
     let mount = status.split("this mount").nth(1).context("the status says nothing of the mount")?;
-    ensure!(!mount.contains(" 0 by other members"), "no member but primaries answered:{mount}");
+    let is_counted = mount.contains(" by other members") && !mount.contains(" 0 by other members");
+    ensure!(is_counted, "no member but primaries answered:{mount}");
     println!("this mount{mount}");
     Ok(())
 }

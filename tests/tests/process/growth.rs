@@ -33,7 +33,7 @@ fn seventh_server(scene: &Scene) -> anyhow::Result<()> {
     verify_files(&scene.mount(&cluster, "fresh")?, FILES)
 }
 
-fn network_threads_of(pid: i32) -> anyhow::Result<usize> {
+pub(crate) fn network_threads_of(pid: i32) -> anyhow::Result<usize> {
     let names = fs::read_dir(format!("/proc/{pid}/task"))?
         .flatten()
         .map(|task| fs::read_to_string(task.path().join("comm")));

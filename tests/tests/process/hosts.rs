@@ -17,8 +17,6 @@ const LIMIT: Duration = Duration::from_secs(60 * PATIENCE as u64);
 
 /// Runs as the first process of the new namespaces, in the machine's directory.
 const BOOT: &str = r#"
-# A copy of another test's mount would keep that alive.
-awk '/ - fuse[. ]/ { print $5 }' /proc/self/mountinfo | xargs -r umount -l -i -c || true
 for dir in /etc /usr/sbin /var/lib /var/log; do
     mkdir -p "upper$dir" "scratch$dir"
     mount -t overlay overlay -o "lowerdir=$dir,upperdir=$PWD/upper$dir,workdir=$PWD/scratch$dir" "$dir"

@@ -53,20 +53,22 @@ mod supervisor;
 mod terms;
 mod times;
 mod upgrade;
+mod variants;
 mod zookeeper;
 
 use std::process::ExitCode;
 
+use cluster_tests::harness::isolate_mounts;
 use libtest_mimic::{Arguments, Trial};
 
-use modes::Mode;
 use plan::{Plan, Size};
 use scene::Scene;
+use variants::Variant;
 
 /// A row of a module's table: name, deadlines in seconds (CI and `--long`, soak), the test.
 type Row = (&'static str, (u64, u64), fn(&Scene) -> anyhow::Result<()>);
 
-/// One test, in one cache mode.
+/// One test, in one variant.
 #[derive(Clone, Copy)]
 struct Test {
     /// `module::what_it_shows`
@@ -74,16 +76,13 @@ struct Test {
     /// Deadline in seconds on an ordinary machine.
     seconds: u64,
     run: fn(&Scene) -> anyhow::Result<()>,
-    mode: Mode,
+    variant: Variant,
 }
 
 impl Test {
     /// Its name in reports.
     fn label(&self) -> String {
-        match self.mode {
-            Mode::Strict => self.name.to_owned(),
-            mode => format!("{}/{mode}", self.name),
-        }
+        format!("{}{}", self.name, self.variant)
     }
 }
 
@@ -93,20 +92,30 @@ fn main() -> anyhow::Result<ExitCode> {
     if let Some(status) = supervisor::run_if_child(&tests, &plan) {
         return Ok(status);
     }
+    let arguments = Arguments::from_args();
+    // nextest starts this program once for each test.
+    if !arguments.list {
+        isolate_mounts()?;
+    }
     let trials = tests.into_iter().enumerate().map(|(number, test)| {
         let plan = plan.clone();
         Trial::test(test.label(), move || {
             supervisor::run(number, &test, &plan).map_err(|error| format!("{error:#}").into())
         })
     });
-    Ok(libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code())
+    Ok(libtest_mimic::run(&arguments, trials.collect()).exit_code())
 }
 
-/// Every test, once for each cache mode in which `plan` runs it.
+/// Every test, once for each variant in which `plan` runs it.
 fn planned(plan: &Plan) -> Vec<Test> {
     let in_modes = |&(name, (usual, soak), run): &Row| {
         let seconds = if plan.size == Size::Soak { soak } else { usual };
-        Mode::of(name, plan.cache).into_iter().map(move |mode| Test { name, seconds, run, mode })
+        Variant::of(name, plan.size, plan.cache).into_iter().map(move |variant| Test {
+            name,
+            seconds,
+            run,
+            variant,
+        })
     };
     let long = if plan.size == Size::Ci { &[] } else { shutdown::TESTS };
     rows().chain(long).flat_map(in_modes).collect()
@@ -162,6 +171,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         power::TESTS,
         load::TESTS,
         modes::TESTS,
+        variants::TESTS,
         plan::TESTS,
     ]
     .into_iter()

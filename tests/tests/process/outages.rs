@@ -85,9 +85,7 @@ fn syncs(scene: &Scene) -> anyhow::Result<()> {
         dir.display(),
         binary.display()
     );
-    // Another test's container would copy the mount, and the kernel ends a file system only with its last mount.
-    std::fs::write(scene.dir().join("unmount.sh"), script)?;
-    scene.bash(40, "unshare --mount bash -euo pipefail unmount.sh").map(drop)
+    scene.bash(40, &script).map(drop)
 }
 
 fn pages(scene: &Scene) -> anyhow::Result<()> {

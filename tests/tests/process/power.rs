@@ -29,7 +29,7 @@ pub(crate) const DISK_BYTES: u64 = 6 << 30;
 
 /// A cluster, not started, whose servers have their files on the disk.
 pub(crate) fn cluster_on(disk: &CutDisk, scene: &Scene) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::create(&scene.dir().join("cluster"), &Options::default())?;
+    let cluster = scene.stopped_cluster(&Options::default())?;
     for server in cluster.servers()? {
         disk.take_server(&cluster, server)?;
     }

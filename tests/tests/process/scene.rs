@@ -13,6 +13,7 @@ use cluster_tests::programs;
 use crate::modes::Mode;
 use crate::onlooker::Onlooker;
 use crate::plan::Size;
+use crate::variants::Variant;
 
 /// Limits that only end what hangs are so many times longer than an ordinary machine needs: one for CI may have a fifth of
 /// its speed.
@@ -23,13 +24,13 @@ pub(crate) struct Scene {
     dir: PathBuf,
     size: Size,
     seed: u64,
-    mode: Mode,
+    variant: Variant,
     onlooker: Arc<Onlooker>,
 }
 
 impl Scene {
-    pub(crate) fn new(dir: &Path, size: Size, seed: u64, mode: Mode) -> Scene {
-        Scene { dir: dir.to_owned(), size, seed, mode, onlooker: Arc::default() }
+    pub(crate) fn new(dir: &Path, size: Size, seed: u64, variant: Variant) -> Scene {
+        Scene { dir: dir.to_owned(), size, seed, variant, onlooker: Arc::default() }
     }
 
     /// Runs a test. In mixed mode, the mount that reads along must meet no error either.
@@ -40,7 +41,12 @@ impl Scene {
     /// Whether some mount has `cache=full`. That may change only what a test expects of durability before fsync, of the
     /// atomicity of reads, and of the timing of errors.
     pub(crate) fn defers(&self) -> bool {
-        self.mode != Mode::Strict
+        self.variant.mode != Mode::Strict
+    }
+
+    /// Whether bulk data moves to network threads.
+    pub(crate) fn has_network_threads(&self) -> bool {
+        self.variant.has_threads
     }
 
     /// The test's own directory, on a local disk.
@@ -81,18 +87,22 @@ impl Scene {
 
     /// A running cluster.
     pub(crate) fn cluster_with(&self, options: &Options) -> anyhow::Result<TestCluster> {
-        let mut options = options.clone();
-        options.settings.mount_caches = self.mode.mount_caches(self.seed);
-        let cluster =
-            TestCluster(Cluster::create(&self.dir.join("cluster"), &options)?, self.onlooker.clone());
+        let cluster = TestCluster(self.stopped_cluster(options)?, self.onlooker.clone());
         cluster.start_all()?;
         Ok(cluster)
+    }
+
+    /// A new cluster whose mounts get the test's cache mode. Starts nothing.
+    pub(crate) fn stopped_cluster(&self, options: &Options) -> anyhow::Result<Cluster> {
+        let mut options = options.clone();
+        options.settings.mount_caches = self.variant.mode.mount_caches(self.seed);
+        Cluster::create(&self.dir.join("cluster"), &options)
     }
 
     /// A running cluster of three and three with one mount: what most tests need.
     pub(crate) fn mounted(&self) -> anyhow::Result<(TestCluster, PathBuf)> {
         let cluster = self.cluster()?;
-        if self.mode != Mode::Mixed {
+        if self.variant.mode != Mode::Mixed {
             let mountpoint = self.mount(&cluster, "mnt")?;
             return Ok((cluster, mountpoint));
         }

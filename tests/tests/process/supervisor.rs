@@ -38,7 +38,7 @@ pub(crate) fn run(number: usize, test: &Test, plan: &Plan) -> anyhow::Result<()>
         fs::remove_dir_all(dir).with_context(|| format!("remove {}", dir.display()))?;
     }
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    let result = run_child(number, Duration::from_secs(test.seconds) * PATIENCE, dir);
+    let result = run_child(number, test, dir);
     print!("{}", String::from_utf8_lossy(&fs::read(dir.join(OUTPUT)).unwrap_or_default()));
     let tails = if result.is_err() { cluster_logs(dir) } else { String::new() };
     clean_up(dir)?;
@@ -59,7 +59,7 @@ pub(crate) fn run_if_child(tests: &[Test], plan: &Plan) -> Option<ExitCode> {
     let number: usize = arguments.next()?.parse().ok()?;
     let test = tests.get(number)?;
     let dir = directory(number, test, plan);
-    let scene = Scene::new(&dir, plan.size, plan.seed, test.mode);
+    let scene = Scene::new(&dir, plan.size, plan.seed, test.variant);
     // No other test can then take one of its ports, even while the server that owns the port is down.
     let Err(error) = isolate_network().and_then(|()| scene.run(test.run)) else {
         return Some(ExitCode::SUCCESS);
@@ -76,9 +76,10 @@ fn directory(number: usize, test: &Test, plan: &Plan) -> PathBuf {
     plan.root.join(format!("{:02}-{}", number + 1, test.name.split("::").next().unwrap_or_default()))
 }
 
-fn run_child(number: usize, limit: Duration, dir: &Path) -> anyhow::Result<()> {
+fn run_child(number: usize, test: &Test, dir: &Path) -> anyhow::Result<()> {
+    let limit = Duration::from_secs(test.seconds) * PATIENCE;
     let mut command = Command::new(std::env::current_exe().context("find this program")?);
-    command.args([CHILD, &number.to_string()]);
+    command.args([CHILD, &number.to_string()]).envs(test.variant.environment());
     let output = fs::File::create(dir.join(OUTPUT)).context("create the file for the test's output")?;
     command.stdin(Stdio::null()).stderr(output.try_clone().context("duplicate a descriptor")?).stdout(output);
     // A backtrace says nothing about a failure of the programs under test.

@@ -1,0 +1,82 @@
+//! The cache mode and the network threads with which a test runs.
+//!
+//! `zabfs bootstrap` chooses `cache=full`, and servers with more than two cores have network threads. Half of the fault
+//! tests get each of the two. With `--long`, every fault test also runs with both and with neither.
+
+use std::fmt;
+
+use anyhow::ensure;
+
+use crate::Row;
+use crate::modes::Mode;
+use crate::plan::Size;
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] = &[("variants::fault_tests_run_as_users_run_zabfs", (20, 20), shares)];
+
+/// The modules with fault tests.
+const FAULTS: &[&str] = &["bit_rot::", "crash::", "disks::", "failover::", "power::", "recovery::"];
+
+const NEITHER: Variant = Variant { mode: Mode::Strict, has_threads: false };
+const BOTH: Variant = Variant { mode: Mode::Full, has_threads: true };
+/// The tests of such a module get these in turn.
+const TURNS: [Variant; 4] =
+    [BOTH, NEITHER, Variant { has_threads: false, ..BOTH }, Variant { has_threads: true, ..NEITHER }];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Variant {
+    pub(crate) mode: Mode,
+    pub(crate) has_threads: bool,
+}
+
+impl Variant {
+    /// The variants in which a test runs if `--cache` is `chosen`.
+    pub(crate) fn of(name: &str, size: Size, chosen: Option<Mode>) -> Vec<Variant> {
+        let Some(module) = FAULTS.iter().find(|module| name.starts_with(**module)) else {
+            return Mode::of(name, chosen).into_iter().map(|mode| Variant { mode, ..NEITHER }).collect();
+        };
+        let usual = TURNS[names_in(module).take_while(|earlier| *earlier != name).count() % TURNS.len()];
+        match chosen {
+            None if size == Size::Ci => vec![usual],
+            None => TURNS.into_iter().filter(|variant| [usual, NEITHER, BOTH].contains(variant)).collect(),
+            Some(mode) => [NEITHER, BOTH].into_iter().filter(|variant| variant.mode == mode).collect(),
+        }
+    }
+
+    /// Variables for every process of the test. They make it independent of the machine's cores and speed.
+    pub(crate) fn environment(self) -> Vec<(&'static str, &'static str)> {
+        match self.has_threads {
+            true => vec![("ZABFS_NETWORK_THREADS", "2"), ("ZABFS_EAGER_NETWORK_THREADS", "yes")],
+            false => vec![("ZABFS_NETWORK_THREADS", "0")],
+        }
+    }
+}
+
+/// The suffix of a test's name in reports.
+impl fmt::Display for Variant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.mode != Mode::Strict {
+            write!(f, "/{}", self.mode)?;
+        }
+        f.write_str(if self.has_threads { "/threads" } else { "" })
+    }
+}
+
+fn names_in(module: &str) -> impl Iterator<Item = &'static str> {
+    crate::rows().map(|(name, ..)| *name).filter(move |name| name.starts_with(module))
+}
+
+fn shares(_: &Scene) -> anyhow::Result<()> {
+    for module in FAULTS {
+        let usual: Vec<_> = names_in(module).flat_map(|name| Variant::of(name, Size::Ci, None)).collect();
+        let full = usual.iter().filter(|variant| variant.mode == Mode::Full).count();
+        let threaded = usual.iter().filter(|variant| variant.has_threads).count();
+        let is_half = |count: usize| count > 0 && usual.len().abs_diff(2 * count) <= 1;
+        ensure!(is_half(full) && is_half(threaded), "{module} runs as {usual:?}");
+        for name in names_in(module) {
+            let long = Variant::of(name, Size::Long, None);
+            ensure!(long.contains(&BOTH) && long.contains(&NEITHER), "with --long, {name} runs as {long:?}");
+        }
+    }
+    Ok(())
+}
