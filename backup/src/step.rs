@@ -1,4 +1,4 @@
-//! What a stream says. `docs/FORMATS.md` lists the fields in their order, which is part of the format.
+//! What a stream says. `docs/internals/FORMATS.md` lists the fields in their order, which is part of the format.
 
 use bytes::Bytes;
 use protocol::identity::ClusterId;

@@ -176,7 +176,7 @@ pub struct Remainder {
     pub fuseblk: Option<bool>,
 }
 
-/// Whether a mount may defer work (`docs/CACHING.md`).
+/// Whether a mount may defer work (`docs/use/CACHING.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CacheMode {

@@ -1,4 +1,4 @@
-//! An NBD server: a file of the cluster, or each regular file of a directory, is a block device (`docs/NBD.md`).
+//! An NBD server: a file of the cluster, or each regular file of a directory, is a block device (`docs/use/NBD.md`).
 //!
 //! | module | job |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Changes that a mount with `cache=full` has acknowledged and sends later, and the leases that allow that.
 //!
 //! A *write-behind lease* on an inode keeps every other session from reading or changing it. A session has one [`Batch`]
-//! in flight, which is one transaction. `docs/CACHING.md` has the rules.
+//! in flight, which is one transaction. `docs/internals/LEASES.md` has the rules.
 
 use crate::attr::{Attr, Timestamp};
 use crate::crc32c::crc32c;

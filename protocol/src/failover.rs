@@ -1,7 +1,7 @@
 //! A data server's primary lease: its right to answer as a primary without asking its members.
 //!
 //! It is far shorter than the session, so the leader can replace a silent primary long before that ends. Writes need no
-//! lease, since members refuse an older configuration. `docs/DATA.md` has the rules.
+//! lease, since members refuse an older configuration. `docs/internals/DATA.md` has the rules.
 
 use crate::{DataServerId, MapEpoch, PgId};
 use serde::{Deserialize, Serialize};

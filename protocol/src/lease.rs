@@ -1,4 +1,4 @@
-//! Leases on inodes: what lets a mount cache and write. `docs/CACHING.md` has the rules.
+//! Leases on inodes: what lets a mount cache and write. `docs/internals/LEASES.md` has the rules.
 //!
 //! Read leases live in the leader's memory and have [`Parts`]. Write leases are replicated and have a [`WriteMode`].
 //! The leader numbers a session's grants, updates and recalls in one series, because pushes overtake replies.

@@ -1,4 +1,4 @@
-//! Recursive totals of directories, and the quotas that limit them. `docs/SEMANTICS.md` has the rules.
+//! Recursive totals of directories, and the quotas that limit them. `docs/reference/SEMANTICS.md` has the rules.
 
 use crate::id::InodeId;
 use crate::meta::Space;

@@ -2,7 +2,7 @@
 //!
 //! Two versions matter. A *connection's* is the newest that both ends speak, and says which messages may be sent on it. The
 //! *cluster's* is replicated, rises only with `zabfs upgrade finish`, and says which rows may be written and what every
-//! server can be relied on to do. `docs/FORMATS.md` has the rules for changing either.
+//! server can be relied on to do. `docs/internals/FORMATS.md` has the rules for changing either.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

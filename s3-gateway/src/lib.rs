@@ -1,4 +1,4 @@
-//! An S3 gateway: each subdirectory of a root is a bucket, and each regular file in it an object (`docs/S3.md`).
+//! An S3 gateway: each subdirectory of a root is a bucket, and each regular file in it an object (`docs/use/S3.md`).
 //!
 //! The gateway keeps no state. The metadata leader checks conditions and publishes objects in one transaction
 //! ([`protocol::object`]), and the crate `s3s` does signatures, routing and XML.

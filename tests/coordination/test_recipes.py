@@ -1,4 +1,4 @@
-"""The recipes of docs/COORDINATION.md, taken from that page."""
+"""The recipes of docs/use/COORDINATION.md, taken from that page."""
 
 import os
 import re
@@ -9,7 +9,7 @@ import pytest
 from helpers import line_of, lines_in, records_in, wait_for_waiters
 from support import TIMEOUT, wait_until
 
-MANUAL = (Path(__file__).parents[2] / "docs/COORDINATION.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/use/COORDINATION.md").read_text()
 
 
 @pytest.fixture

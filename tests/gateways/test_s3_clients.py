@@ -1,4 +1,4 @@
-"""Unmodified clients, with the recipes of docs/S3.md."""
+"""Unmodified clients, with the recipes of docs/use/S3.md."""
 
 import os
 import re

@@ -110,7 +110,7 @@ def test_rules_grafana_and_manual_name_the_metrics_that_exist():
 
     used = names(RULES.read_text() + GRAFANA.read_text())
     exported = eventually(lambda: names(scrape(METADATA + DATA + MOUNT)), lambda exported: used <= exported)
-    documented = names((REPOSITORY / "docs/MONITORING.md").read_text())
+    documented = names((REPOSITORY / "docs/operate/MONITORING.md").read_text())
     # It has no series before the first error.
     assert exported | {"zabfs_data_errors_total"} == documented
 

@@ -1,4 +1,4 @@
-//! `zabfs crush compare`: the experiment of `docs/PLACEMENT.md`.
+//! `zabfs crush compare`: the experiment of `docs/internals/PLACEMENT.md`.
 
 use super::map_file::replace_file;
 use anyhow::Context;

@@ -1,7 +1,7 @@
 //! Ceph's binary form of a map, as `crushtool -c` writes and `ceph osd getcrushmap` gives it.
 //!
 //! All numbers are little-endian; a string is its length (u32) and its bytes; a table is its length (u32) and
-//! its rows. `docs/FORMATS.md` draws it.
+//! its rows. `docs/internals/FORMATS.md` draws it.
 
 mod read;
 mod write;

@@ -1,7 +1,7 @@
 //! Reading: what the primary and the other members do alike, and what another member has to be certain of before it
 //! answers in the primary's place.
 //!
-//! Why such an answer is right (`docs/DATA.md` has it at length): a certain member of an activated configuration has
+//! Why such an answer is right (`docs/internals/DATA.md` has it at length): a certain member of an activated configuration has
 //! every acknowledged operation, and it leaves ranges with operations that may still be lost to the primary. It may
 //! have been dropped without knowing; then its map is older than the change, and what the client carries
 //! ([`ReadFloor`]) or hears from the metadata leader meanwhile is newer.

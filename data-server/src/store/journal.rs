@@ -1,6 +1,6 @@
 //! The journal: a ring of preallocated segments that holds the transactions since the last checkpoint.
 //!
-//! Drawn byte by byte in `docs/FORMATS.md`. A segment starts with a header, then come frames, one per
+//! Drawn byte by byte in `docs/internals/FORMATS.md`. A segment starts with a header, then come frames, one per
 //! transaction, each with its sequence, its length and a crc32c over header, store uuid and body. Sequences are dense,
 //! so the end of the written part is the first place where no valid frame with the next sequence stands; zeroing is
 //! only there to make `fdatasync` cheap.

@@ -20,7 +20,7 @@
 //!    are used again only after the freeing is durable in the index.
 //! 4. A refused transaction changes nothing. A failed write or fsync ends the store until it is opened again.
 //!
-//! Formats are drawn in `docs/FORMATS.md`.
+//! Formats are drawn in `docs/internals/FORMATS.md`.
 
 mod alloc;
 mod cold;

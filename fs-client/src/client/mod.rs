@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Every handle is `Send + Sync`, and works on any runtime. A call waits while the cluster is unavailable. A change that has
-//! begun finishes even if its future is dropped, and later calls that conflict with it wait for it. `docs/LIBRARY.md` has the
+//! begun finishes even if its future is dropped, and later calls that conflict with it wait for it. `docs/use/LIBRARY.md` has the
 //! guarantees and the limits.
 
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! The client's lease decisions as state machines without I/O, clock or tasks (`docs/CACHING.md`). Times are of
+//! The client's lease decisions as state machines without I/O, clock or tasks (`docs/internals/LEASES.md`). Times are of
 //! CLOCK_BOOTTIME.
 //!
 //! | module | job | driver |

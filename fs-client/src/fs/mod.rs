@@ -14,7 +14,7 @@
 //! | `kernel` | keeping the kernel's caches and the machine's processes in line with the engine |
 //! | [`special`](crate::special) | everything below `.zabfs` |
 //!
-//! Coherence (`docs/CACHING.md`). Names and attributes are cached under read leases, and files are FOPEN_DIRECT_IO, except
+//! Coherence (`docs/internals/LEASES.md`). Names and attributes are cached under read leases, and files are FOPEN_DIRECT_IO, except
 //! read-only ones with `cache=full`.
 //!
 //! While no metadata server answers, the attributes of the mount's root (alone) are those seen last.

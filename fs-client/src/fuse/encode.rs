@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Bytes of a reply's header.
 pub const HEADER_SIZE: usize = 16;
 
-/// `st_blksize`, by which programs size their buffers. `docs/BENCHMARKS.md` has the measurement.
+/// `st_blksize`, by which programs size their buffers. `docs/reference/BENCHMARKS.md` has the measurement.
 const PREFERRED_IO_BYTES: u32 = 16 << 10;
 
 const DIRENT_SIZE: usize = 24;

@@ -1,4 +1,4 @@
-//! The file of a backup. `docs/FORMATS.md` draws it.
+//! The file of a backup. `docs/internals/FORMATS.md` draws it.
 //!
 //! Everything is checked while it is read, and nothing is believed before its checksum was: lengths are bounded, rows are
 //! in the order of their keys, and the trailer says how much there must have been.

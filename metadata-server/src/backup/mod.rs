@@ -9,7 +9,7 @@
 //! | [`restore`] | directories of metadata servers made from a file |
 //!
 //! A backup is of exactly one revision: the rows of one immutable view of the state, which is at least as new as
-//! everything that was answered before the backup was asked for. `docs/FORMATS.md` draws the file.
+//! everything that was answered before the backup was asked for. `docs/internals/FORMATS.md` draws the file.
 
 pub mod format;
 pub mod inventory;

@@ -1,6 +1,6 @@
 //! Keys of the replicated state: one ordered key space, the first byte is the table.
 //!
-//! All numbers are big-endian so that byte order is numeric order. `docs/FORMATS.md` draws every key and value.
+//! All numbers are big-endian so that byte order is numeric order. `docs/internals/FORMATS.md` draws every key and value.
 //!
 //! | byte | table | key | value |
 //! |---|---|---|---|
@@ -712,7 +712,7 @@ mod tests {
         assert!(dentry(InodeId(0x0100), &EntryName::new("a").expect("legal")) >= prefix_end(&prefix));
     }
 
-    /// The examples in `docs/FORMATS.md`.
+    /// The examples in `docs/internals/FORMATS.md`.
     #[test]
     fn keys_are_as_drawn() {
         let hex = |key: Key| key.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

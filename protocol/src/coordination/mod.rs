@@ -1,4 +1,4 @@
-//! Coordination: named locks, queues, barriers, services, watches and transactions (`docs/COORDINATION.md`).
+//! Coordination: named locks, queues, barriers, services, watches and transactions (`docs/use/COORDINATION.md`).
 //!
 //! Whatever a session holds or waits for, other than a lock, is a *claim*. The session numbers its claims, the leader
 //! sends [`Topic::Claim`] when one changes, and all of them end with the session.

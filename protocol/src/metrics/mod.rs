@@ -1,4 +1,4 @@
-//! Metrics in Prometheus's text format (`docs/MONITORING.md` lists them).
+//! Metrics in Prometheus's text format (`docs/operate/MONITORING.md` lists them).
 //!
 //! A server or mount counts in plain integers on its own thread, without locks or atomics. It builds [`Metrics`] from
 //! them only when it is scraped: it runs [`offer`], and the HTTP listener calls [`gather`].

@@ -1,4 +1,4 @@
-//! Files as objects: the calls that an S3 gateway makes of the metadata leader (`docs/S3.md`).
+//! Files as objects: the calls that an S3 gateway makes of the metadata leader (`docs/use/S3.md`).
 //!
 //! A bucket is a directory below the gateway's root, and an object is a regular file whose key is its path in the bucket.
 //! Each change is one transaction, which also checks its condition. No call follows a symbolic link, heeds a mode or grants a

@@ -1,4 +1,4 @@
-//! Snapshots of directory trees, since [`SNAPSHOTS`](crate::version::SNAPSHOTS). `docs/SNAPSHOTS.md` has the rules.
+//! Snapshots of directory trees, since [`SNAPSHOTS`](crate::version::SNAPSHOTS). `docs/use/SNAPSHOTS.md` has the rules.
 //!
 //! A snapshot's id is the revision that it shows. A request about one that is not ready gets `ESTALE`.
 

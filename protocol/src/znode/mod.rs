@@ -1,4 +1,4 @@
-//! Znodes: the exported directory as ZooKeeper's data model shows it (`docs/ZOOKEEPER.md`), independent of any wire.
+//! Znodes: the exported directory as ZooKeeper's data model shows it (`docs/use/ZOOKEEPER.md`), independent of any wire.
 //!
 //! Paths are absolute, and `/` is the export. A zxid is a revision of the replicated state.
 

@@ -1,7 +1,7 @@
 //! The known bugs of the path of file contents: placement groups, chunk stores, clients, and what the metadata cluster
 //! decides about groups.
 //!
-//! "7.3" is the rule of that number of how groups are replicated (`docs/DATA.md`).
+//! "7.3" is the rule of that number of how groups are replicated (`docs/internals/DATA.md`).
 
 use super::Suite::{Chunks, Client, Contents, Core, Groups, Namespace, Units};
 use super::{Mutant, Suite, mutant};

@@ -1,4 +1,4 @@
-//! The special files and commands of `docs/COORDINATION.md`: the pytest files in `tests/coordination`.
+//! The special files and commands of `docs/use/COORDINATION.md`: the pytest files in `tests/coordination`.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What `docs/S3.md` and `docs/NBD.md` describe: the pytest files in `tests/gateways`.
+//! What `docs/use/S3.md` and `docs/use/NBD.md` describe: the pytest files in `tests/gateways`.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! What `docs/MONITORING.md` describes, and `zabfs maintenance`: the pytest files in `tests/monitoring`.
+//! What `docs/operate/MONITORING.md` describes, and `zabfs maintenance`: the pytest files in `tests/monitoring`.
 
 use anyhow::Context;
 use cluster_tests::harness::{Options, Settings};

@@ -204,7 +204,7 @@ fn splits_under_load(scene: &Scene) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The steps of `docs/POOLS.md`. With two servers gone, only groups that are spread over racks can be written.
+/// The steps of `docs/operate/POOLS.md`. With two servers gone, only groups that are spread over racks can be written.
 fn racks(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { data: 6, ..Options::default() })?;
     let (mnt, maps) = (scene.mount(&cluster, "mnt")?, scene.scratch("maps")?);

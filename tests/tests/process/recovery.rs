@@ -336,7 +336,7 @@ fn wiped_metadata(scene: &Scene) -> anyhow::Result<()> {
     }
     write_files(&mnt, "during", 20)?;
     cluster.start(server)?;
-    // Its new directory is no voter's: it learns everything and counts for nothing (docs/ZAB.md).
+    // Its new directory is no voter's: it learns everything and counts for nothing (docs/internals/ZAB.md).
     let caught_up = |status: &Status| {
         let leader =
             status.metadata.iter().find(|server| server.role == "leader").ok_or("there is no leader")?;

@@ -115,7 +115,7 @@ naptime = 0.01
 expected_failures = []
 "#;
 
-/// The cases that `docs/SEMANTICS.md` explains.
+/// The cases that `docs/internals/COVERAGE.md` explains.
 fn expected_failures() -> anyhow::Result<BTreeSet<String>> {
     let path = workspace().join("tests/pjdfstest-expected.txt");
     let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;

@@ -1,4 +1,4 @@
-//! Zeros in the kernel's pages that are not the file's bytes, and who may still see them (`docs/CACHING.md`).
+//! Zeros in the kernel's pages that are not the file's bytes, and who may still see them (`docs/internals/KERNEL.md`).
 //!
 //! The kernel pads the page of a short fill with zeros. It also zeroes a page in place from each new size on. A `read` first
 //! takes a page and then looks at the size, without a lock. So the size may rise above such an offset only when the page is

@@ -1,4 +1,4 @@
-//! Named locks, watches and transactions through a session, without a mount (`docs/COORDINATION.md`).
+//! Named locks, watches and transactions through a session, without a mount (`docs/use/COORDINATION.md`).
 //!
 //! Calls wait while there is no leader, and changes are applied exactly once. Owners and modes of names restrict the users
 //! of mounts, not these calls.

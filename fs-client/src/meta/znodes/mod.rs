@@ -1,4 +1,4 @@
-//! Znodes through a zabfs session: the exported directory as ZooKeeper's data model shows it (`docs/ZOOKEEPER.md`).
+//! Znodes through a zabfs session: the exported directory as ZooKeeper's data model shows it (`docs/use/ZOOKEEPER.md`).
 //!
 //! * Calls act as the superuser, whom no ACL restricts. A read-only certificate can change nothing.
 //! * Reads are linearizable, and changes are applied exactly once. Both wait while there is no leader.

@@ -1,4 +1,4 @@
-//! Leases as the leader sees them (`docs/CACHING.md`). Write leases are replicated state; all of this is leader memory.
+//! Leases as the leader sees them (`docs/internals/LEASES.md`). Write leases are replicated state; all of this is leader memory.
 //!
 //! | module | job |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Znodes as a server handles them (`docs/ZOOKEEPER.md`).
+//! Znodes as a server handles them (`docs/use/ZOOKEEPER.md`).
 //!
 //! | module | job |
 //! |---|---|

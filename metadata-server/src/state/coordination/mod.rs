@@ -1,4 +1,4 @@
-//! Coordination in the replicated state (`docs/COORDINATION.md`).
+//! Coordination in the replicated state (`docs/use/COORDINATION.md`).
 //!
 //! | module | job |
 //! |---|---|

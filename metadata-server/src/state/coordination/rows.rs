@@ -1,4 +1,4 @@
-//! Keys and values of coordination (`docs/FORMATS.md`).
+//! Keys and values of coordination (`docs/internals/FORMATS.md`).
 
 use crate::state::key::{self, Key};
 use protocol::coordination::{Instance, Kind, Subject};

@@ -1,4 +1,4 @@
-//! The rows of znodes (`docs/FORMATS.md`).
+//! The rows of znodes (`docs/internals/FORMATS.md`).
 
 use crate::state::key;
 use crate::state::layers::{StoreError, View};

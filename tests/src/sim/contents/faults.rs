@@ -215,7 +215,7 @@ impl World {
         }
     }
 
-    /// What `docs/SERVERS.md` leaves to administrators: taking servers in again, and giving up a disk that groups wait for.
+    /// What `docs/operate/SERVERS.md` leaves to administrators: taking servers in again, and giving up a disk that groups wait for.
     fn mend_data_servers(&mut self) -> Result<(), String> {
         let (nonce, server) = (u128::from(self.rng.next()), DataServerId(BAD));
         let (Some(leader), Some(map)) = (self.leader(), self.leaders_map()) else { return Ok(()) };

@@ -140,7 +140,7 @@ impl History {
     }
 }
 
-/// The limits that `docs/SEMANTICS.md` states.
+/// The limits that `docs/reference/LIMITS.md` states.
 fn allow_documented_anomalies(records: &mut Vec<Record>) {
     let is_change = |record: &&Record| !record.op.is_observation() && !matches!(record.op, Op::Cut(_));
     let changes: Vec<Record> = records.iter().filter(is_change).cloned().collect();

@@ -57,10 +57,10 @@ fn errno<T>(result: fs_client::client::Result<T>) -> Option<i32> {
 
 fn example(scene: &Scene) -> anyhow::Result<()> {
     let source = fs::read_to_string(programs::workspace().join("fs-client/examples/copy.rs"))?;
-    let page = fs::read_to_string(programs::workspace().join("docs/LIBRARY.md"))?;
+    let page = fs::read_to_string(programs::workspace().join("docs/use/LIBRARY.md"))?;
     ensure!(
         source.lines().count() <= 40 && page.contains(&source),
-        "docs/LIBRARY.md shows the example, in 40 lines at most"
+        "docs/use/LIBRARY.md shows the example, in 40 lines at most"
     );
     let cluster = scene.cluster()?;
     let (runtime, client) = connect(scene, &cluster, "/")?;

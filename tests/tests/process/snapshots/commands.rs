@@ -122,7 +122,7 @@ pub(super) fn full(scene: &Scene) -> anyhow::Result<()> {
 
 /// Runs the commands below a heading of the manual's page.
 fn follow(scene: &Scene, (cluster, mount): (&Cluster, &Path), heading: &str) -> anyhow::Result<()> {
-    let page = std::fs::read_to_string(workspace().join("docs/BACKUP.md"))?;
+    let page = std::fs::read_to_string(workspace().join("docs/operate/BACKUP.md"))?;
     let section = page.split("\n## ").find(|section| section.starts_with(heading)).unwrap_or_default();
     let commands: String = section.split("```").skip(1).step_by(2).collect();
     ensure!(commands.contains("zabfs"), "the page has no commands below '{heading}'");
