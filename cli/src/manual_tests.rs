@@ -4,12 +4,14 @@
 //! placeholders, `…` stands for omitted arguments, and two spaces or `#` start a remark. Inline code may name a command
 //! without its required arguments.
 
+mod files;
+mod length;
+mod links;
+
 use crate::Cli;
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
-use std::fs;
-use std::path::{Path, PathBuf};
+use pulldown_cmark::{Event, Tag, TagEnd};
 
 /// Tried in turn for a placeholder that the parser rejects.
 const SAMPLE_VALUES: [&str; 9] =
@@ -27,7 +29,7 @@ struct Code {
 fn code_in(markdown: &str) -> Vec<Code> {
     let mut found = Vec::new();
     let mut block = None;
-    for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
+    for event in files::events(markdown) {
         match event {
             Event::Code(text) => found.push(Code { text: text.into_string(), inline: true }),
             Event::Start(Tag::CodeBlock(_)) => block = Some(String::new()),
@@ -173,23 +175,16 @@ fn check(markdown: &str) -> (usize, Vec<String>) {
     (count, failures)
 }
 
-fn pages_below(dir: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-    let paths = paths.flat_map(|path| if path.is_dir() { pages_below(&path) } else { vec![path] });
-    paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
-}
-
 #[test]
 fn every_command_line_in_the_manual_parses() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let (mut total, mut failures) = (0, Vec::new());
-    for page in pages_below(&root.join("docs")).into_iter().chain([root.join("README.md")]) {
-        let (count, failed) = check(&fs::read_to_string(&page).expect("a page"));
+    for page in files::manual() {
+        let (count, failed) = check(&page.text);
         total += count;
-        failures.extend(failed.iter().map(|failure| format!("{}: {failure}", page.display())));
+        failures.extend(failed.iter().map(|failure| format!("{}: {failure}", page.path.display())));
     }
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
-    assert!(total >= 50, "only {total} command lines were found");
+    assert!(total >= 300, "only {total} command lines were found");
 }
 
 #[test]
