@@ -36,6 +36,15 @@ What is measured, at --scale 1 (all sizes and counts scale linearly):
   grep_tree       cold: `grep -r` of that tree (reads every byte)
   git_workload    git init, add, commit, status (twice, cold then warm) over that tree
   sqlite_txn      500 one-row transactions, default rollback journal, synchronous=FULL
+  sqlite_queries  random lookups in a warm database of 40 MB that is open for writing, 3 s
+  postgres        pgbench at scale 3 with 8 MB of shared buffers and 2 clients: selects, then TPC-B, 5 s each
+  log_and_reader  one process appends records of 1,000 bytes while another reads them, 3 s
+  read_back       read 64 MiB in pieces of 4 KiB through the descriptor that wrote them
+  mapped_file     fill 128 MiB through a shared mapping, then read them cold through one
+  copy_large      `cp` of 128 MiB within the tested filesystem, fsync counted in
+  replace_file    write 30 kB to a temporary name and rename it over the last version, 2 s
+  absent_names    lstat of 200 names that do not exist, as compilers and interpreters search, 2 s
+  rsync_tree      `rsync -a` of 1000 files of 1 to 60 kB, then again after all have changed
 
 Creating, renaming and removing end with an fsync of the directory, which is counted in.
 
@@ -48,9 +57,11 @@ a failing workload is recorded and the others go on.  Everything is written unde
 directory below DIR, removed at the end.
 """
 import argparse
+import glob
 import io
 import json
 import math
+import mmap
 import multiprocessing
 import os
 import platform
@@ -78,6 +89,8 @@ WORKLOADS = [
     "seq_write", "seq_read_cold", "seq_read_warm", "rand_read_4k", "rand_write_4k",
     "fsync_write_4k", "small_writes", "medium_files", "create_4k", "stat_all", "readdir_ls_lR", "open_read_4k", "warm_files",
     "rename", "unlink", "mkdir_rmdir", "untar", "grep_tree", "git_workload", "sqlite_txn",
+    "sqlite_queries", "postgres", "log_and_reader", "read_back", "mapped_file", "copy_large", "replace_file",
+    "absent_names", "rsync_tree",
 ]
 
 
@@ -631,6 +644,152 @@ class Bench:
         os.unlink(path)
         self.limited(done, total)
         self.metric("txn/s", done / dt, "txn/s")
+
+    def repeat(self, call: Callable[[int], object], name: str, seconds: float = 2, commit: bool = False) -> None:
+        """Calls call(0), call(1), ... for that long, and reports the rate."""
+        done, t0 = 0, time.monotonic()
+        while time.monotonic() < t0 + seconds:
+            call(done)
+            done += 1
+        if commit:
+            self.commit()
+        self.metric(name, done / (time.monotonic() - t0), name)
+
+    def w_sqlite_queries(self) -> None:
+        local, rows, rng = os.path.join(self.scratch, "queries.sqlite"), self.n(100_000), random.Random(13)
+        db = sqlite3.connect(local)
+        db.execute("create table t (id integer primary key, v blob)")
+        db.executemany("insert into t values (?, ?)", ((i, BLOCK[:400]) for i in range(rows)))
+        db.commit()
+        db.close()
+        path = shutil.copy(local, self.dir)
+        self.run_tool(["cat", path])
+        db = sqlite3.connect(path)
+
+        def query(_: int) -> None:
+            if db.execute("select v from t where id = ?", (rng.randrange(rows),)).fetchone()[0] != BLOCK[:400]:
+                raise Failed("a row has wrong content")
+
+        try:
+            db.execute("select sum(length(v)) from t").fetchone()
+            self.repeat(query, "queries/s", 3)
+            db.execute("begin")
+            self.repeat(query, "in_one_txn", 3)
+        finally:
+            db.close()
+
+    def w_postgres(self) -> None:
+        found = glob.glob("/usr/lib/postgresql/*/bin/initdb")
+        if not found:
+            raise Failed("PostgreSQL is not installed")
+        data, sockets = os.path.join(self.dir, "postgres"), os.path.join(self.scratch, "sockets")
+        for path in (data, sockets):
+            os.chmod(os.path.dirname(path), 0o755)
+            os.mkdir(path, 0o700)
+            shutil.chown(path, "postgres")
+
+        def tool(name: str, *args: str) -> str:
+            r = subprocess.run([os.path.join(os.path.dirname(found[0]), name), *args], user="postgres", cwd="/", text=True,
+                               env={"PGDATA": data, "PGHOST": sockets}, capture_output=True, timeout=self.o.tool_limit,
+                               check=False)
+            if r.returncode:
+                raise Failed(f"{name}: {r.stderr[-300:]}")
+            return r.stdout
+
+        tool("initdb", "--no-sync")
+        tool("pg_ctl", "start", "-l", f"{sockets}/log", "-o", f"-c listen_addresses= -k {sockets} -B 8MB")
+        try:
+            tool("pgbench", "-i", "-s", "3")
+            for name, script in (("selects/s", "select-only"), ("txn/s", "tpcb-like")):
+                out = tool("pgbench", "-n", "-c", "2", "-T", "5", "-b", script)
+                self.metric(name, float(out.split("tps = ")[1].split()[0]), name)
+        finally:
+            tool("pg_ctl", "stop", "-m", "immediate")
+
+    def w_log_and_reader(self) -> None:
+        path, record = os.path.join(self.dir, "log"), BLOCK[:1000]
+
+        def follow() -> None:
+            with open(path, "rb", buffering=0) as f:
+                tail = b""
+                while tail != b"THE END":
+                    got = f.read(65536)
+                    tail = (tail + got)[-7:]
+                    if not got:
+                        time.sleep(0.001)
+
+        with open(path, "ab", buffering=0) as f:
+            reader = multiprocessing.get_context("fork").Process(target=follow)
+            reader.start()
+            self.repeat(lambda _: f.write(record), "appends/s", 3)
+            f.write(b"THE END")
+        reader.join(self.o.time_limit)
+        if reader.exitcode != 0:
+            reader.kill()
+            raise Failed("the reader did not see the end of the log")
+
+    def w_read_back(self) -> None:
+        with open(os.path.join(self.dir, "spill"), "w+b", buffering=0) as f:
+            f.writelines(BLOCK * 256 for _ in range(self.n(64)))
+            os.fsync(f.fileno())
+            f.seek(0)
+            t0, end = time.monotonic(), self.deadline()
+            while time.monotonic() < end and (got := f.read(4096)):
+                if got != BLOCK:
+                    raise Failed("wrong content")
+            self.metric("MB/s", f.tell() / 1e6 / (time.monotonic() - t0), "MB/s")
+
+    def w_mapped_file(self) -> None:
+        path, count, piece = os.path.join(self.dir, "mapped"), self.n(128), random.Random(14).randbytes(MIB)
+        t0 = time.monotonic()
+        with open(path, "w+b") as f:
+            f.truncate(count * MIB)
+            with mmap.mmap(f.fileno(), 0) as m:
+                for _ in range(count):
+                    m.write(piece)
+                m.flush()
+        self.metric("write", count * MIB / 1e6 / (time.monotonic() - t0), "MB/s")
+        self.cold()
+        t0 = time.monotonic()
+        with open(path, "rb") as cold, mmap.mmap(cold.fileno(), 0, prot=mmap.PROT_READ) as m:
+            if any(m.read(MIB) != piece for _ in range(count)):
+                raise Failed("wrong content")
+        self.metric("read", count * MIB / 1e6 / (time.monotonic() - t0), "MB/s")
+
+    def w_copy_large(self) -> None:
+        path, size = os.path.join(self.dir, "original"), self.n(128) * MIB
+        with open(path, "wb") as f:
+            f.write(os.urandom(size))
+            os.fsync(f.fileno())
+        took = self.run_tool(["cp", path, path + ".copy"]) + self.run_tool(["sync", path + ".copy"])
+        self.metric("MB/s", size / 1e6 / took, "MB/s")
+
+    def w_replace_file(self) -> None:
+        path = os.path.join(self.dir, "state.json")
+
+        def replace(_: int) -> None:
+            with open(path + ".new", "wb") as f:
+                f.write((BLOCK * 8)[:30_000])
+            os.rename(path + ".new", path)
+
+        self.repeat(replace, "files/s", commit=True)
+
+    def w_absent_names(self) -> None:
+        base = os.path.join(self.dir, "include")
+        os.mkdir(base)
+        self.repeat(lambda i: os.path.lexists(f"{base}/{i % 200}.h"), "names/s")
+
+    def w_rsync_tree(self) -> None:
+        source, count, rng = os.path.join(self.scratch, "site"), self.n(1000), random.Random(15)
+        for name in ("first", "changed"):
+            for i in range(count):
+                os.makedirs(f"{source}/{i % 30}", exist_ok=True)
+                with open(f"{source}/{i % 30}/{i}", "wb") as f:
+                    f.write(rng.randbytes(rng.randrange(1000, 60_000)))
+            t0 = time.monotonic()
+            self.run_tool(["rsync", "-a", source, self.dir])
+            self.commit()
+            self.metric(name, count / (time.monotonic() - t0), "files/s")
 
     # -- driving -------------------------------------------------------------------------
 
