@@ -1,11 +1,16 @@
 """What the scripts that describe an interface share."""
 
+import json
 import os
+import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
 
 
 class Binary:
@@ -50,3 +55,42 @@ def shape(path: str, value: object) -> Iterator[str]:
     elif value is not None:
         kind = "boolean" if isinstance(value, bool) else "string" if isinstance(value, str) else "number"
         yield f"{path} is a {kind}"
+
+
+def eventually(what: str, observe: Callable[[], Any], holds: Callable[[Any], object]) -> Any:
+    deadline = time.monotonic() + 90
+    while not holds(seen := observe()):
+        if time.monotonic() > deadline:
+            sys.exit(f"{what} did not appear: {seen}")
+        time.sleep(0.1)
+    return seen
+
+
+@contextmanager
+def running(zabfs: Binary, *command: str) -> Iterator["subprocess.Popen[str]"]:
+    with subprocess.Popen(command, env=zabfs.environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def keys(zabfs: Binary, line: str, holds: Callable[[Any], object] = lambda _: True) -> Iterator[str]:
+    value = eventually(line, lambda: json.loads(zabfs.run(*line.split(), "--json") or "null"), holds)
+    return shape(f"zabfs {line} --json: $", value)
+
+
+def scrape(ports: list[int]) -> str:
+    texts = []
+    for port in ports:
+        with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:
+            texts.append(response.read().decode())
+    return "".join(texts)
+
+
+def metric_facts(role: str, text: str) -> Iterator[str]:
+    for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE):
+        yield f"metric of a {role}: {name} is a {kind}"
+    for name, labels in re.findall(r"^(\w+)\{(.*)\} \S+$", text, re.MULTILINE):
+        for label in re.findall(r'(\w+)="(?:[^"\\]|\\.)*"', labels):
+            yield f"metric of a {role}: {name} has the label {label}"

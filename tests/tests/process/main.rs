@@ -162,6 +162,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         backup::TESTS,
         released::first::TESTS,
         released::second::TESTS,
+        released::third::TESTS,
         released::interface::TESTS,
         snapshots::TESTS,
         gateways::TESTS,

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use cluster_tests::harness::{Options, Settings};
 use cluster_tests::programs::{self, zabfs_binary};
 
-use super::{FIRST, LIMIT, Release, SECOND, settings};
+use super::{FIRST, LIMIT, Release, SECOND, THIRD, settings};
 use crate::Row;
 use crate::scene::Scene;
 
@@ -30,9 +30,12 @@ fn interface(scene: &Scene) -> anyhow::Result<()> {
     cluster.set_zookeeper_port(2181)?;
     cluster.start_all()?;
     today += &describe(SECOND)?;
+    today += &describe(THIRD)?;
     fs::write(scene.dir().join("interface.txt"), &today)?;
-    for release in [FIRST, SECOND] {
-        let breaks = breaks(&fs::read_to_string(release.recorded("interface.txt"))?, &today);
+    for release in [FIRST, SECOND, THIRD] {
+        let recorded = fs::read_to_string(release.recorded("interface.txt"))?;
+        ensure!(recorded.lines().count() > 1000, "the recording in {} is incomplete", release.0);
+        let breaks = breaks(&recorded, &today);
         ensure!(breaks.is_empty(), "the released interface is broken:\n{}", breaks.join("\n"));
     }
     Ok(())

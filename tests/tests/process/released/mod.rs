@@ -5,6 +5,7 @@
 pub(crate) mod first;
 pub(crate) mod interface;
 pub(crate) mod second;
+pub(crate) mod third;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -34,6 +35,7 @@ struct Release(&'static str);
 /// Commit 7de7b38.
 const FIRST: Release = Release(".");
 const SECOND: Release = Release("dd5ae17");
+const THIRD: Release = Release("ada61a4");
 
 fn settings() -> Settings {
     Settings { capacity: Some(CAPACITY), ..Settings::default() }

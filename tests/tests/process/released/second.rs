@@ -1,4 +1,4 @@
-//! The state that release dd5ae17 stored.
+//! The state that release dd5ae17 stored. Later recordings have the same parts, and share these tests.
 
 use std::fs;
 use std::path::Path;
@@ -8,16 +8,16 @@ use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, MountCall, Settings, wait_until};
 use cluster_tests::programs::{self, zabfs_binary};
 
-use super::{LIMIT, SECOND, use_further, verify_in_flight, verify_locks};
+use super::{LIMIT, Release, SECOND, use_further, verify_in_flight, verify_locks};
 use crate::Row;
-use crate::hosts::Site;
+use crate::hosts::{Host, Site};
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
-    ("released::dd5ae17_stopped_cluster_is_read", (120, 120), stopped),
-    ("released::dd5ae17_killed_cluster_is_recovered", (120, 120), killed),
-    ("released::dd5ae17_backup_is_restored", (120, 120), restored),
+    ("released::dd5ae17_stopped_cluster_is_read", (120, 120), |scene| stopped(scene, SECOND)),
+    ("released::dd5ae17_killed_cluster_is_recovered", (120, 120), |scene| killed(scene, SECOND)),
+    ("released::dd5ae17_backup_is_restored", (120, 120), |scene| restored(scene, SECOND)),
     ("released::dd5ae17_joined_machines_serve_and_admit_another", (120, 120), joined),
 ];
 
@@ -26,26 +26,33 @@ fn settings() -> Settings {
 }
 
 /// What the release stored is still enforced and usable: ACLs, flags, quotas, the trash, queues and revocations.
-fn exercise(cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
+fn exercise(
+    release: Release,
+    cluster: &Cluster,
+    mnt: &Path,
+    variables: &[(&str, &str)],
+) -> anyhow::Result<()> {
     cluster.mount(&MountCall::at(mnt))?;
-    let mut script = Command::new(SECOND.recorded("use-state"));
+    let mut script = Command::new(release.recorded("use-state"));
     script.arg(mnt).env("ZABFS_BIN", zabfs_binary()?).env("ZABFS_DIR", cluster.layout().dir());
     script.env("KAZOO_PYTHON", programs::target_directory().join("tools/kazoo/bin/python"));
+    script.env("GATEWAYS_PYTHON", programs::target_directory().join("tools/gateways/bin/python"));
+    script.envs(variables.iter().copied());
     programs::run(&mut script, LIMIT)?.success()?;
     cluster.umount(mnt)
 }
 
-fn stopped(scene: &Scene) -> anyhow::Result<()> {
-    let cluster = SECOND.unpack(scene, "stopped", &settings())?;
+pub(super) fn stopped(scene: &Scene, release: Release) -> anyhow::Result<()> {
+    let cluster = release.unpack(scene, "stopped", &settings())?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
-    SECOND.verify(scene, &cluster, &mnt)?;
-    exercise(&cluster, &mnt)?;
+    release.verify(scene, &cluster, &mnt)?;
+    exercise(release, &cluster, &mnt, &[])?;
     use_further(scene, &cluster, &mnt)
 }
 
-fn killed(scene: &Scene) -> anyhow::Result<()> {
-    let cluster = SECOND.unpack(scene, "killed", &settings())?;
+pub(super) fn killed(scene: &Scene, release: Release) -> anyhow::Result<()> {
+    let cluster = release.unpack(scene, "killed", &settings())?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
     verify_locks(scene, &mnt.join(".zabfs/locks"))?;
@@ -67,19 +74,19 @@ fn killed(scene: &Scene) -> anyhow::Result<()> {
         ensure!(listed.is_empty(), "{listed} is there");
         Ok(())
     })?;
-    SECOND.verify(scene, &cluster, &mnt)?;
-    exercise(&cluster, &mnt)?;
+    release.verify(scene, &cluster, &mnt)?;
+    exercise(release, &cluster, &mnt, &[])?;
     use_further(scene, &cluster, &mnt)
 }
 
-fn restored(scene: &Scene) -> anyhow::Result<()> {
-    let cluster = SECOND.restore(scene, &settings())?;
+pub(super) fn restored(scene: &Scene, release: Release) -> anyhow::Result<()> {
+    let cluster = release.restore(scene, &settings())?;
     // A restore ends every join token.
     scene.bash(20, "sed -i '/^token /d' expected.txt")?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
-    SECOND.verify(scene, &cluster, &mnt)?;
-    exercise(&cluster, &mnt)
+    release.verify(scene, &cluster, &mnt)?;
+    exercise(release, &cluster, &mnt, &[("RESTORED", "yes")])
 }
 
 /// The machines of the recording were directories below `/var/lib/zabfs`, each with a loopback address of its own.
@@ -88,20 +95,7 @@ fn joined(scene: &Scene) -> anyhow::Result<()> {
     let host = site.boot("site")?;
     SECOND.extract("joined", &host.dir.join("disk"))?;
     let run = || {
-        host.run(
-            r#"for node in node1 node2; do setsid zabfs serve --dir /var/lib/zabfs/$node/etc >>"$LOG" 2>&1 & done
-            export ZABFS_DIR=/var/lib/zabfs/node2/etc
-            until zabfs status --check >/dev/null 2>&1; do sleep 0.2; done
-            zabfs mount --dir /var/lib/zabfs/laptop/etc /mnt
-            (cd /mnt && sha256sum --quiet --check /var/lib/zabfs/files.sha256)
-            [ "$(zabfs config get cache)" = full ]
-            zabfs token create >token"#,
-        )
-        .context("start the joined machines")?;
-        // The stored authority signs the new machine's certificates, and the cluster grows as it was told to.
-        host.serve("zabfs join $(cat token) --name node3 --address 127.0.0.3")?;
-        host.wait("[ $(zabfs metadata list | grep -cE 'leader|follower') = 3 ]")?;
-        host.wait("zabfs pool show data --json | jq -e '.size == 3' && zabfs status --check")?;
+        start_and_grow(&host)?;
         let on_node2 = |command: &str| format!("ZABFS_DIR=/var/lib/zabfs/node2/etc zabfs {command}");
         host.run("mkdir second")?;
         host.refuses(&on_node2("disk add second"), "zabfs upgrade finish")?;
@@ -114,4 +108,22 @@ fn joined(scene: &Scene) -> anyhow::Result<()> {
         .map(drop)
     };
     site.explain(run())
+}
+
+/// Starts the recorded machines, checks their files, and lets a third server join.
+pub(super) fn start_and_grow(host: &Host) -> anyhow::Result<()> {
+    host.run(
+        r#"for node in node1 node2; do setsid zabfs serve --dir /var/lib/zabfs/$node/etc >>"$LOG" 2>&1 & done
+            export ZABFS_DIR=/var/lib/zabfs/node2/etc
+            until zabfs status --check >/dev/null 2>&1; do sleep 0.2; done
+            zabfs mount --dir /var/lib/zabfs/laptop/etc /mnt
+            (cd /mnt && sha256sum --quiet --check /var/lib/zabfs/files.sha256)
+            [ "$(zabfs config get cache)" = full ]
+            zabfs token create >token"#,
+    )
+    .context("start the joined machines")?;
+    // The stored authority signs the new machine's certificates, and the cluster grows as it was told to.
+    host.serve("zabfs join $(cat token) --name node3 --address 127.0.0.3")?;
+    host.wait("[ $(zabfs metadata list | grep -cE 'leader|follower') = 3 ]")?;
+    host.wait("zabfs pool show data --json | jq -e '.size == 3' && zabfs status --check")
 }
