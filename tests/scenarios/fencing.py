@@ -3,8 +3,10 @@
 import fcntl
 import mmap
 import os
+import re
 import signal
 import subprocess
+from pathlib import Path
 
 from scenario import Actor, expect, main, named_lock, outcome, wait_until
 
@@ -66,15 +68,34 @@ def holder(how, side):
     yield "recovered"
 
 
-def bystander(side):
-    (side / "bystander").write_bytes(b"..")
-    with open(side / "bystander", "r+b", buffering=0) as file:
+def is_dirty(path):
+    """Whether this process has a mapped page of the file that the kernel has not begun to write back."""
+    mapping = Path("/proc/self/smaps").read_text().split(f"{path}\n")[1].split("VmFlags")[0]
+    return bool(re.search(r"_Dirty: +[1-9]", mapping))
+
+
+def bystander(path, is_written_back):
+    path.write_bytes(b"..")
+    with open(path, "r+b", buffering=0) as file:
         view = mmap.mmap(file.fileno(), 0)
         view[0] = ord("m")
         yield "mapped"
-        view.flush()
+        if is_written_back:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        yield is_dirty(path)
+        synced = outcome(view.flush)
         os.pwrite(file.fileno(), b"w", 1)
-        yield (side / "bystander").read_bytes()
+        yield synced, path.read_bytes()
+
+
+def check_bystander(actor, was_dirty):
+    """A write-back during the freeze is a call in flight, and may fail. The kernel starts one when other programs write much."""
+    synced, contents = actor.step()
+    print(f"dirty: {was_dirty}, msync: {synced}")
+    if was_dirty or synced == "ok":
+        expect((synced, contents), ("ok", b"mw"), "the bystander's changes")
+    else:
+        expect((synced, contents[1:]), ("EIO", b"w"), "the bystander's changes after an early write-back")
 
 
 def successor(how, side):
@@ -112,13 +133,15 @@ def check_fenced(how, actor, a, b):
 
 
 def a_frozen_mount(a, b, mount_pid):
-    other = Actor(bystander, a)
-    expect(other.step(), "mapped", "the bystander")
+    others = [Actor(bystander, a / f"bystander-{early}", early) for early in (False, True)]
+    expect([other.step() for other in others], ["mapped"] * 2, "the bystanders")
     holders = {how: start_holder(how, a) for how in ("flock", "lockf", "named")}
     os.kill(int(mount_pid), signal.SIGSTOP)
     try:
         for how in holders:
             overwrite(how, b)
+        dirty = [other.step() for other in others]
+        expect(dirty[1], False, "a page is dirty after its write-back began")
         # Their requests are queued before the mount can have heard of its expiry.
         for actor in holders.values():
             actor.begin()
@@ -126,7 +149,8 @@ def a_frozen_mount(a, b, mount_pid):
         os.kill(int(mount_pid), signal.SIGCONT)
     for how, actor in holders.items():
         check_fenced(how, actor, a, b)
-    expect(other.step(), b"mw", "the bystander's changes")
+    for other, was_dirty in zip(others, dirty, strict=True):
+        check_bystander(other, was_dirty)
 
 
 def a_lock_broken_from_another_mount(a, b):

@@ -51,7 +51,10 @@ fn two_machines(scene: &Scene) -> anyhow::Result<()> {
     }
     for mount in [&a, &b] {
         let status = fs::read_to_string(mount.join(".zabfs/status"))?;
-        ensure!(!status.contains(" 0 were read ahead"), "nothing was read ahead:\n{status}");
+        ensure!(
+            status.contains(" were read ahead") && !status.contains(" 0 were read ahead"),
+            "nothing was read ahead:\n{status}"
+        );
     }
     Ok(())
 }

@@ -82,6 +82,8 @@ fn prepare(mnt: &Path, wanted: &[u8]) -> anyhow::Result<()> {
         fs::create_dir(d.join(format!("e{number}")))?;
     }
     std::os::unix::fs::symlink("small", d.join("soft"))?;
+    // With cache=full, only synced work outlives the mount.
+    fs::read(mnt.join(".zabfs/sync"))?;
     Ok(())
 }
 
