@@ -19,7 +19,9 @@ pub(super) struct Message {
 }
 
 pub(super) fn messages() -> Vec<Message> {
-    use protocol::{access, call, coordination, data, meta, ranges, replication, znode};
+    use protocol::{
+        access, call, coordination, data, data_call, map_change, meta, ranges, replication, znode,
+    };
     vec![
         message::<meta::MetaRequest>("MetaRequest"),
         message::<meta::MetaResponse>("MetaResponse"),
@@ -41,6 +43,9 @@ pub(super) fn messages() -> Vec<Message> {
         message::<znode::forward::Batch>("forward::Batch"),
         message::<zab::Message>("zab::Message"),
         message::<metadata_server::state::txn::Txn>("Txn"),
+        message::<data_call::DataCall>("DataCall"),
+        message::<data_call::Findings>("Findings"),
+        message::<map_change::MapChange>("MapChange"),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! The wire encodings of protocol versions 22 and 23, which released processes speak.
+//! The wire encodings of protocol versions 22 to 24, which released processes speak.
 //!
 //! `tests/released/README.md` says how they were recorded. A failure here means that a rolling upgrade would break.
 
@@ -42,11 +42,18 @@ fn messages_of_protocol_23_are_unchanged() {
 }
 
 #[test]
+fn messages_of_protocol_24_are_unchanged() {
+    assert_unchanged(24);
+    assert_eq!(protocol::version::Version::own().negotiate(&protocol::version::Version::up_to(24)), Ok(24));
+}
+
+#[test]
 fn channel_kinds_keep_their_numbers() {
     use channel_kind::*;
     let kinds =
         [META, PUSH, DATA, PEER, ZAB, MASKED_DATA, CALLS, NOTICES, FORWARD, RANGES, ACCESS, REVOCATIONS];
     assert_eq!(kinds, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 16, 17]);
+    assert_eq!(DATA_CALLS, 11);
     assert_eq!(protocol::transport::ALPN, b"zabfs/1");
 }
 
@@ -65,4 +72,6 @@ fn tickets_are_signed_as_before() {
     let tickets = [key.ticket(&holder, inode), key.limited_ticket(&holder, inode, Some(SessionId(4)))];
     let encoded = tickets.map(|ticket| hex(&postcard::to_stdvec(&ticket).expect("a ticket encodes")));
     assert_eq!(encoded, ["89889866e00da951e0dafe50906140ff", "a000f5b1a0ba09caa918d327b057f1d5"]);
+    let of_snapshot = postcard::to_stdvec(&key.snapshot_ticket(&holder, inode, 5)).expect("a ticket encodes");
+    assert_eq!(hex(&of_snapshot), "94c11e2c9c823cb7ae45e3a7e8e4fbe3");
 }
