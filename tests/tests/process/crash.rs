@@ -99,6 +99,12 @@ fn kill_under_calls(cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
     })?;
     fs::remove_file(mnt.join("ready"))?;
     all_servers(cluster, Signal::STOP)?;
+    // While its leases last, a mount with cache=full answers many calls by itself.
+    wait_until("the leases to end", SHORT, || {
+        let probe = spawn(&mut bash_command(&d, "exec stat small"))?;
+        ensure!(probe.wait(Duration::from_secs(1)).is_err(), "the mount still answers");
+        Ok(())
+    })?;
     let mut callers = Vec::new();
     for number in 0..2 {
         for call in CALLS {
