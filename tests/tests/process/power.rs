@@ -148,6 +148,8 @@ fn losses_are_told(scene: &Scene) -> anyhow::Result<()> {
         let synced = write("synced")?;
         synced.sync_all()?;
         let (lost, other) = (write("lost")?, write("other")?);
+        // Every program that starts below closes a copy of these files, and would wait for their buffered writes.
+        drop((lost.try_clone()?, other.try_clone()?));
         disk.cut(scene.seed() + round)?;
         cluster.kill_all_servers()?;
         power.off(&disk)?;
