@@ -27,7 +27,7 @@ pub(crate) enum Size {
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) size: Size,
-    /// Run only in this mode the tests that hold in it. Without one, all run strict, and a few in the other modes too.
+    /// Run only in this mode the tests that hold in it. Without one, `variants` chooses.
     pub(crate) cache: Option<Mode>,
     /// Seed of every random choice.
     pub(crate) seed: u64,
