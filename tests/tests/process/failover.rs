@@ -1,7 +1,7 @@
 //! Servers are killed under load: no program gets an error, nothing acknowledged is lost.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -223,7 +223,8 @@ fn frozen_data_server(scene: &Scene) -> anyhow::Result<()> {
     (0..CHUNKS).try_for_each(|chunk| file.write_all_at(&block(chunk), chunk * CHUNK))?;
     file.sync_all()?;
     drop(file);
-    let file = File::open(reader.join("file"))?;
+    // With `cache=full`, the kernel would answer every read but the first.
+    let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(reader.join("file"))?;
     let read = |chunk: u64| {
         let mut bytes = vec![0; 4096];
         file.read_exact_at(&mut bytes, chunk * CHUNK)?;
