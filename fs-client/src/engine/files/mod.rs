@@ -217,11 +217,11 @@ impl Files {
         self.buffers.borrow().size(inode, drained)
     }
 
-    /// A file's size as of the leader's last answer, and a lower bound that includes deferred appends.
+    /// A file's size as of the leader's last answer, and a lower bound that includes deferred and buffered appends.
     pub(crate) fn last_sizes(&self, inode: InodeId) -> (Option<u64>, u64) {
         let node = self.nodes.get(inode);
         let committed = node.view().map(|view| view.attr.size).or(node.last_inline().map(|(_, size)| size));
-        (committed, node.lease.get().size(committed.unwrap_or(0)))
+        (committed, self.size(inode, committed.unwrap_or(0)))
     }
 
     /// The number of the view at hand, or 0.
