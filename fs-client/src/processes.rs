@@ -218,64 +218,40 @@ fn kernel_stat(file: &OwnedFd, ask: bool) -> Option<Statx> {
     statx(file, "", AtFlags::EMPTY_PATH | sync, StatxFlags::BASIC_STATS).ok()
 }
 
-/// What a system call does with the name that it looks up.
+/// The system call that a thread waits in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// It keeps the inode without opening it: `O_PATH`, or a bind mount.
-    Refer,
-    Rename,
     /// sync(2).
     SyncAll,
     /// `sendfile`, `splice` or `copy_file_range`.
     Transfer,
     /// The thread has not gone to sleep yet, so the kernel does not tell.
+    Running,
+    /// It may be any, even one of these under another architecture's number.
     Unknown,
-    Other,
 }
 
-/// The intent of a thread that waits for a LOOKUP. This does not block as long as that is unanswered.
+/// This does not block while the thread waits for the mount.
 pub(crate) fn intent(thread: u32) -> Intent {
-    visible_intent(thread).unwrap_or(Intent::Other)
-}
-
-/// The same; `None` if the thread cannot be seen.
-pub(crate) fn visible_intent(thread: u32) -> Option<Intent> {
     // For other users the kernel would log a refused attempt to trace.
     let is_root = rustix::process::geteuid().is_root();
     let call = is_root.then(|| std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()).flatten();
-    call.map(|call| parse_intent(&call).unwrap_or(Intent::Other))
+    call.map_or(Intent::Unknown, |call| parse_intent(&call))
 }
 
-/// proc_pid_syscall(5): the call's number, then its arguments in hexadecimal.
-fn parse_intent(call: &str) -> Option<Intent> {
-    if call.trim_end() == "running" {
-        return Some(Intent::Unknown);
-    }
-    let mut fields = call.split_whitespace();
-    let number: libc::c_long = fields.next()?.parse().ok()?;
-    let mut has_path_flag = |index: usize| {
-        let flags = u64::from_str_radix(fields.nth(index)?.strip_prefix("0x")?, 16).ok()?;
-        (flags & libc::O_PATH as u64 != 0).then_some(Intent::Refer)
-    };
-    match number {
-        libc::SYS_openat => has_path_flag(2),
-        libc::SYS_openat2 | libc::SYS_open_tree | libc::SYS_mount => Some(Intent::Refer),
-        libc::SYS_renameat2 => Some(Intent::Rename),
-        libc::SYS_sync => Some(Intent::SyncAll),
-        libc::SYS_splice | libc::SYS_copy_file_range => Some(Intent::Transfer),
+/// proc_pid_syscall(5): the call's number comes first.
+fn parse_intent(call: &str) -> Intent {
+    let first = call.split_whitespace().next().unwrap_or_default();
+    match first.parse::<libc::c_long>() {
+        Ok(libc::SYS_sync) => Intent::SyncAll,
+        Ok(libc::SYS_splice | libc::SYS_copy_file_range) => Intent::Transfer,
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_sendfile => Some(Intent::Transfer),
+        Ok(libc::SYS_sendfile) => Intent::Transfer,
         // `sendfile`, which not every libc crate names there.
         #[cfg(target_arch = "aarch64")]
-        71 => Some(Intent::Transfer),
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_open => has_path_flag(1),
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_rename | libc::SYS_renameat => Some(Intent::Rename),
-        // `renameat`, which the libc crate does not name there.
-        #[cfg(target_arch = "aarch64")]
-        38 => Some(Intent::Rename),
-        _ => None,
+        Ok(71) => Intent::Transfer,
+        _ if first == "running" => Intent::Running,
+        _ => Intent::Unknown,
     }
 }
 
@@ -396,15 +372,6 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn only_an_open_with_o_path_refers() {
-        let open =
-            |flags: i32| parse_intent(&format!("{} 0xffffff9c 0x7ffc10 {flags:#x} 0x0", libc::SYS_openat));
-        assert_eq!(open(libc::O_PATH | libc::O_CLOEXEC), Some(Intent::Refer));
-        assert_eq!(open(libc::O_RDWR), None);
-        assert_eq!(parse_intent("running\n"), Some(Intent::Unknown));
-    }
-
-    #[test]
     fn the_root_of_a_file_system_is_found_above_an_open_directory() {
         let (_open, root) =
             (std::fs::File::open("/proc/self/task").unwrap(), std::fs::metadata("/proc").unwrap());
@@ -417,7 +384,10 @@ mod tests {
     #[test]
     fn a_page_fault_is_no_transfer() {
         let splice = format!("{} 0x3 0x0 0x5 0x0 0x1000 0x0 0x7ffc10 0x7f0010", libc::SYS_splice);
-        assert_eq!([&splice[..], "-1 0x7ffc10 0x7f0010"].map(parse_intent), [Some(Intent::Transfer), None]);
+        assert_eq!(
+            [&splice[..], "-1 0x7ffc10 0x7f0010"].map(parse_intent),
+            [Intent::Transfer, Intent::Unknown]
+        );
     }
 
     #[test]

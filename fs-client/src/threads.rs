@@ -120,9 +120,9 @@ fn shows_other_wait(stack: &str) -> bool {
 /// A fault first reads ahead and waits for the page. Only if that fails does it make a request and wait for the answer.
 pub(crate) fn may_be_faulting(thread: u32) -> Option<bool> {
     let function = std::fs::read_to_string(format!("/proc/{thread}/wchan"));
-    match processes::visible_intent(thread) {
-        Some(Intent::Transfer) => Some(false),
-        Some(Intent::Unknown) => None,
+    match processes::intent(thread) {
+        Intent::Transfer => Some(false),
+        Intent::Running => None,
         _ if matches!(activity(thread), Activity::Runnable(_)) => None,
         _ => Some(function.ok().is_none_or(|function| may_await_fill(&function))),
     }

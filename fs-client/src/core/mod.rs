@@ -8,7 +8,7 @@
 //! | [`padding`] | when the kernel may have a larger size without showing zeros | `fs::kernel::pages` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
 //! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
-//! | [`timeouts`] | kernel timeouts that may outlast their leases | `fs::kernel::timeouts` |
+//! | [`unleased`] | names that the kernel may use although no lease covers them | `fs::kernel::names` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
@@ -18,6 +18,6 @@ pub(crate) mod padding;
 pub(crate) mod permissions;
 pub(crate) mod prefetch;
 pub(crate) mod removers;
-pub(crate) mod timeouts;
+pub(crate) mod unleased;
 pub(crate) mod write_buffers;
 pub(crate) mod write_lease;

@@ -26,7 +26,6 @@ impl ZabFs {
     /// Attributes at a moment when the kernel believes the size.
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
-        self.await_expiries(request).await?;
         let mut attr = self.attr(request.node).await?;
         self.names.lending.note_size(request.node, attr.size);
         self.count_mapped_blocks(&mut attr);

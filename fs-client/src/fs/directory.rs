@@ -64,7 +64,7 @@ impl ZabFs {
         let shown_entry = |attr| match is_alias(directory) {
             true => self.snapshot_entry(directory, attr),
             false => {
-                let entry = self.entry(thread, attr, Some((directory, &entry.name)));
+                let entry = self.entry(attr, Some((directory, &entry.name)));
                 self.offer_entry(thread, self.node_id(directory), &entry);
                 entry
             }

@@ -20,6 +20,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
+/// A set of nodes that stand for ordinary ones. The default stands for the ordinary nodes themselves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ViewId {
+    /// The number of the token's view.
+    pub(crate) gate: Option<u64>,
+    /// For a twin and what lies below it: the request that it has answered.
+    pub(crate) twin: Option<u64>,
+}
+
 /// The views of one mount.
 #[derive(Default)]
 pub(crate) struct Views {
@@ -27,7 +36,7 @@ pub(crate) struct Views {
     open: RefCell<BTreeMap<u64, Rc<View>>>,
     entering: Mutex<()>,
     /// The changes that have passed a gate, by request, with their views.
-    changes: watch::Sender<BTreeMap<u64, u64>>,
+    changes: watch::Sender<BTreeMap<u64, ViewId>>,
 }
 
 struct View {
@@ -46,15 +55,16 @@ impl Drop for Passed<'_> {
 }
 
 impl Views {
-    pub(in crate::fs) fn check_open(&self, view: u64) -> Result<(), Errno> {
-        let is_open = self.open.borrow().get(&view).is_some_and(|view| view.claim.has_session());
+    pub(in crate::fs) fn check_open(&self, view: ViewId) -> Result<(), Errno> {
+        let Some(gate) = view.gate else { return Ok(()) };
+        let is_open = self.open.borrow().get(&gate).is_some_and(|view| view.claim.has_session());
         if is_open { Ok(()) } else { Err(Errno::ESTALE) }
     }
 
     /// Below the mount point, with a slash at its end.
-    pub(in crate::fs) fn path(&self, view: u64) -> Option<Vec<u8>> {
+    pub(in crate::fs) fn path(&self, view: ViewId) -> Option<Vec<u8>> {
         let open = self.open.borrow();
-        let View { lock, token, .. } = &**open.get(&view)?;
+        let View { lock, token, .. } = &**open.get(&view.gate.filter(|_| view.twin.is_none())?)?;
         Some([NAME, b"/fenced/", lock.as_bytes(), format!("/{token}/").as_bytes()].concat())
     }
 
@@ -79,6 +89,7 @@ impl ZabFs {
             Some(view) => view,
             None => self.open_view(lock, token).await?,
         };
+        let view = ViewId { gate: Some(view), twin: None };
         Ok(Reply::Entry(self.view_entry(view, ROOT_NODE, self.attr(ROOT_NODE).await?)))
     }
 
@@ -96,7 +107,8 @@ impl ZabFs {
         tokio::task::spawn_local(async move {
             view.claim.ended().await;
             fs.views.open.borrow_mut().remove(&number);
-            let is_drained = |changes: &BTreeMap<u64, u64>| changes.values().all(|of| *of != number);
+            let is_drained =
+                |changes: &BTreeMap<u64, ViewId>| changes.values().all(|of| of.gate != Some(number));
             let _ = fs.views.changes.subscribe().wait_for(is_drained).await;
             fs.lift_fence(number);
             view.claim.release(false).await;
@@ -104,7 +116,7 @@ impl ZabFs {
         Ok(number)
     }
 
-    pub(in crate::fs) fn view_entry(&self, view: u64, node: u64, attr: Attr) -> Entry {
+    pub(in crate::fs) fn view_entry(&self, view: ViewId, node: u64, attr: Attr) -> Entry {
         let node = self.special.lookup(Node::Fenced(view, node));
         self.offer_permissions(node, &attr);
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
@@ -121,7 +133,7 @@ impl ZabFs {
     /// An operation in a view. `request` names the node outside it.
     pub(crate) async fn view_operation(
         self: &Rc<Self>,
-        view: u64,
+        view: ViewId,
         request: RequestHeader,
         mut operation: Operation,
         interrupt: Interrupt,
@@ -158,14 +170,24 @@ impl ZabFs {
             // The kernel has another inode for the ordinary path, and does not know that this one has changed.
             self.kernel.invalidate_attributes(request.node);
         }
-        let reply = self.names.vanished.judge(request.pid, named, answer)?;
+        let reply = match answer {
+            // A caller that looks at a twin has not reached the end of its path.
+            Ok(reply @ Reply::Attributes(..)) if view.twin.is_some() => reply,
+            answer => self.names.vanished.judge(request.pid, named, answer)?,
+        };
         // The kernel does not know that its names outside the view are the same ones.
         for (parent, name) in removed {
-            let _ = self.kernel.invalidate_entry(parent, &name).await;
+            let fs = self.clone();
+            let dropping =
+                tokio::task::spawn_local(async move { fs.kernel.invalidate_entry(parent, &name).await });
+            // A rename out of a twin holds the lock of an ordinary directory.
+            if view.gate.is_some() {
+                let _ = dropping.await;
+            }
         }
         let inside = |entry: Entry| {
-            // A snapshot needs no gate.
-            if crate::engine::is_alias(entry.attr.inode) {
+            // A snapshot needs no gate, and a twin has one.
+            if crate::special::is_local(entry.node) {
                 return entry;
             }
             self.forget(entry.node, 1);
@@ -191,12 +213,12 @@ impl ZabFs {
     }
 
     /// Turns an operation in a view into the one outside. Returns the size of the answer if it was a READDIRPLUS.
-    fn leave_view(&self, view: u64, node: u64, operation: &mut Operation) -> Result<Option<u32>, Errno> {
+    fn leave_view(&self, view: ViewId, node: u64, operation: &mut Operation) -> Result<Option<u32>, Errno> {
         match operation {
             Operation::Lookup { name } if self.is_special(node, name) => return Err(Errno::ENOENT),
             Operation::Rename { new_parent: other, .. } | Operation::Link { source: other, .. } => {
-                *other = match self.special.node(*other) {
-                    Some(Node::Fenced(of, node)) if of == view => node,
+                *other = match self.outside(*other) {
+                    (of, node) if of.gate == view.gate => node,
                     _ => return Err(Errno::EXDEV),
                 };
             }

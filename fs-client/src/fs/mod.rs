@@ -36,6 +36,7 @@ mod snapshots;
 mod syncfs;
 mod xattrs;
 
+pub(crate) use fenced::ViewId;
 pub(crate) use handles::{FileHandle, Handle};
 pub(crate) use kernel::fence::Loss;
 pub(crate) use kernel::pages::PAGES_PATIENCE;
@@ -259,6 +260,10 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.note_call(request, &operation);
+        if matches!(operation, Operation::Rename { .. } | Operation::Unlink { .. } | Operation::RmDir { .. })
+        {
+            self.names.unleased.borrow_mut().note_lock(request.node);
+        }
         if let Operation::Ioctl { handle, command: HANDLE_IOCTL, .. } = operation {
             return Ok(Reply::Ioctl(0, Bytes::copy_from_slice(&handle.to_le_bytes())));
         }
@@ -343,11 +348,11 @@ impl ZabFs {
             Operation::Lookup { name } => self.lookup(request, name, &interrupt).await,
             Operation::GetAttr { handle } => {
                 let attr = self.stat_for_kernel(request, handle).await?;
-                Ok(Reply::Attributes(attr, self.attr_timeout(request.pid, &attr)))
+                Ok(Reply::Attributes(attr, self.attr_timeout(&attr)))
             }
             Operation::Statx { .. } => {
                 let attr = self.stat_for_kernel(request, None).await?;
-                Ok(Reply::Statx(attr, self.attr_timeout(request.pid, &attr)))
+                Ok(Reply::Statx(attr, self.attr_timeout(&attr)))
             }
             Operation::SetAttr(change) => Box::pin(self.setattr(request, change, &interrupt)).await,
             Operation::ReadLink => {
@@ -499,7 +504,6 @@ impl Filesystem for ZabFs {
         if is_acl {
             self.note_acl(request.node, &answer);
         }
-        self.begin_loan(request.pid);
         self.names.removers.borrow_mut().end(crate::os::boottime(), request.pid);
         answer.unwrap_or_else(Reply::Error)
     }
@@ -510,6 +514,7 @@ impl Filesystem for ZabFs {
             if self.special.node(node).is_none() {
                 self.pages.forget(node);
                 self.kernel.permissions.forget(node);
+                self.names.twins.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
             self.pages.forget(node);

@@ -1,12 +1,14 @@
 //! Names: looking up, making, removing, moving.
 
 use super::kernel::cache::place_digest;
+use super::kernel::names::Named;
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, ZabFs};
 use crate::core::cache::Name;
+use crate::core::unleased::Timeout;
 use crate::engine::{NewInode, Rename};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::{os, special};
+use crate::os;
 use protocol::meta::RenameMode;
 use protocol::{Attr, EntryName, Errno, FileKind};
 use std::rc::Rc;
@@ -21,7 +23,6 @@ impl ZabFs {
         if self.is_special(request.node, &name) {
             return Ok(Reply::Entry(self.special_root()));
         }
-        let arrived = self.meta.earliest_request();
         let found = self.look_again(request.pid, async || self.look(request.node, &name).await).await;
         let attr = found
             .inspect_err(|_| self.kernel.permissions.note_entry((self.inode(request.node), &name), None))?;
@@ -29,13 +30,21 @@ impl ZabFs {
             return Ok(Reply::Entry(self.snapshot_entry(self.inode(request.node), attr)));
         }
         let (name, known_parent) = (EntryName::new(name).ok(), self.names.moves.parent(attr.inode));
-        if let Some(name) = &name
-            && let Some(twin) =
-                self.twin(request, &(self.inode(request.node), name.clone()), attr, arrived).await
-        {
-            return Ok(Reply::Entry(twin));
+        if let Some(name) = &name {
+            self.meta.notice_lapses();
+            let known_as = (self.waiting.node_of(request), name.clone());
+            self.names.unleased.borrow_mut().refresh(&known_as);
+            if let Some(twin) = self.twin(request, &known_as, attr).await {
+                return Ok(Reply::Entry(twin));
+            }
+            // No recall reaches the names of a view.
+            if known_as.0 != request.node
+                || !self.meta.rely_on_name(self.inode(request.node), name, attr.inode)
+            {
+                self.expire(known_as, attr.inode, Timeout::None);
+            }
         }
-        let entry = self.entry(request.pid, attr, name.as_ref().map(|name| (self.inode(request.node), name)));
+        let entry = self.entry(attr, name.as_ref().map(|name| (self.inode(request.node), name)));
         self.offer_entry(request.pid, request.node, &entry);
         if let Some(name) = name {
             self.note_lookup((request, caller), (name, &attr), known_parent);
@@ -106,7 +115,7 @@ impl ZabFs {
         };
         let attr = self.checked(request, &[Need::Right(place.0, Right::Entries(new.mode))], make).await?;
         self.note_creation(request, &attr);
-        Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
+        Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
     }
 
     pub(super) async fn link(
@@ -116,9 +125,7 @@ impl ZabFs {
         name: Vec<u8>,
         caller: &Interrupt,
     ) -> Answer {
-        if special::is_local(source) {
-            return Err(self.special.refusal(source));
-        }
+        let source = self.special.in_tree(source)?;
         let (change, place) = (self.engine.begin(caller)?, self.new_name(request.node, name)?);
         let source = self.inode(source);
         let needs = [Need::Right(source, Right::Link), Need::Right(place.0, Right::Entries(0))];
@@ -128,7 +135,7 @@ impl ZabFs {
         let attr = self.checked(request, &needs, link).await?;
         self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, false, caller).await;
-        Ok(Reply::Entry(self.made(request.pid, attr, Some((place.0, &place.1)))))
+        Ok(Reply::Entry(self.made(attr, Some((place.0, &place.1)))))
     }
 
     pub(super) async fn remove(
@@ -162,21 +169,27 @@ impl ZabFs {
         flags: u32,
         caller: &Interrupt,
     ) -> Answer {
-        self.names.twins.end_call(request.pid);
-        self.names.vanished.forget_twin(request.pid);
         let mode = match flags & !libc::RENAME_WHITEOUT {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             _ => return Err(Errno::EINVAL),
         };
-        if special::is_local(new_parent) {
-            return Err(self.special.refusal(new_parent));
-        }
+        let new_parent = self.special.in_tree(new_parent)?;
         let change = self.engine.begin(caller)?;
         let (from, to) = (self.new_name(request.node, name)?, self.new_name(new_parent, new_name)?);
         let moved = [self.kernel_target(from.0, &from.1), self.kernel_target(to.0, &to.1)];
         let places = [to.clone(), from.clone()];
+        let known_as = [(request.node, from.1.clone()), (new_parent, to.1.clone())];
+        self.meta.notice_lapses();
+        if self.views.has_passed(request) {
+            // To the names outside the view, this is another mount's rename.
+            moved[0].into_iter().for_each(|inode| self.expire(known_as[0].clone(), inode, Timeout::Ended));
+        } else if self.names.unleased.borrow_mut().refresh(&known_as[0]) {
+            // The kernel would move a stale entry to the new name. It looks the source up before it comes again.
+            self.names.vanished.note(request.pid, Named::Inode);
+            return Err(Errno::ESTALE);
+        }
         if mode == RenameMode::Replace {
             self.keep_target(to.0, &to.1);
         }
@@ -195,11 +208,14 @@ impl ZabFs {
             self.checked(request, &[Need::Take(&rename.from), target], send).await
         };
         self.end_name_change((request.pid, caller), &places, renamed)?;
-        self.move_timeout(&rename.from, &rename.to);
-        if mode == RenameMode::Exchange {
-            self.move_timeout(&rename.to, &rename.from);
-        }
         let count = if mode == RenameMode::Exchange { 2 } else { 1 };
+        for side in 0..count {
+            // The kernel moves an entry with its timeout.
+            let cached = self.names.unleased.borrow().cached_at(&known_as[side]);
+            cached
+                .into_iter()
+                .for_each(|inode| self.expire(known_as[1 - side].clone(), inode, Timeout::Ended));
+        }
         for (inode, place) in moved.into_iter().zip(places).take(count) {
             let digest = place_digest(place.0, &place.1);
             inode.into_iter().for_each(|inode| {

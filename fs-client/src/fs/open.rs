@@ -127,7 +127,7 @@ impl ZabFs {
                 Ok((attr, file)) => {
                     self.note_creation(opening.request, &attr);
                     return Ok(Reply::Created(
-                        self.made(opening.request.pid, attr, Some((parent, &name))),
+                        self.made(attr, Some((parent, &name))),
                         self.register(opening, file),
                     ));
                 }
@@ -181,14 +181,14 @@ impl ZabFs {
         if is_unseen {
             self.pages.creations.borrow_mut().note_found(node);
         }
-        Ok(Reply::Created(self.made(opening.request.pid, attr, None), opened))
+        Ok(Reply::Created(self.made(attr, None), opened))
     }
 
     pub(super) async fn tmpfile(self: &Rc<Self>, mode: (u32, u32), opening: Opening<'_>) -> Answer {
         let (change, parent) = (self.engine.begin(opening.caller)?, self.inode(opening.request.node));
         let (new, writes) = (opening.new_file(mode), opening.mode().writes);
         let (attr, file) = self.engine.namespace.create_unnamed(change, parent, new, writes).await?;
-        Ok(Reply::Created(self.made(opening.request.pid, attr, None), self.register(opening, file)))
+        Ok(Reply::Created(self.made(attr, None), self.register(opening, file)))
     }
 
     /// Lists an open file, and chooses how the kernel caches it.

@@ -39,7 +39,7 @@ impl ZabFs {
                 Ok(Reply::Entry(if crate::engine::is_alias(found) {
                     self.snapshot_entry(inode, attr)
                 } else {
-                    self.entry(request.pid, attr, None)
+                    self.entry(attr, None)
                 }))
             }
             Operation::GetAttr { .. } => {

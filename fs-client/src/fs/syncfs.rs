@@ -82,17 +82,13 @@ impl ZabFs {
     }
 
     /// What a thread that waits for this mount is doing, once it has gone to sleep.
-    pub(super) async fn settled_intent(
-        &self,
-        RequestHeader { pid: thread, unique, .. }: RequestHeader,
-    ) -> Intent {
+    async fn settled_intent(&self, RequestHeader { pid: thread, unique, .. }: RequestHeader) -> Intent {
         const LOOKS_MAX: u32 = 50;
         // A caller that was let go may be in `exec` by now, where this look would wait for the mount.
         for _ in (0..LOOKS_MAX).take_while(|_| !self.waiting.goes_on(&[unique])) {
-            match self.kernel.device().filter(|_| thread != 0).and_then(|_| processes::visible_intent(thread))
-            {
-                Some(Intent::Unknown) => tokio::time::sleep(Duration::from_millis(1)).await,
-                intent => return intent.unwrap_or(Intent::Unknown),
+            match self.kernel.device().map_or(Intent::Unknown, |_| processes::intent(thread)) {
+                Intent::Running => tokio::time::sleep(Duration::from_millis(1)).await,
+                intent => return intent,
             }
         }
         Intent::Unknown

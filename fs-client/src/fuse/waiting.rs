@@ -232,6 +232,25 @@ impl Waiting {
             || operations.iter().any(|unique| self.0.borrow().in_flight.contains_key(unique))
     }
 
+    /// The node that the kernel has named in a request, which may be a view's.
+    pub(crate) fn node_of(&self, request: RequestHeader) -> u64 {
+        self.0.borrow().in_flight.get(&request.unique).map_or(request.node, |pending| pending.header.node)
+    }
+
+    /// The age of the oldest request that may hold the node's lock.
+    pub(crate) fn locked_for(&self, node: u64, now: Instant) -> Option<Duration> {
+        let holds = |pending: &&Pending| {
+            pending.header.node == node
+                && (pending.locks_inode || [opcode::READDIR, opcode::READDIRPLUS].contains(&pending.opcode))
+        };
+        self.0
+            .borrow()
+            .in_flight
+            .values()
+            .find(holds)
+            .map(|pending| now.saturating_duration_since(pending.started))
+    }
+
     /// The request is about to be answered ETIMEDOUT.
     pub(super) fn note_timeout(&self, unique: u64, now: Instant) {
         let table = &mut *self.0.borrow_mut();

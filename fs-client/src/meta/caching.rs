@@ -4,7 +4,8 @@ use super::link::SessionLink;
 use super::{Attachment, MetaClient, start_in_order};
 use crate::backoff::Backoff;
 use crate::core::behind::Dropped;
-use crate::core::cache::{Name, Recalled, Stale, Targets, Usage};
+use crate::core::cache::{Name, Recalled, Stale, StaleName, Targets, Usage};
+use crate::core::unleased::Timeout;
 use crate::os;
 use protocol::InodeId;
 use protocol::call::{Call, Reply, Request, Response};
@@ -33,7 +34,7 @@ pub(crate) trait CacheObserver {
     fn drop_name(self: Rc<Self>, name: Name) -> Pin<Box<dyn Future<Output = ()>>>;
 
     /// Has names looked up again, in the background.
-    fn expire_names(self: Rc<Self>, names: Vec<Name>);
+    fn expire_names(self: Rc<Self>, names: Vec<StaleName>);
 
     /// Another session is about to remove or move a name of the inode. The recall is acknowledged after this.
     fn name_recalled(self: Rc<Self>, inode: InodeId);
@@ -100,9 +101,9 @@ impl MetaClient {
         self.cache.borrow().until_horizon(os::boottime())
     }
 
-    /// Since when a request that is read now may have been waiting.
-    pub(crate) fn earliest_request(&self) -> Duration {
-        self.cache.borrow().earliest_request(os::boottime())
+    /// A lookup is answered with this name. `false` if no lease would tell when it ends.
+    pub(crate) fn rely_on_name(&self, parent: InodeId, name: &EntryName, inode: InodeId) -> bool {
+        self.cache.borrow_mut().rely_on_name(os::boottime(), parent, name, inode)
     }
 
     /// Whether a recall waits for the kernel's lock on `directory`.
@@ -124,6 +125,13 @@ impl MetaClient {
         self.drop_stale(stale);
     }
 
+    /// The same, and also if the horizon has passed.
+    pub(crate) fn notice_lapses(&self) {
+        self.notice_suspension();
+        let lapsed = self.cache.borrow_mut().lapse(os::boottime());
+        self.drop_stale(lapsed);
+    }
+
     pub(super) fn drop_stale(&self, stale: Stale) {
         let Some(observer) = self.observer() else { return };
         self.drop_attributes(stale.attributes);
@@ -136,8 +144,9 @@ impl MetaClient {
     pub(super) fn drop_attributes(&self, inodes: Vec<InodeId>) {
         let Some(observer) = self.observer() else { return };
         for inode in inodes.into_iter().filter(|inode| !observer.drop_attributes(*inode)) {
-            let (observer, until) = (observer.clone(), self.cache.borrow_mut().keep_lent(inode));
-            spawn_local(async move { insist_on_drop(&*observer, inode, until).await });
+            let observer = observer.clone();
+            self.cache.borrow_mut().keep_lent(inode);
+            spawn_local(async move { insist_on_drop(&*observer, inode, Duration::MAX).await });
         }
     }
 
@@ -151,7 +160,7 @@ impl MetaClient {
     /// A change has its final answer.
     pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
         // The cache is about to forget the names that it has moved.
-        self.notice_suspension();
+        self.notice_lapses();
         match response {
             _ if !self.writes_behind() => {}
             Ok(Reply::Batched(batched)) => return self.batch_committed(batched, None),
@@ -219,13 +228,15 @@ impl MetaClient {
     }
 
     pub(super) fn recall(self: &Rc<Self>, recall: Recall) {
-        self.notice_suspension();
+        self.notice_lapses();
         let recalled = self.cache.borrow_mut().begin_recall(os::boottime(), recall);
         let (client, attachment) = (self.clone(), self.attachments());
         start_in_order(async move {
             if let Some(observer) = client.observer() {
                 client.clear_observer(observer.clone(), recall.inode, recalled).await;
                 if recall.parts.has(Parts::NAME) {
+                    let left = client.cache.borrow().names_in_kernel(recall.inode);
+                    observer.clone().expire_names(left);
                     observer.name_recalled(recall.inode);
                 }
             }
@@ -247,13 +258,19 @@ impl MetaClient {
         }
         if let Some(until) = recalled.attributes {
             insist_on_drop(&*observer, inode, until).await;
+            if os::boottime() >= until {
+                // A starved caller may take them yet.
+                self.drop_attributes(vec![inode]);
+            }
         }
         let Some(until) = recalled.names else { return };
         while let Some(name) = { self.cache.borrow().name_in_kernel(inode) } {
             self.dropping.borrow_mut().push(name.0);
             // It goes on after the timeout, for a caller that was stopped before it took its reply.
             let dropping = spawn_local(observer.clone().drop_name(name.clone()));
-            let _ = timeout(until.saturating_sub(os::boottime()), dropping).await;
+            if timeout(until.saturating_sub(os::boottime()), dropping).await.is_err() {
+                observer.clone().expire_names(vec![(name.clone(), inode, Timeout::None)]);
+            }
             let mut directories = self.dropping.borrow_mut();
             if let Some(index) = directories.iter().position(|directory| *directory == name.0) {
                 directories.swap_remove(index);
@@ -264,7 +281,7 @@ impl MetaClient {
 
     /// Names the leases that outlive the last attachment. It has to precede everything else on the new one.
     pub(super) fn reassert(self: &Rc<Self>, link: &Rc<SessionLink>) {
-        self.notice_suspension();
+        self.notice_lapses();
         let (leases, stale) = self.cache.borrow_mut().attach(os::boottime());
         self.drop_stale(stale);
         start_in_order(self.clone().renew(link.clone(), Request::Reassert(leases).into()));
@@ -322,7 +339,7 @@ async fn insist_on_drop(observer: &dyn CacheObserver, inode: InodeId, until: Dur
 /// timeouts stood still.
 pub(super) async fn maintain(client: Rc<MetaClient>) {
     while !client.closing.get() {
-        client.notice_suspension();
+        client.notice_lapses();
         let now = os::boottime();
         let observer = client.observer();
         let may_be_dirty = |inode| observer.as_ref().is_some_and(|kernel| kernel.may_have_dirty_pages(inode));

@@ -21,22 +21,12 @@ fn subject(node: &Node) -> Option<Subject> {
 }
 
 impl ZabFs {
-    pub(super) async fn special_lookup(
-        self: &Rc<Self>,
-        thread: u32,
-        id: u64,
-        parent: Node,
-        name: Vec<u8>,
-    ) -> Answer {
+    pub(super) async fn special_lookup(self: &Rc<Self>, id: u64, parent: Node, name: Vec<u8>) -> Answer {
         let node = match (parent, name.as_slice()) {
             (parent, b".") => parent,
             (Node::Root, b"..") => {
                 let root = self.meta.read(ReadOp::Getattr(self.config.root)).await?;
-                return Ok(Reply::Entry(self.entry(
-                    thread,
-                    crate::engine::expect_attr(root, "a lookup")?,
-                    None,
-                )));
+                return Ok(Reply::Entry(self.entry(crate::engine::expect_attr(root, "a lookup")?, None)));
             }
             (Node::Named(family, _), b"..") => Node::Family(family),
             (_, b"..") if id < super::nodes::FIRST => Node::Root,

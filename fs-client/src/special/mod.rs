@@ -33,7 +33,7 @@ mod watches;
 pub(crate) use locks::SpecialHandle;
 pub(crate) use nodes::Node;
 
-use crate::fs::{ALWAYS_READY, Answer, Handle, ROOT_NODE, UNCACHED, ZabFs};
+use crate::fs::{ALWAYS_READY, Answer, Handle, ROOT_NODE, UNCACHED, ViewId, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::operation::Write;
 use crate::fuse::{Entry, Interrupt, Opened, Operation, Reply, RequestHeader};
@@ -109,13 +109,14 @@ impl Special {
         self.nodes.borrow().get(id)
     }
 
-    /// The error of a link or rename between the tree and this node. After EXDEV, `mv` copies.
-    pub(crate) fn refusal(&self, id: u64) -> Errno {
+    /// The node for the other end of a link or rename in the tree. After EXDEV, `mv` copies.
+    pub(crate) fn in_tree(&self, id: u64) -> Result<u64, Errno> {
         match self.node(id) {
-            Some(Node::Fenced(..)) => Errno::EXDEV,
-            Some(Node::Twin(_)) => Errno::ESTALE,
-            _ if crate::engine::is_alias(InodeId(id)) => Errno::EXDEV,
-            _ => Errno::EPERM,
+            _ if !is_local(id) => Ok(id),
+            Some(Node::Fenced(ViewId { gate: None, .. }, outside)) => Ok(outside),
+            Some(Node::Fenced(..)) => Err(Errno::EXDEV),
+            _ if crate::engine::is_alias(InodeId(id)) => Err(Errno::EXDEV),
+            _ => Err(Errno::EPERM),
         }
     }
 }
@@ -143,12 +144,11 @@ impl ZabFs {
                 let request = RequestHeader { node, ..request };
                 return Box::pin(self.answer_in_view((view, id), request, operation, interrupt)).await;
             }
-            Some(Node::Twin(_)) => return Err(Errno::ESTALE),
             Some(node) => node,
             None => return self.release_forgotten(request, operation, interrupt).await,
         };
         match operation {
-            Operation::Lookup { name } => self.special_lookup(request.pid, id, node, name).await,
+            Operation::Lookup { name } => self.special_lookup(id, node, name).await,
             Operation::GetAttr { .. } => {
                 Ok(Reply::Attributes(self.special_stat(request, &node).await?, UNCACHED))
             }
@@ -241,7 +241,7 @@ impl ZabFs {
         match self.handles.file(handle) {
             Ok(file) => {
                 let request = RequestHeader { node: self.node_id(file.inode()), ..request };
-                Box::pin(self.view_operation(0, request, operation, interrupt)).await
+                Box::pin(self.view_operation(ViewId::default(), request, operation, interrupt)).await
             }
             Err(_) => self.special_release(handle).await,
         }

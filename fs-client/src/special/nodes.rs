@@ -1,5 +1,6 @@
 //! The nodes of `.zabfs` that the kernel knows. Pure.
 
+use crate::fs::ViewId;
 use protocol::coordination::Kind;
 use protocol::{EntryName, InodeId};
 use std::collections::BTreeMap;
@@ -71,12 +72,10 @@ pub(crate) enum Node {
     WatchDirectory(Watched, Option<InodeId>),
     /// A stream of changes, and the revision that it starts after.
     WatchFile(Watched, Option<u64>),
-    /// A view's number, and the node id outside the view.
-    Fenced(u64, u64),
+    /// A view, and the node id outside the view.
+    Fenced(ViewId, u64),
     /// What a [replayed](super::replay) call creates or deletes: its request, and whether it is a directory.
     StandIn(u64, bool),
-    /// What a rename finds in place of an inode that has just moved (`fs::twins`): its request.
-    Twin(u64),
 }
 
 impl Node {

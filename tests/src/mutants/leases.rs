@@ -142,8 +142,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "an invalidation is not repeated for a reply that the kernel has not consumed",
     ),
     mutant("suspension-goes-unnoticed", "caching: kernel", SIM, "timeouts that stood still are left to run"),
-    mutant("late-timeouts-are-kept", "caching: kernel", SIM, "a starved caller's timeouts are left to run"),
-    mutant("stale-names-are-walked", "caching: kernel", SIM, "a path walk does not wait for an expiry"),
     mutant("absent-names-get-a-timeout", "caching: kernel", SIM, "the kernel may cache an absent name"),
     mutant("writers-use-the-page-cache", "caching: kernel", SIM, "writable descriptors are not direct"),
     mutant(

@@ -33,7 +33,7 @@ impl Cache {
             self.edit(inode, |entry| (entry.name, entry.links) = (NameLease::Held, Vec::new()));
             self.withdrawn.remove(&inode);
         }
-        self.link(inode, Link { parent, name: name.clone(), cookie: 0 });
+        self.link(inode, Link { parent, name: name.clone(), cookie: 0, found_until: 0 });
     }
 
     /// For how long the kernel may use the attributes.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Estimated bytes of an entry's place in the map, and of a link in its vector and in the index.
 const ENTRY_OVERHEAD: usize = 64;
-const LINK_OVERHEAD: usize = 176;
+const LINK_OVERHEAD: usize = 184;
 const _: () = assert!(size_of::<Entry>() <= 256, "the allocator's next size is a quarter larger");
 
 #[derive(Default)]
@@ -47,6 +47,8 @@ pub(super) struct Link {
     pub(super) parent: InodeId,
     pub(super) name: EntryName,
     pub(super) cookie: u64,
+    /// In whole seconds, until when a call may be using it that has looked it up; zero if none has.
+    pub(super) found_until: u64,
 }
 
 /// What the body part of a lease covers.
@@ -78,7 +80,15 @@ impl Entry {
     }
 
     pub(super) fn is_in_kernel(&self, now: Duration) -> bool {
-        now < self.attr_until.max(self.name_until)
+        now < self.attr_until.max(self.named_until())
+    }
+
+    /// Until when the kernel may use one of its links, with or without a timeout.
+    pub(super) fn named_until(&self) -> Duration {
+        self.links
+            .iter()
+            .map(|link| Duration::from_secs(link.found_until))
+            .fold(self.name_until, Duration::max)
     }
 
     /// The parts that this session or its kernel rely on.

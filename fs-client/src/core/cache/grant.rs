@@ -29,7 +29,10 @@ impl Cache {
             if let (true, Some(parent), Some((name, cookie))) = (is_accepted, parent, &item.entry)
                 && item.parts.has(Parts::NAME)
             {
-                self.link(item.attr.inode, Link { parent, name: name.clone(), cookie: *cookie });
+                self.link(
+                    item.attr.inode,
+                    Link { parent, name: name.clone(), cookie: *cookie, found_until: 0 },
+                );
             }
             if is_accepted
                 && item.parts.has(Parts::BODY)
@@ -212,7 +215,10 @@ impl Cache {
             }
             if let Some((inode, _, cookie)) = target {
                 // The kernel moves a renamed entry with its timeout.
-                self.link(*inode, Link { parent: *parent, name: name.clone(), cookie: *cookie });
+                self.link(
+                    *inode,
+                    Link { parent: *parent, name: name.clone(), cookie: *cookie, found_until: 0 },
+                );
                 self.withdraw_if_overtaken(*inode, stamp.number);
             }
         }
@@ -258,7 +264,7 @@ impl Cache {
         for inode in moved {
             self.withdraw(inode);
             for (parent, name) in &targets.names {
-                self.link(inode, Link { parent: *parent, name: name.clone(), cookie: 0 });
+                self.link(inode, Link { parent: *parent, name: name.clone(), cookie: 0, found_until: 0 });
             }
         }
         // Only a change of names reaches inodes that it does not name.

@@ -26,8 +26,7 @@ mod tests;
 mod xattrs;
 
 pub(super) use grant::count_down;
-pub(crate) use revoke::{Recalled, Stale};
-pub(super) use serve::CONSUMED_WITHIN;
+pub(crate) use revoke::{Recalled, Stale, StaleName};
 pub(crate) use serve::Listed;
 pub(crate) use targets::{Order, Targets};
 
@@ -66,8 +65,8 @@ pub(crate) struct Cache {
     horizon: Duration,
     /// When the clocks were last compared, and for how long the machine had been suspended by then.
     clocks: Option<(Duration, Duration)>,
-    /// The last time in which they were not.
-    stall: std::ops::Range<Duration>,
+    /// The last horizon that has passed.
+    lapsed: Duration,
     /// What the leader is to be told next.
     releases: Vec<Recall>,
     announcements: Vec<InodeId>,
@@ -114,7 +113,7 @@ impl Default for Cache {
             series: Series::default(),
             horizon: Duration::ZERO,
             clocks: None,
-            stall: Duration::ZERO..Duration::ZERO,
+            lapsed: Duration::ZERO,
             releases: Vec::new(),
             announcements: Vec::new(),
             closed: Vec::new(),

@@ -3,6 +3,7 @@
 use super::entry::{Entry, NameLease};
 use super::serve::CONSUMED_WITHIN;
 use super::{Cache, Name, Series};
+use crate::core::unleased::Timeout;
 use protocol::InodeId;
 use protocol::lease::{Parts, Recall, Release};
 use std::ops::Bound;
@@ -12,10 +13,8 @@ use std::time::Duration;
 /// lock, for which two mounts can wait on each other.
 const SHARED_FOR: Duration = Duration::from_secs(60);
 const SHARED_MAX: usize = 4096;
-/// A name whose timeout ended this long ago is not dropped, although a stopped caller may start its timeout late.
+/// A starved caller starts its timeout late. The end of a lease covers the timeouts that should have ended this long ago.
 const LATE_MAX: Duration = Duration::from_secs(10);
-/// The clocks are compared more often than this, unless the process is stopped.
-const STALL_MIN: Duration = Duration::from_millis(500);
 /// Leases per release, which keeps it on the stream of small requests.
 const RELEASE_MAX: usize = 1024;
 /// Entries that eviction inspects for each one that is about to be added.
@@ -32,12 +31,23 @@ pub(crate) struct Recalled {
     pub(crate) pages: bool,
 }
 
+/// A name of an inode that has lost its lease.
+pub(crate) type StaleName = (Name, InodeId, Timeout);
+
 /// What the kernel should drop although nobody waits for that.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stale {
+    /// Directories come first: each stops the path walks through it.
     pub(crate) attributes: Vec<InodeId>,
-    pub(crate) names: Vec<Name>,
+    pub(crate) names: Vec<StaleName>,
     pub(crate) pages: Vec<InodeId>,
+}
+
+impl Entry {
+    fn stale_names(&self, inode: InodeId, timeout: Timeout) -> impl Iterator<Item = StaleName> {
+        let timeout = if self.name_until.is_zero() { Timeout::None } else { timeout };
+        self.links.iter().map(move |link| ((link.parent, link.name.clone()), inode, timeout))
+    }
 }
 
 impl Cache {
@@ -91,6 +101,12 @@ impl Cache {
     pub(crate) fn name_in_kernel(&self, inode: InodeId) -> Option<Name> {
         let entry = self.entries.get(&inode).filter(|entry| entry.name == NameLease::Withdrawn)?;
         entry.links.first().map(|link| (link.parent, link.name.clone()))
+    }
+
+    /// All of them.
+    pub(crate) fn names_in_kernel(&self, inode: InodeId) -> Vec<StaleName> {
+        let entry = self.entries.get(&inode).filter(|entry| !entry.named_until().is_zero());
+        entry.into_iter().flat_map(|entry| entry.stale_names(inode, Timeout::Ended)).collect()
     }
 
     pub(crate) fn name_dropped(&mut self, inode: InodeId, (parent, name): &Name) {
@@ -200,25 +216,48 @@ impl Cache {
     /// The session is lost, and its changes in flight with it.
     pub(crate) fn lose(&mut self) -> Stale {
         let stale = self.clear();
-        let (clocks, stall) = (self.clocks, self.stall.clone());
-        *self = Self { bytes_max: self.bytes_max, tenures: self.tenures, clocks, stall, ..Self::default() };
+        *self =
+            Self { bytes_max: self.bytes_max, tenures: self.tenures, clocks: self.clocks, ..Self::default() };
         stale
     }
 
     fn clear(&mut self) -> Stale {
-        let mut stale = Stale::default();
-        for (inode, entry) in std::mem::take(&mut self.entries) {
-            // Its timeout has passed, unless the machine was paused and its clocks with it.
-            stale.attributes.extend(
-                (entry.attr_until + LATE_MAX > self.horizon && entry.attr_until != Duration::ZERO)
-                    .then_some(inode),
-            );
-            stale.pages.extend(entry.has_pages.then_some(inode));
-        }
+        let mut stale = self.lent_lately();
+        let entries = std::mem::take(&mut self.entries);
+        stale.pages.extend(entries.into_iter().filter(|(_, entry)| entry.has_pages).map(|(inode, _)| inode));
         self.names.clear();
         self.withdrawn.clear();
         self.bytes = 0;
         stale
+    }
+
+    /// What the kernel may use beyond the horizon: a call has it in hand, its caller woke late, or the machine was paused.
+    fn lent_lately(&self) -> Stale {
+        let is_recent = |until: Duration| !until.is_zero() && until + LATE_MAX > self.horizon;
+        let mut stale = Stale::default();
+        for (&inode, entry) in &self.entries {
+            stale.attributes.extend(is_recent(entry.attr_until).then_some(inode));
+            if is_recent(entry.named_until()) {
+                stale.names.extend(entry.stale_names(inode, Timeout::Ended));
+            }
+        }
+        self.with_directories_first(stale)
+    }
+
+    fn with_directories_first(&self, mut stale: Stale) -> Stale {
+        let is_directory = |inode: &InodeId| self.names.contains_key(inode);
+        let (directories, others): (Vec<_>, Vec<_>) = stale.attributes.into_iter().partition(is_directory);
+        stale.attributes = [directories, others].concat();
+        stale
+    }
+
+    /// Once for each horizon that passes: the leader no longer waits for this session's recalls.
+    pub(crate) fn lapse(&mut self, now: Duration) -> Stale {
+        if now < self.horizon + CONSUMED_WITHIN || self.lapsed == self.horizon {
+            return Stale::default();
+        }
+        self.lapsed = self.horizon;
+        self.lent_lately()
     }
 
     /// Pages have no timeout in the kernel, so they have to be dropped when the horizon passes. Those that may be
@@ -240,19 +279,7 @@ impl Cache {
     pub(crate) fn compare_clocks(&mut self, now: Duration, suspended: Duration) -> Stale {
         let (checked, before) = self.clocks.unwrap_or((now, suspended));
         self.clocks = Some((now, suspended.max(before)));
-        if now > checked + STALL_MIN {
-            self.stall = checked..now;
-        }
         self.delay(checked, suspended.saturating_sub(before))
-    }
-
-    /// The earliest time at which the kernel may have made a request that is read `now`: this process may have been stopped.
-    pub(crate) fn earliest_request(&self, now: Duration) -> Duration {
-        match self.clocks {
-            Some((checked, _)) if now > checked + STALL_MIN => checked,
-            _ if !self.stall.is_empty() && now < self.stall.end + STALL_MIN => self.stall.start,
-            _ => now,
-        }
     }
 
     /// Timeouts that were running at `since` were stopped for `pause`.
@@ -268,9 +295,9 @@ impl Cache {
             }
             if since < entry.name_until {
                 entry.name_until += pause;
-                stale.names.extend(entry.links.iter().map(|link| (link.parent, link.name.clone())));
+                stale.names.extend(entry.stale_names(inode, Timeout::Running));
             }
         }
-        stale
+        self.with_directories_first(stale)
     }
 }

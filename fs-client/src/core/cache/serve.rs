@@ -6,8 +6,8 @@ use protocol::lease::Target;
 use protocol::{Attr, EntryName, FileView, InodeId, MapEpoch};
 use std::time::Duration;
 
-/// A timeout starts when the kernel consumes the reply. One that starts later than this is [revoked](crate::core::timeouts).
-pub(in crate::core) const CONSUMED_WITHIN: Duration = Duration::from_millis(100);
+/// A timeout starts when the kernel consumes the reply. Only a starved caller takes longer than this.
+pub(super) const CONSUMED_WITHIN: Duration = Duration::from_millis(100);
 
 /// A directory entry, with its attributes if they are at hand.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -191,6 +191,20 @@ impl Cache {
         let until = self.horizon + CONSUMED_WITHIN;
         self.entries.entry(inode).and_modify(|entry| entry.attr_until = entry.attr_until.max(until));
         until
+    }
+
+    /// A lookup is answered with this name. `false` if no lease would tell when it ends.
+    pub(crate) fn rely_on_name(
+        &mut self,
+        now: Duration,
+        parent: InodeId,
+        name: &EntryName,
+        inode: InodeId,
+    ) -> bool {
+        let is_leased = self.target(now, parent, name) == Some(inode);
+        let mut links = self.entries.get_mut(&inode).into_iter().flat_map(|entry| &mut entry.links);
+        let link = links.find(|link| is_leased && (link.parent, &link.name) == (parent, name));
+        link.map(|link| link.found_until = self.horizon.as_secs() + 1).is_some()
     }
 
     /// For how long the kernel may resolve this name by itself.

@@ -1,6 +1,7 @@
 //! The cache's rules, one per test.
 
 use super::*;
+use crate::core::unleased::Timeout;
 use crate::engine::testing::{attr, inline_view};
 use protocol::lease::{Fetch, Fetched, Item, Parts, Update};
 use protocol::meta::{RenameMode, WriteOp};
@@ -182,7 +183,7 @@ fn an_attachment_reasserts_what_the_kernel_has_and_a_late_one_nothing() {
         "the kernel may have started its timeout late"
     );
     assert!(!cache.renew(NOW + TERM, NOW + TERM, TIMEOUT, 0, u32::MAX));
-    let (leases, stale) = cache.attach(NOW + TERM + CONSUMED_WITHIN);
+    let (leases, stale) = cache.attach(NOW + TERM + serve::CONSUMED_WITHIN);
     assert_eq!((leases, stale.pages, cache.usage().bytes), (vec![], vec![FILE], 0));
 }
 
@@ -197,18 +198,13 @@ fn pages_go_at_the_horizon_unless_they_may_be_dirty() {
 }
 
 #[test]
-fn a_request_that_is_read_after_a_stall_may_be_as_old_as_the_stall() {
+fn a_name_that_was_looked_up_is_stale_once_when_the_horizon_passes() {
     let (mut cache, later) = (filled(), NOW + Duration::from_secs(30));
-    cache.compare_clocks(NOW, Duration::ZERO);
-    assert_eq!((cache.earliest_request(NOW), cache.earliest_request(later)), (NOW, NOW));
-    let times = (0..8).map(|step| later + Duration::from_millis(100) * step);
-    let earliest: Vec<_> = times
-        .map(|now| {
-            cache.compare_clocks(now, Duration::ZERO);
-            cache.earliest_request(now)
-        })
-        .collect();
-    assert_eq!((earliest[0], earliest[7]), (NOW, later + Duration::from_millis(700)));
+    assert!(cache.rely_on_name(NOW, DIRECTORY, &name("f"), FILE));
+    assert_eq!(cache.lapse(NOW), Stale::default());
+    assert_eq!(cache.lapse(later).names, [((DIRECTORY, name("f")), FILE, Timeout::None)]);
+    assert_eq!(cache.lapse(later), Stale::default());
+    assert!(!cache.rely_on_name(later, DIRECTORY, &name("f"), FILE));
 }
 
 #[test]
@@ -229,7 +225,10 @@ fn a_suspension_expires_what_the_kernel_has() {
     cache.lend_attr(NOW, &attr(FILE.0, 3));
     cache.lend_name(NOW, DIRECTORY, &name("f"), FILE);
     let stale = cache.delay(NOW, TIMEOUT);
-    assert_eq!((stale.attributes, stale.names), (vec![FILE], vec![(DIRECTORY, name("f"))]));
+    assert_eq!(
+        (stale.attributes, stale.names),
+        (vec![FILE], vec![((DIRECTORY, name("f")), FILE, Timeout::Running)])
+    );
 }
 
 #[test]

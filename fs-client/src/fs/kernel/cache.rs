@@ -18,9 +18,6 @@ pub(in crate::fs) struct Given {
     lookups: u64,
     /// A digest of the name that it was given under last; 0 if it had none.
     pub(in crate::fs) place: u64,
-    /// When the kernel's timeout for that name ends, and that for the name before.
-    named_until: Duration,
-    left_until: Duration,
     /// The kernel has no larger size for it, and no larger one is on its way there.
     pub(in crate::fs) size_max: u64,
     /// Likewise no smaller one.
@@ -42,15 +39,6 @@ impl Given {
     /// The sizes that the kernel may have when no call has the file's lock.
     pub(in crate::fs) fn sizes(&self) -> RangeInclusive<u64> {
         self.size_min.max(self.written_end)..=self.size_max
-    }
-
-    /// Until when the kernel could reach the node without a lookup under another name than `place`.
-    pub(in crate::fs) fn elsewhere_until(&self, place: u64) -> Duration {
-        if self.place == place { self.left_until } else { self.named_until.max(self.left_until) }
-    }
-
-    pub(in crate::fs) fn note_place(&mut self, place: u64) {
-        (self.left_until, self.place) = (self.elsewhere_until(place), place);
     }
 
     fn note_size(&mut self, size: u64) {
@@ -141,13 +129,13 @@ impl Lending {
 
 impl ZabFs {
     /// One lookup of an inode, for a reply that follows without a wait. With `name` the kernel may cache that too.
-    pub(crate) fn entry(&self, thread: u32, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
+    pub(crate) fn entry(&self, attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         // If the inode goes with another name before the kernel consumes this reply, so does what it was told meanwhile. Linux
         // before 6.13 then takes these attributes for current.
         let known = self.names.lending.given(self.node_id(attr.inode)).zip(name);
         let has_moved =
             known.is_some_and(|(given, (parent, name))| given.place != place_digest(parent, name));
-        let entry = self.made(thread, attr, name);
+        let entry = self.made(attr, name);
         if has_moved || name.is_none() {
             self.pages.creations.borrow_mut().note_found(entry.node);
         }
@@ -158,17 +146,12 @@ impl ZabFs {
         if needs_getattr || self.names.lending.acl_copies.borrow().contains(&entry.node) {
             return entry;
         }
-        Entry { attr_valid: self.attr_timeout(thread, &entry.attr), ..entry }
+        Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
     }
 
     /// As [`entry`](Self::entry) for a new name. Its attributes get no timeout: the kernel would take them even if they
     /// are invalidated before it consumes the reply.
-    pub(in crate::fs) fn made(
-        &self,
-        thread: u32,
-        mut attr: Attr,
-        name: Option<(InodeId, &EntryName)>,
-    ) -> Entry {
+    pub(in crate::fs) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
         attr.size = self.engine.files.size(attr.inode, attr.size);
         self.names.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
@@ -181,7 +164,7 @@ impl ZabFs {
             _ => given.permissions.offer(Permissions::of(&attr)),
         }
         given.lookups += 1;
-        name.into_iter().for_each(|(parent, name)| given.note_place(place_digest(parent, name)));
+        name.into_iter().for_each(|(parent, name)| given.place = place_digest(parent, name));
         drop(all);
         if let Some((parent, name)) = name {
             self.pages.usages.note_name(attr.inode, name.as_bytes());
@@ -191,22 +174,15 @@ impl ZabFs {
             }
         }
         let entry_valid = match name.filter(|_| !self.names.lending.is_off.get()) {
-            Some((parent, name)) => self.lend(thread, (attr.inode, Some((parent, name))), |now| {
-                self.meta.lend_name(now, parent, name, attr.inode)
-            }),
+            Some((parent, name)) => self.meta.lend_name(os::boottime(), parent, name, attr.inode),
             None => UNCACHED,
         };
-        if entry_valid != UNCACHED {
-            self.names.lending.amend(node, |given| given.named_until = os::boottime() + entry_valid);
-        }
         Entry { node, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
     }
 
     /// For how long the kernel may use these attributes, in a reply that follows without a wait.
-    pub(in crate::fs) fn attr_timeout(&self, thread: u32, attr: &Attr) -> Duration {
-        if self.names.lending.is_off.get()
-            || attr.kind == FileKind::Directory && self.names.timeouts.may_bar(attr.inode)
-        {
+    pub(in crate::fs) fn attr_timeout(&self, attr: &Attr) -> Duration {
+        if self.names.lending.is_off.get() {
             return UNCACHED;
         }
         // `fstat` has to come here and wait until stale pages are dropped. The readers of a growing file must be known.
@@ -214,7 +190,7 @@ impl ZabFs {
         if self.pages.find(attr.inode).is_some_and(must_ask) || self.may_revert(attr) {
             UNCACHED
         } else {
-            self.lend(thread, (attr.inode, None), |now| self.meta.lend_attr(now, attr))
+            self.meta.lend_attr(os::boottime(), attr)
         }
     }
 }

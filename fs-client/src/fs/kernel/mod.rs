@@ -6,7 +6,6 @@
 //! | `callers` | the progress of the threads that use it |
 //! | `reach` | the calls that it makes on its own files |
 //! | `observer`, `cache` | the engine's events; the timeouts that the kernel gets |
-//! | `timeouts` | revoking those that began late, or stood still |
 //! | `names` | names that other mounts remove or move while the kernel uses them |
 //! | `pages` | the page cache: mappings, write-back, sizes |
 //! | `permissions` | the modes and owners that the kernel checks against |
@@ -24,7 +23,6 @@ pub(super) mod permissions;
 pub(super) mod reach;
 mod removals;
 mod stop;
-mod timeouts;
 
 use crate::backoff::Backoff;
 use crate::fuse::init::Limitations;

@@ -2,7 +2,7 @@
 
 use super::fence::Loss;
 use super::pages::WHOLE_FILE;
-use crate::core::cache::Name;
+use crate::core::cache::{Name, StaleName};
 use crate::engine::Observer;
 use crate::fs::ZabFs;
 use crate::fuse::notify::Known;
@@ -75,8 +75,12 @@ impl CacheObserver for ZabFs {
         })
     }
 
-    fn expire_names(self: Rc<Self>, names: Vec<Name>) {
-        self.expire(names);
+    fn expire_names(self: Rc<Self>, names: Vec<StaleName>) {
+        for ((parent, name), inode, timeout) in names {
+            if self.names.lending.is_known(self.node_id(inode)) {
+                self.expire((self.node_id(parent), name), inode, timeout);
+            }
+        }
     }
 
     fn name_recalled(self: Rc<Self>, inode: InodeId) {

@@ -350,7 +350,7 @@ impl ZabFs {
         if attr.kind == FileKind::Directory || !self.names.lending.is_known(node) {
             return Err(Errno::ENOENT);
         }
-        let entry = self.made(thread, attr, None);
+        let entry = self.made(attr, None);
         // Nobody has waited for this size.
         self.kernel.invalidate_attributes(node);
         Ok(Reply::Entry(entry))

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use protocol::Errno;
 
 use super::invariant::Invariant;
+use super::kernel::Caller;
 use super::process::Process;
 use super::syscalls::Path;
 use crate::sim::world::World;
@@ -86,8 +87,8 @@ async fn claim(process: Process, directory: String, (job, delay_ms): (u64, u64),
     let (Process { env, kernel, caller, status }, _active) = (&process, process.activate());
     process.sleep(delay_ms).await;
     let losses = status.losses();
-    let renamed =
-        kernel.rename(*caller, &path(&directory, "new", job), &path(&directory, "taken", job)).await;
+    let caller = Caller { pid: if env.chance(300) { 0 } else { caller.pid }, ..*caller };
+    let renamed = kernel.rename(caller, &path(&directory, "new", job), &path(&directory, "taken", job)).await;
     match renamed {
         Ok(_) if status.losses() > losses => {}
         Ok(_) => {

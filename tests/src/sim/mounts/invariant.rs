@@ -84,7 +84,7 @@ pub(super) enum Invariant {
     ObjectsAreFiles,
     /// No kernel timeout that is taken promptly ends after the session's horizon.
     TimeoutsEndByTheHorizon,
-    /// One that a starved caller takes late shows nothing stale, also if the mount is cut off.
+    /// One that a starved caller takes late shows nothing stale after a recall.
     LateTimeoutsAreRevoked,
     /// After a suspension, the target of a rename is the file that the rename has moved.
     RenamesCarryNoStaleName,

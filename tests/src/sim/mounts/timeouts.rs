@@ -57,15 +57,12 @@ impl World {
         if !is_starved {
             let until = self.time + 2 * TERM_MS;
             self.host(reader).suspend(until);
-        } else if self.rng.chance(700) {
-            self.network.isolate(Some(reader));
         }
         self.run_program(ids[0], async move |process| {
             let result = replace(process, &replaced).await;
             replaced.is_replaced.set(Some(result.is_ok()));
             result
         })?;
-        self.network.isolate(None);
         self.wait_for_idle_mounts()
     }
 }

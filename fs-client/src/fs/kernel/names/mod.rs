@@ -2,10 +2,12 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `expiries` | names that no lease covers |
 //! | `vanished`, `twins` | a lookup that another mount's rename overtakes |
 //! | `references`, `moves`, `proc_scan` | `O_PATH` and bind mounts; moved directories; finding their users |
 //! | `recall_deadlock` | two mounts that remove each other's cached names |
 
+mod expiries;
 mod moves;
 mod proc_scan;
 mod recall_deadlock;
@@ -17,6 +19,7 @@ pub(in crate::fs) use vanished::Named;
 
 use super::cache::Lending;
 use crate::core::removers::Removers;
+use crate::core::unleased::Unleased;
 use std::cell::RefCell;
 
 /// What the mount knows about the kernel's names and inodes.
@@ -28,7 +31,8 @@ pub(in crate::fs) struct Names {
     pub(in crate::fs) references: references::References,
     pub(in crate::fs) moves: moves::Moves,
     pub(in crate::fs) removers: RefCell<Removers>,
-    pub(in crate::fs) timeouts: super::timeouts::KernelTimeouts,
+    pub(in crate::fs) unleased: RefCell<Unleased>,
+    expiries: expiries::Expiries,
     census: proc_scan::Census,
     yielded: recall_deadlock::Yielded,
 }

@@ -6,7 +6,6 @@
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, RequestHeader};
 use crate::os;
-use crate::processes::{self, Intent};
 use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -70,9 +69,7 @@ impl ZabFs {
             return;
         }
         let parent = self.inode(request.node);
-        if known_parent.is_some_and(|known| known != parent)
-            && matches!(processes::intent(request.pid), Intent::Rename | Intent::Unknown)
-        {
+        if known_parent.is_some_and(|known| known != parent) {
             // Under the locks of a rename the kernel cannot move it. It repeats the call once, beginning with a GETATTR.
             self.suspect_move(attr.inode, true);
             self.kernel.invalidate_attributes(request.node);
@@ -83,7 +80,8 @@ impl ZabFs {
         self.names.references.note_unleased((parent, name), attr.inode);
         if attr.kind == FileKind::Directory {
             self.names.census.request();
-        } else if matches!(processes::intent(request.pid), Intent::Refer | Intent::Unknown) {
+        } else {
+            // The lookup may be all that an `O_PATH` descriptor or a bind mount needs.
             self.keep_referenced(attr.inode);
         }
     }

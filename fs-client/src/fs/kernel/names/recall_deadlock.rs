@@ -5,6 +5,7 @@
 //! been executed, so it is answered ESTALE: the kernel drops the lock and repeats the call, once.
 
 use crate::core::cache::Name;
+use crate::fs::kernel::cache::place_digest;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Interrupt, Reply};
 use protocol::Errno;
@@ -22,17 +23,21 @@ const THREADS_MAX: usize = 1024;
 
 /// Threads that have used up their call's one repetition, and when.
 #[derive(Default)]
-pub(in crate::fs) struct Yielded(RefCell<BTreeMap<u32, Instant>>);
+pub(in crate::fs) struct Yielded(RefCell<BTreeMap<u64, Instant>>);
+
+/// Unseen threads all have the number 0, so their calls are told apart by name.
+fn call_of(thread: u32, names: &[Name]) -> u64 {
+    if thread == 0 { place_digest(names[0].0, &names[0].1) } else { thread.into() }
+}
 
 impl Yielded {
     /// Whether the thread may be told ESTALE, as it will be then.
-    fn begin(&self, thread: u32) -> bool {
+    fn begin(&self, thread: u64) -> bool {
         let mut threads = self.0.borrow_mut();
         if threads.len() >= THREADS_MAX {
             threads.retain(|_, at| at.elapsed() < REPEATS_WITHIN);
         }
-        // All threads of other pid namespaces have the number 0.
-        let may = thread != 0 && threads.len() < THREADS_MAX && !threads.contains_key(&thread);
+        let may = threads.len() < THREADS_MAX && !threads.contains_key(&thread);
         if may {
             threads.insert(thread, Instant::now());
         }
@@ -41,15 +46,13 @@ impl Yielded {
 }
 
 impl ZabFs {
-    /// For a change of these names that begins now: whether it has to give way to a recall, or to their expiry, while it is queued.
+    /// For a change of these names that begins now: whether it has to give way to a recall while it is queued.
     pub(in crate::fs) fn must_yield(&self, thread: u32, names: &[Name]) -> impl Fn() -> bool {
         let is_repeated = self.names.vanished.is_retrying(thread);
         move || {
-            names
-                .iter()
-                .any(|name| self.meta.is_dropping_name_in(name.0) || self.names.timeouts.is_unleased(name))
+            names.iter().any(|name| self.meta.is_dropping_name_in(name.0))
                 && !is_repeated
-                && self.names.yielded.begin(thread)
+                && self.names.yielded.begin(call_of(thread, names))
         }
     }
 
@@ -63,7 +66,7 @@ impl ZabFs {
         if changed == Ok(false) {
             return Err(Errno::ESTALE);
         }
-        self.names.yielded.0.borrow_mut().remove(&thread);
+        self.names.yielded.0.borrow_mut().remove(&call_of(thread, names));
         changed?;
         if caller.is_abandoned() {
             self.drop_names(names.to_vec());
@@ -79,7 +82,9 @@ mod tests {
     #[test]
     fn a_call_yields_once() {
         let yielded = Yielded::default();
-        assert_eq!([7, 7, 8, 0].map(|thread| yielded.begin(thread)), [true, false, true, false]);
+        let names = [(protocol::InodeId::ROOT, protocol::EntryName::new("a").unwrap())];
+        let yields = [7, 7, 8, 0, 0].map(|thread| yielded.begin(call_of(thread, &names)));
+        assert_eq!(yields, [true, false, true, true, false]);
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(crate) struct Vanished {
 }
 
 impl Vanished {
-    fn note(&self, thread: u32, named: Named) {
+    pub(in crate::fs) fn note(&self, thread: u32, named: Named) {
         let mut threads = self.threads.borrow_mut();
         threads.retain(|(other, at, _)| *other != thread && at.elapsed() < A_MOMENT);
         if threads.len() >= THREADS_MAX {
@@ -59,7 +59,6 @@ impl Vanished {
             (Named::Open, Err(Errno::ENOENT)) => Err(Errno::ESTALE),
             (Named::Inode, Ok(reply)) if is_end(reply) => {
                 self.arrived(thread, named);
-                self.forget_twin(thread);
                 answer
             }
             (Named::Source, Ok(_)) => {
@@ -76,17 +75,6 @@ impl Vanished {
         if thread != 0 {
             self.threads.borrow_mut().retain(|(other, _, by)| *other != thread || *by != named);
         }
-    }
-
-    /// The thread gets a [twin](super::twins). Unless it renames, that costs it its one retry.
-    pub(in crate::fs) fn note_twin(&self, thread: u32) {
-        if !self.is_retrying(thread) {
-            self.note(thread, Named::Other);
-        }
-    }
-
-    pub(in crate::fs) fn forget_twin(&self, thread: u32) {
-        self.arrived(thread, Named::Other);
     }
 
     /// Whether the thread is here for the first time, and not because it was told ESTALE a moment ago, as it will be now.

@@ -9,7 +9,7 @@ use crate::core::padding::Untaken;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::os;
-use protocol::{Errno, InodeId};
+use protocol::Errno;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_local};
@@ -70,26 +70,6 @@ impl ZabFs {
             admitted = waiting => admitted,
             () = caller.abandoned() => Err(Errno::EINTR),
         }
-    }
-
-    /// Probes all pages of these files for one blocked thread. True if it waits for none of them.
-    pub(in crate::fs) async fn sleeps_through_dropping(
-        self: &Rc<Self>,
-        thread: u32,
-        files: Vec<InodeId>,
-    ) -> bool {
-        let files: Vec<_> = files.into_iter().map(|inode| self.pages.get(inode)).collect();
-        for node in &files {
-            self.take_page_locks(node, 0).await;
-        }
-        // Only a second pass is judged, as it is short enough for one wait of a busy thread.
-        let wait = self.kernel.wait_number(thread);
-        for node in
-            files.iter().filter(|node| node.cached_pages.are_there() || node.padding().is_filling(WHOLE_FILE))
-        {
-            self.take_page_locks(node, 0).await;
-        }
-        wait.is_some() && wait == self.kernel.wait_number(thread)
     }
 
     /// Returns when the threads that waited for a page from `start` on have woken.

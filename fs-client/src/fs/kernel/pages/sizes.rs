@@ -55,7 +55,6 @@ impl ZabFs {
             }
             _ => None,
         };
-        self.end_loan(request.pid);
         self.pages.answers.borrow_mut().note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
             self.pages.answers.borrow_mut().note_lock(node, is_exclusive);

@@ -6,7 +6,7 @@ mod forced;
 mod offers;
 
 use crate::core::padding::ViewSize;
-use crate::fs::{Answer, ZabFs};
+use crate::fs::{Answer, ViewId, ZabFs};
 use crate::fuse::{Interrupt, Operation, Reply, RequestHeader};
 use forced::Resize;
 use protocol::{Errno, InodeId};
@@ -48,11 +48,12 @@ impl ZabFs {
     /// As [`view_operation`](Self::view_operation) for the view's node `id`.
     pub(crate) async fn answer_in_view(
         self: &Rc<Self>,
-        (view, id): (u64, u64),
+        (view, id): (ViewId, u64),
         request: RequestHeader,
         operation: Operation,
         caller: Interrupt,
     ) -> Answer {
+        self.divert_from_twin(id, request.pid, &operation).await?;
         if let Operation::Open { flags, .. } = operation {
             self.admit_opener_in_view(id, flags as i32 & libc::O_ACCMODE, &caller).await?;
         }

@@ -2,10 +2,10 @@
 
 use super::ViewFile;
 use crate::core::padding::{Handover, Offer, Sizing, ViewSize};
-use crate::fs::ZabFs;
 use crate::fs::kernel::pages::corrections::{CORRECTIONS_MAX, patience};
 use crate::fs::kernel::pages::grace::pauses;
 use crate::fs::kernel::pages::rivals::PROOF_TIMEOUT;
+use crate::fs::{ViewId, ZabFs};
 use crate::fuse::Entry;
 use crate::fuse::notify::Known;
 use crate::os;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 /// A GETATTR or STATX of a file in a view.
 #[derive(Clone, Copy)]
 pub(super) struct Stat {
-    pub(super) view: u64,
+    pub(super) view: ViewId,
     pub(super) id: u64,
     pub(super) thread: u32,
     /// It is that of `lseek`, which uses the size that the kernel keeps.
@@ -27,7 +27,7 @@ pub(super) struct Stat {
 
 impl ZabFs {
     /// The entry is in a reply that follows without a wait.
-    pub(super) fn lend_in_view(&self, thread: u32, directory: u64, entry: &Entry, is_lookup: bool) {
+    pub(in crate::fs) fn lend_in_view(&self, thread: u32, directory: u64, entry: &Entry, is_lookup: bool) {
         let (id, Attr { inode, size, kind, .. }, sizes) = (entry.node, entry.attr, &self.pages.view_sizes);
         if kind != FileKind::File || crate::engine::is_alias(inode) {
             return;
