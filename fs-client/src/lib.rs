@@ -10,6 +10,7 @@
 //! | `core` | leases and write buffers as pure state machines |
 //! | [`data`] | reads and writes of chunks, routed by the cluster map |
 //! | [`fs`] | the mount's adapter between FUSE and the engine |
+//! | `callers`, `self_calls` | what `/proc` shows of the mount's users; its calls on its own files |
 //! | [`special`] | the directory `.zabfs` |
 //! | [`fuse`] | the kernel's edge: mount, requests, replies |
 //! | [`mount`], [`mount_options`] | one mount from start to end; how it is asked for |
@@ -19,6 +20,7 @@
 //! Apart from [`client`], everything runs on one thread, in a `LocalSet` of a `current_thread` runtime.
 
 mod buffer;
+mod callers;
 pub mod client;
 mod connection;
 mod core;
@@ -36,9 +38,9 @@ pub mod mount_flags;
 pub mod mount_options;
 mod net;
 mod os;
-mod processes;
 pub mod remount;
 mod rescue;
+mod self_calls;
 pub mod sequence;
 #[doc(hidden)]
 pub mod simulation;
@@ -47,7 +49,6 @@ pub mod special;
 pub mod status_text;
 #[cfg(test)]
 mod testing;
-mod threads;
 mod watch;
 mod weak_table;
 

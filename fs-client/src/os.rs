@@ -1,4 +1,4 @@
-//! What the operating system is asked for: clocks, randomness, names of processes.
+//! What the operating system is asked for: clocks, randomness, settings.
 
 use crate::simulation::machine;
 use std::time::Duration;
@@ -28,15 +28,6 @@ fn read_clock(id: libc::clockid_t) -> Option<Duration> {
     (status == 0).then(|| Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32))
 }
 
-/// The processor time of all threads of a process; `None` if it is gone.
-pub(crate) fn processor_time(pid: u32) -> Option<Duration> {
-    let mut id = 0;
-    #[allow(unsafe_code, reason = "clock_getcpuclockid(3) has no safe wrapper in our dependencies")]
-    // SAFETY: the pointer is to a live clockid_t.
-    let status = unsafe { libc::clock_getcpuclockid(pid as libc::pid_t, &raw mut id) };
-    (status == 0).then(|| read_clock(id))?
-}
-
 /// Random bits that nobody can guess.
 pub(crate) fn random_u128() -> u128 {
     if let Some(machine) = machine() {
@@ -62,36 +53,6 @@ pub(crate) fn host_name() -> String {
     }
 }
 
-/// Command name of a process or thread, for people; empty if it is gone.
-pub(crate) fn command_of(pid: u32) -> String {
-    if let Some(machine) = machine() {
-        return machine.status_field(pid, "Name:").unwrap_or_default();
-    }
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    name.trim_end().to_owned()
-}
-
-/// Process id of a thread; the thread's own if it cannot be seen.
-pub(crate) fn process_of(thread: u32) -> u32 {
-    status_field(thread, "Tgid:").and_then(|value| value.parse().ok()).unwrap_or(thread)
-}
-
-/// Whether the thread is one of this process.
-pub(crate) fn is_own(thread: u32) -> bool {
-    crate::threads::own(thread).is_some()
-        || process_of(thread) == machine().map_or_else(std::process::id, |_| crate::simulation::DAEMON_PID)
-}
-
-/// Whether the thread still runs: neither gone nor a zombie.
-pub(crate) fn is_running(thread: u32) -> bool {
-    status_field(thread, "State:").is_some_and(|state| !state.starts_with(['Z', 'X']))
-}
-
-/// Whether the thread runs or waits for a processor.
-pub(crate) fn is_runnable(thread: u32) -> bool {
-    status_field(thread, "State:").is_some_and(|state| state.starts_with('R'))
-}
-
 /// User and group that this process acts as.
 pub(crate) fn own_ids() -> (u32, u32) {
     #[allow(unsafe_code, reason = "geteuid(2) and getegid(2) have no safe wrapper in our dependencies")]
@@ -99,15 +60,6 @@ pub(crate) fn own_ids() -> (u32, u32) {
     unsafe {
         (libc::geteuid(), libc::getegid())
     }
-}
-
-pub(crate) fn status_field(thread: u32, field: &str) -> Option<String> {
-    if let Some(machine) = machine() {
-        return machine.status_field(thread, field);
-    }
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with(field))?;
-    Some(line[field.len()..].trim().to_owned())
 }
 
 /// The value of the sysctl `fs.protected_<what>`.
@@ -120,12 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_seen_and_a_missing_one_is_not() {
-        let me = std::process::id();
-        assert!(is_running(me));
-        assert_eq!(process_of(me), me);
-        assert!(!command_of(me).is_empty());
-        assert!(!is_running(u32::MAX));
+    fn the_clock_runs_and_random_bits_differ() {
         assert!(boottime() > Duration::ZERO);
         assert_ne!(random_u128(), random_u128());
     }

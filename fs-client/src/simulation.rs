@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub use crate::core::padding::Activity;
-pub use crate::processes::KNOCK;
+pub use crate::self_calls::KNOCK;
 
 /// The caller of the requests that a simulated mount causes itself.
 pub const DAEMON_PID: u32 = u32::MAX;

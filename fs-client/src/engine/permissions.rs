@@ -1,6 +1,6 @@
 //! Users, and Linux's rules for what they may do. Pure, apart from reading the settings of the process and the machine.
 
-use crate::os;
+use crate::{callers, os};
 use protocol::meta::{SetAttr, SetTime};
 use protocol::posix_acl::{Acl, is_acl};
 use protocol::{Attr, Errno, FileKind};
@@ -42,7 +42,7 @@ impl Credentials {
     pub fn of_process() -> Self {
         let (uid, gid) = os::own_ids();
         let groups = rustix::process::getgroups().unwrap_or_default().into_iter().map(|group| group.as_raw());
-        let umask = os::status_field(std::process::id(), "Umask:")
+        let umask = callers::status_field(std::process::id(), "Umask:")
             .and_then(|text| u32::from_str_radix(&text, 8).ok());
         Self::new(uid, gid).groups(groups).umask(umask.unwrap_or(0o022))
     }

@@ -6,7 +6,7 @@ use super::{Answer, ZabFs};
 use crate::engine::{self, Allocation, CopyRange, Position};
 use crate::fuse::operation::Write;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::{processes, special};
+use crate::{callers, special};
 use bytes::Bytes;
 use protocol::Errno;
 use std::rc::Rc;
@@ -40,7 +40,7 @@ fn allocation(mode: u32) -> Result<Allocation, Errno> {
 
 /// The kernel does not say whether `fallocate` and `copy_file_range` clear setuid and setgid.
 fn keeps_set_id(caller: RequestHeader) -> bool {
-    processes::keeps_set_id(caller.pid).unwrap_or(caller.uid == 0)
+    callers::rights::keeps_set_id(caller.pid).unwrap_or(caller.uid == 0)
 }
 
 impl ZabFs {

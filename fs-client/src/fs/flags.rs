@@ -6,8 +6,8 @@
 #![allow(clippy::host_endian_bytes, reason = "the arguments of an ioctl are in this machine's byte order")]
 
 use super::{Answer, ZabFs};
+use crate::callers;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::processes;
 use protocol::Errno;
 use protocol::inode_flags::Flags;
 use std::rc::Rc;
@@ -71,7 +71,7 @@ impl ZabFs {
         let (node, change) = (request.node, self.engine.begin(caller)?);
         // The kernel lets an owner set the flags that it has just read. That must not undo another mount's change.
         let is_privileged =
-            self.kernel.device().and_then(|_| processes::may_change_flags(request.pid, request.uid));
+            self.callers.device().and_then(|_| callers::rights::may_change_flags(request.pid, request.uid));
         if !is_privileged.unwrap_or(request.uid == 0) {
             return if self.meta.flags(self.inode(node)).await? == flags {
                 Ok(())

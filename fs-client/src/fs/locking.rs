@@ -2,10 +2,10 @@
 
 use super::kernel::pages::{CLAIM, Claimant, FilePages, Unlocking};
 use super::{Answer, FileHandle, ZabFs};
+use crate::callers;
 use crate::engine::{LockClass, Release};
 use crate::fuse::operation::{FileLock, LockKind, LockRequest as KernelRequest};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::os;
 use protocol::Errno;
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest};
 use std::rc::Rc;
@@ -104,7 +104,7 @@ impl ZabFs {
 
     /// How others see a thread's lock.
     pub(crate) fn lock_holder(&self, thread: u32) -> LockHolderInfo {
-        LockHolderInfo { host: self.config.host.clone(), command: os::command_of(thread) }
+        LockHolderInfo { host: self.config.host.clone(), command: callers::command_of(thread) }
     }
 }
 

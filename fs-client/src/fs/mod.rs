@@ -43,6 +43,7 @@ pub(crate) use kernel::pages::PAGES_PATIENCE;
 pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
+use crate::callers::Callers;
 use crate::core::padding::Sizing;
 use crate::core::removers;
 use crate::data::DataClient;
@@ -50,7 +51,7 @@ use crate::engine::{Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
-use crate::processes::{HANDLE_IOCTL, KNOCK};
+use crate::self_calls::{HANDLE_IOCTL, KNOCK, SelfCalls};
 use crate::special::Special;
 use bytes::Bytes;
 use contents::Cursor;
@@ -130,6 +131,8 @@ pub struct ZabFs {
     pub(crate) waiting: Waiting,
     pub(crate) special: Special,
     pub(crate) kernel: Kernel,
+    pub(crate) callers: Rc<Callers>,
+    pub(crate) self_calls: Rc<SelfCalls>,
     pub(crate) fence: Fence,
     names: Names,
     pages: PageCache,
@@ -145,6 +148,7 @@ impl ZabFs {
             name: config.mountpoint.clone(),
             outlasts_silence: true,
         };
+        let kernel = Kernel::default();
         Rc::new_cyclic(|observer: &Weak<Self>| Self {
             engine: Engine::start(meta.clone(), data, engine_config, Some(observer.clone())),
             meta,
@@ -152,7 +156,9 @@ impl ZabFs {
             handles: Handles::default(),
             waiting,
             special: Special::default(),
-            kernel: Kernel::default(),
+            callers: kernel.self_calls.callers.clone(),
+            self_calls: kernel.self_calls.clone(),
+            kernel,
             fence: Fence::default(),
             names: Names::default(),
             pages: PageCache::default(),
@@ -323,7 +329,7 @@ impl ZabFs {
             crate::os::boottime(),
             request.pid,
             act,
-            crate::os::process_of,
+            crate::callers::process_of,
         );
     }
 

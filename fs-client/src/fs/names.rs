@@ -8,7 +8,7 @@ use crate::core::cache::Name;
 use crate::core::unleased::Timeout;
 use crate::engine::{NewInode, Rename};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::os;
+use crate::{callers, os};
 use protocol::meta::RenameMode;
 use protocol::{Attr, EntryName, Errno, FileKind};
 use std::rc::Rc;
@@ -149,8 +149,11 @@ impl ZabFs {
         if !is_directory {
             self.keep_target(place.0, &place.1);
         }
-        let removal =
-            self.names.removers.borrow_mut().remove(os::boottime(), (request.pid, place.0), os::process_of);
+        let removal = self.names.removers.borrow_mut().remove(
+            os::boottime(),
+            (request.pid, place.0),
+            callers::process_of,
+        );
         let names = [place.clone()];
         let must_yield = self.must_yield(request.pid, &names);
         let remove = async |approval| {

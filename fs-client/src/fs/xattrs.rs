@@ -2,9 +2,9 @@
 
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, ROOT_NODE, ZabFs};
+use crate::callers;
 use crate::engine::Namespace;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
-use crate::processes;
 use bytes::Bytes;
 use protocol::Errno;
 use protocol::meta::XattrMode;
@@ -97,9 +97,9 @@ impl ZabFs {
     }
 
     fn is_administrator(&self, request: RequestHeader) -> bool {
-        self.kernel
+        self.callers
             .device()
-            .and_then(|_| processes::is_administrator(request.pid))
+            .and_then(|_| callers::rights::is_administrator(request.pid))
             .unwrap_or(request.uid == 0)
     }
 }

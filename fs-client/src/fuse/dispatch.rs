@@ -97,7 +97,6 @@ struct Shared<F> {
     filesystem: Rc<F>,
     device: File,
     waiting: Waiting,
-    proc_is_ours: bool,
     /// Where it is mounted, if a LOOKUP that fails would detach the mounts below its name.
     fragile_mountpoint: Option<PathBuf>,
 }
@@ -116,7 +115,6 @@ impl<F: Filesystem> Dispatcher<F> {
             filesystem,
             device: mount.device()?,
             waiting,
-            proc_is_ours: fatal::proc_is_ours(),
             fragile_mountpoint: mount.granted().may_detach_submounts().then(|| mount.mountpoint().to_owned()),
         };
         Ok(Self {
@@ -330,7 +328,7 @@ impl<F: Filesystem> Shared<F> {
 
     /// Answers EINTR if the caller is about to end or gone.
     fn look(self: &Rc<Self>, suspect: &Suspect) {
-        let task = if self.proc_is_ours { fatal::look(suspect.pid) } else { fatal::Look::unseen() };
+        let task = fatal::look(suspect.pid);
         let killed = match course(task.verdict, suspect.signalled_for, suspect.closing_for) {
             Course::LetGo => true,
             Course::Keep => false,

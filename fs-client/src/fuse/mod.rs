@@ -34,7 +34,11 @@ mod block;
 mod convoys;
 pub mod dispatch;
 pub mod encode;
-pub mod fatal;
+pub mod fatal {
+    //! Is a fatal signal on its way to a task?
+    pub use crate::callers::fate::{Exit, Look, Verdict, exit_of, look};
+    pub use crate::callers::proc_is_ours;
+}
 mod fusermount;
 pub mod init;
 pub mod interrupt {

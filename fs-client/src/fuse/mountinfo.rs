@@ -54,9 +54,8 @@ pub(crate) fn options_at(mountpoint: &Path) -> io::Result<Vec<String>> {
     Ok(text.split(|b| *b == b'\n').rfind(is_there).map(options_of).unwrap_or_default())
 }
 
-/// Where a process sees bind mounts of files or subdirectories of the file system on `device`.
-pub(crate) fn bind_mounts(pid: u32, device: (u32, u32)) -> Vec<PathBuf> {
-    let text = std::fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
+/// Where this `mountinfo` has bind mounts of files or subdirectories of the file system on `device`.
+pub(crate) fn bind_mounts(text: &[u8], device: (u32, u32)) -> Vec<PathBuf> {
     let is_part = |line: &&[u8]| line.split(|b| *b == b' ').nth(3).is_some_and(|root| root != b"/");
     let mounts = text.split(|b| *b == b'\n').filter(is_part).filter_map(parse_line);
     mounts.filter(|mount| (mount.major, mount.minor) == device).map(|mount| mount.mountpoint).collect()

@@ -5,7 +5,7 @@
 
 use super::mount::Mount;
 use super::watchdog::{detached_mount, detached_mount_with};
-use crate::processes::Device;
+use crate::callers::Device;
 use rustix::fs::{FileType, Mode, makedev, mknodat};
 use std::ffi::CString;
 use std::fs::File;

@@ -12,11 +12,11 @@ use super::queues::QueueHandle;
 use super::services::Registration;
 use super::watches::WatchHandle;
 use super::{now, text};
+use crate::callers;
 use crate::engine::RELEASE_TIMEOUT;
 use crate::fs::{Handle, Loss, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use crate::meta::{LockAsk, LockWait};
-use crate::os;
 use crate::watch;
 use bytes::Bytes;
 use protocol::meta::{LockRequest, LockResource};
@@ -122,7 +122,7 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Result<Opened, Errno> {
         let number = self.engine.files.next_number();
-        let (process, generation) = (os::process_of(request.pid), self.meta.generation());
+        let (process, generation) = (callers::process_of(request.pid), self.meta.generation());
         let exclusive = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
         let ask = || self.lock_ask(&name, LockRequest { exclusive, ..whole(number, process) });
         let (owner, token) = if flags as i32 & libc::O_NONBLOCK != 0 {
@@ -197,7 +197,7 @@ impl ZabFs {
         let fs = self.clone();
         tokio::task::spawn_local(async move {
             let deadline = tokio::time::Instant::now() + PARKED_FOR;
-            while os::is_running(wish.0) && tokio::time::Instant::now() < deadline {
+            while callers::is_running(wish.0) && tokio::time::Instant::now() < deadline {
                 tokio::time::sleep(PARKED_LOOK).await;
             }
             // Dropping the wait cancels it, or gives back what was granted.

@@ -424,6 +424,7 @@ impl ZabFs {
             .map(|wait| (self.node_id(wait.subject), wait.queued))
             .collect();
         text::waiting(&requests, &leases, self.meta.unanswered_writes(), self.engine.files.unsynced_groups())
+            + &text::grace_periods(&self.awaited_threads())
     }
 }
 

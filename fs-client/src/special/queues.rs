@@ -7,13 +7,13 @@
 
 use super::feed::{FEED_FLAGS, Feed, Status};
 use super::locks::What;
+use crate::callers;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::fatal::{self, Exit};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use crate::meta::coordination::Claim;
 use crate::meta::{MetaClient, MetaFailure};
-use crate::os;
 use bytes::Bytes;
 use protocol::coordination::{Op, RECORD_BYTES_MAX, Read, Reading, Target};
 use protocol::{EntryName, Errno};
@@ -47,14 +47,14 @@ impl QueueHandle {
     pub(super) fn note_reader(&self, thread: u32) {
         let mut readers = self.readers.borrow_mut();
         if readers.len() < READERS_MAX {
-            readers.entry(thread).or_insert_with(|| os::process_of(thread));
+            readers.entry(thread).or_insert_with(|| callers::process_of(thread));
         }
     }
 
     /// A thread closes a descriptor.
     pub(super) fn flush(&self, thread: u32) {
         let is_killed = fatal::exit_of(thread) == Some(Exit::Killed);
-        if is_killed && self.readers.borrow().values().any(|reader| *reader == os::process_of(thread)) {
+        if is_killed && self.readers.borrow().values().any(|reader| *reader == callers::process_of(thread)) {
             self.was_killed.set(true);
         }
     }

@@ -125,6 +125,19 @@ pub(super) fn waiting(
     text
 }
 
+/// What `.zabfs/waiting` says of the threads that grace periods wait for.
+pub(super) fn grace_periods(awaited: &[(protocol::InodeId, u32)]) -> String {
+    let mut text = String::new();
+    for (inode, thread) in awaited {
+        let whom = match thread {
+            0 => "a thread that the mount cannot see".to_owned(),
+            _ => format!("thread {thread} ({})", escape_word(&crate::callers::command_of(*thread))),
+        };
+        let _ = writeln!(text, "a grace period of inode {inode} waits for {whom} to run");
+    }
+    text
+}
+
 fn awaited(queued: &Queued) -> String {
     let Queued { ticket, session, client, .. } = queued;
     let holder = match client.host.as_str() {

@@ -6,12 +6,12 @@ use super::feed::{FEED_FLAGS, Feed, Status};
 use super::locks::What;
 use super::nodes::{Node, Watched};
 use super::{NAME, replay};
+use crate::callers;
 use crate::fs::ZabFs;
 use crate::fuse::abi::fopen;
 use crate::fuse::{Opened, RequestHeader};
 use crate::meta::MetaFailure;
 use crate::meta::coordination::TreeWatch;
-use crate::os;
 use bytes::Bytes;
 use protocol::coordination::watch::{ChangeKind, Event, User, is_within, join, normalize, split_suffix};
 use protocol::meta::{MetaReply, ReadOp};
@@ -119,7 +119,7 @@ impl ZabFs {
             },
         };
         let path = normalize(&join(&root, path)).ok_or(Errno::ENAMETOOLONG)?;
-        let groups = os::status_field(request.pid, "Groups:").unwrap_or_default();
+        let groups = callers::status_field(request.pid, "Groups:").unwrap_or_default();
         let gids =
             groups.split_whitespace().filter_map(|gid| gid.parse().ok()).chain([request.gid]).collect();
         if is_full() {

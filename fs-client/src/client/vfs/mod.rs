@@ -31,8 +31,8 @@ use crate::engine::{Change, Engine, EngineConfig, Listing, OpenFile};
 use crate::interrupt::Interrupt;
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
-use crate::os;
 use crate::weak_table::{InodeTable, WeakTable};
+use crate::{callers, os};
 use futures_util::future::LocalBoxFuture;
 use order::Running;
 use protocol::meta::LockHolderInfo;
@@ -90,7 +90,10 @@ impl Vfs {
             meta,
             root,
             policy,
-            holder: LockHolderInfo { host: os::host_name(), command: os::command_of(std::process::id()) },
+            holder: LockHolderInfo {
+                host: os::host_name(),
+                command: callers::command_of(std::process::id()),
+            },
             running: Rc::default(),
             files: RefCell::default(),
             listings: RefCell::default(),

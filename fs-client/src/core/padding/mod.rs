@@ -12,6 +12,7 @@
 //! | `handover` | sizes that only an unseen caller can put in place |
 //! | `progress` | what shows that a thread has run |
 //! | `turns` | which writes wait for the readers |
+//! | `users` | the processes that may take a page without a call |
 //! | `views` | the size of a file in a fenced view |
 
 mod answers;
@@ -19,14 +20,16 @@ mod creations;
 mod handover;
 mod progress;
 mod turns;
+mod users;
 mod views;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
 pub(crate) use creations::Creations;
 pub(crate) use handover::Handover;
 pub use progress::Activity;
-pub(crate) use progress::{Progress, STEPS_MAX, Verdict};
+pub(crate) use progress::{Progress, Verdict};
 pub(crate) use turns::{Extent, Turns};
+pub(crate) use users::Users;
 pub(crate) use views::{Offer, Outcome, Pending, ViewSize};
 
 use std::collections::BTreeMap;

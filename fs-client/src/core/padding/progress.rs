@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Those steps take microseconds of processor time.
-pub(crate) const STEPS_MAX: Duration = Duration::from_millis(1);
+const STEPS_MAX: Duration = Duration::from_millis(1);
 /// How long a thread that the mount cannot see is worth waiting for.
 const UNSEEN_MAX: Duration = Duration::from_millis(250);
 

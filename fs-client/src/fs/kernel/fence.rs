@@ -11,10 +11,10 @@
 
 use super::pages::WHOLE_FILE;
 use crate::backoff::Backoff;
+use crate::callers::{self, Device};
 use crate::fs::flags::sets_flags;
 use crate::fs::{Handle, ZabFs};
 use crate::fuse::{Interrupt, Operation};
-use crate::processes::{self, Device};
 use crate::watch;
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
@@ -188,9 +188,9 @@ impl ZabFs {
             }
         }
         if files.values().any(|file| file.has_others) {
-            self.kernel.start_watchdog();
+            self.self_calls.start_watchdog();
         }
-        Some(Wanted { device: self.kernel.device()?, files })
+        Some(Wanted { device: self.callers.device()?, files })
     }
 
     /// Fences every process that has one of these handles open.
@@ -209,6 +209,7 @@ impl ZabFs {
         fence.cleared.borrow_mut().clear();
         let mappable: Vec<_> = self.handles.files().into_iter().filter(|file| file.may_map()).collect();
         let Some(wanted) = self.wanted(&handles).filter(|_| !mappable.is_empty()) else { return };
+        self.callers.count_search();
         fence.searches.send_modify(|running| *running += 1);
         let fs = self.clone();
         spawn_local(async move {
@@ -277,11 +278,10 @@ struct WantedFile {
 impl Wanted {
     /// The wanted handles that a process has, and all its open files on the mount. Blocks.
     fn held_by(&self, pid: u32) -> (BTreeSet<u64>, BTreeSet<InodeId>) {
-        let (mut held, descriptors) = (BTreeSet::new(), processes::descriptors(pid, self.device));
+        let (mut held, descriptors) = (BTreeSet::new(), callers::files::descriptors(pid, self.device));
         for (fd, inode) in &descriptors {
             let Some(file) = self.files.get(inode) else { continue };
-            let (fd, device) = (*fd, self.device);
-            let ask = || crate::threads::apart(move || processes::handle_of(pid, fd, device))?;
+            let ask = || crate::self_calls::handle_of(pid, *fd, self.device);
             match file.has_others.then(ask).flatten() {
                 Some(handle) => held.extend(file.handles.get(&handle)),
                 None => held.extend(&file.handles),
@@ -299,10 +299,10 @@ impl Wanted {
             if held.is_empty() && used.is_empty() {
                 return None;
             }
-            files.extend(processes::shared_mappings(pid, self.device).unwrap_or_default());
+            files.extend(callers::files::shared_mappings(pid, self.device).unwrap_or_default());
             Some(Reach { held, used, files })
         };
-        processes::all().into_iter().filter_map(reach).collect()
+        callers::files::all().into_iter().filter_map(reach).collect()
     }
 }
 

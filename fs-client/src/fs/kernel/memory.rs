@@ -4,8 +4,8 @@
 //! open. The cache gets what the tables leave, and the kernel is asked to forget inodes when they take too much.
 
 use super::cache::Given;
+use crate::callers;
 use crate::fs::ZabFs;
-use crate::os;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -37,7 +37,7 @@ impl ZabFs {
 
     /// Never ends.
     pub(crate) async fn keep_within(self: Rc<Self>, half: usize) {
-        let code = os::status_field(std::process::id(), "RssFile:");
+        let code = callers::status_field(std::process::id(), "RssFile:");
         let code_kib = code.and_then(|text| text.trim_end_matches(" kB").parse::<usize>().ok());
         let budget = share(half, code_kib.unwrap_or(0) << 10);
         let (mut next, mut can_prune) = (0, true);

@@ -3,8 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | this one | [`Kernel`]: invalidations, and what is known about the mount |
-//! | `callers` | the progress of the threads that use it |
-//! | `reach` | the calls that it makes on its own files |
+//! | `reach` | the way to one of its own nodes |
 //! | `observer`, `cache` | the engine's events; the timeouts that the kernel gets |
 //! | `names` | names that other mounts remove or move while the kernel uses them |
 //! | `pages` | the page cache: mappings, write-back, sizes |
@@ -13,7 +12,6 @@
 //! | `memory` | `-o memory` |
 
 pub(super) mod cache;
-mod callers;
 pub(super) mod fence;
 mod memory;
 pub(super) mod names;
@@ -27,18 +25,14 @@ mod stop;
 use crate::backoff::Backoff;
 use crate::fuse::init::Limitations;
 use crate::fuse::notify::Known;
-use crate::fuse::watchdog::Watchdog;
-use crate::fuse::{Mount, Notifier, fatal, mountinfo, spare};
-use crate::processes::{self, Device};
-use crate::{simulation, threads};
-use protocol::InodeId;
-use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeSet;
+use crate::fuse::{Mount, Notifier, mountinfo};
+use crate::self_calls::SelfCalls;
+use crate::simulation;
+use std::cell::{Cell, OnceCell};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
@@ -52,16 +46,10 @@ pub(crate) struct Kernel {
     notifier: OnceCell<Notifier>,
     /// Stands for the notifier in a simulation.
     model: OnceCell<Rc<dyn simulation::Kernel>>,
-    device: Cell<Option<Device>>,
     mountpoint: OnceCell<PathBuf>,
-    source: OnceCell<Arc<spare::Source>>,
-    sees_processes: Cell<bool>,
-    sees_processor_time: Cell<bool>,
-    census: RefCell<threads::Census>,
-    opens_by_handle: Cell<bool>,
+    pub(in crate::fs) self_calls: Rc<SelfCalls>,
     ignores_permissions: Cell<bool>,
     limitations: Cell<Limitations>,
-    watchdog: OnceCell<Option<Watchdog>>,
     pub(in crate::fs) permissions: permissions::KernelPermissions,
 }
 
@@ -72,25 +60,17 @@ impl Kernel {
     }
 
     pub(crate) fn set_model(&self, model: Rc<dyn simulation::Kernel>) {
+        self.self_calls.set_model(model.clone());
         let _ = self.model.set(model);
     }
 
     pub(in crate::fs) fn set_mount(&self, mount: &Mount) -> io::Result<()> {
         self.set_notifier(mount.notifier()?);
-        self.device.set(Some(mount.device_number()));
+        self.self_calls.set_mount(mount)?;
         let _ = self.mountpoint.set(mount.mountpoint().to_owned());
-        let _ = self.source.set(Arc::new(spare::Source::of(mount)?));
-        self.sees_processes.set(fatal::proc_is_ours());
-        self.sees_processor_time.set(threads::show_processor_time());
-        self.opens_by_handle.set(processes::opens_by_handle());
         self.ignores_permissions.set(mount.granted().ignores_permissions());
         self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
-    }
-
-    /// The number by which `/proc` names the mount; `None` if `/proc` does not show its callers.
-    pub(in crate::fs) fn device(&self) -> Option<Device> {
-        self.device.get().filter(|_| self.sees_processes.get())
     }
 
     fn checks_access(&self) -> bool {
@@ -99,17 +79,6 @@ impl Kernel {
 
     pub(crate) fn limitations(&self) -> Limitations {
         self.limitations.get()
-    }
-
-    /// To be called before another thread of this process waits inside the kernel for one of the mount's requests.
-    pub(in crate::fs) fn start_watchdog(&self) {
-        let Some(connection) = self.device.get().map(crate::fuse::mount::connection_of) else { return };
-        self.watchdog.get_or_init(|| {
-            let warn = |error: &io::Error| {
-                tracing::warn!(%error, "no watchdog: if this process is killed, the mount may hang until 'umount -f'");
-            };
-            Watchdog::start(connection).inspect_err(warn).ok()
-        });
     }
 
     /// Has the kernel write back and drop the node's pages that touch `range`.
@@ -156,38 +125,9 @@ impl Kernel {
             .unwrap_or_default()
     }
 
-    /// Has the kernel look up a directory by its path in the mount, as far as that succeeds.
-    pub(in crate::fs) async fn look_up(&self, path: Vec<u8>) {
-        let Some((device, mountpoint)) = self.device.get().zip(self.mountpoint.get().cloned()) else {
-            return;
-        };
-        self.start_watchdog();
-        let _ = spawn_blocking(move || {
-            threads::apart(move || drop(processes::look_up(&mountpoint, device, &path)))
-        })
-        .await;
-    }
-
-    /// Whether the descriptors of a caller can be seen.
-    pub(in crate::fs) fn sees(&self, caller: u32) -> bool {
-        self.device.get().is_none() || (self.sees_processes.get() && processes::shows_descriptors(caller))
-    }
-
-    /// Whether [`Self::correct_size`] can reach the files that a caller has open.
-    pub(in crate::fs) fn reaches_files_of(&self, caller: u32) -> bool {
-        self.opens_by_handle.get() || self.sees(caller)
-    }
-
     /// Has the kernel forget those of these nodes that nothing uses. It fails before Linux 6.18.
     pub(in crate::fs) async fn prune(&self, nodes: Vec<u64>) -> io::Result<Known> {
         self.notify_blocking(move |notifier| notifier.prune(&nodes)).await
-    }
-
-    /// As [`processes::inodes_in_use`]; `None` if the mount's users cannot be seen.
-    pub(in crate::fs) async fn inodes_in_use(&self) -> Option<BTreeSet<InodeId>> {
-        let device = self.device()?;
-        self.start_watchdog();
-        spawn_blocking(move || threads::apart(move || processes::inodes_in_use(device))).await.ok()?
     }
 
     /// Says that a polled file may be ready; never blocks.
@@ -204,7 +144,7 @@ impl Kernel {
         send: impl FnOnce(Notifier) -> io::Result<Known> + Send + 'static,
     ) -> io::Result<Known> {
         let Some(notifier) = self.notifier.get().cloned() else { return Ok(Known::No) };
-        self.start_watchdog();
+        self.self_calls.start_watchdog();
         spawn_blocking(move || send(notifier)).await?
     }
 

@@ -573,6 +573,7 @@ impl simulation::Kernel for Notifier {
     }
 
     fn threads_with_descriptor(&self, node: u64) -> Vec<u32> {
+        self.0.scheduler.searched.borrow_mut().insert(node);
         let descriptors = self.0.scheduler.descriptors.borrow();
         descriptors.values().filter(|(open, _)| *open == node).map(|(_, thread)| *thread).collect()
     }

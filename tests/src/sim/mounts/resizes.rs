@@ -178,8 +178,15 @@ impl Log {
 
     async fn send(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let Process { env, kernel, .. } = process;
+        let mut caller = process.caller;
         while !self.is_finished.get() {
-            let caller = kernel.hand_over(file);
+            // The mount finds a later heir only by its requests (LIMITS.md).
+            if !kernel.scheduler.searched.borrow().contains(&file.dentry.inode.node) {
+                caller = kernel.hand_over(file);
+            } else if env.chance(100) {
+                caller = kernel.hand_over(file);
+                kernel.ask_attributes(caller, &file.dentry.inode, None).await?;
+            }
             if env.chance(300) {
                 kernel.fstat(caller, file).await?;
             }

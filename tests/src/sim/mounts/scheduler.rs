@@ -48,6 +48,8 @@ pub(super) struct Scheduler {
     pub(super) is_overloaded: Cell<bool>,
     /// The node of each handle, and the thread that has it.
     pub(super) descriptors: RefCell<BTreeMap<u64, (u64, u32)>>,
+    /// The nodes whose descriptors the daemon has searched for.
+    pub(super) searched: RefCell<BTreeSet<u64>>,
     /// For how many milliseconds a thread stalls when it is next given a timeout for a node.
     pub(super) borrowers: RefCell<BTreeMap<(u32, u64), (Stall, u64)>>,
     /// Threads that map no file.

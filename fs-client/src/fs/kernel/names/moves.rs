@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::core::cache::Name;
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::RequestHeader;
-use crate::os;
+use crate::{callers, os};
 use futures_util::{StreamExt, stream};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::{EntryName, InodeId};
@@ -145,7 +145,7 @@ impl ZabFs {
         if !self.names.moves.has_suspects()
             || self.names.moves.is_stalled(os::boottime())
             || (request.node != ROOT_NODE && !self.names.moves.is_directory(InodeId(request.node)))
-            || os::process_of(request.pid) == std::process::id()
+            || callers::is_own(request.pid)
         {
             return;
         }
@@ -188,7 +188,7 @@ impl ZabFs {
             return is_leased();
         }
         if let Some(path) = self.path_in_mount(directory).await {
-            self.kernel.look_up(path).await;
+            self.self_calls.look_up(path).await;
         }
         true
     }

@@ -74,7 +74,9 @@ impl ZabFs {
 
     /// This mount is about to remove or replace a name.
     pub(in crate::fs) fn keep_target(&self, parent: InodeId, name: &EntryName) {
-        let Some(inode) = self.kernel.device().and_then(|_| self.kernel_target(parent, name)) else { return };
+        let Some(inode) = self.callers.device().and_then(|_| self.kernel_target(parent, name)) else {
+            return;
+        };
         if self.meta.known_links(inode).is_none_or(|links| links <= 1) {
             self.keep_locally(inode);
         }

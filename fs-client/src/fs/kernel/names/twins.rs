@@ -44,6 +44,10 @@ impl ZabFs {
         attr: Attr,
     ) -> Option<Entry> {
         let lost = self.lost_name(name, &attr).await.filter(|_| !mutant!("a-rename-succeeds-twice"))?;
+        // The mount's own lookups are to move the kernel's entry.
+        if crate::self_calls::own(request.pid).is_some() {
+            return None;
+        }
         let view = ViewId { twin: Some(request.unique), ..self.outside(name.0).0 };
         let entry = self.view_entry(view, self.node_id(attr.inode), attr);
         self.names.twins.0.borrow_mut().insert(entry.node, (attr.inode, attr.kind, lost));

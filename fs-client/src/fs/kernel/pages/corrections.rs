@@ -9,10 +9,10 @@ use super::grace::pauses;
 use super::rivals::PROOF_TIMEOUT;
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
+use crate::callers;
 use crate::core::padding::{Handover, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
-use crate::os;
 use protocol::{Attr, Errno, FileKind, mutant};
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl ZabFs {
         request: RequestHeader,
         handle: Option<u64>,
     ) -> Result<Attr, Errno> {
-        if self.awaits_creator(request.node) && !os::is_own(request.pid) {
+        if self.awaits_creator(request.node) && !callers::is_own(request.pid) {
             let _ = timeout(PROOF_TIMEOUT, Box::pin(self.outwait_creator(request.node))).await;
         }
         self.names.lending.note_acl_copy(request.node, false);
@@ -123,7 +123,7 @@ impl ZabFs {
         asker == Asker::Stat
             && attr.kind == FileKind::File
             && self.falls_short(request.node, attr.size)
-            && !os::is_own(request.pid)
+            && !callers::is_own(request.pid)
     }
 
     pub(super) fn reads_pages(&self, handle: u64) -> bool {
@@ -139,7 +139,7 @@ impl ZabFs {
         asker: Asker,
     ) -> Result<Attr, Errno> {
         let (id, reads) = (request.node, asker == Asker::Read);
-        let is_unseen = !self.kernel.sees_threads(request.pid);
+        let is_unseen = !self.callers.sees_threads(request.pid);
         // Without a cached descriptor, a visible caller may put the size in place itself.
         let is_settled = self.has_size(id, attr.size)
             || node.readers.get() == 0
@@ -150,7 +150,7 @@ impl ZabFs {
             self.note_writes_taken(id);
             return Ok(attr);
         }
-        if node.cached_pages.is_corrected() && os::is_own(request.pid) {
+        if node.cached_pages.is_corrected() && callers::is_own(request.pid) {
             // Whoever waits for this may have the turn, or the lock of a page.
             let may_be_cut =
                 self.pages.answers.borrow().of(id).any(|answer| answer.is_forced() && answer.zeroes());
@@ -252,7 +252,7 @@ impl ZabFs {
     ) -> Result<Option<Attr>, Errno> {
         let (id, mut cut) = (request.node, None);
         let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
-        let is_patient = asker == Asker::Stat && !os::is_own(request.pid);
+        let is_patient = asker == Asker::Stat && !callers::is_own(request.pid);
         let mut backoff = pauses();
         for round in 0..CORRECTIONS_MAX {
             if node.is_guarded() && !self.clear_padding(node, size).await {
@@ -268,16 +268,16 @@ impl ZabFs {
             let (wanted, patience) = (size..=u64::MAX, patience(round));
             let believed = match asker {
                 Asker::Stat => {
-                    self.kernel.correct_size_anyhow(node.inode, request.pid, wanted, patience).await
+                    self.self_calls.correct_size_anyhow(node.inode, request.pid, wanted, patience).await
                 }
-                _ => self.kernel.correct_size(node.inode, request.pid, wanted, patience).await,
+                _ => self.self_calls.correct_size(node.inode, request.pid, wanted, patience).await,
             };
             self.names
                 .lending
                 .amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
             drop(raising);
             match believed {
-                None if !self.kernel.sees(request.pid) => return Err(Errno::EIO),
+                None if !self.callers.sees(request.pid) => return Err(Errno::EIO),
                 Some(believed) if believed < size => {}
                 _ => return Ok(cut),
             }
@@ -341,10 +341,10 @@ impl ZabFs {
         self.kernel.invalidate_attributes(id);
         let since = node.padding().mark();
         let mut believed =
-            self.kernel.correct_size(node.inode, request.pid, 0..=u64::MAX, Duration::ZERO).await;
+            self.self_calls.correct_size(node.inode, request.pid, 0..=u64::MAX, Duration::ZERO).await;
         if let Some(size) = believed.filter(|size| *size > end) {
             node.padding().set_lowering(Some((size, since)));
-            believed = self.kernel.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
+            believed = self.self_calls.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
             node.padding().set_lowering(None);
         }
         self.names.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
@@ -376,6 +376,6 @@ impl ZabFs {
         self.pages
             .find(self.inode(request.node))
             .is_some_and(|node| node.cached_pages.correction.try_lock().is_err())
-            && os::is_own(request.pid)
+            && callers::is_own(request.pid)
     }
 }

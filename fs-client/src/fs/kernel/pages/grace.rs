@@ -4,15 +4,16 @@
 
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
-use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Verdict};
+use crate::callers::{self, LOOKS_PER_TURN};
+use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Users, Verdict};
 use crate::fs::ZabFs;
-use crate::fs::kernel::callers::LOOKS_PER_TURN;
 use crate::os;
+use protocol::InodeId;
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, OnceCell};
 use tokio::time::timeout;
 
 /// A thread that waits for a page so long, while nothing here has one locked, may be waiting for another file.
@@ -27,6 +28,11 @@ const FILLS_END_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Grace {
     padding: RefCell<Padding>,
     turns: RefCell<Turns>,
+    users: RefCell<Users>,
+    /// The machine has been searched for them.
+    search: OnceCell<()>,
+    /// The last thread that was awaited, and when.
+    awaited: Cell<Option<(u32, Duration)>>,
     /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
     pub(super) turn: Mutex<()>,
     /// Truncations through this mount.
@@ -61,9 +67,9 @@ impl FilePages {
 impl ZabFs {
     /// The thread is answered within a `read`, or a fault.
     pub(super) fn note_reading(&self, node: &FilePages, thread: u32) {
-        if self.kernel.sees_threads(thread) {
+        if self.callers.sees_threads(thread) {
             let known = node.padding().note_reading(thread);
-            for gone in known.into_iter().filter(|other| self.kernel.activity(*other) == Activity::Gone) {
+            for gone in known.into_iter().filter(|other| self.callers.activity(*other) == Activity::Gone) {
                 node.padding().forget(gone);
             }
         }
@@ -104,16 +110,17 @@ impl ZabFs {
         self.outwait_page_users(node, |_| false).await;
     }
 
-    /// Returns when the threads that may have taken a page by now have run. They are sought each time: `sendfile` makes no
-    /// call for a cached page. The known ones come first, as the search has to wait anyway.
+    /// Returns when the threads that may have taken a page by now have run. All users are looked at, because
+    /// `sendfile` makes no call for a cached page.
     pub(super) async fn outwait_page_users(
         self: &Rc<Self>,
         node: &Rc<FilePages>,
         is_locked: impl Fn(Duration) -> bool,
     ) {
-        let (since, known) = (os::boottime(), BTreeSet::from_iter(node.padding().readers()));
+        self.pages.grace_periods.update(|count| count + 1);
+        let known = BTreeSet::from_iter(node.padding().readers());
         self.outwait(node, known.iter().copied().map(Awaited::Reader).collect(), &is_locked).await;
-        self.awake_users(node, since).await.into_iter().for_each(|thread| node.padding().adopt(thread));
+        self.awake_users(node).await.into_iter().for_each(|thread| node.padding().adopt(thread));
         let others =
             node.padding().readers().filter(|thread| !known.contains(thread)).map(Awaited::Reader).collect();
         self.outwait(node, others, is_locked).await;
@@ -215,16 +222,60 @@ impl ZabFs {
     async fn watch_reads(&self, node: &FilePages) {
         if node.readers.get() > 0 && node.turns().watch() {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
-            for thread in self.awake_users(node, os::boottime()).await {
+            for thread in self.awake_users(node).await {
                 self.note_reading(node, thread);
             }
         }
     }
 
-    async fn awake_users(&self, node: &FilePages, since: Duration) -> Vec<u32> {
+    async fn awake_users(&self, node: &FilePages) -> Vec<u32> {
         let id = self.node_id(node.inode);
         let file = self.pages.get(self.file_of(id));
-        self.kernel.awake_users((id, file.inode), since, file.openers.has_stranger.get()).await
+        let (users, with_hidden) = (&file.grace.users, file.openers.has_stranger.get());
+        if file.opened.get() == 0 {
+            return Vec::new();
+        }
+        self.self_calls.start_watchdog();
+        let search = async || {
+            let holders = self.callers.holders((id, file.inode), with_hidden).await;
+            let mut users = users.borrow_mut();
+            holders.into_iter().for_each(|process| users.note_process(process, process));
+            users
+                .strangers()
+                .into_iter()
+                .for_each(|thread| users.note_process(thread, callers::process_of(thread)));
+        };
+        file.grace.search.get_or_init(search).await;
+        let processes = users.borrow().processes();
+        self.callers.awake_users((id, file.inode), processes, with_hidden).await
+    }
+
+    /// The thread has sent a request for the file.
+    pub(super) fn note_user(&self, node: &FilePages, thread: u32) {
+        let mut users = node.grace.users.borrow_mut();
+        for gone in
+            users.note(thread).into_iter().filter(|other| self.callers.activity(*other) == Activity::Gone)
+        {
+            users.forget(gone);
+        }
+        // The thread may end, and leave its descriptor to the others.
+        if node.grace.search.initialized() && users.lacks_process(thread) {
+            users.note_process(thread, callers::process_of(thread));
+        }
+    }
+
+    /// The files whose grace periods wait now, each with a thread that has yet to run.
+    pub(crate) fn awaited_threads(&self) -> Vec<(InodeId, u32)> {
+        let awaited = |node: Rc<FilePages>| {
+            let (thread, _) =
+                node.grace.awaited.get().filter(|(_, at)| os::boottime() < *at + BLOCKED_MAX)?;
+            Some((self.file_of(self.node_id(node.inode)), thread))
+        };
+        self.pages.all().into_iter().filter_map(awaited).collect()
+    }
+
+    pub(crate) fn grace_periods(&self) -> u64 {
+        self.pages.grace_periods.get()
     }
 
     async fn outwait(
@@ -263,7 +314,7 @@ impl ZabFs {
                 if has_called {
                     continue;
                 }
-                let activity = self.kernel.examine(thread).await;
+                let activity = self.callers.examine(thread).await;
                 if activity == Activity::Unseen {
                     self.knock(node);
                 }
@@ -275,6 +326,7 @@ impl ZabFs {
                         node.padding().note_progress(thread, begun)
                     }
                     _ => {
+                        node.grace.awaited.set(Some((thread, os::boottime())));
                         is_running |= verdict == Verdict::Running;
                         left.push((awaited, progress));
                     }
@@ -291,6 +343,7 @@ impl ZabFs {
                         node.padding().note_progress(*thread, begun);
                     }
                 }
+                node.grace.awaited.set(None);
                 return left.is_empty();
             }
             waits = left;

@@ -30,10 +30,10 @@ pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
+use crate::callers;
 use crate::core::padding::{Answers, Creations};
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
-use crate::processes;
 use crate::weak_table::InodeTable;
 use baselines::{Baselines, Changes, Rollback};
 use bytes::Bytes;
@@ -74,6 +74,7 @@ pub(in crate::fs) struct PageCache {
     mappings: Mappings,
     page_room: write_back::PageRoom,
     answers: RefCell<Answers>,
+    grace_periods: Cell<u64>,
     pub(in crate::fs) creations: RefCell<Creations>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
@@ -450,9 +451,9 @@ impl ZabFs {
 
     /// Files of this mount that these processes map shared; `None` if one of them cannot be seen.
     async fn mapped_by(&self, users: &[u32]) -> Option<BTreeSet<InodeId>> {
-        let (device, users) = (self.kernel.device()?, BTreeSet::from_iter(users.iter().copied()));
+        let (device, users) = (self.callers.device()?, BTreeSet::from_iter(users.iter().copied()));
         let read = move || {
-            let each = users.into_iter().map(|pid| processes::shared_mappings(pid, device));
+            let each = users.into_iter().map(|pid| callers::files::shared_mappings(pid, device));
             each.collect::<Option<Vec<_>>>().map(|sets| sets.into_iter().flatten().collect())
         };
         timeout(PROC_TIMEOUT, spawn_blocking(read)).await.ok()?.ok()?

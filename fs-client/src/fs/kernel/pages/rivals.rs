@@ -137,7 +137,7 @@ impl ZabFs {
     }
 
     pub(super) fn note_creator(&self, thread: u32, directory: u64, (id, size): (u64, u64)) {
-        if self.kernel.sees_threads(thread) {
+        if self.callers.sees_threads(thread) {
             self.note_answer(thread, (id, size), Sizing::Creates);
         } else {
             self.pages.creations.borrow_mut().note(id, directory);

@@ -27,7 +27,9 @@ pub(in crate::fs) fn extension(node: u64, operation: &Operation) -> Option<(u64,
 impl ZabFs {
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(self: &Rc<Self>, request: RequestHeader, operation: &Operation) {
-        let is_unseen = !self.kernel.sees_threads(request.pid);
+        let is_unseen = !self.callers.sees_threads(request.pid);
+        let file = self.pages.find(self.inode(request.node));
+        file.iter().for_each(|node| self.note_user(node, request.pid));
         let locked = match operation {
             // The kernel sends these in the background.
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
@@ -62,7 +64,7 @@ impl ZabFs {
                 self.note_writes_taken(node);
             }
         }
-        if let Some(node) = self.pages.find(self.inode(request.node)) {
+        if let Some(node) = file {
             node.padding().note_call(request.pid);
             node.grace.called.notify_waiters();
         }
@@ -214,7 +216,7 @@ impl ZabFs {
     }
 
     pub(in crate::fs) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
-        let thread = if self.kernel.sees_threads(thread) { thread } else { 0 };
+        let thread = if self.callers.sees_threads(thread) { thread } else { 0 };
         let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
             self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())
@@ -242,7 +244,7 @@ impl ZabFs {
 
     /// Whether one look ends the wait for an answer.
     fn sweep(&self, answer: &Untaken) -> bool {
-        self.settle_answer(answer, answer.judge(self.kernel.activity(answer.thread), os::boottime()))
+        self.settle_answer(answer, answer.judge(self.callers.activity(answer.thread), os::boottime()))
     }
 
     pub(super) fn settle_answer(&self, answer: &Untaken, verdict: Verdict) -> bool {

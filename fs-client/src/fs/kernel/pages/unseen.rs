@@ -62,7 +62,8 @@ impl FilePages {
 impl ZabFs {
     /// Counts a new descriptor. Returns whether its thread is seen.
     pub(in crate::fs) fn note_opener(self: &Rc<Self>, node: &Rc<FilePages>, request: RequestHeader) -> bool {
-        let is_seen = self.kernel.sees_threads(request.pid) && self.kernel.reaches_files_of(request.pid);
+        let is_seen = self.callers.sees_threads(request.pid) && self.self_calls.reaches_files_of(request.pid);
+        self.note_user(node, request.pid);
         let was_guarded = node.is_guarded();
         node.openers.seen.update(|count| count + u32::from(is_seen));
         node.openers.has_stranger.update(|has| has || request.uid != os::own_ids().0);
@@ -81,7 +82,7 @@ impl ZabFs {
 
     /// The thread is about to get a size. If it is unseen, the file gets no cached descriptor until the kernel forgets it.
     pub(in crate::fs) fn is_unseen_user(&self, thread: u32, inode: InodeId) -> bool {
-        let is_unseen = !self.kernel.sees_threads(thread);
+        let is_unseen = !self.callers.sees_threads(thread);
         if is_unseen {
             self.names.lending.amend(self.node_id(inode), |given| given.has_unseen_user = true);
         }
@@ -94,7 +95,7 @@ impl ZabFs {
         let is_up_to_caller = node.readers.get() == 0
             && !self.has_size(id, attr.size)
             && self.is_unseen_user(thread, attr.inode)
-            && !self.kernel.reaches(attr.inode).await;
+            && !self.self_calls.reaches(attr.inode).await;
         if !is_up_to_caller {
             return Handover::Discard;
         }
@@ -174,7 +175,7 @@ impl ZabFs {
         if !node.openers.is_knocking.replace(true) {
             let (fs, node) = (self.clone(), node.clone());
             spawn_local(async move {
-                node.openers.is_out_of_reach.set(!fs.kernel.knock(node.inode).await);
+                node.openers.is_out_of_reach.set(!fs.self_calls.knock(node.inode).await);
                 node.openers.is_knocking.set(false);
             });
         }

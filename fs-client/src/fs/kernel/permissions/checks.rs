@@ -7,7 +7,7 @@ use crate::engine::permissions::Policy;
 use crate::engine::{Approval, is_alias, rechecking};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
-use crate::{processes, special};
+use crate::{callers, special};
 use protocol::posix_acl::Acl;
 use protocol::precondition::{AclDigest, Precondition};
 use protocol::{Attr, Errno, FileKind, InodeId};
@@ -164,7 +164,7 @@ impl Check<'_> {
 
     fn judge(self, right: Right<'_>, attr: &Attr, acl: Option<&Acl>) -> Verdict {
         let RequestHeader { pid, uid, gid, .. } = self.request;
-        let rights = self.fs.kernel.device().and_then(|_| processes::rights_of(pid, uid, attr.uid));
+        let rights = self.fs.callers.device().and_then(|_| callers::rights::rights_of(pid, uid, attr.uid));
         right.judge(&Caller { uid, gid, rights }, (attr, acl), Policy::of_machine)
     }
 

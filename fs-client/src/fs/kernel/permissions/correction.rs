@@ -2,6 +2,7 @@
 
 use super::Role;
 use crate::backoff::Backoff;
+use crate::callers;
 use crate::core::permissions::{Attempt, Finding, Permissions, Step};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
@@ -38,7 +39,7 @@ impl ZabFs {
         request: RequestHeader,
         attr: &Attr,
     ) -> Result<bool, Errno> {
-        if self.begin_attempt(request.node, attr).is_none() || os::is_own(request.pid) {
+        if self.begin_attempt(request.node, attr).is_none() || callers::is_own(request.pid) {
             return Ok(false);
         }
         let correction =

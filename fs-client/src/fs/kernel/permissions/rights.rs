@@ -1,8 +1,8 @@
 //! The checks that the kernel makes before a change, for when the mount has to repeat them. Pure.
 
+use crate::callers::rights::Rights;
 use crate::core::permissions::{Grounds, Permissions};
 use crate::engine::permissions::{Credentials, Policy, READ, SEARCH, WRITE};
-use crate::processes::Rights;
 use protocol::meta::{SetAttr, SetTime};
 use protocol::posix_acl::{ACCESS_XATTR, Acl, is_acl};
 use protocol::precondition::{AclDigest, Precondition};

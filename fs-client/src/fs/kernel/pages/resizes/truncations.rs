@@ -4,7 +4,7 @@
 //! told. So a GETATTR waits for the truncation. Nothing tells when the caller has taken its answer: it has if it sleeps again, and
 //! very likely after a moment. The timeouts only save attempts, as a correction checks the size that the kernel has.
 
-use crate::os;
+use crate::callers;
 use crate::watch;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl Truncations {
         let Some(Truncation { thread, mut answered }) = last else { return };
         let _ = timeout(TRUNCATION_TIMEOUT, answered.wait_for(Option::is_some)).await;
         let Some(at) = *answered.borrow() else { return };
-        while at.elapsed() < WAKE_TIMEOUT && os::is_runnable(thread) {
+        while at.elapsed() < WAKE_TIMEOUT && callers::is_runnable(thread) {
             sleep(Duration::from_millis(1)).await;
         }
     }

@@ -1,6 +1,7 @@
 //! Entries and attributes in a view, whose sizes the kernel can be made to discard.
 
 use super::ViewFile;
+use crate::callers;
 use crate::core::padding::{Handover, Offer, Sizing, ViewSize};
 use crate::fs::kernel::pages::corrections::{CORRECTIONS_MAX, patience};
 use crate::fs::kernel::pages::grace::pauses;
@@ -8,7 +9,6 @@ use crate::fs::kernel::pages::rivals::PROOF_TIMEOUT;
 use crate::fs::{ViewId, ZabFs};
 use crate::fuse::Entry;
 use crate::fuse::notify::Known;
-use crate::os;
 use protocol::{Attr, Errno, FileKind};
 use std::rc::Rc;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl ZabFs {
     /// The size is in such a reply. `No`: the kernel should discard it, but has no inode yet.
     pub(in crate::fs) fn offer_in_view(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) -> Known {
         let pending = self.pages.answers.borrow().pending(id, size);
-        let can_be_awaited = sizing == Sizing::Sets || self.kernel.sees_threads(thread);
+        let can_be_awaited = sizing == Sizing::Sets || self.callers.sees_threads(thread);
         match self.pages.view_sizes.with(id, |known| known.offer(size, pending, can_be_awaited)) {
             Some(Offer::Discarded) => return self.kernel.invalidate_attributes(id),
             Some(Offer::Awaited) => self.note_answer(thread, (id, size), sizing),
@@ -60,9 +60,9 @@ impl ZabFs {
     /// Returns when the reply with these attributes may follow.
     pub(super) async fn stat_in_view(self: &Rc<Self>, stat: Stat, attr: &Attr) -> Result<(), Errno> {
         let (Stat { id, thread, has_lock, .. }, sizes) = (stat, &self.pages.view_sizes);
-        let is_reached = os::is_own(thread) || self.correct_in_view(stat, attr).await;
+        let is_reached = callers::is_own(thread) || self.correct_in_view(stat, attr).await;
         self.views.check_open(stat.view)?;
-        if !is_reached && !has_lock && !self.kernel.sees_threads(thread) && !self.is_overlapped(stat) {
+        if !is_reached && !has_lock && !self.callers.sees_threads(thread) && !self.is_overlapped(stat) {
             let is_mappable = self.pages.find(attr.inode).is_some_and(|node| node.mappers.get() > 0);
             match sizes.with(id, |size| size.hand_over(attr.size, is_mappable)) {
                 Some(Handover::Refuse) => return Err(self.refuse_stores(id)),
@@ -102,7 +102,7 @@ impl ZabFs {
                 backoff.wait().await;
             }
             let is_left_to_caller =
-                !stat.has_lock && self.kernel.sees_threads(thread) && !pending().has_rival;
+                !stat.has_lock && self.callers.sees_threads(thread) && !pending().has_rival;
             let may_exceed = is_left_to_caller || self.is_overlapped(stat) || round >= CORRECTIONS_MAX;
             if is_in_place() || may_exceed && !falls_short() {
                 break;
@@ -112,9 +112,9 @@ impl ZabFs {
             // What the kernel is seen to have must not change by an answer that is on its way.
             self.kernel.invalidate_attributes(id);
             let correcting =
-                self.kernel.correct_view_size((id, attr.inode), thread, range.clone(), patience(round));
+                self.self_calls.correct_view_size((id, attr.inode), thread, range.clone(), patience(round));
             let Some(believed) = correcting.await else {
-                is_reached = self.kernel.reaches_in_view((id, attr.inode)).await;
+                is_reached = self.self_calls.reaches_in_view((id, attr.inode)).await;
                 break;
             };
             sizes.with(id, |size| size.note_seen(believed, begun));
@@ -139,7 +139,7 @@ impl ZabFs {
         let is_proven =
             || !rivals.iter().any(|rival| rival.thread == 0 && self.pages.answers.borrow().is_untaken(rival));
         if !is_proven() {
-            let _ = timeout(PROOF_TIMEOUT, self.kernel.knock_in_view((id, attr.inode))).await;
+            let _ = timeout(PROOF_TIMEOUT, self.self_calls.knock_in_view((id, attr.inode))).await;
         }
         is_proven()
     }

@@ -9,7 +9,7 @@
 //!   process and neither blocked, ignored nor caught.
 //! - No such task: nobody reads the answer.
 
-use std::io;
+use super::caller::{Caller, is_gone};
 
 /// What is known about a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +49,9 @@ impl Look {
 
 /// Looks at task `tid`.
 pub fn look(tid: u32) -> Look {
-    if tid == 0 {
-        return Look::unseen();
-    }
-    match std::fs::read(format!("/proc/{tid}/status")) {
+    match std::fs::read(Caller::of(tid).path("status")) {
         Ok(status) => Look { verdict: judge(&status), process: process_of(&status) },
-        Err(error) if is_gone(&error) => Look { verdict: Verdict::Gone, process: None },
+        Err(_) if is_gone(tid) => Look { verdict: Verdict::Gone, process: None },
         Err(_) => Look::unseen(),
     }
 }
@@ -73,22 +70,13 @@ pub fn exit_of(tid: u32) -> Option<Exit> {
     // Reading `stat` would block on a task that closes its files in `exec`, and so waits for the mount. One that exits has no
     // memory by then.
     let has_memory = |status: Vec<u8>| value_of(&status, b"VmSize:").is_some();
-    if tid == 0 || std::fs::read(format!("/proc/{tid}/status")).is_ok_and(has_memory) {
+    if std::fs::read(Caller::of(tid).path("status")).map_or_else(|_| !is_gone(tid), has_memory) {
         return None;
     }
-    match std::fs::read(format!("/proc/{tid}/stat")) {
+    match std::fs::read(Caller::of(tid).path("stat")) {
         Ok(stat) => exiting(&stat),
-        Err(error) => is_gone(&error).then_some(Exit::Killed),
+        Err(_) => is_gone(tid).then_some(Exit::Killed),
     }
-}
-
-/// Whether `/proc` shows the pid namespace that the kernel's requests use, which is ours.
-pub fn proc_is_ours() -> bool {
-    std::fs::read_link("/proc/self").is_ok_and(|link| link.to_str() == Some(&std::process::id().to_string()))
-}
-
-fn is_gone(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
 }
 
 /// Judges the text of `/proc/TID/status`.
@@ -200,7 +188,7 @@ mod tests {
 
     #[test]
     fn this_task_lives_and_a_task_that_cannot_exist_is_gone() {
-        assert!(proc_is_ours());
+        assert!(crate::callers::proc_is_ours());
         let own = std::process::id();
         assert_eq!(look(own), Look { verdict: Verdict::Alive, process: Some(own) });
         assert_eq!(exit_of(own), None);
