@@ -3,7 +3,11 @@
 //! The kernel sends INTERRUPT once per request, at the first signal of any kind. Waits that are indefinite by
 //! nature (lock, queue, barrier) await [`Interrupt::any_signal`] and answer EINTR. Everything else ignores
 //! signals; the dispatcher itself answers EINTR when one is fatal, and the operation runs on.
+//!
+//! Nobody knows whether the signal of an unseen caller is fatal, and one that lives on repeats a call after EINTR. So an
+//! operation that has an effect ends early only by itself, and only while it has sent nothing.
 
+use protocol::Errno;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -18,6 +22,9 @@ struct State {
     signalled: Cell<bool>,
     abandoned: Cell<bool>,
     listening: Cell<bool>,
+    has_effect: Cell<bool>,
+    is_unseen: Cell<bool>,
+    is_withdrawn: Cell<bool>,
     wakers: RefCell<Vec<Waker>>,
 }
 
@@ -83,6 +90,35 @@ impl Interrupt {
     pub fn abandon(&self) {
         self.0.abandoned.set(true);
         self.signal();
+    }
+
+    /// Repeating the operation could differ from running it once.
+    pub(crate) fn note_effect(&self) {
+        self.0.has_effect.set(true);
+    }
+
+    pub(crate) fn has_effect(&self) -> bool {
+        self.0.has_effect.get()
+    }
+
+    pub(crate) fn note_unseen(&self) {
+        self.0.is_unseen.set(true);
+    }
+
+    /// Whether the caller cannot be let go once its change is sent.
+    pub(crate) fn is_unseen(&self) -> bool {
+        self.0.is_unseen.get()
+    }
+
+    /// Asks the operation to end with EINTR, if it has done nothing.
+    pub(crate) fn withdraw(&self) {
+        self.0.is_withdrawn.set(true);
+    }
+
+    /// For an operation that has done nothing so far, and has to wait.
+    pub(crate) fn check_wanted(&self) -> Result<(), Errno> {
+        let is_over = self.0.is_withdrawn.get() || self.is_unseen() && self.is_abandoned();
+        if is_over { Err(Errno::EINTR) } else { Ok(()) }
     }
 
     /// Whether the operation awaited [`any_signal`](Self::any_signal), so that it answers signals itself.

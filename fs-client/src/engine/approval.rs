@@ -52,7 +52,12 @@ impl<'a> Change<'a> {
 
     pub(super) fn request(self, op: WriteOp, qualifier: Option<Qualifier>) -> Qualified {
         let preconditions = self.approval.map_or_else(Vec::new, |approval| approval.preconditions.clone());
-        Qualified { op, qualifier, preconditions }
+        Qualified {
+            op,
+            qualifier,
+            preconditions,
+            caller: self.caller.is_unseen().then(|| self.caller.clone()),
+        }
     }
 }
 

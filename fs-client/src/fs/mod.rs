@@ -266,6 +266,9 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.note_call(request, &operation);
+        if !self.callers.sees_threads(request.pid) {
+            interrupt.note_unseen();
+        }
         if matches!(operation, Operation::Rename { .. } | Operation::Unlink { .. } | Operation::RmDir { .. })
         {
             self.names.unleased.borrow_mut().note_lock(request.node);

@@ -12,8 +12,8 @@
 //! - An operation that awaits [`Interrupt::any_signal`](super::Interrupt::any_signal) answers EINTR itself.
 //! - For every other one the caller is looked at in `/proc`, at once and then every 100 ms. If a fatal signal is
 //!   pending, or the caller is gone, the request is answered EINTR and its operation goes on by itself.
-//! - A caller that cannot be seen (pid 0: another pid namespace; `/proc` missing) is taken for killed 900 ms after
-//!   its INTERRUPT: a task that can never be killed is worse than an EINTR that a handler did not ask for.
+//! - A caller that cannot be seen may live on. 900 ms after its INTERRUPT it gets EINTR if its operation has no effect.
+//!   Otherwise that is asked to withdraw, and finishes if it has sent anything.
 //! - Direct I/O waits without sending INTERRUPT: callers of READs and WRITEs older than 500 ms are looked at too.
 //! - An INTERRUPT whose request is unknown (answered meanwhile, or not registered yet) is kept and not answered.
 //!   EAGAIN would have the kernel send it again, for ever if the request is gone.
@@ -52,7 +52,7 @@ const LEND_SIZE_MIN: usize = 128 << 10;
 const PATROL_EVERY: Duration = Duration::from_millis(100);
 /// Most callers looked at per patrol (some 20 µs each).
 const LOOKS_PER_PATROL: usize = 512;
-/// A caller that cannot be seen is taken for killed this long after its INTERRUPT.
+/// The call of an unseen caller is withdrawn this long after its INTERRUPT.
 const UNSEEN_GRACE: Duration = Duration::from_millis(900);
 /// A program that ends by itself can no longer be killed: so long it waits for servers to close its files.
 const EXIT_PATIENCE: Duration = Duration::from_secs(10);
@@ -329,8 +329,9 @@ impl<F: Filesystem> Shared<F> {
     /// Answers EINTR if the caller is about to end or gone.
     fn look(self: &Rc<Self>, suspect: &Suspect) {
         let task = fatal::look(suspect.pid);
-        let killed = match course(task.verdict, suspect.signalled_for, suspect.closing_for) {
+        let killed = match course(task.verdict, suspect.signalled_for) {
             Course::LetGo => true,
+            Course::Withdraw => self.waiting.withdraw(suspect.unique),
             Course::Keep => false,
             Course::AskProcess => {
                 suspect.process.is_some_and(|process| fatal::look(process).verdict.is_end())
@@ -401,17 +402,18 @@ impl<F: Filesystem> Shared<F> {
 enum Course {
     LetGo,
     Keep,
+    /// It may live on, so it goes only if nothing happens.
+    Withdraw,
     /// Asynchronous I/O outlives the thread that started it, but not the process.
     AskProcess,
     /// A task that ends waits for its asynchronous I/O, and closes its files, after its last signal was taken.
     AskExit,
 }
 
-fn course(verdict: Verdict, signalled_for: Option<Duration>, closing_for: Option<Duration>) -> Course {
+fn course(verdict: Verdict, signalled_for: Option<Duration>) -> Course {
     match (verdict, signalled_for) {
-        (Verdict::Unknown, _) if closing_for.is_some_and(|since| since >= EXIT_PATIENCE) => Course::LetGo,
         (Verdict::Fatal, _) | (Verdict::Gone, Some(_)) => Course::LetGo,
-        (Verdict::Unknown, Some(since)) if since >= UNSEEN_GRACE => Course::LetGo,
+        (Verdict::Unknown, Some(since)) if since >= UNSEEN_GRACE => Course::Withdraw,
         (Verdict::Gone, None) => Course::AskProcess,
         (Verdict::Alive, _) => Course::AskExit,
         (Verdict::Unknown, _) => Course::Keep,

@@ -46,17 +46,16 @@ fn a_panic_becomes_eio() {
 #[test]
 fn only_callers_that_end_are_let_go() {
     let signalled = Some(Duration::ZERO);
-    assert_eq!(course(Verdict::Alive, signalled, None), Course::AskExit);
-    assert_eq!(course(Verdict::Fatal, signalled, None), Course::LetGo);
-    assert_eq!(course(Verdict::Fatal, None, None), Course::LetGo);
-    assert_eq!(course(Verdict::Gone, signalled, None), Course::LetGo);
-    assert_eq!(course(Verdict::Gone, None, None), Course::AskProcess);
-    assert_eq!(course(Verdict::Alive, None, None), Course::AskExit);
+    assert_eq!(course(Verdict::Alive, signalled), Course::AskExit);
+    assert_eq!(course(Verdict::Fatal, signalled), Course::LetGo);
+    assert_eq!(course(Verdict::Fatal, None), Course::LetGo);
+    assert_eq!(course(Verdict::Gone, signalled), Course::LetGo);
+    assert_eq!(course(Verdict::Gone, None), Course::AskProcess);
+    assert_eq!(course(Verdict::Alive, None), Course::AskExit);
     // One that cannot be seen: after a while, and never without an INTERRUPT.
-    assert_eq!(course(Verdict::Unknown, signalled, None), Course::Keep);
-    assert_eq!(course(Verdict::Unknown, Some(UNSEEN_GRACE), None), Course::LetGo);
-    assert_eq!(course(Verdict::Unknown, None, None), Course::Keep);
-    assert_eq!(course(Verdict::Unknown, None, Some(EXIT_PATIENCE)), Course::LetGo, "it only closes a file");
+    assert_eq!(course(Verdict::Unknown, signalled), Course::Keep);
+    assert_eq!(course(Verdict::Unknown, Some(UNSEEN_GRACE)), Course::Withdraw);
+    assert_eq!(course(Verdict::Unknown, None), Course::Keep);
 }
 
 #[test]

@@ -33,6 +33,7 @@ pub mod abi;
 mod block;
 mod convoys;
 pub mod dispatch;
+mod effects;
 pub mod encode;
 pub mod fatal {
     //! Is a fatal signal on its way to a task?

@@ -3,6 +3,7 @@
 
 use super::abi::opcode;
 use super::convoys::Convoys;
+use super::effects::has_effect;
 use super::interrupt::Interrupt;
 use super::operation::{Operation, RequestHeader};
 use super::reply::Reply;
@@ -303,6 +304,9 @@ impl Waiting {
         if early {
             interrupt.signal();
         }
+        if has_effect(header.node, operation) {
+            interrupt.note_effect();
+        }
         let pending = Pending {
             name: operation.name(),
             opcode,
@@ -325,6 +329,9 @@ impl Waiting {
     pub(crate) fn retarget(&self, unique: u64, node: u64, operation: &Operation) {
         if let Some(pending) = self.0.borrow_mut().in_flight.get_mut(&unique) {
             (pending.subject, pending.patience) = (node, patience(node, operation));
+            if has_effect(node, operation) {
+                pending.interrupt.note_effect();
+            }
         }
     }
 
@@ -361,6 +368,14 @@ impl Waiting {
         drop(table);
         pending.interrupt.abandon();
         Some(pending)
+    }
+
+    /// An unseen caller has had a signal. Returns whether it may be let go while its operation runs on.
+    pub(crate) fn withdraw(&self, unique: u64) -> bool {
+        self.0.borrow().in_flight.get(&unique).is_some_and(|pending| {
+            pending.interrupt.withdraw();
+            !pending.interrupt.has_effect()
+        })
     }
 
     /// Abandons everything: the mount is gone.

@@ -187,7 +187,7 @@ impl MetaClient {
     pub(crate) async fn defer(
         &self,
         generation: Option<u64>,
-        Qualified { op, qualifier, preconditions }: &Qualified,
+        Qualified { op, qualifier, preconditions, .. }: &Qualified,
     ) -> Result<Option<MetaReply>, MetaFailure> {
         self.check_privilege(op)?;
         // A reference is announced with the batch, if the kernel has not dropped it by then.

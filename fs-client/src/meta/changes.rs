@@ -5,6 +5,7 @@ use super::ordered::{ORDERED_MAX, Outcome, Verdict, failure_of};
 use super::{Attachment, MetaClient, MetaFailure, Qualified, Wait, presence};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
+use crate::interrupt::Interrupt;
 use futures_util::future::LocalBoxFuture;
 use protocol::call::{Call, QueueTicket, Reply, Request, Response};
 use protocol::lease::{LeaseChange, WriteGrant};
@@ -68,13 +69,18 @@ impl MetaClient {
             return Ok(Some(reply));
         }
         let (mut backoff, mut ticket) = (Backoff::short(), None);
+        let check_wanted = || change.caller.as_ref().map_or(Ok(()), Interrupt::check_wanted);
         loop {
+            if let Some(caller) = &change.caller {
+                self.await_leader(caller).await?;
+            }
             match self.write_once(generation, &change, ticket.take()).await? {
                 Attempt::Done(reply) => return Ok(Some(reply)),
                 Attempt::Busy => backoff.wait().await,
                 Attempt::Queued(wait) => {
                     ticket = Some(wait.ticket);
                     while tokio::time::timeout(RECONSIDER_EVERY, wait.woken()).await.is_err() {
+                        check_wanted()?;
                         if give_up() {
                             return Ok(None);
                         }
@@ -85,6 +91,16 @@ impl MetaClient {
                 return Ok(None);
             }
         }
+    }
+
+    /// Keeps a change back while no leader could take it, so that it can be withdrawn. It goes on if the session ends.
+    pub(crate) async fn await_leader(&self, caller: &Interrupt) -> Result<(), Errno> {
+        let generation = self.generation();
+        while !self.is_reachable() && self.generation() == generation {
+            caller.check_wanted()?;
+            tokio::time::sleep(RECONSIDER_EVERY).await;
+        }
+        Ok(())
     }
 
     /// As [`write_in`](Self::write_in), but asks once: `None` if something of another session is in the way.

@@ -1,5 +1,6 @@
 //! A change with its [`Qualifier`] and [`Precondition`]s.
 
+use crate::interrupt::Interrupt;
 use protocol::call::{Call, QueueTicket, Request};
 use protocol::meta::{MetaRequest, WriteOp};
 use protocol::precondition::Precondition;
@@ -10,6 +11,8 @@ pub(crate) struct Qualified {
     pub(crate) op: WriteOp,
     pub(crate) qualifier: Option<Qualifier>,
     pub(crate) preconditions: Vec<Precondition>,
+    /// One that may withdraw it for as long as it is not executed.
+    pub(crate) caller: Option<Interrupt>,
 }
 
 impl From<WriteOp> for Qualified {
@@ -20,11 +23,11 @@ impl From<WriteOp> for Qualified {
 
 impl Qualified {
     pub(crate) fn new(op: WriteOp, qualifier: Option<Qualifier>) -> Self {
-        Self { op, qualifier, preconditions: Vec::new() }
+        Self { op, qualifier, preconditions: Vec::new(), caller: None }
     }
 
     pub(super) fn call(&self, sequence: u64, low_water: u64, ticket: Option<QueueTicket>) -> Call {
-        let Self { op, qualifier, preconditions } = self.clone();
+        let Self { op, qualifier, preconditions, .. } = self.clone();
         let request = match preconditions.is_empty() {
             true => Request::Meta(MetaRequest::Write { sequence, low_water, op }),
             false => Request::ConditionalWrite { sequence, low_water, op, preconditions },

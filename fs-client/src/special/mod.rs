@@ -179,7 +179,13 @@ impl ZabFs {
                     What::Watch(watch) => {
                         watch.feed.read(size, flags, &interrupt, || self.start_watching(watch)).await
                     }
-                    _ => self.special_read(handle, offset, size).await,
+                    what => {
+                        if matches!(what, What::Report(Report::Sync)) {
+                            // It reports a loss only once.
+                            interrupt.note_effect();
+                        }
+                        self.special_read(handle, offset, size).await
+                    }
                 }
             }
             Operation::Write(write) => self.special_write(request, &node, &write, &interrupt).await,

@@ -20,14 +20,11 @@ use protocol::{EntryName, Errno};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 /// The extended attribute with the number of a queue's records.
 pub(super) const RECORDS_XATTR: &[u8] = b"zabfs.records";
 /// Most threads of which a descriptor remembers that they have read it.
 const READERS_MAX: usize = 64;
-/// After a signal, a party waits this long for the leader to say whether it was counted.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open queue.
 pub(super) struct QueueHandle {
@@ -164,16 +161,14 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Result<(), Errno> {
         let wait = flags as i32 & libc::O_NONBLOCK == 0;
-        let passing = tokio::task::spawn_local(pass(self.meta.clone(), name, wait, caller.clone()));
-        let interrupted = async {
-            caller.any_signal().await;
-            tokio::time::sleep(WITHDRAWAL_TIMEOUT).await;
-        };
         tokio::select! {
             biased;
-            passed = passing => passed.unwrap_or(Err(Errno::EIO)),
-            () = interrupted => Err(Errno::EINTR),
+            reached = self.meta.await_leader(caller) => reached?,
+            () = caller.any_signal() => return Err(Errno::EINTR),
         }
+        // From now on only the leader can say whether the party was counted.
+        caller.note_effect();
+        pass(self.meta.clone(), name, wait, caller.clone()).await
     }
 }
 

@@ -64,7 +64,8 @@ impl Contents {
             return Err(Errno::EINTR);
         }
         let op = WriteOp::Setattr { inode, change: wanted };
-        let answer = self.meta.write_unless(Some(change.generation), op.into(), is_abandoned).await;
+        let answer =
+            self.meta.write_unless(Some(change.generation), change.request(op, None), is_abandoned).await;
         node.forget_view();
         expect_attr(answer?.ok_or(Errno::EINTR)?, "a setattr")
     }

@@ -127,6 +127,10 @@ impl Fence {
 impl ZabFs {
     /// Refuses a change by a fenced process. The change must begin before the next `await`.
     pub(crate) async fn check_fence(&self, thread: u32, caller: &Interrupt) -> Result<(), Errno> {
+        // Until the horizon, a lease may allow the change without the leader.
+        if caller.is_unseen() && self.meta.until_horizon().is_zero() {
+            self.meta.await_leader(caller).await?;
+        }
         if self.lost_handles_of(thread, caller).await?.is_empty() { Ok(()) } else { Err(Errno::ESTALE) }
     }
 
@@ -144,6 +148,7 @@ impl ZabFs {
             }
             if self.engine.locks.binding().is_some() && !self.meta.is_session_valid() {
                 // The locks may be lost without the mount having heard of it.
+                caller.check_wanted()?;
                 backoff.wait().await;
                 continue;
             }
