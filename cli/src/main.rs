@@ -271,6 +271,9 @@ fn end_quietly_when_nobody_reads() {
 }
 
 fn main() -> ExitCode {
+    if let Some(watched) = fs_client::fuse::watchdog::run_if_invoked() {
+        return exit_code(watched.map(|()| ExitCode::SUCCESS).map_err(Into::into));
+    }
     if mount_helper::is_invoked() {
         return exit_code(mount_helper::run());
     }

@@ -5,6 +5,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use fs_client::fuse::Unmount;
 use fs_client::fuse::mount::{SYNC_PATIENCE, unmount};
+use fs_client::fuse::watchdog::abort_if_dead;
 use rustix::fs::{Mode, OFlags};
 use std::ffi::CString;
 use std::io::{self, ErrorKind};
@@ -33,7 +34,7 @@ impl UmountCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let mount = Mounted::at(&self.mountpoint)?;
         let shown = mount.path.display();
-        let is_live = !self.lazy && sync(&mount)?;
+        let is_live = !abort_if_dead(&mount.path) && !self.lazy && sync(&mount)?;
         let copy = is_live.then(|| copy_of(&mount.path)).flatten();
         let _keeper = (!is_live).then(|| keep_elsewhere(&mount.path));
         match unmount(&mount.path, if is_live { Unmount::IfIdle } else { Unmount::Detach }) {
@@ -66,7 +67,9 @@ fn sync(mount: &Mounted) -> anyhow::Result<bool> {
     // So the root of a mount looks that has never reached its cluster.
     let (path, is_placeholder) =
         (mount.path.clone(), |root: std::fs::Metadata| (root.nlink(), root.ctime()) == (1, 0));
-    if mount.ask(Duration::from_secs(1), move || path.metadata()).is_ok_and(is_placeholder) {
+    if mount.ask(Duration::from_secs(1), move || path.metadata()).is_ok_and(is_placeholder)
+        || abort_if_dead(&mount.path)
+    {
         return Ok(false);
     }
     match mount.read("sync", SYNC_PATIENCE) {

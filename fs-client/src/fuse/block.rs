@@ -9,8 +9,8 @@
     reason = "unshare(2) and the loop device's ioctls have no safe wrappers in our dependencies"
 )]
 
+use super::detached::{checked, detached_mount};
 use super::mount::{BLOCK_FILE_SYSTEM_TYPE, mount_syscall};
-use super::watchdog::{checked, detached_mount};
 use rustix::fs::{CWD, FileType, MemfdFlags, Mode, OFlags, makedev, memfd_create, mknodat, openat};
 use std::ffi::{CStr, CString};
 use std::fs::File;

@@ -32,6 +32,7 @@ use std::rc::Rc;
 pub mod abi;
 mod block;
 mod convoys;
+mod detached;
 pub mod dispatch;
 mod effects;
 pub mod encode;
@@ -56,7 +57,8 @@ pub(crate) mod spare;
 mod stats;
 mod submounts;
 pub mod waiting;
-pub(crate) mod watchdog;
+#[doc(hidden)]
+pub mod watchdog;
 
 pub use dispatch::{Dispatcher, Ended};
 pub use interrupt::Interrupt;

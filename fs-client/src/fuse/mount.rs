@@ -5,6 +5,7 @@ use super::fusermount;
 use super::init::{Granted, negotiate};
 use super::mountinfo::{MountInfo, top_at};
 use super::notify::Notifier;
+use super::watchdog::abort_if_dead;
 use crate::mount_flags::FlagChanges;
 use std::ffi::{CStr, CString};
 use std::fs::{File, OpenOptions};
@@ -319,7 +320,9 @@ pub fn detach_dead(mountpoint: &Path) -> Result<(), MountError> {
     for _ in 0..DEAD_MOUNTS_MAX {
         let top = top_at(mountpoint).map_err(failed(mountpoint, "read /proc/self/mountinfo"))?;
         let Some(top) = top.filter(MountInfo::is_zabfs) else { return Ok(()) };
+        abort_if_dead(mountpoint);
         match probe(mountpoint) {
+            None if abort_if_dead(mountpoint) => {}
             Some(Err(error)) if is_dead(&error) => {}
             Some(_) => {
                 return Err(MountError::AlreadyMounted {

@@ -3,8 +3,8 @@
 //! A descriptor of the root that is kept would make `umount` fail, or outlive it. The device does neither, and mounting it again
 //! gives the existing file system. That takes `CAP_SYS_ADMIN`.
 
+use super::detached::{detached_mount, detached_mount_with};
 use super::mount::Mount;
-use super::watchdog::{detached_mount, detached_mount_with};
 use crate::callers::Device;
 use rustix::fs::{FileType, Mode, makedev, mknodat};
 use std::ffi::CString;
