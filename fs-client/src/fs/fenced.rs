@@ -21,7 +21,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 
 /// A set of nodes that stand for ordinary ones. The default stands for the ordinary nodes themselves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ViewId {
     /// The number of the token's view.
     pub(crate) gate: Option<u64>,

@@ -1,6 +1,7 @@
 //! Names and attributes in `.zabfs`. The kernel checks owners and modes, as for any file.
 
 use super::nodes::{FIXED, Family, Node, Report};
+use super::sizes::for_kernel;
 use super::{ROOT, STATUS_PATIENCE};
 use crate::engine::rechecking;
 use crate::fs::{Answer, Right, UNCACHED, ZabFs};
@@ -42,8 +43,8 @@ impl ZabFs {
             }
             (Node::Named(Family::Services, service), _) => {
                 let id = EntryName::new(name)?;
-                self.instance(&service, &id).await?.ok_or(Errno::ENOENT)?;
-                Node::Instance(service, id)
+                let (instance, _) = self.instance(&service, &id).await?.ok_or(Errno::ENOENT)?;
+                return Ok(Reply::Entry(self.entry_with(Node::Instance(service, id), instance.permissions)));
             }
             (Node::Named(Family::Fenced, lock), token) => return self.enter_view(lock, token).await,
             (Node::WatchRoot, name) => self.watch_lookup(b"/", Some(self.config.root), name).await?,
@@ -57,8 +58,16 @@ impl ZabFs {
 
     /// One more lookup of a node. The kernel asks for current attributes before it relies on them.
     pub(super) fn special_entry(&self, node: Node) -> Entry {
+        let permissions = self.permissions_of(&node);
+        self.entry_with(node, permissions)
+    }
+
+    fn entry_with(&self, node: Node, Permissions { uid, gid, mode }: Permissions) -> Entry {
         let id = self.special.lookup(node.clone());
-        let attr = self.known_attr(id, &node);
+        let attr = for_kernel(&node, Attr { uid, gid, mode, ..self.known_attr(id, &node) });
+        if node.is_private() {
+            self.special.nodes.borrow_mut().note_found(id, &attr);
+        }
         self.offer_permissions(id, &attr);
         Entry { node: id, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
@@ -93,6 +102,9 @@ impl ZabFs {
         node: &Node,
     ) -> Result<Attr, Errno> {
         let attr = self.special_attr(request.node, node).await?;
+        if !node.is_directory() {
+            return Ok(self.for_stat(request.node, node, attr));
+        }
         self.settle_permissions(request, &attr).await.map(|_| attr)
     }
 
@@ -126,6 +138,7 @@ impl ZabFs {
         // O_TRUNC and `touch` mean nothing here and harm nothing.
         if change.mode.is_some() || change.uid.is_some() || change.gid.is_some() {
             let SetAttr { mode, uid, gid, .. } = *change;
+            self.special.nodes.borrow_mut().note_changed(id);
             let change = protocol::meta::SetAttr {
                 mode: mode.map(|mode| mode & 0o777),
                 uid,
@@ -134,7 +147,7 @@ impl ZabFs {
             };
             rechecking(async |_| self.change_permissions(request, node, &change).await).await?;
         }
-        Ok(Reply::Attributes(self.special_attr(id, node).await?, UNCACHED))
+        Ok(Reply::Attributes(for_kernel(node, self.special_attr(id, node).await?), UNCACHED))
     }
 
     /// EAGAIN if another mount has changed them meanwhile.

@@ -87,8 +87,10 @@ impl ZabFs {
         if !listing.fits_plus(&shown) {
             return false;
         }
-        let entry = item.node.clone().map(|node| self.special_entry(node));
+        let private = item.node.as_ref().filter(|node| node.is_private());
+        let entry = item.node.clone().filter(|_| private.is_none()).map(|node| self.special_entry(node));
         let inode = entry.map_or(item.inode, |entry| entry.node);
+        let inode = private.map_or(inode, |node| super::sizes::inode_number(inode, node).0);
         listing.push_plus(&DirectoryEntry { inode, ..shown }, entry.as_ref())
     }
 }

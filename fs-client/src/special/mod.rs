@@ -27,6 +27,7 @@ mod nodes;
 mod queues;
 mod replay;
 mod services;
+mod sizes;
 mod text;
 mod watches;
 
@@ -149,12 +150,23 @@ impl ZabFs {
         };
         match operation {
             Operation::Lookup { name } => self.special_lookup(id, node, name).await,
+            // Only `lseek` names its handle, and it would use the kernel's size. Opening to append tolerates this error.
+            Operation::GetAttr { handle: Some(handle) } if !node.is_directory() => {
+                let What::Value(value) = &self.special_handle(handle)?.what else {
+                    return Err(Errno(libc::ESPIPE));
+                };
+                let attr = sizes::for_kernel(&node, self.special_attr(id, &node).await?);
+                Ok(Reply::Attributes(protocol::Attr { size: value.len() as u64, ..attr }, UNCACHED))
+            }
             Operation::GetAttr { .. } => {
                 Ok(Reply::Attributes(self.special_stat(request, &node).await?, UNCACHED))
             }
             Operation::Statx { .. } => Ok(Reply::Statx(self.special_stat(request, &node).await?, UNCACHED)),
             Operation::SetAttr(change) => self.special_setattr(request, &node, &change).await,
             Operation::Open { flags, .. } => {
+                if flags as i32 & libc::O_TRUNC != 0 {
+                    self.special.nodes.borrow_mut().note_changed(id);
+                }
                 self.special_open(request, node, flags, interrupt).await.map(Reply::Opened)
             }
             // Every other name that can be opened exists already.
@@ -170,8 +182,9 @@ impl ZabFs {
             }
             Operation::Read { handle, offset, size, flags, lock_owner } => {
                 match &self.special_handle(handle)?.what {
-                    // The kernel reads for its page cache, and would drop what is beyond the file's size.
-                    What::Queue(_) | What::Watch(_) if lock_owner.is_none() => Err(Errno::EINVAL),
+                    What::Value(_) => self.special_read(handle, offset, size).await,
+                    // The kernel reads for its page cache, which would keep the answer.
+                    _ if lock_owner.is_none() => Err(Errno::EINVAL),
                     What::Queue(queue) => {
                         queue.note_reader(request.pid);
                         queue.feed.read(size, flags, &interrupt, || self.start_consuming(queue)).await
@@ -352,6 +365,7 @@ impl ZabFs {
     }
 
     fn special_opened(&self, number: u64, node: u64, what: What) -> Opened {
+        let node = self.special.node(node).map_or(node, |known| sizes::inode_number(node, &known).0);
         self.handles.insert(number, Handle::Special(Rc::new(SpecialHandle::new(what).on(number, node))));
         Opened { handle: number, flags: fopen::DIRECT_IO | fopen::NOFLUSH }
     }

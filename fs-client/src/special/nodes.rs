@@ -2,14 +2,14 @@
 
 use crate::fs::ViewId;
 use protocol::coordination::Kind;
-use protocol::{EntryName, InodeId};
+use protocol::{Attr, EntryName, InodeId};
 use std::collections::BTreeMap;
 
 /// First node id that is handed out. Listings without attributes show it for every name.
 pub(super) const FIRST: u64 = InodeId::LOCAL_BASE + 1024;
 
 /// A directory of `.zabfs` in which any name can be looked up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Family {
     Locks,
     RwLocks,
@@ -36,7 +36,7 @@ impl Family {
 }
 
 /// A file with a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Report {
     Status,
     Waiting,
@@ -50,7 +50,7 @@ pub(crate) enum Report {
 }
 
 /// A name below `watch/`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Watched {
     /// From the root of the mount.
     pub(super) path: Vec<u8>,
@@ -59,7 +59,7 @@ pub(crate) struct Watched {
 }
 
 /// What a node id stands for.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Node {
     Root,
     Report(Report),
@@ -86,6 +86,11 @@ impl Node {
             _ => (super::NAME.to_vec(), FIXED.iter().find(|(_, node)| node == self)?.0),
         };
         Some([&parent[..], b"/", name].concat())
+    }
+
+    /// Whether each lookup gets [a node of its own](super::sizes).
+    pub(super) fn is_private(&self) -> bool {
+        matches!(self, Self::Named(..) | Self::Instance(..)) && !self.is_directory()
     }
 
     pub(super) fn is_directory(&self) -> bool {
@@ -127,6 +132,8 @@ pub(super) const FIXED: [(&[u8], Node); 17] = [
 pub(super) struct Nodes {
     ids: BTreeMap<Node, u64>,
     nodes: BTreeMap<u64, (Node, u64)>,
+    /// The owners and mode with which each private node was found, until the kernel changes them or the size.
+    found: BTreeMap<u64, (u32, u32, u32)>,
     made: u64,
 }
 
@@ -142,12 +149,32 @@ impl Nodes {
         if let Some(id) = fixed_id(&node) {
             return id;
         }
+        if node.is_private() {
+            self.ids.remove(&node);
+        }
         let id = *self.ids.entry(node.clone()).or_insert_with(|| {
             self.made += 1;
             FIRST + self.made
         });
         self.nodes.entry(id).or_insert((node, 0)).1 += 1;
         id
+    }
+
+    pub(super) fn note_found(&mut self, id: u64, attr: &Attr) {
+        self.found.insert(id, (attr.uid, attr.gid, attr.mode));
+    }
+
+    pub(super) fn note_changed(&mut self, id: u64) {
+        self.found.remove(&id);
+    }
+
+    /// Whether the kernel has these owners and this mode, and the size that it was given.
+    pub(super) fn is_as_found(&mut self, id: u64, attr: &Attr) -> bool {
+        let is_same = self.found.get(&id) == Some(&(attr.uid, attr.gid, attr.mode));
+        if !is_same {
+            self.note_changed(id);
+        }
+        is_same
     }
 
     pub(super) fn id(&self, node: &Node) -> Option<u64> {
@@ -160,6 +187,7 @@ impl Nodes {
         if *references == 0 {
             self.ids.remove(node);
             self.nodes.remove(&id);
+            self.found.remove(&id);
         }
     }
 
@@ -179,7 +207,7 @@ mod tests {
     #[test]
     fn a_name_keeps_its_node_while_the_kernel_refers_to_it() {
         let mut nodes = Nodes::default();
-        let name = Node::Named(Family::Locks, EntryName::new("a").expect("legal"));
+        let name = Node::Named(Family::Services, EntryName::new("a").expect("legal"));
         let id = nodes.lookup(name.clone());
         assert_eq!(nodes.lookup(name.clone()), id);
         nodes.forget(id, 1);

@@ -92,7 +92,7 @@ impl Kernel {
     }
 
     /// Has the kernel drop the node's attributes; never blocks. It fails only when the mount is gone, and with it the cache.
-    pub(in crate::fs) fn invalidate_attributes(&self, node: u64) -> Known {
+    pub(crate) fn invalidate_attributes(&self, node: u64) -> Known {
         if let Some(model) = self.model.get() {
             return model.invalidate_attributes(node);
         }
