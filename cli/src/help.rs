@@ -12,7 +12,7 @@ pub(crate) static VERSION: LazyLock<String> = LazyLock::new(|| version(env!("ZAB
 /// Every command, by task.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Set up", &["dev", "bootstrap", "join", "leave", "init"]),
-    ("Use files", &["mount", "umount", "resume", "fs", "quota", "trash", "snapshot"]),
+    ("Use files", &["mount", "umount", "resume", "rescue", "fs", "quota", "trash", "snapshot"]),
     ("Serve objects and disks", &["s3", "nbd"]),
     ("Coordinate", &["lock", "locks", "elect", "queue", "watch", "inotify", "txn", "znode", "zookeeper"]),
     ("Monitor", &["status", "events", "doctor", "top", "dashboard", "bench"]),

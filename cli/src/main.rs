@@ -153,6 +153,9 @@ enum Command {
     ///
     /// Look first at what was lost: 'zabfs status' names the directory with the list and the saved files.
     Resume(ResumeCommand),
+    /// Deferred work that a mount could not commit, and has saved on this machine: list, restore, delete
+    #[command(subcommand)]
+    Rescue(mounts::RescueCommand),
     /// Files without a mount: ls, cat, put, get, rm, mkdir, mv, stat
     ///
     /// These need neither FUSE nor root. Paths in the cluster begin at its root, and calls are made as this process's user.
@@ -311,6 +314,7 @@ fn main() -> ExitCode {
         Command::Mount(command) => return mount_helper::exit_code(command.run()),
         Command::Umount(command) => command.run(),
         Command::Resume(command) => command.run(),
+        Command::Rescue(command) => command.run(),
         Command::Fs(command) => command.run(),
         Command::S3(command) => command.run(),
         Command::Nbd(command) => command.run(),

@@ -6,6 +6,7 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use fs_client::meta::monitor::Monitor;
 use fs_client::meta::status::ask_cluster;
+use fs_client::rescue::Saved;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
 use protocol::meta::ClusterStatus;
@@ -56,9 +57,10 @@ async fn ask_versions(endpoint: &Endpoint, status: &ClusterStatus) -> Option<Ver
 impl StatusCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let (client, notes) = self.client.resolve_with_warnings(&["admin", "client"])?;
+        let (client, mut notes) = self.client.resolve_with_warnings(&["admin", "client"])?;
         let identity = Identity::load(&client.identity)
             .with_context(|| format!("cannot use the certificate in {}", client.identity.display()))?;
+        notes.extend(Saved::reminders(&[], Some(&identity.me().cluster.to_string())));
         let asked = runtime::block_on_local(async {
             let endpoint = mount::bind(&client.metadata, identity)?;
             let asked = ask_cluster(&endpoint, &client.metadata, Duration::from_secs(self.wait)).await;

@@ -76,6 +76,11 @@ impl Connection {
         Ok(Self { endpoint, data, root: root?, read_only: me.limits.read_only })
     }
 
+    /// The id of the cluster.
+    pub(crate) fn cluster(&self) -> String {
+        self.endpoint.identity().me().cluster.to_string()
+    }
+
     /// Ends the connections, after the session.
     pub(crate) async fn close(&self, reason: &str) {
         self.endpoint.close(reason);

@@ -39,7 +39,8 @@ pub mod mount_options;
 mod net;
 mod os;
 pub mod remount;
-mod rescue;
+#[doc(hidden)]
+pub mod rescue;
 mod self_calls;
 pub mod sequence;
 #[doc(hidden)]

@@ -237,7 +237,9 @@ impl Session {
         };
         let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
         fs.set_cache_options(&cache);
-        fs.engine.files.enable_rescues(options.rescue_dir.clone());
+        let rescues = fs.engine.files.rescues();
+        rescues.enable(options.rescue_dir.clone(), connection.cluster());
+        rescues.reminders().await.iter().for_each(|reminder| tracing::warn!("{reminder}"));
         fs.set_behavior(Behavior {
             relatime: options.user_flags.has_relatime(),
             timeout: config.options.request_timeout,
@@ -262,6 +264,7 @@ impl Session {
 
     async fn end(self, mount: Mount, ended: Result<(), RunError>) -> Result<(), RunError> {
         self.monitoring.iter().for_each(tokio::task::JoinHandle::abort);
+        self.fs.leave();
         let settled = settle(&self.fs).await;
         drop(mount);
         self.connection.close("the mount ends").await;

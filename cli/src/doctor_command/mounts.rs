@@ -4,6 +4,7 @@ use super::Finding;
 use crate::mounts::Mounted;
 use fs_client::fuse::mount::BLOCK_FILE_SYSTEM_TYPE;
 use fs_client::fuse::mountinfo::{self, MountInfo};
+use fs_client::rescue::Saved;
 use protocol::text::escape_path;
 use std::path::Path;
 use std::time::Duration;
@@ -24,6 +25,9 @@ pub(super) fn check(cluster: Option<&str>) -> Vec<Finding> {
             findings.extend(judge(mount, &status, has_helper));
         }
     }
+    let cure = "Run 'zabfs rescue restore' or 'zabfs rescue delete' with that name.";
+    findings
+        .extend(Saved::reminders(&[], cluster).into_iter().map(|saved| Finding::warning(CHECK, saved, cure)));
     findings.extend(fstab(&std::fs::read_to_string("/etc/fstab").unwrap_or_default()));
     findings
 }

@@ -3,13 +3,15 @@
 //! | module | job |
 //! |---|---|
 //! | `umount` | `zabfs umount`, and the helper of umount(8) |
-//! | `resume` | `zabfs resume` |
+//! | `resume`, `rescue` | `zabfs resume`, `zabfs rescue` |
 //! | `shutdown` | what makes systemd unmount them in time |
 
+mod rescue;
 mod resume;
 pub(crate) mod shutdown;
 pub(crate) mod umount;
 
+pub(crate) use rescue::RescueCommand;
 pub(crate) use resume::ResumeCommand;
 pub(crate) use umount::UmountCommand;
 

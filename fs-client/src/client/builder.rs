@@ -148,7 +148,7 @@ impl Builder {
             Settings { root, read_only, name, cache: self.cache, outlasts_silence: self.outlasts_silence },
             Policy::of_machine(),
         );
-        vfs.enable_rescues();
+        vfs.enable_rescues(connection.cluster());
         // If the caller is gone, so is the last handle, which ends the queue.
         let _ = ready.send(Ok(root));
         let closed = queue.serve(vfs).await;

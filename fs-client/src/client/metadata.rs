@@ -32,7 +32,7 @@ impl FileType {
 
 /// The attributes of a file at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Metadata(pub(super) Attr);
+pub struct Metadata(pub(crate) Attr);
 
 impl Metadata {
     /// The kind of the file.

@@ -45,7 +45,11 @@ pub use read_dir::{DirEntry, ReadDir};
 
 use crate::data::DataClient;
 use error::Context;
+use protocol::meta::{MetaReply, ReadOp};
+use protocol::{Errno, InodeId};
+use std::ffi::OsString;
 use std::ops::Deref;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::rc::Rc;
 use thread::Link;
@@ -71,7 +75,7 @@ impl Client {
     pub(crate) fn start_here(data: Rc<DataClient>, cache: CacheMode) -> Self {
         let (link, queue) = Link::new();
         let settings = vfs::Settings {
-            root: protocol::InodeId::ROOT,
+            root: InodeId::ROOT,
             read_only: false,
             name: String::new(),
             cache,
@@ -82,7 +86,7 @@ impl Client {
             settings,
             crate::engine::permissions::Policy::default(),
         )));
-        Self { root: Dir::new(link, protocol::InodeId::ROOT, Credentials::new(0, 0).umask(0)) }
+        Self { root: Dir::new(link, InodeId::ROOT, Credentials::new(0, 0).umask(0)) }
     }
 
     /// The same session, with calls made as another user. The servers trust these ids, as they trust those of a mount.
@@ -103,6 +107,21 @@ impl Client {
             Ok(())
         };
         self.root.caller().call(Order::Tree { changes: false }, 0, resume).await.context("resume")
+    }
+
+    /// One path of an inode from the client's root; `None` if it has none there.
+    pub(crate) async fn path_of(&self, inode: InodeId) -> Result<Option<PathBuf>> {
+        let root = self.root.caller().directory;
+        let find = async move |call: vfs::Call<'_>| {
+            let path = async |inode| match call.meta().read(ReadOp::Path(inode)).await.map_err(Errno::from) {
+                Ok(MetaReply::Bytes(path)) => Ok(Some(PathBuf::from(OsString::from_vec(path)))),
+                Ok(_) | Err(Errno::ENOENT | Errno::ESTALE) => Ok(None),
+                Err(errno) => Err(errno),
+            };
+            let paths = path(inode).await?.zip(path(root).await?);
+            Ok(paths.and_then(|(path, root)| Some(PathBuf::from("/").join(path.strip_prefix(root).ok()?))))
+        };
+        self.root.caller().call(Order::Tree { changes: false }, 0, find).await.context("find a path")
     }
 
     /// The runtime of the engine's thread. Calls of its tasks wake no other thread. They must not block it.

@@ -182,6 +182,7 @@ impl ZabFs {
     /// This process takes the mount away, and syncs afterwards.
     pub(crate) fn leave(&self) {
         self.state.is_leaving.set(true);
+        self.engine.files.take_precautions();
     }
 
     /// It is mounted, and the kernel can be told something.
@@ -536,6 +537,7 @@ impl Filesystem for ZabFs {
     }
 
     async fn unmounting(self: Rc<Self>) {
+        self.engine.files.take_precautions();
         if !self.state.is_leaving.get() {
             // The kernel takes no error. It is in the log, and the exit status has it.
             let _ = self.sync_in_time().await;

@@ -1,6 +1,7 @@
 //! What is left of dropped work: files to save, and a list of the changes. Pure.
 
-use crate::core::behind::{DroppedChange, Place};
+use super::manifest::{Contents, Item, Work};
+use crate::core::behind::{Dropped, DroppedChange, Place, Unsent};
 use bytes::Bytes;
 use protocol::InodeId;
 use protocol::text::escape_word;
@@ -8,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 const PREFACE: &str = "\
-# A zabfs mount had acknowledged this work, and lost its session before the cluster confirmed it.
+# A zabfs mount had acknowledged this work, and ended or lost its session before the cluster confirmed it.
 # A first part of the changes may have arrived all the same. Paths are from the root of the cluster.
 # whole/ has complete files. parts/ has only the listed bytes of files whose other bytes are in the cluster.
 ";
@@ -23,6 +24,7 @@ pub(crate) struct Remnant {
     pub(super) runs: Vec<(u64, Bytes)>,
     /// Whatever is not in the runs is zero.
     is_whole: bool,
+    was_growing: bool,
 }
 
 impl Remnant {
@@ -34,12 +36,17 @@ impl Remnant {
     ) -> Self {
         let is_inline = inline.is_some();
         let runs: Vec<_> = inline.map(|bytes| (0, bytes.into())).into_iter().chain(buffered).collect();
-        let mut remnant = Self { inode, place, size, runs, is_whole: is_inline };
+        let mut remnant = Self { inode, place, size, runs, is_whole: is_inline, was_growing: false };
         let ranges = remnant.ranges();
         remnant.is_whole |=
             size == 0 || ranges.first().is_some_and(|(start, end)| *start == 0 && *end >= size);
         remnant.size = ranges.last().map_or(size, |(_, end)| size.max(*end));
         remnant
+    }
+
+    /// If the mount's write lease covers the size.
+    pub(crate) fn growing(self, was_growing: bool) -> Self {
+        Self { was_growing, ..self }
     }
 
     /// The starts and ends of what the runs cover.
@@ -63,8 +70,9 @@ impl Remnant {
 }
 
 /// Everything that is left of one loss.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Remains {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Remains {
+    pub(super) inodes: Vec<Unsent>,
     pub(super) files: Vec<Remnant>,
     pub(super) changes: Vec<DroppedChange>,
     /// The paths that the leader has named.
@@ -72,6 +80,55 @@ pub(super) struct Remains {
 }
 
 impl Remains {
+    /// `remnant` gives what the client has of a file with this size and inline bytes.
+    pub(crate) fn new(
+        Dropped { mut inodes, changes }: Dropped,
+        remnant: impl Fn(InodeId, Place, (u64, Option<Vec<u8>>)) -> Remnant,
+    ) -> Self {
+        let written = inodes.iter_mut().filter(|unsent| unsent.lacks_bytes);
+        let files = written
+            .filter_map(|unsent| Some(remnant(unsent.inode, unsent.place.clone(), unsent.file.take()?)))
+            .collect();
+        Self { inodes, files, changes, anchors: BTreeMap::new() }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inodes.is_empty()
+    }
+
+    /// What a restore needs. `saved` has the name under which each file is saved.
+    pub(super) fn work(&self, saved: &[Vec<u8>]) -> Work {
+        let contents = |(file, name): (&Remnant, &Vec<u8>)| {
+            let ranges = (!file.is_whole).then(|| file.ranges());
+            (
+                file.inode,
+                Contents { file: name.clone(), size: file.size, ranges, was_growing: file.was_growing },
+            )
+        };
+        let mut contents: BTreeMap<_, _> = self.files.iter().zip(saved).map(contents).collect();
+        let item = |unsent: &Unsent| Item {
+            path: self.path(&unsent.place),
+            attr: unsent.attr,
+            name: unsent.name.as_ref().map(|(parent, name)| (*parent, name.as_bytes().to_vec())),
+            creation: unsent.creation.clone(),
+            contents: contents.remove(&unsent.inode),
+        };
+        let is_left = |change: &&DroppedChange| {
+            ["unlink", "rmdir", "link", "setxattr", "removexattr"].contains(&change.verb)
+        };
+        Work {
+            items: self.inodes.iter().map(item).collect(),
+            unrepeated: self.changes.iter().filter(is_left).map(|change| self.describe(change)).collect(),
+        }
+    }
+
+    fn describe(&self, DroppedChange { verb, places, detail }: &DroppedChange) -> String {
+        let words =
+            places.iter().map(|place| self.path(place)).chain((!detail.is_empty()).then(|| detail.clone()));
+        let words: Vec<String> = words.map(|word| escape_word(&word).to_string()).collect();
+        format!("{verb} {}", words.join(" "))
+    }
+
     /// From the root of the cluster, or from a directory whose path is not known.
     pub(super) fn path(&self, place: &Place) -> Vec<u8> {
         let unknown = || format!("/inode-{}", place.anchor).into_bytes();
@@ -87,13 +144,8 @@ impl Remains {
     /// The list. `saved` has the name under which each file is saved.
     pub(super) fn list(&self, saved: &[Vec<u8>]) -> String {
         let mut text = format!("{PREFACE}\n# Dropped changes, oldest first\n");
-        for DroppedChange { verb, places, detail } in &self.changes {
-            let words = places
-                .iter()
-                .map(|place| self.path(place))
-                .chain((!detail.is_empty()).then(|| detail.clone()));
-            let words: Vec<String> = words.map(|word| escape_word(&word).to_string()).collect();
-            _ = writeln!(text, "{verb} {}", words.join(" "));
+        for change in &self.changes {
+            _ = writeln!(text, "{}", self.describe(change));
         }
         text += "\n# Files with dropped writes: path, where it is saved, bytes\n";
         for (file, saved) in self.files.iter().zip(saved) {
@@ -134,7 +186,7 @@ mod tests {
     #[test]
     fn the_list_has_one_line_for_each_file_whatever_its_name() {
         let files = vec![remnant(9, None, &[(1, b"x"), (5, b"yz")])];
-        let remains = Remains { files, changes: Vec::new(), anchors: [(InodeId(1), b"/".to_vec())].into() };
+        let remains = Remains { files, anchors: [(InodeId(1), b"/".to_vec())].into(), ..Remains::default() };
         let list = remains.list(&[b"parts/inode-2".to_vec()]);
         let last = list.lines().last().expect("a line");
         assert!(last.starts_with("file /a") && last.ends_with("b parts/inode-2 1..2,5..7"), "{last}");

@@ -422,7 +422,8 @@ impl ZabFs {
     }
 
     async fn status_text(&self) -> String {
-        let status = self.current_status().await;
+        let (status, reminders) =
+            futures_util::future::join(self.current_status(), self.engine.files.rescues().reminders()).await;
         let reached = status.is_some();
         let cluster =
             text::status(reached, status.or_else(|| self.meta.last_status().map(into_stale)).as_ref());
@@ -431,6 +432,7 @@ impl ZabFs {
             + &text::cache(self.meta.cache_usage())
             + &text::mode(self.meta.behind_usage(), self.engine.files.buffered_bytes())
             + &self.stop_text()
+            + &reminders.into_iter().map(|reminder| reminder + "\n").collect::<String>()
             + self.kernel.limitations().describe_sync()
             + &self.kernel.limitations().describe()
     }

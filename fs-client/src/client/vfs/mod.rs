@@ -104,8 +104,8 @@ impl Vfs {
         })
     }
 
-    pub(super) fn enable_rescues(&self) {
-        self.engine.files.enable_rescues(None);
+    pub(super) fn enable_rescues(&self, cluster: String) {
+        self.engine.files.rescues().enable(None, cluster);
     }
 
     /// Lists a call that has left the queue.

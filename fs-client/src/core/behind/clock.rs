@@ -41,6 +41,11 @@ impl Clock {
         self.time != Timestamp::default()
     }
 
+    /// The time of the mount's newest change.
+    pub(super) fn last(&self) -> Timestamp {
+        self.last
+    }
+
     /// The mount has seen a change of this time.
     pub(super) fn raise(&mut self, time: Timestamp) {
         self.last = self.last.max(time);

@@ -3,7 +3,7 @@
 use super::Behind;
 use protocol::batch::Deferred;
 use protocol::meta::{SetAttr, WriteOp};
-use protocol::{EntryName, FileKind, InodeId};
+use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Deepest path that is reported.
@@ -21,6 +21,12 @@ pub(crate) struct Place {
 pub(crate) struct Unsent {
     pub(crate) inode: InodeId,
     pub(crate) place: Place,
+    /// As the changes leave it. A later ctime than this one is that of somebody else's change.
+    pub(crate) attr: Attr,
+    /// One of its names, if that is known.
+    pub(crate) name: Option<(InodeId, EntryName)>,
+    /// If the changes create it: the target of a symbolic link, or nothing.
+    pub(crate) creation: Option<Vec<u8>>,
     /// Those changes include its creation, or writes to it.
     pub(crate) lacks_bytes: bool,
     /// Of a regular file that still has a name: its size without its buffer, and its bytes if it is inline or staged.
@@ -85,6 +91,11 @@ impl Behind {
         let written: BTreeSet<InodeId> = changes().filter_map(written).collect();
         let staged: BTreeMap<_, _> =
             self.stream.all().flat_map(|pending| pending.staged.iter().cloned()).collect();
+        let creation = |change: &Deferred| match &change.op {
+            WriteOp::Create { node, .. } => Some((change.created?, node.target.clone())),
+            _ => None,
+        };
+        let mut creations: BTreeMap<_, _> = changes().filter_map(creation).collect();
         let mut inodes = Vec::new();
         for (inode, lease) in &self.leases {
             if lease.buffered_since.is_some() || !self.is_committed(lease.changed_in) {
@@ -93,6 +104,9 @@ impl Behind {
                 inodes.push(Unsent {
                     inode: *inode,
                     place: self.locate(*inode),
+                    attr: Attr { ctime: lease.attr.ctime.max(self.clock.last()), ..lease.attr },
+                    name: lease.names.first().cloned(),
+                    creation: creations.remove(inode),
                     lacks_bytes: lease.buffered_since.is_some() || written.contains(inode),
                     file: is_file.then(|| (lease.attr.size, bytes())),
                 });

@@ -37,9 +37,7 @@ mod tests;
 mod xattrs;
 
 pub(crate) use extents::Extents;
-#[cfg(test)]
-pub(crate) use loss::Unsent;
-pub(crate) use loss::{Dropped, DroppedChange, Place};
+pub(crate) use loss::{Dropped, DroppedChange, Place, Unsent};
 pub(crate) use predict::{Prediction, Verdict};
 pub(crate) use staging::Staged;
 pub(crate) use stream::Step;

@@ -112,7 +112,15 @@ fn a_file_whose_deferred_bytes_are_dropped_takes_no_more() {
         written.dirty.set(true);
         other.dirty.set(true);
         let place = Place { anchor: written.inode(), names: Vec::new() };
-        let unsent = Unsent { inode: written.inode(), place, lacks_bytes: true, file: None };
+        let unsent = Unsent {
+            attr: crate::engine::testing::attr(0, 0),
+            name: None,
+            creation: None,
+            inode: written.inode(),
+            place,
+            lacks_bytes: true,
+            file: None,
+        };
         engine.files.lose_work(Dropped { inodes: vec![unsent], changes: Vec::new() });
         assert_eq!((written.check_change(), other.check_change()), (Err(Errno::EIO), Ok(())));
     });

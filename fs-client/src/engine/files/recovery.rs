@@ -7,11 +7,10 @@ use super::{Files, Lost, OpenFile};
 use crate::core::behind::Dropped;
 use crate::meta::MetaFailure;
 use crate::mount_options::ErrorMode;
-use crate::rescue::Remnant;
+use crate::rescue::{Remains, Remnant, Rescues};
 use protocol::presence::Stop;
 use protocol::{Errno, mutant};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::rc::Rc;
 use tokio::task::JoinSet;
 
@@ -23,9 +22,16 @@ impl Files {
         self.error_mode.set(mode);
     }
 
-    /// From now on dropped work is saved on the local disk, in `chosen` or a default place.
-    pub(crate) fn enable_rescues(&self, chosen: Option<PathBuf>) {
-        self.rescues.enable(chosen);
+    pub(crate) fn rescues(&self) -> &Rescues {
+        &self.rescues
+    }
+
+    /// The process is to end. From now on the local disk has a copy of its deferred work.
+    pub(crate) fn take_precautions(self: &Rc<Self>) {
+        let files = self.clone();
+        tokio::task::spawn_local(async move {
+            files.rescues.take_precautions(|| files.remains(files.meta.uncommitted())).await
+        });
     }
 
     pub(in crate::engine) fn lose_session(&self) {
@@ -92,23 +98,25 @@ impl Files {
         tracing::error!(
             "deferred changes of {count} files and directories may be lost with the session; {consequence}"
         );
-        self.start_rescue(dropped);
+        self.rescues.start(self.remains(dropped));
         self.discard_buffers();
     }
 
     /// To be called while the buffers are still there.
-    fn start_rescue(&self, dropped: Dropped) {
-        self.rescues.start(dropped, |inode, place, (size, inline)| {
-            let size = self.nodes.get(inode).lease.get().size(size);
+    fn remains(&self, dropped: Dropped) -> Remains {
+        Remains::new(dropped, |inode, place, (size, inline)| {
+            let node = self.nodes.get(inode);
+            let size = node.lease.get().size(size);
             Remnant::new((inode, place), (size, inline), self.buffers.borrow().unsent(inode))
-        });
+                .growing(node.lease.owns_size())
+        })
     }
 
     /// The engine ends. Saves the work that no server has taken, and waits for that.
     pub(in crate::engine) async fn finish_rescues(&self) {
         let dropped = self.meta.uncommitted();
         if !dropped.inodes.is_empty() {
-            self.start_rescue(dropped);
+            self.rescues.start(self.remains(dropped));
         }
         self.rescues.finish().await;
     }

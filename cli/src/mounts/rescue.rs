@@ -1,0 +1,150 @@
+//! `zabfs rescue`.
+
+use crate::client_arguments::ClientArguments;
+use crate::runtime;
+use crate::znode_session::until_signal;
+use anyhow::{Context as _, bail, ensure};
+use clap::{Args, Subcommand};
+use fs_client::client::{CacheMode, Client};
+use fs_client::rescue::Saved;
+use protocol::identity::Identity;
+use protocol::text::{escape, escape_message, escape_path};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RescueCommand {
+    /// List the work that this user's mounts have saved on this machine
+    List {
+        #[command(flatten)]
+        place: Place,
+        /// As JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Bring saved work into the cluster, and delete the copy if all of it is there
+    ///
+    /// A file that has changed since is never overwritten. It is named, the copy stays, and the exit status is 1.
+    Restore {
+        #[command(flatten)]
+        place: Place,
+        /// As 'zabfs rescue list' shows it, or its directory
+        name: PathBuf,
+    },
+    /// Delete saved work for good
+    Delete {
+        #[command(flatten)]
+        place: Place,
+        /// As 'zabfs rescue list' shows it, or its directory
+        name: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Place {
+    #[command(flatten)]
+    client: ClientArguments,
+    /// Look there too, as for a mount that ran in a container; may be repeated
+    #[arg(long, value_name = "DIR")]
+    rescue_dir: Vec<PathBuf>,
+}
+
+impl RescueCommand {
+    pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        match self {
+            Self::List { place, json } => list(&place.all()?, json)?,
+            Self::Restore { place, name } => restore(&place.client, place.find(&name)?)?,
+            Self::Delete { place, name } => delete(place.find(&name)?)?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl Place {
+    fn all(&self) -> anyhow::Result<Vec<Saved>> {
+        for directory in &self.rescue_dir {
+            directory.read_dir().with_context(|| format!("cannot read {}", escape_path(directory)))?;
+        }
+        Ok(Saved::all(&self.rescue_dir))
+    }
+
+    fn find(&self, name: &Path) -> anyhow::Result<Saved> {
+        let mut named: Vec<_> = self.all()?.into_iter().filter(|saved| saved.name() == name).collect();
+        ensure!(named.len() < 2, "several directories are named {}; give the whole path", escape_path(name));
+        let unknown =
+            || format!("{} is no saved work of this user; see 'zabfs rescue list'", escape_path(name));
+        named.pop().or_else(|| Saved::at(name)).with_context(unknown)
+    }
+}
+
+fn list(all: &[Saved], json: bool) -> anyhow::Result<()> {
+    let time = |saved: &Saved| humantime::format_rfc3339_seconds(saved.time()).to_string();
+    if json {
+        let row = |saved: &Saved| {
+            serde_json::json!({
+                "name": saved.name().to_string_lossy(),
+                "path": saved.path().to_string_lossy(),
+                "time": time(saved),
+                "cluster": saved.cluster(),
+                "mountpoint": saved.mountpoint(),
+                "files": saved.files(),
+            })
+        };
+        println!("{}", serde_json::to_string_pretty(&all.iter().map(row).collect::<Vec<_>>())?);
+    } else if all.is_empty() {
+        println!("no work is saved");
+    } else {
+        for saved in all {
+            let files =
+                saved.files().map_or("to be copied by hand".to_owned(), |count| format!("{count} files"));
+            println!(
+                "{}  {}  {files}  in {}",
+                escape_path(saved.name()),
+                time(saved),
+                escape_path(saved.path())
+            );
+        }
+    }
+    Ok(())
+}
+
+fn restore(arguments: &ClientArguments, saved: Saved) -> anyhow::Result<()> {
+    let identity = arguments.resolve(&["client", "admin"])?.identity;
+    let loaded = Identity::load(&identity)
+        .with_context(|| format!("cannot use the certificate in {}", escape_path(&identity)))?;
+    let (cluster, name) = (loaded.me().cluster.to_string(), escape_path(saved.name()).to_string());
+    if let Some(own) = saved.cluster().filter(|own| *own != cluster) {
+        bail!("{name} belongs to cluster {}, not to {cluster}", escape(own));
+    }
+    let builder = Client::builder(arguments.directory().unwrap_or_default()).servers(&arguments.metadata);
+    let root = loaded.scope().subtree.clone().unwrap_or_else(|| "/".to_owned());
+    let restored = runtime::block_on_local(async {
+        let client = builder
+            .identity(identity)
+            .root(root)
+            .cache(CacheMode::Strict)
+            .name("zabfs-rescue")
+            .connect()
+            .await?;
+        let restored = until_signal(saved.restore(&client)).await;
+        let closed = until_signal(client.close()).await;
+        let (restored, closed) = restored.zip(closed).context("interrupted; run it again")?;
+        let restored = restored.with_context(|| format!("cannot restore {name}"))?;
+        Ok(closed.map(|()| restored)?)
+    })?;
+    restored.unrepeated.iter().for_each(|change| println!("not repeated: {}", escape_message(change)));
+    restored.refused.iter().for_each(|refusal| eprintln!("not restored: {}", escape_message(refusal)));
+    println!("restored {} files", restored.files);
+    ensure!(
+        restored.refused.is_empty(),
+        "the copy stays; take what you need from it, then run 'zabfs rescue delete {name}'"
+    );
+    delete(saved)
+}
+
+fn delete(saved: Saved) -> anyhow::Result<()> {
+    let shown = escape_path(saved.path()).to_string();
+    saved.delete().with_context(|| format!("cannot delete {shown}"))?;
+    println!("deleted {shown}");
+    Ok(())
+}
