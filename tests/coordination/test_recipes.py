@@ -1,8 +1,11 @@
-"""The recipes of docs/use/COORDINATION.md, taken from that page."""
+"""The recipes of docs/use/COORDINATION.md, taken from that page. They run with bash, and with BusyBox's `sh` and `cat`."""
 
 import os
 import re
+import shlex
+import shutil
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,9 +15,13 @@ from support import TIMEOUT, wait_until
 MANUAL = (Path(__file__).parents[2] / "docs/use/COORDINATION.md").read_text()
 
 
-@pytest.fixture
-def recipe(spawn, tmp_path):
+@pytest.fixture(params=["bash", "sh"])
+def recipe(request, spawn, tmp_path, a):
     """Starts the script under a heading on a mount. `program` is the name and text of the one that it calls."""
+    if request.param == "sh":
+        for applet in ("sh", "cat"):
+            (tmp_path / applet).symlink_to(shutil.which("busybox"))
+    subprocess.run("rm -rf db etc nightly.*", shell=True, cwd=a, check=True)
 
     def start(heading, mount, program, **variables):
         found = re.search(rf"^### {heading}\n.*?```bash\n(.*?)```", MANUAL, re.DOTALL | re.MULTILINE)
@@ -23,7 +30,8 @@ def recipe(spawn, tmp_path):
         if not path.exists():
             path.write_text(f"#!/bin/bash\n{program[1]}\n")
             path.chmod(0o755)
-        return spawn(found[1].replace("/mnt/z", str(mount)), PATH=f"{tmp_path}:{os.environ['PATH']}", **variables)
+        script = shlex.join(["exec", request.param, "-c", found[1].replace("/mnt/z", str(mount))])
+        return spawn(script, PATH=f"{tmp_path}:{os.environ['PATH']}", **variables)
 
     return start
 

@@ -162,6 +162,23 @@ fn the_client_decides_nothing_at_random() {
 }
 
 #[test]
+fn only_callers_reads_the_proc_of_other_processes() {
+    let (source, mut faults) = (root().join("fs-client/src"), Vec::new());
+    for path in files_below(&source, &["rs"]).iter().filter(|path| !path.starts_with(source.join("callers")))
+    {
+        let text = fs::read_to_string(path).unwrap();
+        for (number, line) in production_lines(path, &text) {
+            let is_own =
+                |rest: &str| ["/self/", "/thread-self/", "/sys/"].iter().any(|own| rest.starts_with(own));
+            if !line.split("\"/proc").skip(1).all(is_own) {
+                faults.push(format!("{}:{number}: ask the module callers", shown(path)));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
+}
+
+#[test]
 fn no_file_is_too_long() {
     let mut faults = Vec::new();
     for path in sources() {

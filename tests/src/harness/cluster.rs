@@ -64,6 +64,9 @@ pub struct Settings {
     /// Mounts get these values of `-o cache` in turn, unless their own options name one.
     #[serde(default)]
     pub mount_caches: Vec<String>,
+    /// Each mount has a pid namespace of its own, as in a container.
+    #[serde(default)]
+    pub contains_mounts: bool,
     /// Further arguments of every server and mount.
     #[serde(default)]
     pub arguments: Vec<String>,
@@ -389,7 +392,9 @@ impl Cluster {
         if let Some(options) = &call.options {
             command.args(["-o", options]);
         }
-        let process = spawn_logged(&mut command, &log)?;
+        let spawn =
+            if self.settings()?.contains_mounts { super::process::spawn_contained } else { spawn_logged };
+        let process = spawn(&mut command, &log)?;
         let mut record = format!("{process} ").into_bytes();
         record.extend_from_slice(std::os::unix::ffi::OsStrExt::as_bytes(mountpoint.as_os_str()));
         let pid_file = self.layout.pid_file(&name);

@@ -157,6 +157,19 @@ pub fn spawn_logged(command: &mut Command, log: &Path) -> anyhow::Result<Process
     }
 }
 
+/// The same, as the first process of a new pid namespace.
+#[allow(unsafe_code, reason = "unshare(2) is not in std")]
+pub(super) fn spawn_contained(command: &mut Command, log: &Path) -> anyhow::Result<ProcessRef> {
+    let spawn = || {
+        // SAFETY: it takes an integer, and affects only the children of this thread.
+        if unsafe { libc::unshare(libc::CLONE_NEWPID) } != 0 {
+            return Err(io::Error::last_os_error()).context("create a pid namespace");
+        }
+        spawn_logged(command, log)
+    };
+    std::thread::scope(|scope| scope.spawn(spawn).join().expect("it does not panic"))
+}
+
 /// State letter and start time of a process.
 /// State of the first thread, number of threads, start time: fields 3, 20 and 22 of `/proc/PID/stat`.
 fn stat(pid: i32) -> Option<(char, u32, u64)> {

@@ -25,7 +25,11 @@ fn features(scene: &Scene) -> anyhow::Result<()> {
     std::fs::create_dir_all(scene.mount(&cluster, "setup")?.join("top/sub"))?;
     let options = Some("subtree=/top/sub".to_owned());
     cluster.mount(&MountCall { options, ..MountCall::at(&scene.scratch("subtree")?) })?;
-    finish(start(scene, &cluster, &["special_files", "lock_files", "command_line", "recipes"])?)
+    finish(start(
+        scene,
+        &cluster,
+        &["special_files", "ways_of_reading", "lock_files", "command_line", "recipes"],
+    )?)
 }
 
 fn failover(scene: &Scene) -> anyhow::Result<()> {

@@ -8,6 +8,7 @@ mod backup;
 mod balance;
 mod bit_rot;
 mod bounds;
+mod callers;
 mod coherence;
 mod config;
 mod coordination;
@@ -141,6 +142,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         deferral::TESTS,
         terms::TESTS,
         outages::TESTS,
+        callers::TESTS,
         quotas::TESTS,
         zookeeper::TESTS,
         coordination::TESTS,

@@ -17,6 +17,8 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::silence_costs_nothing", (90, 90), silence),
     ("outages::a_program_that_starts_meanwhile_hangs_nothing", (60, 60), exec),
     ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
+    ("outages::a_mount_that_is_told_to_end_saves_its_work_first", (90, 90), ending),
+    ("outages::a_mount_that_is_killed_with_its_watchdog_is_taken_over", (60, 60), zombie),
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
     ("outages::results_are_true_in_both_modes", (240, 600), results),
     ("outages::cached_pages_show_the_file", (240, 600), pages),
@@ -30,14 +32,14 @@ pub(crate) const TESTS: &[Row] = &[
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// A small cluster, a full mount with these further options, and a strict one.
-fn stage(scene: &Scene, options: &str) -> anyhow::Result<Stage> {
+pub(crate) fn stage(scene: &Scene, options: &str) -> anyhow::Result<Stage> {
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
     let first = scene.mount_with(&cluster, "a", &format!("cache=full,session_timeout=4,{options}"))?;
     Ok(Stage { mounts: [first, scene.mount(&cluster, "b")?], cluster })
 }
 
 /// The program and the cluster's directory.
-fn command(stage: &Stage) -> anyhow::Result<String> {
+pub(crate) fn command(stage: &Stage) -> anyhow::Result<String> {
     Ok(format!("{},{}", zabfs_binary()?.display(), stage.cluster.layout().dir().display()))
 }
 
@@ -57,6 +59,32 @@ fn loss(scene: &Scene) -> anyhow::Result<()> {
     let rescue = scene.dir().join("rescue").display().to_string();
     let stage = stage(scene, &format!("rescue_dir={rescue}"))?;
     stage.play("outages", "a_loss_stops_the_mount", &[&stage.first_mount()?, &command(&stage)?, &rescue])
+}
+
+fn ending(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    let arguments = [&command(&stage)?[..], &stage.pid(&Target::Server(Server::metadata(1)))?];
+    stage.play("endings", "the_copy_is_deleted_once_it_is_committed", &arguments)?;
+    let (_, server) = stage.cluster.find(&Target::Server(Server::metadata(1)))?;
+    let directory = stage.play_in("killed", "endings", "work_is_saved_before_the_kill", &arguments)?;
+    server.wait_gone(LIMIT)?;
+    stage.cluster.start(Server::metadata(1))?;
+    stage.cluster.wait_ready(LIMIT)?;
+    stage.play("endings", "saved_work_is_restored_without_overwriting", &[arguments[0], directory.trim()])?;
+    let (_, server) = stage.cluster.find(&Target::Server(Server::data(1)))?;
+    stage.play("endings", "a_log_is_saved", &[arguments[0], &server.pid().to_string()])?;
+    server.wait_gone(LIMIT)?;
+    stage.cluster.start(Server::data(1))?;
+    stage.play("endings", "the_log_is_completed", &arguments[..1])
+}
+
+fn zombie(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    stage.play(
+        "endings",
+        "a_zombie_is_aborted",
+        &[&command(&stage)?, &stage.pid(&Target::Server(Server::data(1)))?],
+    )
 }
 
 fn syncs(scene: &Scene) -> anyhow::Result<()> {

@@ -49,6 +49,11 @@ impl Scene {
         self.variant.has_threads
     }
 
+    /// Whether its mounts cannot see their callers.
+    pub(crate) fn is_contained(&self) -> bool {
+        self.variant.is_contained
+    }
+
     /// The test's own directory, on a local disk.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
@@ -96,6 +101,7 @@ impl Scene {
     pub(crate) fn stopped_cluster(&self, options: &Options) -> anyhow::Result<Cluster> {
         let mut options = options.clone();
         options.settings.mount_caches = self.variant.mode.mount_caches(self.seed);
+        options.settings.contains_mounts = self.is_contained();
         Cluster::create(&self.dir.join("cluster"), &options)
     }
 

@@ -17,8 +17,12 @@ pub(crate) const TESTS: &[Row] = &[("variants::fault_tests_run_as_users_run_zabf
 /// The modules with fault tests.
 const FAULTS: &[&str] = &["bit_rot::", "crash::", "disks::", "failover::", "power::", "recovery::"];
 
-const NEITHER: Variant = Variant { mode: Mode::Strict, has_threads: false };
-const BOTH: Variant = Variant { mode: Mode::Full, has_threads: true };
+/// The tests that also run contained: always, and with `--long`.
+const CONTAINED: &[&str] = &["callers::", "coherence::the_next_call"];
+const CONTAINED_IF_LONG: &[&str] = &["coherence::", "local::", "scenarios::the_kernel_caches"];
+
+const NEITHER: Variant = Variant { mode: Mode::Strict, has_threads: false, is_contained: false };
+const BOTH: Variant = Variant { mode: Mode::Full, has_threads: true, ..NEITHER };
 /// The tests of such a module get these in turn.
 const TURNS: [Variant; 4] =
     [BOTH, NEITHER, Variant { has_threads: false, ..BOTH }, Variant { has_threads: true, ..NEITHER }];
@@ -27,13 +31,21 @@ const TURNS: [Variant; 4] =
 pub(crate) struct Variant {
     pub(crate) mode: Mode,
     pub(crate) has_threads: bool,
+    /// Its mounts have pid namespaces of their own.
+    pub(crate) is_contained: bool,
 }
 
 impl Variant {
     /// The variants in which a test runs if `--cache` is `chosen`.
     pub(crate) fn of(name: &str, size: Size, chosen: Option<Mode>) -> Vec<Variant> {
         let Some(module) = FAULTS.iter().find(|module| name.starts_with(**module)) else {
-            return Mode::of(name, chosen).into_iter().map(|mode| Variant { mode, ..NEITHER }).collect();
+            let mut variants: Vec<_> =
+                Mode::of(name, chosen).into_iter().map(|mode| Variant { mode, ..NEITHER }).collect();
+            let mut contained = CONTAINED.iter().chain(CONTAINED_IF_LONG.iter().filter(|_| size != Size::Ci));
+            if contained.any(|prefix| name.starts_with(prefix)) {
+                variants.extend(variants.last().map(|last| Variant { is_contained: true, ..*last }));
+            }
+            return variants;
         };
         let usual = TURNS[names_in(module).take_while(|earlier| *earlier != name).count() % TURNS.len()];
         match chosen {
@@ -58,6 +70,7 @@ impl fmt::Display for Variant {
         if self.mode != Mode::Strict {
             write!(f, "/{}", self.mode)?;
         }
+        f.write_str(if self.is_contained { "/contained" } else { "" })?;
         f.write_str(if self.has_threads { "/threads" } else { "" })
     }
 }

@@ -1,0 +1,212 @@
+"""What everyday patterns cost on a mount with cache=full, in counts that do not depend on the machine's speed.
+
+A pattern prepares, yields, does ROUNDS rounds, and yields again. A budget has room for the leases and batches that end by time.
+"""
+
+import json
+import multiprocessing
+import os
+import subprocess
+from collections import namedtuple
+from collections.abc import Callable
+
+from deferral import sync
+from outages import zabfs
+from scenario import expect, main, sized, wait_until
+
+ROUNDS = 200
+Cost = namedtuple("Cost", "requests commits recalls searches grace_periods self_calls", defaults=[40, 10, 10, 5, 0, 0])
+PATTERNS: dict[Callable, Cost] = {}
+
+
+def budget(**counts):
+    return lambda pattern: PATTERNS.setdefault(pattern, Cost(**counts))
+
+
+def files(directory):
+    paths = [directory / str(number) for number in range(ROUNDS)]
+    for path in paths:
+        path.write_bytes(b"x" * 4096)
+    return paths
+
+
+def log(directory):
+    (directory / "log").write_bytes(b"x" * 100_000)
+    sync(directory)
+    return directory / "log"
+
+
+def append(path, count=ROUNDS):
+    with open(path, "ab", buffering=0) as file:
+        file.writelines([b"y" * 100] * count)
+
+
+@budget()
+def warm_stat(a, _):
+    path = a / "small"
+    path.touch()
+    yield
+    for _ in range(ROUNDS):
+        path.stat()
+    yield
+
+
+@budget(requests=8 * ROUNDS)
+def warm_read(a, _):
+    path = log(a)
+    yield path.read_bytes()
+    for _ in range(ROUNDS):
+        path.read_bytes()
+    yield
+
+
+@budget(requests=2 * ROUNDS)
+def absent_names(a, _):
+    yield
+    for number in range(ROUNDS):
+        (a / str(number)).exists()
+    yield
+
+
+@budget(requests=10 * ROUNDS, commits=ROUNDS // 2)
+def create(a, _):
+    yield
+    yield files(a)
+
+
+@budget(requests=2 * ROUNDS)
+def long_listing(a, b):
+    yield files(b)
+    yield [entry.stat() for entry in os.scandir(a)]
+
+
+@budget(requests=7 * ROUNDS, commits=ROUNDS // 2)
+def rename(a, _):
+    paths = files(a)
+    yield
+    yield [path.rename(path.with_suffix(".done")) for path in paths]
+
+
+@budget(requests=4 * ROUNDS, commits=ROUNDS // 2)
+def remove(a, _):
+    paths = files(a)
+    yield
+    yield [path.unlink() for path in paths]
+
+
+@budget(requests=15 * ROUNDS, commits=ROUNDS // 2)
+def replace(a, _):
+    yield
+    for _ in range(ROUNDS):
+        (a / "new").write_bytes(b"settings")
+        (a / "new").rename(a / "settings")
+    yield
+
+
+@budget(requests=3 * ROUNDS, commits=ROUNDS // 4)
+def append_alone(a, _):
+    path = log(a)
+    yield
+    yield append(path)
+
+
+@budget(requests=3 * ROUNDS, commits=ROUNDS // 4, grace_periods=5, self_calls=5)
+def append_beside_a_pager(a, _):
+    path = log(a)
+    with open(path, "rb") as pager:
+        yield pager.read()
+        yield append(path)
+
+
+@budget(requests=12 * ROUNDS, commits=2 * ROUNDS, grace_periods=ROUNDS + 10, self_calls=ROUNDS + 10)
+def append_beside_tail(a, _):
+    path = log(a)
+    with subprocess.Popen(["tail", "-c1", "-f", path], stdout=subprocess.PIPE) as tail:
+        assert tail.stdout
+        try:
+            yield tail.stdout.read(1)
+            yield append(path)
+        finally:
+            tail.kill()
+
+
+@budget(requests=3 * ROUNDS, commits=ROUNDS // 4, recalls=ROUNDS // 4)
+def append_after_a_reader_elsewhere(a, b):
+    path = log(a)
+    yield (b / "log").read_bytes()
+    yield append(path)
+
+
+def total(directory, name="request_duration_seconds_count"):
+    lines = (directory.parent / ".zabfs/metrics").read_text().splitlines()
+    found = [int(line.split()[-1]) for line in lines if line.startswith(f"zabfs_mount_{name}{{")]
+    assert found, name
+    return sum(found)
+
+
+def counts(directory, command):
+    sync(directory)
+    commits = json.loads(zabfs(command, "status", "--json").stdout)["revision"]
+    return Cost(total(directory), commits, *(total(directory, f"{name}_total") for name in Cost._fields[2:]))
+
+
+def is_warm(directory):
+    """What has just been changed and recalled gets no lease for a moment."""
+    before = total(directory)
+    for _ in range(50):
+        directory.stat()
+    return total(directory) - before < 25
+
+
+def spent(before, after):
+    return Cost(*(later - earlier for earlier, later in zip(before, after, strict=True)))
+
+
+def cached_readers_see_no_zeros(a, command):
+    """Returns the cost."""
+    path, count, opened = log(a), sized(300, 100_000), multiprocessing.Barrier(4)
+
+    def follow():
+        with open(path, "rb", buffering=0) as file:
+            file.read()
+            opened.wait(60)
+            while file.tell() < 100_000 + 100 * count:
+                expect(file.read(1 << 16).count(0), 0, "zeros in a read")
+
+    before = counts(a, command)
+    readers = [multiprocessing.Process(target=follow, daemon=True) for _ in range(3)]
+    for reader in readers:
+        reader.start()
+    opened.wait(60)
+    append(path, count)
+    for reader in readers:
+        reader.join()
+        expect(reader.exitcode, 0, "a reader's exit code")
+    return spent(before, counts(a, command))
+
+
+def all_patterns(a, b, command, sight):
+    for pattern in PATTERNS:
+        b.with_name(pattern.__name__).mkdir()
+    # First, because removals cause searches in the background.
+    cost = cached_readers_see_no_zeros(a, command)
+    print("three readers", cost)
+    expect((cost.searches <= 2, cost.grace_periods > 0), (True, sight == "seen"), f"few searches, and cached readers: {cost}")
+    excesses = []
+    for pattern, most in PATTERNS.items():
+        here, there = (side.with_name(pattern.__name__) for side in (a, b))
+        wait_until("the kernel caches the path", lambda here=here: is_warm(here))
+        steps = pattern(here, there)
+        next(steps)
+        before = counts(a, command)
+        next(steps)
+        cost = spent(before, counts(a, command))
+        steps.close()
+        print(pattern.__name__, cost)
+        for name, used, limit in zip(Cost._fields, cost, most, strict=True):
+            excesses += [f"{pattern.__name__}: {used} {name}, of {limit}"] * (used > limit)
+    assert not excesses, "\n".join(excesses)
+
+
+if __name__ == "__main__":
+    main(globals())

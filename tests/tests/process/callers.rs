@@ -1,0 +1,33 @@
+//! The mount is right, and cheap, whoever calls it. Each of these tests also runs contained.
+
+use cluster_tests::harness::{Server, Target};
+
+use crate::Row;
+use crate::outages::{command, stage};
+use crate::scene::Scene;
+
+pub(crate) const TESTS: &[Row] = &[
+    ("callers::a_rename_succeeds_once_and_its_target_is_usable", (120, 600), renames),
+    ("callers::after_eintr_nothing_has_happened", (90, 90), signals),
+    ("callers::everyday_patterns_stay_within_their_budgets", (120, 900), budgets),
+];
+
+fn renames(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    stage.play("callers", "workers_claim_each_job_once", &[])?;
+    stage.play("callers", "what_has_just_moved_is_usable", &[])
+}
+
+fn signals(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "rw")?;
+    stage.mounts.reverse();
+    let pid = |server| stage.pid(&Target::Server(server));
+    stage.play("callers", "a_timer_repeats_nothing", &[&pid(Server::metadata(1))?, &pid(Server::data(1))?])
+}
+
+fn budgets(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "session_timeout=10")?;
+    let sight = if scene.is_contained() { "unseen" } else { "seen" };
+    print!("{}", stage.play_in("budgets", "budgets", "all_patterns", &[&command(&stage)?, sight])?);
+    Ok(())
+}
