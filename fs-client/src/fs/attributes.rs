@@ -7,6 +7,7 @@ use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
+use crate::special::Node;
 use protocol::meta::{self, SetTime, Space};
 use protocol::name::NAME_MAX;
 use protocol::posix_acl::ACCESS_XATTR;
@@ -27,7 +28,7 @@ impl ZabFs {
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
         self.await_moves(request).await;
         let mut attr = self.attr(request.node).await?;
-        self.names.lending.note_size(request.node, attr.size);
+        self.sizes().note_size(request.node, attr.size);
         self.count_mapped_blocks(&mut attr);
         if self.is_correcting_size(request) {
             return Ok(attr);
@@ -39,7 +40,14 @@ impl ZabFs {
         Ok(attr)
     }
 
+    /// Those of a node in a view have that node as their inode.
     pub(crate) async fn attr(self: &Rc<Self>, node: u64) -> Result<Attr, Errno> {
+        if let Some(Node::Fenced(view, outside)) = self.special.node(node) {
+            self.views.check_open(view)?;
+            let mut attr = Box::pin(self.attr(outside)).await?;
+            self.count_mapped_blocks(&mut attr);
+            return Ok(Attr { inode: InodeId(node), ..attr });
+        }
         if node == ROOT_NODE {
             return self.root_attr().await;
         }

@@ -119,6 +119,7 @@ impl ZabFs {
     pub(in crate::fs) fn view_entry(&self, view: ViewId, node: u64, attr: Attr) -> Entry {
         let node = self.special.lookup(Node::Fenced(view, node));
         self.offer_permissions(node, &attr);
+        self.note_entry_size(node, &attr);
         Entry { node, generation: 0, attr, entry_valid: UNCACHED, attr_valid: UNCACHED }
     }
 
@@ -158,23 +159,12 @@ impl ZabFs {
             Passed(&self.views, request.unique)
         });
         let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
-        let answer = match operation {
-            // The ordinary inode gets nothing of these, and needs no correction.
-            Operation::GetAttr { .. } => {
-                self.stat(request).await.map(|attr| Reply::Attributes(attr, UNCACHED))
-            }
-            Operation::Statx { .. } => self.stat(request).await.map(|attr| Reply::Statx(attr, UNCACHED)),
-            _ => self.answer_here(request, operation, interrupt).await,
-        };
+        let answer = self.answer_here(request, operation, interrupt).await;
         if passed.is_some() {
             // The kernel has another inode for the ordinary path, and does not know that this one has changed.
             self.kernel.invalidate_attributes(request.node);
         }
-        let reply = match answer {
-            // A caller that looks at a twin has not reached the end of its path.
-            Ok(reply @ Reply::Attributes(..)) if view.twin.is_some() => reply,
-            answer => self.names.vanished.judge(request.pid, named, answer)?,
-        };
+        let reply = self.names.vanished.judge(request.pid, named, answer)?;
         // The kernel does not know that its names outside the view are the same ones.
         for (parent, name) in removed {
             let fs = self.clone();
@@ -205,7 +195,6 @@ impl ZabFs {
     /// No recall reaches the pages of a view, so its files bypass the page cache in every cache mode.
     fn opened_in_view(&self, opened: Opened) -> Opened {
         let Ok(file) = self.handles.file(opened.handle) else { return opened };
-        file.is_in_view.set(true);
         file.is_cached.set(false);
         file.reads_pages.set(false);
         file.count_reader();

@@ -5,7 +5,7 @@ use super::kernel::pages::FilePages;
 use crate::engine::{Listing, Lost, OpenFile};
 use crate::special::SpecialHandle;
 use protocol::{Errno, InodeId};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(crate) struct FileHandle {
     is_reader: Cell<bool>,
     /// The mount can see the thread that opened it, and reach the file.
     pub(super) is_seen: Cell<bool>,
-    /// It was opened below `.zabfs/fenced`, where the file has pages of its own.
-    pub(crate) is_in_view: Cell<bool>,
+    /// If it was opened in a view, where the file has pages of its own.
+    pub(super) view_pages: OnceCell<Rc<FilePages>>,
     /// The mount's count of filled pages when it was opened.
     pub(crate) opened_at_fill: Cell<u64>,
     /// Dirty pages were dropped because of a lost lock or session, and no fsync has made the mappings show the file again.
@@ -57,19 +57,18 @@ impl FileHandle {
             reads_pages: Cell::new(false),
             is_reader: Cell::new(false),
             is_seen: Cell::new(false),
-            is_in_view: Cell::new(false),
+            view_pages: OnceCell::new(),
             opened_at_fill: Cell::new(0),
             dropped_pages: Cell::new(false),
             tainted_by: RefCell::default(),
             accessed_at: Cell::default(),
         };
-        handle.count(1);
+        handle.count(&handle.pages, 1);
         Rc::new(handle)
     }
 
     /// Adds it to the file's counts of descriptors, or takes it out.
-    pub(super) fn count(&self, step: i32) {
-        let pages = &self.pages;
+    pub(super) fn count(&self, pages: &FilePages, step: i32) {
         for (count, applies) in [
             (&pages.opened, true),
             (&pages.readable, self.flags & libc::O_ACCMODE != libc::O_WRONLY),
@@ -85,6 +84,10 @@ impl FileHandle {
         let is_reader = self.reads_pages.get() && !self.is_cached.get();
         let step = i32::from(is_reader) - i32::from(self.is_reader.replace(is_reader));
         self.pages.readers.update(|count| count.strict_add_signed(step));
+    }
+
+    pub(crate) fn is_in_view(&self) -> bool {
+        self.view_pages.get().is_some()
     }
 
     pub(crate) fn inode(&self) -> InodeId {

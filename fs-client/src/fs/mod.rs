@@ -282,7 +282,7 @@ impl ZabFs {
             return Err(Errno(libc::ENODATA));
         }
         if let Some(node) = kernel::reach::privately_named(request, &operation) {
-            return Box::pin(self.look_up_private(request.pid, node)).await;
+            return Box::pin(self.look_up_private(node)).await;
         }
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
@@ -408,7 +408,7 @@ impl ZabFs {
                 // The kernel has locked the pages of a cached descriptor's write, and fills them itself.
                 let file = self.handles.file(write.handle).ok();
                 let is_direct = !file.as_ref().is_some_and(|file| file.is_cached.get());
-                let is_in_view = file.is_some_and(|file| file.is_in_view.get());
+                let is_in_view = file.is_some_and(|file| file.is_in_view());
                 if let Some(offset) = offset.filter(|_| !is_direct) {
                     let size = offset.saturating_add(write.data.len() as u64);
                     Box::pin(self.admit_size(node, size, &interrupt)).await?;
@@ -432,7 +432,7 @@ impl ZabFs {
                 Ok(Reply::Done)
             }
             Operation::Flush { handle, lock_owner } => {
-                self.note_writes_taken(node);
+                self.sizes().note_writes_taken(node);
                 self.flush(node, handle, lock_owner).await
             }
             Operation::Fsync { handle, .. } => Box::pin(self.fsync(handle)).await,
@@ -522,12 +522,12 @@ impl Filesystem for ZabFs {
         if InodeId::LOCAL_BASE <= node {
             self.special.forget(node, lookups);
             if self.special.node(node).is_none() {
-                self.pages.forget(node);
+                self.sizes().forget(node);
                 self.kernel.permissions.forget(node);
                 self.names.twins.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
-            self.pages.forget(node);
+            self.sizes().forget(node);
             self.names.vanished.forget(InodeId(node));
             self.names.moves.forget(InodeId(node));
             if self.stop_referring(InodeId(node)) {

@@ -33,11 +33,11 @@ pub(super) struct Opening<'a> {
 }
 
 impl Opening<'_> {
-    fn has(&self, flag: i32) -> bool {
+    pub(super) fn has(&self, flag: i32) -> bool {
         self.flags as i32 & flag != 0
     }
 
-    fn may_map(&self) -> bool {
+    pub(super) fn may_map(&self) -> bool {
         self.flags as i32 & libc::O_ACCMODE == libc::O_RDWR
     }
 
@@ -58,6 +58,16 @@ impl ZabFs {
     pub(super) async fn open(self: &Rc<Self>, node: u64, opening: Opening<'_>) -> Result<Opened, Errno> {
         let change = opening.has(libc::O_TRUNC).then(|| self.engine.begin(opening.caller)).transpose()?;
         let opened = self.open_inode(node, opening, change).await?;
+        self.admit_opener(node, opening, opened).await
+    }
+
+    /// Returns when no earlier caller can zero what is stored through the new descriptor.
+    pub(super) async fn admit_opener(
+        self: &Rc<Self>,
+        node: u64,
+        opening: Opening<'_>,
+        opened: Opened,
+    ) -> Result<Opened, Errno> {
         if opening.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY {
             let is_safe = tokio::select! {
                 biased;
@@ -88,7 +98,7 @@ impl ZabFs {
         let truncation = truncation.map(|change| (change, opening.kill_suid_gid));
         let file = self.engine.open(self.inode(node), opening.mode(), truncation).await?;
         if truncates {
-            self.names.lending.amend(node, |given| (given.size_min, given.written_end) = (0, 0));
+            self.sizes().note_cut(node, 0);
         }
         let mut opened = self.register(opening, file.clone());
         if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
@@ -168,7 +178,7 @@ impl ZabFs {
         }
         // It takes the size in this reply in any case, and without the file's lock.
         let (node, is_unseen) = (self.node_id(attr.inode), self.is_unseen_user(request.pid, attr.inode));
-        if self.views.has_passed(request) && self.pages.view_sizes.has_inode(attr.inode)
+        if self.views.has_passed(request) && self.is_in_some_view(attr.inode)
             || is_unseen && self.pages.find(attr.inode).is_some_and(|pages| pages.opened.get() > 0)
             || !self.rivals(&attr).is_empty()
         {
@@ -179,7 +189,7 @@ impl ZabFs {
         let attr = Box::pin(self.impose_size(request.pid, attr, false, opening.caller)).await;
         self.note_creation(request, &attr);
         if is_unseen {
-            self.pages.creations.borrow_mut().note_found(node);
+            self.sizes().creations.note_found(node);
         }
         Ok(Reply::Created(self.made(attr, None), opened))
     }
@@ -223,7 +233,7 @@ impl ZabFs {
         {
             return None;
         }
-        let given = self.names.lending.given(self.node_id(node.inode)).unwrap_or_default();
+        let given = self.bounds(self.node_id(node.inode)).unwrap_or_default();
         // A small file that was resized is likely to be again, and then every cached read would need a correction. Beside a
         // writer it would wait for its turn.
         let is_slow = self.engine.files.was_inline(node.inode) && given.was_resized || node.writers.get() > 0;
@@ -253,15 +263,18 @@ impl ZabFs {
             self.unlock_behind(&file.pages, release, &file.users.get());
         }
         self.send_gathered(&file.pages);
-        file.count(-1);
+        for pages in [&file.pages].into_iter().chain(file.view_pages.get()) {
+            file.count(pages, -1);
+            if file.open.may_write() && pages.writers.get() == 0 {
+                self.note_writers_gone(pages);
+            }
+            self.sizes().creations.note_used(pages.inode.0);
+        }
         if file.is_seen.get() {
             file.pages.openers.note_closed();
         }
         file.reads_pages.set(false);
         file.count_reader();
-        if file.open.may_write() && file.pages.writers.get() == 0 {
-            self.note_writers_gone(&file.pages);
-        }
         self.release_pages(&file.pages);
         self.names.references.check_soon(file.inode());
         self.lift_fence(number);

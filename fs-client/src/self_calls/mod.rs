@@ -39,6 +39,9 @@ pub(crate) const PRIVATE_NAME: &str = "inode-";
 /// The first lookup of `.zabfs` waits for the lock of the root, which a caller may hold.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A node of the kernel, and the inode's number that `stat` shows for it. They differ in a view.
+type File = (u64, InodeId);
+
 #[derive(Clone)]
 pub(crate) enum Way {
     /// Through this thread's descriptor, or else by the handle.
@@ -161,13 +164,13 @@ impl SelfCalls {
     /// believes when that holds, or it has asked in vain, or after `patience`; `None` if the file cannot be reached.
     pub(crate) async fn correct_size(
         &self,
-        inode: InodeId,
+        file @ (node, inode): File,
         reader: u32,
         wanted: RangeInclusive<u64>,
         patience: Duration,
     ) -> Option<u64> {
-        if self.model.get().is_some() || !self.callers.sees(reader) {
-            return self.correct_size_anyhow(inode, reader, wanted, patience).await;
+        if self.model.get().is_some() || node != inode.0 || !self.callers.sees(reader) {
+            return self.correct_size_anyhow(file, reader, wanted, patience).await;
         }
         let correct = move |file| syscalls::correct_size(file, &wanted, patience);
         self.call(inode, (Start::Mountpoint, Way::Caller(reader)), Duration::MAX, correct).await.ok()
@@ -176,55 +179,16 @@ impl SelfCalls {
     /// The same for a caller that may have no descriptor.
     pub(crate) async fn correct_size_anyhow(
         &self,
-        inode: InodeId,
+        file: File,
         caller: u32,
         wanted: RangeInclusive<u64>,
         patience: Duration,
     ) -> Option<u64> {
         if let Some(model) = self.model.get() {
-            return model.correct_size(inode.0, wanted, patience).await;
+            return model.correct_size(file.0, wanted, patience).await;
         }
         let correct = move |file| syscalls::correct_size(file, &wanted, patience);
-        self.call_somehow(inode, caller, LOOKUP_TIMEOUT, correct).await.ok()
-    }
-
-    /// The same for the node of a fenced view.
-    pub(crate) async fn correct_view_size(
-        &self,
-        (node, inode): (u64, InodeId),
-        caller: u32,
-        wanted: RangeInclusive<u64>,
-        patience: Duration,
-    ) -> Option<u64> {
-        if let Some(model) = self.model.get() {
-            return model.correct_size(node, wanted, patience).await;
-        }
-        let correct = move |file| syscalls::correct_size(file, &wanted, patience);
-        self.call_in_view((node, inode), caller, correct).await.ok()
-    }
-
-    pub(crate) async fn reaches_in_view(&self, file: (u64, InodeId)) -> bool {
-        match self.model.get() {
-            Some(model) => model.is_reachable(),
-            None => self.call_in_view(file, 0, |_| Some(())).await != Err(Miss::Unreachable),
-        }
-    }
-
-    pub(crate) async fn knock_in_view(&self, file: (u64, InodeId)) {
-        match self.model.get() {
-            Some(model) => _ = model.knock(file.0).await,
-            None => _ = self.call_in_view(file, 0, knock).await,
-        }
-    }
-
-    /// Only the private name is sure to lead to a view's node.
-    pub(crate) async fn call_in_view<T: Send + 'static>(
-        &self,
-        (node, inode): (u64, InodeId),
-        caller: u32,
-        call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
-    ) -> Result<T, Miss> {
-        self.call_one_way((inode, Way::PrivateName(node)), caller, LOOKUP_TIMEOUT, call).await
+        self.call_somehow(file, caller, LOOKUP_TIMEOUT, correct).await.ok()
     }
 
     pub(crate) async fn call_by_handle<T: Send + 'static>(
@@ -257,29 +221,33 @@ impl SelfCalls {
     }
 
     /// Whether the mount can make calls on the file, now or when the root is unlocked.
-    pub(crate) async fn reaches(&self, inode: InodeId) -> bool {
+    pub(crate) async fn reaches(&self, file: File) -> bool {
         match self.model.get() {
             Some(model) => model.is_reachable(),
-            None => self.call_somehow(inode, 0, LOOKUP_TIMEOUT, |_| Some(())).await != Err(Miss::Unreachable),
+            None => self.call_somehow(file, 0, LOOKUP_TIMEOUT, |_| Some(())).await != Err(Miss::Unreachable),
         }
     }
 
     /// Has the kernel send a request for which it takes the file's lock. Returns when that is answered; false if there is none.
-    pub(crate) async fn knock(&self, inode: InodeId) -> bool {
+    pub(crate) async fn knock(&self, file: File) -> bool {
         match self.model.get() {
-            Some(model) => model.knock(inode.0).await,
-            None => self.call_somehow(inode, 0, Duration::MAX, knock).await.is_ok(),
+            Some(model) => model.knock(file.0).await,
+            None => self.call_somehow(file, 0, Duration::MAX, knock).await.is_ok(),
         }
     }
 
     /// Tries each way until the call gives a result. `caller` may be 0, and `limit` is for the private name.
     pub(crate) async fn call_somehow<T: Send + 'static>(
         &self,
-        inode: InodeId,
+        (node, inode): File,
         caller: u32,
         limit: Duration,
         call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
+        if node != inode.0 {
+            // Nothing else is sure to lead to a view's node.
+            return self.call_one_way((inode, Way::PrivateName(node)), caller, limit, call).await;
+        }
         let (has_handles, is_seen) = (self.opens_by_handle.get(), self.callers.sees(caller));
         let ways = [
             (has_handles, Start::Mountpoint, Way::Caller(0), Duration::MAX),
@@ -322,7 +290,7 @@ impl SelfCalls {
                 .as_ref()
                 .map_or(mountpoint, |root| format!("/proc/self/fd/{}/", root.as_raw_fd()).into());
             let (found, finding) = mpsc::sync_channel(0);
-            let calling = threads::spawn_apart(move || {
+            let calling = spawn_apart(move || {
                 let file = match start {
                     Start::Mountpoint | Start::Spare => way.refer(inode, &root, device)?,
                     Start::Caller(thread) => {

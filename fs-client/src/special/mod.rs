@@ -142,8 +142,7 @@ impl ZabFs {
         let id = request.node;
         let node = match self.special.node(id) {
             Some(Node::Fenced(view, node)) => {
-                let request = RequestHeader { node, ..request };
-                return Box::pin(self.answer_in_view((view, id), request, operation, interrupt)).await;
+                return Box::pin(self.answer_in_view((view, node), request, operation, interrupt)).await;
             }
             Some(node) => node,
             None => return self.release_forgotten(request, operation, interrupt).await,

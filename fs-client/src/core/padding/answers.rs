@@ -1,6 +1,6 @@
 //! Answers with a size. The caller puts that in place when it wakes, which may be long after the mount has answered.
 
-use super::{Activity, Pending, Progress, Verdict, next_to_sweep};
+use super::{Activity, Progress, Verdict, next_to_sweep};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -187,13 +187,6 @@ impl Answers {
         self.of(node)
             .chain(self.parked.get(&node).copied())
             .filter(|answer| answer.is_forced() && answer.zeroes())
-    }
-
-    pub(crate) fn pending(&self, node: u64, size: u64) -> Pending {
-        Pending {
-            has_forced: self.parked.contains_key(&node) || self.of(node).any(|answer| answer.is_forced()),
-            has_rival: self.rivals(node, size).next().is_some(),
-        }
     }
 
     pub(crate) fn of(&self, node: u64) -> impl Iterator<Item = Untaken> {

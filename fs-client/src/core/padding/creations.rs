@@ -32,6 +32,11 @@ impl Creations {
         self.0.entry(node).and_modify(|creation| creation.is_found = true);
     }
 
+    /// The same, unless this is the creator's directory, whose lock the lookup has.
+    pub(crate) fn note_found_in(&mut self, node: u64, directory: u64) {
+        self.0.entry(node).and_modify(|creation| creation.is_found |= creation.directories != [directory]);
+    }
+
     /// A descriptor is written or closed. If there was no other way to it, the creator has woken.
     pub(crate) fn note_used(&mut self, node: u64) {
         if self.awaited_directory(node).is_none() {

@@ -7,21 +7,21 @@
 //! | module | job |
 //! |---|---|
 //! | this one | [`Padding`]: those offsets in one file, and its readers |
+//! | `sizes` | the bounds of each node's size, with the next two |
 //! | `answers` | sizes that callers were sent, and may not have put in place |
 //! | `creations` | the same for new files of unseen callers |
 //! | `handover` | sizes that only an unseen caller can put in place |
 //! | `progress` | what shows that a thread has run |
 //! | `turns` | which writes wait for the readers |
 //! | `users` | the processes that may take a page without a call |
-//! | `views` | the size of a file in a fenced view |
 
 mod answers;
 mod creations;
 mod handover;
 mod progress;
+mod sizes;
 mod turns;
 mod users;
-mod views;
 
 pub(crate) use answers::{Answers, Sizing, Untaken};
 pub(crate) use creations::Creations;
@@ -30,7 +30,7 @@ pub use progress::Activity;
 pub(crate) use progress::{Progress, Verdict};
 pub(crate) use turns::{Extent, Turns};
 pub(crate) use users::Users;
-pub(crate) use views::{Offer, Outcome, Pending, ViewSize};
+pub(crate) use sizes::{Bounds, Sizes};
 
 use std::collections::BTreeMap;
 use std::ops::Range;

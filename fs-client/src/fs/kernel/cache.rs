@@ -8,7 +8,6 @@ use crate::os;
 use protocol::{Attr, EntryName, FileKind, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,35 +17,7 @@ pub(in crate::fs) struct Given {
     lookups: u64,
     /// A digest of the name that it was given under last; 0 if it had none.
     pub(in crate::fs) place: u64,
-    /// The kernel has no larger size for it, and no larger one is on its way there.
-    pub(in crate::fs) size_max: u64,
-    /// Likewise no smaller one.
-    pub(in crate::fs) size_min: u64,
-    /// The kernel raises the size to this when the writers have taken their replies.
-    pub(in crate::fs) written_end: u64,
-    /// That is the end of an extension, which hides it from `stat` until then.
-    pub(in crate::fs) is_extended: bool,
-    /// It has had a size that no write through this kernel gave it.
-    pub(in crate::fs) was_resized: bool,
-    /// A thread that the mount cannot see may put a size in place at any time.
-    pub(in crate::fs) has_unseen_user: bool,
-    /// One may take an old size at any time, and the mount cannot find out when it has.
-    pub(in crate::fs) has_loose_size: bool,
     pub(in crate::fs) permissions: SentPermissions,
-}
-
-impl Given {
-    /// The sizes that the kernel may have when no call has the file's lock.
-    pub(in crate::fs) fn sizes(&self) -> RangeInclusive<u64> {
-        self.size_min.max(self.written_end)..=self.size_max
-    }
-
-    fn note_size(&mut self, size: u64) {
-        self.was_resized |= self.lookups > 0 && !(self.size_min..=self.size_max).contains(&size);
-        self.size_max = self.size_max.max(size);
-        self.size_min = if self.lookups == 0 { size } else { self.size_min.min(size) };
-        self.written_end = self.written_end.min(size);
-    }
 }
 
 pub(in crate::fs) fn place_digest(parent: InodeId, name: &EntryName) -> u64 {
@@ -85,11 +56,6 @@ impl Lending {
     /// Changes what is known of a node that the kernel has.
     pub(in crate::fs) fn amend(&self, node: u64, change: impl FnOnce(&mut Given)) {
         self.lookups.borrow_mut().get_mut(&node).map(Box::as_mut).map(change);
-    }
-
-    /// The kernel may take this for the node's size.
-    pub(in crate::fs) fn note_size(&self, node: u64, size: u64) {
-        self.amend(node, |given| given.note_size(size));
     }
 
     /// How many nodes the kernel has.
@@ -137,7 +103,7 @@ impl ZabFs {
             known.is_some_and(|(given, (parent, name))| given.place != place_digest(parent, name));
         let entry = self.made(attr, name);
         if has_moved || name.is_none() {
-            self.pages.creations.borrow_mut().note_found(entry.node);
+            self.sizes().creations.note_found(entry.node);
         }
         let needs_getattr = match attr.kind {
             FileKind::Directory => self.names.moves.has_suspects(),
@@ -156,9 +122,9 @@ impl ZabFs {
         self.names.vanished.note_attr(&attr);
         let node = self.node_id(attr.inode);
         self.count_mapped_blocks(&mut attr);
+        self.note_entry_size(node, &attr);
         let mut all = self.names.lending.lookups.borrow_mut();
         let given = all.entry(node).or_default();
-        given.note_size(attr.size);
         match given.lookups {
             0 => given.permissions = SentPermissions::new(Permissions::of(&attr)),
             _ => given.permissions.offer(Permissions::of(&attr)),

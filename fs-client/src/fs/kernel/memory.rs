@@ -32,7 +32,7 @@ impl ZabFs {
         self.names.lending.count() * KNOWN_BYTES
             + directories * DIRECTORY_BYTES
             + name_bytes
-            + self.pages.known_bytes()
+            + self.sizes().bytes()
     }
 
     /// Never ends.

@@ -1,6 +1,5 @@
 //! Chooses how [`SelfCalls`](crate::self_calls::SelfCalls) reaches a node of any kind, and answers its private names.
 
-use crate::core::padding::Sizing;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Operation, Reply, RequestHeader};
 use crate::self_calls::{self, LOOKUP_TIMEOUT, Miss, PRIVATE_NAME, Way, knock};
@@ -38,7 +37,7 @@ impl ZabFs {
     /// As `SelfCalls::knock` for a directory.
     pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) -> bool {
         let is_plain = !special::is_local(directory.0) || self.kernel.model.get().is_some();
-        is_plain && self.self_calls.knock(directory).await
+        is_plain && self.self_calls.knock((directory.0, directory)).await
             || self.call_by_path(self.node_id(directory), 0, Duration::MAX, knock).await.is_ok()
     }
 
@@ -56,11 +55,11 @@ impl ZabFs {
         }
         if kind == FileKind::Directory || special::is_local(inode.0) {
             self.call_by_path(node, pid, LOOKUP_TIMEOUT, call).await
-        } else if node != inode.0 || self.pages.view_sizes.has_inode(inode) {
+        } else if node != inode.0 || self.is_in_some_view(inode) {
             // A descriptor does not show whether it is a view's.
-            self.self_calls.call_in_view((node, inode), pid, call).await
+            self.self_calls.call_one_way((inode, Way::PrivateName(node)), pid, LOOKUP_TIMEOUT, call).await
         } else {
-            self.self_calls.call_somehow(inode, pid, LOOKUP_TIMEOUT, call).await
+            self.self_calls.call_somehow((node, inode), pid, LOOKUP_TIMEOUT, call).await
         }
     }
 
@@ -95,10 +94,10 @@ impl ZabFs {
     }
 
     /// The answer to a LOOKUP of a private name.
-    pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, thread: u32, node: u64) -> Answer {
+    pub(in crate::fs) async fn look_up_private(self: &Rc<Self>, node: u64) -> Answer {
         if let Some(special::Node::Fenced(view, outside)) = self.special.node(node) {
             let entry = self.view_entry(view, outside, self.attr(outside).await?);
-            self.offer_in_view(thread, (entry.node, entry.attr.size), Sizing::Offers);
+            self.kernel.invalidate_attributes(entry.node);
             return Ok(Reply::Entry(entry));
         }
         let attr = self.attr(node).await?;

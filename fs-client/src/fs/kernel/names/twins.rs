@@ -51,9 +51,6 @@ impl ZabFs {
         let view = ViewId { twin: Some(request.unique), ..self.outside(name.0).0 };
         let entry = self.view_entry(view, self.node_id(attr.inode), attr);
         self.names.twins.0.borrow_mut().insert(entry.node, (attr.inode, attr.kind, lost));
-        if self.special.node(name.0).is_none() {
-            self.lend_in_view(request.pid, name.0, &entry, true);
-        }
         Some(entry)
     }
 

@@ -45,7 +45,7 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Result<(), Errno> {
         let answers: Vec<_> =
-            self.pages.answers.borrow().of(id).filter(|answer| answer.precedes_size(size)).collect();
+            self.known_sizes().answers.of(id).filter(|answer| answer.precedes_size(size)).collect();
         if answers.is_empty() {
             return Ok(());
         }
@@ -87,11 +87,11 @@ impl ZabFs {
         probe: &mut Option<Probe>,
     ) -> bool {
         let is_left = |answer: &&Untaken| {
-            answer.thread != 0 && answer.zeroes() && self.pages.answers.borrow().is_untaken(answer)
+            answer.thread != 0 && answer.zeroes() && self.known_sizes().answers.is_untaken(answer)
         };
         for answer in answers.iter().filter(is_left) {
             if self.callers.is_past_sizes(answer.thread).await {
-                self.pages.answers.borrow_mut().take(answer);
+                self.sizes().answers.take(answer);
             }
         }
         let blocked: Vec<_> = answers.iter().filter(is_left).copied().collect();
@@ -110,7 +110,7 @@ impl ZabFs {
         self.take_page_locks(&node, start).await;
         for (answer, wait) in blocked.iter().zip(waits) {
             if wait.is_some() && wait == self.callers.wait_number(answer.thread) {
-                self.pages.answers.borrow_mut().take(answer);
+                self.sizes().answers.take(answer);
             }
         }
     }

@@ -52,7 +52,8 @@ impl ZabFs {
         }
         self.names.lending.note_acl_copy(request.node, false);
         let mut attr = self.stat(request).await?;
-        if handle.is_none() && self.settle_permissions(request, &attr).await? {
+        let shown = Attr { inode: self.file_of(request.node), ..attr };
+        if handle.is_none() && self.settle_permissions(request, &shown).await? {
             attr = self.stat(request).await?;
         }
         let reads = handle.is_some_and(|handle| self.reads_pages(handle));
@@ -147,13 +148,13 @@ impl ZabFs {
                 && self.untaken_end(id) <= attr.size
                 && !self.may_hide(request, &attr, asker);
         if !reads && is_settled && node.padding().below(attr.size).is_none() {
-            self.note_writes_taken(id);
+            self.sizes().note_writes_taken(id);
             return Ok(attr);
         }
         if node.cached_pages.is_corrected() && callers::is_own(request.pid) {
             // Whoever waits for this may have the turn, or the lock of a page.
             let may_be_cut =
-                self.pages.answers.borrow().of(id).any(|answer| answer.is_forced() && answer.zeroes());
+                self.known_sizes().answers.of(id).any(|answer| answer.is_forced() && answer.zeroes());
             let lowers = !may_be_cut && node.padding().lowers(attr.size);
             if !lowers && !self.clear_padding(node, attr.size).await {
                 self.kernel.invalidate_attributes(id);
@@ -182,7 +183,7 @@ impl ZabFs {
         if self.unproven_end(node).is_some_and(|end| end > attr.size) && node.is_guarded() {
             return Err(node.openers.refusal());
         }
-        self.note_writes_taken(id);
+        self.sizes().note_writes_taken(id);
         if is_unseen && !reads && !node.is_guarded() {
             attr = self.forget_cut_size(request, node, attr).await?;
         } else if reads || is_unseen {
@@ -205,7 +206,7 @@ impl ZabFs {
         node: &Rc<FilePages>,
         attr: Attr,
     ) -> Result<Attr, Errno> {
-        let largest = self.names.lending.given(request.node).map_or(0, |given| given.size_max);
+        let largest = self.bounds(request.node).map_or(0, |given| given.size_max);
         if largest <= attr.size || self.untaken_end(request.node) > attr.size {
             return Ok(attr);
         }
@@ -226,7 +227,7 @@ impl ZabFs {
     ) -> Result<Attr, Errno> {
         let id = request.node;
         for round in 0..CORRECTIONS_MAX {
-            let exceeds = |size| self.names.lending.given(id).is_some_and(|given| given.size_max > size);
+            let exceeds = |size| self.known_sizes().may_exceed(id, size);
             if !exceeds(attr.size) || self.untaken_end(id) > attr.size {
                 break;
             }
@@ -251,9 +252,9 @@ impl ZabFs {
         asker: Asker,
     ) -> Result<Option<Attr>, Errno> {
         let (id, mut cut) = (request.node, None);
-        let size_min = || self.names.lending.given(id).map_or(u64::MAX, |given| given.size_min);
+        let size_min = || self.bounds(id).map_or(u64::MAX, |given| given.size_min);
         let is_patient = asker == Asker::Stat && !callers::is_own(request.pid);
-        let mut backoff = pauses();
+        let (file, mut backoff) = ((id, self.file_of(id)), pauses());
         for round in 0..CORRECTIONS_MAX {
             if node.is_guarded() && !self.clear_padding(node, size).await {
                 return Err(node.openers.refusal());
@@ -264,17 +265,13 @@ impl ZabFs {
             if before >= size || mutant!("reads-end-at-an-old-size") {
                 return Ok(cut);
             }
-            self.names.lending.amend(id, |given| given.size_min = u64::MAX);
+            self.sizes().amend(id, |given| given.size_min = u64::MAX);
             let (wanted, patience) = (size..=u64::MAX, patience(round));
             let believed = match asker {
-                Asker::Stat => {
-                    self.self_calls.correct_size_anyhow(node.inode, request.pid, wanted, patience).await
-                }
-                _ => self.self_calls.correct_size(node.inode, request.pid, wanted, patience).await,
+                Asker::Stat => self.self_calls.correct_size_anyhow(file, request.pid, wanted, patience).await,
+                _ => self.self_calls.correct_size(file, request.pid, wanted, patience).await,
             };
-            self.names
-                .lending
-                .amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
+            self.sizes().amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
             drop(raising);
             match believed {
                 None if !self.callers.sees(request.pid) => return Err(Errno::EIO),
@@ -334,20 +331,20 @@ impl ZabFs {
     ) -> Option<u64> {
         let id = request.node;
         self.drop_stale_end(node, end).await;
-        let before = self.names.lending.given(id).map_or(0, |given| given.size_max);
+        let before = self.bounds(id).map_or(0, |given| given.size_max);
         // The kernel discards the attributes that are on their way to it.
         let untaken = self.untaken_end(id);
-        self.names.lending.amend(id, |given| given.size_max = untaken);
+        self.sizes().amend(id, |given| given.size_max = untaken);
         self.kernel.invalidate_attributes(id);
-        let since = node.padding().mark();
+        let (file, since) = ((id, self.file_of(id)), node.padding().mark());
         let mut believed =
-            self.self_calls.correct_size(node.inode, request.pid, 0..=u64::MAX, Duration::ZERO).await;
+            self.self_calls.correct_size(file, request.pid, 0..=u64::MAX, Duration::ZERO).await;
         if let Some(size) = believed.filter(|size| *size > end) {
             node.padding().set_lowering(Some((size, since)));
-            believed = self.self_calls.correct_size(node.inode, request.pid, 0..=end, patience(round)).await;
+            believed = self.self_calls.correct_size(file, request.pid, 0..=end, patience(round)).await;
             node.padding().set_lowering(None);
         }
-        self.names.lending.amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
+        self.sizes().amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));
         believed
     }
 

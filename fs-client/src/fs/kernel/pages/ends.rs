@@ -83,7 +83,7 @@ impl ZabFs {
         (handle, offset, size): (u64, u64, u32),
     ) -> Result<Vec<Bytes>, Errno> {
         let id = request.node;
-        let may_exceed = |end: u64| self.names.lending.given(id).is_some_and(|given| given.size_max > end);
+        let may_exceed = |end: u64| self.known_sizes().may_exceed(id, end);
         // Only a mapping may show zeros after the end.
         let may_fail = async || {
             self.reads_pages(handle) || self.callers.survives_failed_fill(request.pid, node.inode).await
@@ -106,9 +106,7 @@ impl ZabFs {
                 0 => self.attr(id).await?.size.min(offset),
                 length => offset + length,
             };
-            self.names.lending.amend(id, |given| {
-                (given.size_min, given.written_end) = (given.size_min.min(end), given.written_end.min(end));
-            });
+            self.sizes().note_cut(id, end);
             if correcting.is_none() {
                 correcting = Some(node.cached_pages.correction.lock().await);
             }

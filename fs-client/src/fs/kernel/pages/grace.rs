@@ -91,7 +91,7 @@ impl ZabFs {
             zeroing.iter().filter_map(Awaited::answer).filter(|answer| answer.size < size).collect();
         self.outwait_dropping(node, &below).await;
         // Those with larger sizes may still be blocked, and zero a page after this grace period.
-        let is_left = |answer: &Untaken| self.pages.answers.borrow().is_untaken(answer);
+        let is_left = |answer: &Untaken| self.known_sizes().answers.is_untaken(answer);
         zeroing
             .iter()
             .filter_map(Awaited::answer)
@@ -204,9 +204,7 @@ impl ZabFs {
     }
 
     fn callers(&self, node: &FilePages, is_meant: impl Fn(&Untaken) -> bool) -> Vec<Awaited> {
-        self.pages
-            .answers
-            .borrow()
+        self.known_sizes().answers
             .of(self.node_id(node.inode))
             .filter(is_meant)
             .map(Awaited::Caller)
@@ -215,7 +213,7 @@ impl ZabFs {
 
     fn is_unproven(&self, awaited: &Awaited) -> bool {
         matches!(awaited, Awaited::Caller(answer)
-            if answer.thread == 0 && self.pages.answers.borrow().is_untaken(answer))
+            if answer.thread == 0 && self.known_sizes().answers.is_untaken(answer))
     }
 
     /// From now on, each cached `read` of the file begins with a call. Those that have begun count as let in.
@@ -308,7 +306,7 @@ impl ZabFs {
                 let (thread, since, has_called) = match awaited {
                     Awaited::Reader(thread) => (thread, begun_at, node.padding().has_called(thread, begun)),
                     Awaited::Caller(answer) => {
-                        (answer.thread, answer.sent, !self.pages.answers.borrow().is_untaken(&answer))
+                        (answer.thread, answer.sent, !self.known_sizes().answers.is_untaken(&answer))
                     }
                 };
                 if has_called {

@@ -58,8 +58,7 @@ impl ZabFs {
     pub(in crate::fs) fn suspend_sizes(&self, growth: Option<&Growth<'_>>) -> Option<Truncating> {
         let is_read = |node: Rc<FilePages>| node.readers.get() > 0;
         let growth = growth.filter(|growth| self.pages.find(self.inode(growth.node)).is_some_and(is_read))?;
-        let is_inside =
-            self.names.lending.given(growth.node).is_some_and(|given| growth.end <= given.size_min);
+        let is_inside = self.bounds(growth.node).is_some_and(|given| growth.end <= given.size_min);
         (!is_inside).then(|| self.pages.truncations.begin(growth.node, growth.thread))
     }
 
@@ -72,7 +71,7 @@ impl ZabFs {
         caller: &Interrupt,
     ) -> Attr {
         let id = self.node_id(attr.inode);
-        self.names.lending.note_size(id, attr.size);
+        self.sizes().note_size(id, attr.size);
         if attr.kind != FileKind::File {
             return attr;
         }
@@ -91,11 +90,9 @@ impl ZabFs {
             loop {
                 self.outwait_zeroing(&node, attr.size).await;
                 // A `stat` may have been given a later size meanwhile. A correction hides that.
-                if node.cached_pages.is_corrected()
-                    || self.names.lending.given(id).is_some_and(|given| given.size_max > attr.size)
-                {
+                if node.cached_pages.is_corrected() || self.known_sizes().may_exceed(id, attr.size) {
                     attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
-                    self.names.lending.note_size(id, attr.size);
+                    self.sizes().note_size(id, attr.size);
                     growth.end = attr.size;
                 }
                 if self.zeroing_below(&node, attr.size).is_empty() {
@@ -117,7 +114,7 @@ impl ZabFs {
         let _answering = self.await_reads(&node).await;
         // A `read` may have had a larger size put in place meanwhile.
         attr.size = self.attr(id).await.map_or(attr.size, |current| current.size);
-        self.names.lending.note_size(id, attr.size);
+        self.sizes().note_size(id, attr.size);
         growth.end = attr.size;
         growth.drop_padding(caller).await;
         attr
@@ -143,8 +140,7 @@ impl ZabFs {
             node.cached_pages.wait_fresh().await;
             self.outwait_holders(node).await;
         }
-        let is_cut = node.cached_pages.is_corrected()
-            || self.names.lending.given(id).is_some_and(|given| given.size_max > size);
+        let is_cut = node.cached_pages.is_corrected() || self.known_sizes().may_exceed(id, size);
         if is_cut && node.readers.get() > 0 {
             self.drop_end(node, size).await;
         }
@@ -153,14 +149,13 @@ impl ZabFs {
 
 impl Growth<'_> {
     fn note(&self) {
-        self.fs.names.lending.amend(self.node, |given| given.size_max = given.size_max.max(self.end));
+        self.fs.sizes().amend(self.node, |given| given.size_max = given.size_max.max(self.end));
     }
 
     /// As [`drop_padding`](Self::drop_padding) for a write, which takes turns with cached reads if it may change the size.
     pub(in crate::fs) async fn await_turn(&self, caller: &Interrupt) {
         let Some(node) = self.fs.pages.find(self.fs.inode(self.node)) else { return };
-        let is_inside =
-            self.fs.names.lending.given(self.node).is_some_and(|given| self.end <= given.size_min);
+        let is_inside = self.fs.bounds(self.node).is_some_and(|given| self.end <= given.size_min);
         let extent = if is_inside && !self.is_append { Extent::Inside } else { Extent::Beyond };
         let is_padded =
             node.padding().below(self.end).is_some() || !self.fs.zeroing_below(&node, self.end).is_empty();

@@ -31,7 +31,7 @@ pub(in crate::fs) use sizes::extension;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 
 use crate::callers;
-use crate::core::padding::{Answers, Creations};
+use crate::core::padding::Sizes;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::weak_table::InodeTable;
@@ -73,12 +73,10 @@ pub(in crate::fs) struct PageCache {
     files: InodeTable<FilePages>,
     mappings: Mappings,
     page_room: write_back::PageRoom,
-    answers: RefCell<Answers>,
+    sizes: RefCell<Sizes>,
     grace_periods: Cell<u64>,
-    pub(in crate::fs) creations: RefCell<Creations>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
-    pub(in crate::fs) view_sizes: views::ViewSizes,
 }
 
 impl PageCache {
@@ -94,17 +92,6 @@ impl PageCache {
         self.files.all()
     }
 
-    /// The kernel has dropped this inode, so no caller is left with it.
-    pub(in crate::fs) fn forget(&self, node: u64) {
-        self.answers.borrow_mut().forget(node);
-        self.creations.borrow_mut().forget(node);
-        self.view_sizes.forget(node);
-    }
-
-    /// What that can free.
-    pub(in crate::fs) fn known_bytes(&self) -> usize {
-        self.answers.borrow().parked_bytes() + self.creations.borrow().bytes()
-    }
 }
 
 /// The pages of one file, for as long as it is open or some are on their way.
@@ -320,7 +307,6 @@ impl ZabFs {
 
     /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
-        self.pages.creations.borrow_mut().note_used(self.node_id(node.inode));
         if node.mappers.get() == 0 {
             self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
         }

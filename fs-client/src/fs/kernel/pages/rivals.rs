@@ -35,7 +35,7 @@ impl ZabFs {
             return Vec::new();
         }
         let is_meant = |answer: &Untaken| answer.is_forced() || self.is_readable(attr.inode);
-        self.pages.answers.borrow().rivals(id, attr.size).filter(is_meant).collect()
+        self.known_sizes().answers.rivals(id, attr.size).filter(is_meant).collect()
     }
 
     /// Whether the kernel must discard this size, although no grace period covers the file.
@@ -58,10 +58,10 @@ impl ZabFs {
     /// Returns when the visible callers have woken that force a size, and those that are rivals of this one.
     pub(in crate::fs) async fn outwait_takers(self: &Rc<Self>, id: u64, size: Option<u64>) {
         let node = self.pages.get(self.inode(id));
-        let forced: Vec<_> = self.pages.answers.borrow().of(id).filter(Untaken::is_forced).collect();
+        let forced: Vec<_> = self.known_sizes().answers.of(id).filter(Untaken::is_forced).collect();
         self.outwait_visible(&node, &forced).await;
         if let Some(size) = size {
-            let rivals: Vec<_> = self.pages.answers.borrow().rivals(id, size).collect();
+            let rivals: Vec<_> = self.known_sizes().answers.rivals(id, size).collect();
             self.outwait_seen(&node, &rivals).await;
         }
     }
@@ -72,7 +72,7 @@ impl ZabFs {
             return Vec::new();
         }
         let is_meant = |answer: &Untaken| answer.size < end && answer.thread != 0;
-        self.pages.answers.borrow().rivals(self.node_id(node.inode), end).filter(is_meant).collect()
+        self.known_sizes().answers.rivals(self.node_id(node.inode), end).filter(is_meant).collect()
     }
 
     /// The visible callers that may yet zero bytes below this size.
@@ -91,9 +91,9 @@ impl ZabFs {
     /// cannot find that out.
     pub(in crate::fs) async fn outwait_overtaken(self: &Rc<Self>, id: u64) -> bool {
         self.outwait_creator(id).await;
-        let size = self.names.lending.given(id).map_or(0, |given| given.size_max);
+        let size = self.bounds(id).map_or(0, |given| given.size_max);
         let overtaken: Vec<_> =
-            self.pages.answers.borrow().rivals(id, size).filter(|answer| answer.size < size).collect();
+            self.known_sizes().answers.rivals(id, size).filter(|answer| answer.size < size).collect();
         if overtaken.is_empty() {
             return !self.has_loose_size(id);
         }
@@ -104,7 +104,7 @@ impl ZabFs {
 
     /// Whether an unseen creator may yet force its size on a file that others can reach.
     pub(super) fn awaits_creator(&self, id: u64) -> bool {
-        self.pages.creations.borrow().awaited_directory(id).is_some()
+        self.known_sizes().creations.awaited_directory(id).is_some()
     }
 
     /// Returns when that is over. The proof goes on if this is dropped.
@@ -114,16 +114,15 @@ impl ZabFs {
         }
         let fs = self.clone();
         let proving = spawn_local(async move {
-            let awaited = || fs.pages.creations.borrow().awaited_directory(id);
+            let awaited = || fs.known_sizes().creations.awaited_directory(id);
             while let Some(directory) = awaited() {
                 // A directory that the kernel has forgotten is not locked.
                 let is_known = || fs.is_in_kernel(directory);
                 if is_known() && !fs.knock_at_directory(fs.inode(directory)).await && is_known() {
                     fs.note_loose_size(id);
                 }
-                fs.pages.creations.borrow_mut().note_proven(id, directory);
-                fs.names.lending.note_size(id, 0);
-                fs.pages.view_sizes.with(id, |size| size.note_offered(0));
+                fs.sizes().creations.note_proven(id, directory);
+                fs.sizes().note_size(id, 0);
             }
         });
         let _ = proving.await;
@@ -140,7 +139,7 @@ impl ZabFs {
         if self.callers.sees_threads(thread) {
             self.note_answer(thread, (id, size), Sizing::Creates);
         } else {
-            self.pages.creations.borrow_mut().note(id, directory);
+            self.sizes().creations.note(id, directory);
         }
     }
 }

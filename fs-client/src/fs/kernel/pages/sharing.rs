@@ -144,7 +144,7 @@ impl ZabFs {
         if !sharing.is_shared_memory() {
             return Ok(());
         }
-        if file.is_in_view.get() {
+        if file.is_in_view() {
             tracing::error!(
                 inode = %node.inode,
                 "locks on a shared-memory file (SQLite in WAL mode, or LMDB) are refused with ENOLCK below .zabfs/fenced, where \

@@ -1,12 +1,12 @@
 //! Which sizes the kernel has, and which it has been sent and may yet take.
 
 use super::FilePages;
-use crate::core::padding::{Sizing, Untaken, Verdict};
-use crate::fs::kernel::cache::Given;
+use crate::core::padding::{Bounds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
+use std::cell::{Ref, RefMut};
 use protocol::{Attr, FileKind, InodeId};
 use std::rc::Rc;
 
@@ -25,6 +25,24 @@ pub(in crate::fs) fn extension(node: u64, operation: &Operation) -> Option<(u64,
 }
 
 impl ZabFs {
+    pub(in crate::fs) fn sizes(&self) -> RefMut<'_, Sizes> {
+        self.pages.sizes.borrow_mut()
+    }
+
+    pub(super) fn known_sizes(&self) -> Ref<'_, Sizes> {
+        self.pages.sizes.borrow()
+    }
+
+    pub(in crate::fs) fn bounds(&self, node: u64) -> Option<Bounds> {
+        self.known_sizes().of(node)
+    }
+
+    pub(in crate::fs) fn note_entry_size(&self, node: u64, attr: &Attr) {
+        if attr.kind == FileKind::File {
+            self.sizes().note_entry(node, attr.size);
+        }
+    }
+
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(self: &Rc<Self>, request: RequestHeader, operation: &Operation) {
         let is_unseen = !self.callers.sees_threads(request.pid);
@@ -35,7 +53,7 @@ impl ZabFs {
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,
             Operation::Write(write) if write.from_cache => return,
             Operation::Write(write) => {
-                self.pages.creations.borrow_mut().note_used(request.node);
+                self.sizes().creations.note_used(request.node);
                 let end = write.offset.saturating_add(write.data.len() as u64);
                 let is_append = write.flags as i32 & libc::O_APPEND != 0;
                 Some((request.node, is_append || is_unseen && self.is_beyond_size(request.node, end)))
@@ -57,11 +75,11 @@ impl ZabFs {
             }
             _ => None,
         };
-        self.pages.answers.borrow_mut().note_call(request.pid);
+        self.sizes().answers.note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
-            self.pages.answers.borrow_mut().note_lock(node, is_exclusive);
+            self.sizes().answers.note_lock(node, is_exclusive);
             if is_unseen {
-                self.note_writes_taken(node);
+                self.sizes().note_writes_taken(node);
             }
         }
         if let Some(node) = file {
@@ -74,7 +92,7 @@ impl ZabFs {
     pub(in crate::fs) fn note_written(&self, node: u64, offset: u64, reply: &Reply) {
         if let Reply::Written(length @ 1..) = reply {
             let end = offset.saturating_add((*length).into());
-            self.note_end(node, end, false);
+            self.sizes().note_end(node, end, false);
         }
     }
 
@@ -86,41 +104,24 @@ impl ZabFs {
             Reply::Attributes(attr, _) => attr.size,
             _ => offset,
         };
-        self.note_end(node, end, true);
-    }
-
-    fn note_end(&self, node: u64, end: u64, is_extended: bool) {
-        self.names.lending.amend(node, |given| {
-            (given.written_end, given.is_extended) = (given.written_end.max(end), is_extended);
-        });
+        self.sizes().note_end(node, end, true);
     }
 
     /// Whether the kernel may have a smaller size during an extension that runs now or later.
     pub(super) fn falls_short(&self, node: u64, size: u64) -> bool {
-        let is_short = |given: Given| {
-            given.size_min < size
-                && (given.written_end < size || given.is_extended && self.untaken_end(node) > 0)
-        };
         let is_raising = |node: Rc<FilePages>| node.cached_pages.raising.try_lock().is_err();
-        self.names.lending.given(node).is_some_and(is_short)
+        self.known_sizes().falls_short(node, size)
             || self.pages.find(self.inode(node)).is_some_and(is_raising)
-    }
-
-    /// The kernel has at least the size up to which it has written, if all writers have woken.
-    pub(in crate::fs) fn note_writes_taken(&self, node: u64) {
-        if !self.pages.answers.borrow().of(node).any(|answer| answer.is_forced()) {
-            self.names.lending.amend(node, |given| given.size_min = given.size_min.max(given.written_end));
-        }
     }
 
     /// The largest size that the kernel may yet take from an answered operation.
     pub(super) fn untaken_end(&self, node: u64) -> u64 {
-        self.pages.answers.borrow().forced_size(node)
+        self.known_sizes().answers.forced_size(node)
     }
 
     /// Whether the kernel is known to have a smaller size than `end`.
     fn is_beyond_size(&self, node: u64, end: u64) -> bool {
-        self.names.lending.given(node).is_some_and(|given| given.size_max < end) && !self.is_corrected(node)
+        self.bounds(node).is_some_and(|given| given.size_max < end) && !self.is_corrected(node)
     }
 
     fn is_corrected(&self, node: u64) -> bool {
@@ -129,9 +130,7 @@ impl ZabFs {
 
     /// Whether the kernel is known to have exactly this size.
     pub(super) fn has_size(&self, node: u64, size: u64) -> bool {
-        let is_exact =
-            self.names.lending.given(node).is_none_or(|given| [given.size_min, given.size_max] == [size; 2]);
-        is_exact && !self.is_corrected(node) && !self.awaits_creator(node)
+        self.known_sizes().is_exact(node, size) && !self.is_corrected(node)
     }
 
     /// The thread is sent these attributes, in a reply that follows without a wait.
@@ -141,7 +140,7 @@ impl ZabFs {
             return;
         }
         // A correction may have found a larger size since these attributes were fetched.
-        self.names.lending.note_size(node, attr.size);
+        self.sizes().note_size(node, attr.size);
         // Its zeros might come after a writer has raised the size above them.
         let is_outrun = self.untaken_end(node) > attr.size;
         let is_unseen = self.is_unseen_user(thread, attr.inode);
@@ -160,7 +159,7 @@ impl ZabFs {
         {
             // Two first lookups with different sizes: the kernel has no inode yet that could discard this one.
             if self.kernel.invalidate_attributes(entry.node) == Known::No {
-                let mut creations = self.pages.creations.borrow_mut();
+                let creations = &mut self.sizes().creations;
                 creations.note(entry.node, directory);
                 creations.note_found(entry.node);
             }
@@ -185,14 +184,14 @@ impl ZabFs {
     /// The last writable descriptor of the file was released.
     pub(in crate::fs) fn note_writers_gone(&self, node: &FilePages) {
         let id = self.node_id(node.inode);
-        self.pages.answers.borrow_mut().note_closed(id);
-        self.note_writes_taken(id);
+        self.sizes().answers.note_closed(id);
+        self.sizes().note_writes_taken(id);
     }
 
     /// A cached descriptor is about to be returned. Its file may have padding from a time when the mount did not care.
     pub(in crate::fs) async fn note_cached_open(self: &Rc<Self>, node: &Rc<FilePages>, keeps_pages: bool) {
         let id = self.node_id(node.inode);
-        if keeps_pages && let Some(Given { size_min, .. }) = self.names.lending.given(id) {
+        if keeps_pages && let Some(Bounds { size_min, .. }) = self.bounds(id) {
             let size = match self.has_size(id, size_min) {
                 true => size_min,
                 false => self.engine.namespace.attr(node.inode).await.map_or(0, |attr| attr.size),
@@ -205,7 +204,7 @@ impl ZabFs {
     /// The file is about to have pages, which the callers of earlier answers may yet zero.
     pub(super) fn adopt_answers(self: &Rc<Self>, node: &Rc<FilePages>) {
         let id = self.node_id(node.inode);
-        let zeroing: Vec<_> = self.pages.answers.borrow().of(id).filter(Untaken::zeroes).collect();
+        let zeroing: Vec<_> = self.known_sizes().answers.of(id).filter(Untaken::zeroes).collect();
         self.knock_soon(node);
         for answer in zeroing {
             if !self.sweep(&answer) {
@@ -217,7 +216,7 @@ impl ZabFs {
 
     pub(in crate::fs) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
         let thread = if self.callers.sees_threads(thread) { thread } else { 0 };
-        let others = self.pages.answers.borrow_mut().note(os::boottime(), thread, (id, size), sizing);
+        let others = self.sizes().answers.note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
             self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())
         {
@@ -230,7 +229,7 @@ impl ZabFs {
     }
 
     pub(in crate::fs) fn untaken_setters(&self, node: u64) -> Vec<Untaken> {
-        self.pages.answers.borrow().setters(node).collect()
+        self.known_sizes().answers.setters(node).collect()
     }
 
     pub(super) fn is_in_kernel(&self, node: u64) -> bool {
@@ -239,7 +238,7 @@ impl ZabFs {
 
     /// The file of a node, which may be in a view.
     pub(in crate::fs) fn file_of(&self, node: u64) -> InodeId {
-        self.pages.view_sizes.with_file(node, |file| file.inode).unwrap_or(self.inode(node))
+        self.inode(self.outside(node).1)
     }
 
     /// Whether one look ends the wait for an answer.
@@ -249,7 +248,7 @@ impl ZabFs {
 
     pub(super) fn settle_answer(&self, answer: &Untaken, verdict: Verdict) -> bool {
         let needs_proof = self.pages.find(self.inode(answer.node)).is_some_and(|node| node.has_seen_user());
-        let mut answers = self.pages.answers.borrow_mut();
+        let answers = &mut self.sizes().answers;
         let is_over = answers.settle(answer, verdict, needs_proof);
         if is_over && !self.is_in_kernel(answer.node) {
             answers.take(answer);

@@ -68,7 +68,7 @@ impl ZabFs {
         node.openers.seen.update(|count| count + u32::from(is_seen));
         node.openers.has_stranger.update(|has| has || request.uid != os::own_ids().0);
         if is_seen {
-            self.pages.answers.borrow_mut().unpark(self.node_id(node.inode));
+            self.sizes().answers.unpark(self.node_id(node.inode));
         }
         if node.is_guarded() && !was_guarded {
             self.adopt_answers(node);
@@ -84,7 +84,7 @@ impl ZabFs {
     pub(in crate::fs) fn is_unseen_user(&self, thread: u32, inode: InodeId) -> bool {
         let is_unseen = !self.callers.sees_threads(thread);
         if is_unseen {
-            self.names.lending.amend(self.node_id(inode), |given| given.has_unseen_user = true);
+            self.sizes().amend(self.node_id(inode), |given| given.has_unseen_user = true);
         }
         is_unseen
     }
@@ -95,13 +95,13 @@ impl ZabFs {
         let is_up_to_caller = node.readers.get() == 0
             && !self.has_size(id, attr.size)
             && self.is_unseen_user(thread, attr.inode)
-            && !self.self_calls.reaches(attr.inode).await;
+            && !self.self_calls.reaches((id, self.file_of(id))).await;
         if !is_up_to_caller {
             return Handover::Discard;
         }
         // Another caller's attempt hides the bounds.
         drop(node.cached_pages.raising.lock().await);
-        let sizes = self.names.lending.given(id).map_or(attr.size..=attr.size, |given| given.sizes());
+        let sizes = self.bounds(id).map_or(attr.size..=attr.size, |given| given.sizes());
         let handover = Handover::of(attr.size, sizes, node.mappers.get() > 0);
         if handover == Handover::Leave {
             self.note_loose_size(id);
@@ -111,13 +111,11 @@ impl ZabFs {
 
     /// An unseen caller has a size, and nothing will show that it has taken it.
     pub(super) fn note_loose_size(&self, id: u64) {
-        self.names.lending.amend(id, |given| given.has_loose_size = true);
-        self.pages.view_sizes.with_file(id, |file| file.has_loose_size = true);
+        self.sizes().amend(id, |given| given.has_loose_size = true);
     }
 
     pub(in crate::fs) fn has_loose_size(&self, id: u64) -> bool {
-        self.names.lending.given(id).is_some_and(|given| given.has_loose_size)
-            || self.pages.view_sizes.with_file(id, |file| file.has_loose_size) == Some(true)
+        self.bounds(id).is_some_and(|given| given.has_loose_size)
     }
 
     /// The error of a call after which a store to a mapping of the file might be dropped.
@@ -131,7 +129,7 @@ impl ZabFs {
 
     /// The largest size that an unseen caller may yet force on the kernel.
     pub(super) fn unproven_end(&self, node: &FilePages) -> Option<u64> {
-        let answers = self.pages.answers.borrow();
+        let answers = &self.known_sizes().answers;
         let unseen = answers.of(self.node_id(node.inode)).filter(|answer| answer.thread == 0);
         unseen.map(|answer| answer.size).max()
     }
@@ -157,7 +155,7 @@ impl ZabFs {
     /// Returns when the unseen callers among these have taken their answers. False if the file cannot be reached.
     pub(super) async fn outwait_unseen(self: &Rc<Self>, node: &Rc<FilePages>, answers: &[Untaken]) -> bool {
         let Some(answer) = answers.iter().find(|answer| answer.thread == 0) else { return true };
-        let (is_untaken, mut backoff) = (|| self.pages.answers.borrow().is_untaken(answer), pauses());
+        let (is_untaken, mut backoff) = (|| self.known_sizes().answers.is_untaken(answer), pauses());
         while is_untaken() {
             self.knock(node);
             while node.openers.is_knocking.get() && is_untaken() {
@@ -175,7 +173,7 @@ impl ZabFs {
         if !node.openers.is_knocking.replace(true) {
             let (fs, node) = (self.clone(), node.clone());
             spawn_local(async move {
-                node.openers.is_out_of_reach.set(!fs.self_calls.knock(node.inode).await);
+                node.openers.is_out_of_reach.set(!fs.self_calls.knock((node.inode.0, fs.file_of(node.inode.0))).await);
                 node.openers.is_knocking.set(false);
             });
         }
