@@ -78,6 +78,24 @@ def test_a_signal_ends_a_wait_without_a_leader(a, spawn):
         (a / ".zabfs/locks/alone").open("wb").close()
 
 
+def test_a_party_that_was_counted_after_its_signal_passes_at_its_next_attempt(a, b, spawn):
+    handler = "signal.signal(signal.SIGUSR1, lambda *_: print('interrupted', flush=True) or input())"
+    waiter = spawn(f"""exec python3 -c "import signal; {handler}; input(); open('{a}/.zabfs/barriers/late@2')" """)
+    other, waiting = spawn(f": < {b}/.zabfs/barriers/late@2"), os.open(a / ".zabfs/waiting", os.O_RDONLY)
+    wait_until(lambda: "late@2" in os.listdir(b / ".zabfs/barriers"))
+    with contextlib.ExitStack() as servers:
+        for pid in os.environ["PID_SERVERS"].split():
+            servers.enter_context(frozen(int(pid)))
+        print(file=waiter.stdin, flush=True)
+        wait_until(lambda: b"OPEN " in os.pread(waiting, 4096, 0))
+        waiter.send_signal(signal.SIGUSR1)
+        assert line_of(waiter) == "interrupted"
+    os.close(waiting)
+    assert other.wait(TIMEOUT) == 0
+    waiter.communicate("\n", timeout=TIMEOUT)
+    assert waiter.returncode == 0
+
+
 def processor_share(seconds):
     """What the mounts and the metadata servers use of one processor."""
 

@@ -3,7 +3,7 @@
 //! | path | what |
 //! |---|---|
 //! | `.zabfs/{locks,rwlocks,elections}/NAME` | opening takes the lock ([`locks`]) |
-//! | `.zabfs/queues/NAME`, `.zabfs/barriers/NAME@N` | records in order; waiting for N parties (`queues`) |
+//! | `.zabfs/queues/NAME`, `.zabfs/barriers/NAME@N` | records in order; waiting for N parties (`queues`, `barriers`) |
 //! | `.zabfs/work/NAME` | the same queue, whose record is deleted only by writing `ack` |
 //! | `.zabfs/services/NAME/ID` | exists while its creator has it open (`services`) |
 //! | `.zabfs/watch/PATH` | the changes of a path (`watches`) |
@@ -19,6 +19,7 @@
 //! and nobody can create a `.zabfs` at the root of a mount: EPERM.
 
 mod attributes;
+mod barriers;
 mod broken;
 mod feed;
 mod listing;
@@ -65,6 +66,7 @@ pub(crate) struct Special {
     nodes: RefCell<Nodes>,
     /// Interrupted waits that keep their place for a moment.
     parked: RefCell<Vec<Parked>>,
+    interrupted: barriers::Interrupted,
     replays: replay::Replays,
     since: Timestamp,
     owner: (u32, u32),
@@ -75,6 +77,7 @@ impl Default for Special {
         Self {
             nodes: RefCell::default(),
             parked: RefCell::default(),
+            interrupted: Default::default(),
             replays: Default::default(),
             since: now(),
             owner: os::own_ids(),
@@ -286,9 +289,10 @@ impl ZabFs {
                 Family::Queues | Family::Work => {
                     return Ok(self.open_queue(request, name, flags, family == Family::Work));
                 }
-                Family::Barriers => {
-                    self.pass_barrier(name, flags, &interrupt).await.map(|()| What::Value(Bytes::new()))?
-                }
+                Family::Barriers => self
+                    .pass_barrier(request, name, flags, &interrupt)
+                    .await
+                    .map(|()| What::Value(Bytes::new()))?,
                 Family::Services | Family::Fenced => return Err(Errno::EISDIR),
             },
             Node::Instance(service, id) => return self.open_instance(request, service, id, flags).await,

@@ -1,4 +1,4 @@
-//! `.zabfs/queues/NAME` and `.zabfs/barriers/NAME@N`.
+//! `.zabfs/queues/NAME`.
 //!
 //! A write appends one record. A descriptor that is read or polled waits for one record, and yields it and then EOF. The
 //! record is deleted when the descriptor is closed, unless a part is unread or a process that opened or read it was killed.
@@ -11,9 +11,9 @@ use crate::callers;
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::fatal::{self, Exit};
-use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
+use crate::fuse::{Opened, Reply, RequestHeader};
+use crate::meta::MetaFailure;
 use crate::meta::coordination::Claim;
-use crate::meta::{MetaClient, MetaFailure};
 use bytes::Bytes;
 use protocol::coordination::{Op, RECORD_BYTES_MAX, Read, Reading, Target};
 use protocol::{EntryName, Errno};
@@ -152,37 +152,4 @@ impl ZabFs {
             _ => Ok(Reply::Data(text.into())),
         }
     }
-
-    /// Returns when the barrier's parties have all come.
-    pub(super) async fn pass_barrier(
-        &self,
-        name: EntryName,
-        flags: u32,
-        caller: &Interrupt,
-    ) -> Result<(), Errno> {
-        let wait = flags as i32 & libc::O_NONBLOCK == 0;
-        tokio::select! {
-            biased;
-            reached = self.meta.await_leader(caller) => reached?,
-            () = caller.any_signal() => return Err(Errno::EINTR),
-        }
-        // From now on only the leader can say whether the party was counted.
-        caller.note_effect();
-        pass(self.meta.clone(), name, wait, caller.clone()).await
-    }
-}
-
-async fn pass(meta: Rc<MetaClient>, name: EntryName, wait: bool, caller: Interrupt) -> Result<(), Errno> {
-    let claim = Claim::make(&meta, Target::Barrier(name), wait).await?;
-    let waited = tokio::select! {
-        biased;
-        granted = claim.granted() => granted.map(drop).map_err(Errno::from),
-        () = caller.any_signal() => Err(Errno::EINTR),
-    };
-    if waited.is_ok() {
-        tokio::task::spawn_local(async move { claim.release(false).await });
-        return Ok(());
-    }
-    // If the others have counted it, a repeated call would wait for the next generation.
-    if claim.release(false).await { Ok(()) } else { waited }
 }
