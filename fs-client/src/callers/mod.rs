@@ -25,6 +25,7 @@ use crate::{self_calls, simulation};
 use caller::Caller;
 use protocol::InodeId;
 use std::cell::{Cell, OnceCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -160,42 +161,37 @@ impl Callers {
         }
     }
 
-    /// Searches for the processes that have a descriptor of the file. `with_hidden`: also those that hide theirs.
-    pub(crate) async fn holders(&self, (node, inode): (u64, InodeId), with_hidden: bool) -> Vec<u32> {
-        self.count_search();
-        if let Some(model) = self.model.get() {
-            return model.threads_with_descriptor(node);
-        }
-        let Some(device) = self.device() else { return Vec::new() };
-        let searching = spawn_blocking(move || Sought { device, inode, with_hidden }.holders());
-        timeout(SEARCH_TIMEOUT, searching).await.ok().and_then(Result::ok).unwrap_or_else(files::all)
-    }
-
-    /// The threads of these processes that may be in the middle of a read of the file.
-    pub(crate) async fn awake_users(
+    /// Those `among` these processes, or else among all, that have a descriptor of the file. `with_hidden`: also those that
+    /// hide theirs. It waits for a process that is in `exec`.
+    pub(crate) async fn holders(
         &self,
         (node, inode): (u64, InodeId),
-        processes: Vec<u32>,
+        among: Option<BTreeSet<u32>>,
         with_hidden: bool,
     ) -> Vec<u32> {
+        if among.is_none() {
+            self.count_search();
+        }
         if let Some(model) = self.model.get() {
-            let mut threads = model.threads_with_descriptor(node);
-            threads.retain(|thread| {
-                *thread != 0 && processes.contains(thread) && model.activity(*thread) != Activity::Asleep
-            });
-            return threads;
+            return [model.threads_with_descriptor(node), model.threads_with_descriptor(inode.0)].concat();
         }
-        let Some(device) = self.device().filter(|_| self.sees_processor_time.get()) else {
-            return Vec::new();
+        let Some(device) = self.device() else { return Vec::new() };
+        let search = move || {
+            Sought { device, inode, with_hidden }.holders(among.map_or_else(files::all, Vec::from_iter))
         };
-        let awake = spawn_blocking(move || users::awake(&processes)).await.unwrap_or_default();
-        let (all, sought) = (awake.concat(), Sought { device, inode, with_hidden });
-        if all.is_empty() {
-            return all;
+        spawn_blocking(search).await.unwrap_or_default()
+    }
+
+    /// The threads of these processes that neither sleep nor have ended.
+    pub(crate) async fn awake(&self, processes: BTreeSet<u32>) -> Vec<u32> {
+        match self.model.get() {
+            Some(model) => processes
+                .into_iter()
+                .filter(|thread| *thread != 0 && model.activity(*thread) != Activity::Asleep)
+                .collect(),
+            None if self.device().is_none() || !self.sees_processor_time.get() => Vec::new(),
+            None => spawn_blocking(move || users::awake(processes)).await.unwrap_or_default(),
         }
-        let holding =
-            look(move || awake.into_iter().filter(|threads| sought.is_held(threads)).flatten().collect());
-        holding.await.unwrap_or(all)
     }
 }
 

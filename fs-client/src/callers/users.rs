@@ -14,14 +14,14 @@ pub(super) struct Sought {
 }
 
 impl Sought {
-    /// Searches the machine for the processes that have a descriptor. The mount reads none of its files.
-    pub(super) fn holders(self) -> Vec<u32> {
+    /// Those of these processes that have a descriptor. The mount reads none of its files.
+    pub(super) fn holders(self, processes: Vec<u32>) -> Vec<u32> {
         let is_holder = |pid: &u32| *pid != std::process::id() && self.is_held(&files::threads(*pid));
-        files::all().into_iter().filter(is_holder).collect()
+        processes.into_iter().filter(is_holder).collect()
     }
 
     /// As the first of one process's threads shows that has not ended.
-    pub(super) fn is_held(self, threads: &[u32]) -> bool {
+    fn is_held(self, threads: &[u32]) -> bool {
         for thread in threads {
             let has_it = files::descriptors(*thread, self.device).iter().any(|(_, open)| *open == self.inode);
             if has_it || activity(*thread) != Activity::Gone {
@@ -32,11 +32,11 @@ impl Sought {
     }
 }
 
-/// For each of these processes but the mount, its threads that neither sleep nor have ended.
-pub(super) fn awake(processes: &[u32]) -> Vec<Vec<u32>> {
+/// Of these processes but the mount, the threads that neither sleep nor have ended.
+pub(super) fn awake(processes: impl IntoIterator<Item = u32>) -> Vec<u32> {
     let is_awake = |thread: &u32| matches!(activity(*thread), Activity::Runnable(_) | Activity::AwaitsPage);
-    let others = processes.iter().copied().filter(|pid| *pid != std::process::id());
-    others.map(|pid| files::threads(pid).into_iter().filter(is_awake).collect()).collect()
+    let others = processes.into_iter().filter(|pid| *pid != std::process::id());
+    others.flat_map(files::threads).filter(is_awake).collect()
 }
 
 #[cfg(test)]
@@ -53,9 +53,10 @@ mod tests {
         let mut shell = Command::new("sh");
         shell.args(["-c", "read line; while :; do :; done"]);
         let mut child = shell.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn().unwrap();
-        let awake = |child: u32| awake(&[child, std::process::id()]).concat();
+        let awake = |child: u32| awake([child, std::process::id()]);
         while !awake(child.id()).is_empty() {}
-        let holders = |inode| Sought { device, inode: InodeId(inode), with_hidden: false }.holders();
+        let holders =
+            |inode| Sought { device, inode: InodeId(inode), with_hidden: false }.holders(files::all());
         assert!(holders(metadata.ino()).contains(&child.id()) && holders(u64::MAX).is_empty());
         drop(child.stdin.take());
         while awake(child.id()) != [child.id()] {}

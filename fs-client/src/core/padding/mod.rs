@@ -28,9 +28,9 @@ pub(crate) use creations::Creations;
 pub(crate) use handover::Handover;
 pub use progress::Activity;
 pub(crate) use progress::{Progress, Verdict};
-pub(crate) use turns::{Extent, Turns};
-pub(crate) use users::Users;
 pub(crate) use sizes::{Bounds, Sizes};
+pub(crate) use turns::{Extent, Turns};
+pub(crate) use users::{Holds, Users};
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -4,8 +4,8 @@
 
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
-use crate::callers::{self, LOOKS_PER_TURN};
-use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Users, Verdict};
+use crate::callers::LOOKS_PER_TURN;
+use crate::core::padding::{Activity, Padding, Progress, Turns, Untaken, Verdict};
 use crate::fs::ZabFs;
 use crate::os;
 use protocol::InodeId;
@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify, OnceCell};
+use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 /// A thread that waits for a page so long, while nothing here has one locked, may be waiting for another file.
@@ -28,9 +28,6 @@ const FILLS_END_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Grace {
     padding: RefCell<Padding>,
     turns: RefCell<Turns>,
-    users: RefCell<Users>,
-    /// The machine has been searched for them.
-    search: OnceCell<()>,
     /// The last thread that was awaited, and when.
     awaited: Cell<Option<(u32, Duration)>>,
     /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
@@ -204,7 +201,8 @@ impl ZabFs {
     }
 
     fn callers(&self, node: &FilePages, is_meant: impl Fn(&Untaken) -> bool) -> Vec<Awaited> {
-        self.known_sizes().answers
+        self.known_sizes()
+            .answers
             .of(self.node_id(node.inode))
             .filter(is_meant)
             .map(Awaited::Caller)
@@ -217,48 +215,12 @@ impl ZabFs {
     }
 
     /// From now on, each cached `read` of the file begins with a call. Those that have begun count as let in.
-    async fn watch_reads(&self, node: &FilePages) {
+    async fn watch_reads(self: &Rc<Self>, node: &FilePages) {
         if node.readers.get() > 0 && node.turns().watch() {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
             for thread in self.awake_users(node).await {
                 self.note_reading(node, thread);
             }
-        }
-    }
-
-    async fn awake_users(&self, node: &FilePages) -> Vec<u32> {
-        let id = self.node_id(node.inode);
-        let file = self.pages.get(self.file_of(id));
-        let (users, with_hidden) = (&file.grace.users, file.openers.has_stranger.get());
-        if file.opened.get() == 0 {
-            return Vec::new();
-        }
-        self.self_calls.start_watchdog();
-        let search = async || {
-            let holders = self.callers.holders((id, file.inode), with_hidden).await;
-            let mut users = users.borrow_mut();
-            holders.into_iter().for_each(|process| users.note_process(process, process));
-            users
-                .strangers()
-                .into_iter()
-                .for_each(|thread| users.note_process(thread, callers::process_of(thread)));
-        };
-        file.grace.search.get_or_init(search).await;
-        let processes = users.borrow().processes();
-        self.callers.awake_users((id, file.inode), processes, with_hidden).await
-    }
-
-    /// The thread has sent a request for the file.
-    pub(super) fn note_user(&self, node: &FilePages, thread: u32) {
-        let mut users = node.grace.users.borrow_mut();
-        for gone in
-            users.note(thread).into_iter().filter(|other| self.callers.activity(*other) == Activity::Gone)
-        {
-            users.forget(gone);
-        }
-        // The thread may end, and leave its descriptor to the others.
-        if node.grace.search.initialized() && users.lacks_process(thread) {
-            users.note_process(thread, callers::process_of(thread));
         }
     }
 

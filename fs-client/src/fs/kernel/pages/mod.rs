@@ -23,6 +23,7 @@ mod rivals;
 mod sharing;
 mod sizes;
 mod unseen;
+mod users;
 mod views;
 mod write_back;
 
@@ -91,7 +92,6 @@ impl PageCache {
     pub(in crate::fs) fn all(&self) -> Vec<Rc<FilePages>> {
         self.files.all()
     }
-
 }
 
 /// The pages of one file, for as long as it is open or some are on their way.
@@ -107,6 +107,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) readers: Cell<u32>,
     pub(in crate::fs) openers: unseen::Openers,
     grace: grace::Grace,
+    users: users::FileUsers,
     pub(in crate::fs) resizes: resizes::Resizes,
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,

@@ -1,13 +1,13 @@
 //! Which sizes the kernel has, and which it has been sent and may yet take.
 
 use super::FilePages;
-use crate::core::padding::{Bounds, Sizes, Sizing, Untaken, Verdict};
+use crate::core::padding::{Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
-use std::cell::{Ref, RefMut};
 use protocol::{Attr, FileKind, InodeId};
+use std::cell::{Ref, RefMut};
 use std::rc::Rc;
 
 /// A call that extends a file without a write: its node, and the end that it asks for or the offset that it copies to.
@@ -47,7 +47,8 @@ impl ZabFs {
     pub(in crate::fs) fn note_call(self: &Rc<Self>, request: RequestHeader, operation: &Operation) {
         let is_unseen = !self.callers.sees_threads(request.pid);
         let file = self.pages.find(self.inode(request.node));
-        file.iter().for_each(|node| self.note_user(node, request.pid));
+        let holds = matches!(operation, Operation::Flush { .. }).then_some(Holds::Unknown);
+        file.iter().for_each(|node| self.note_user(node, request.pid, holds));
         let locked = match operation {
             // The kernel sends these in the background.
             Operation::Read { .. } | Operation::Release { .. } | Operation::ReleaseDir { .. } => return,

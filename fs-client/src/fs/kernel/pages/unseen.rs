@@ -9,7 +9,7 @@
 
 use super::FilePages;
 use super::grace::pauses;
-use crate::core::padding::{Handover, Untaken};
+use crate::core::padding::{Handover, Holds, Untaken};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
@@ -63,7 +63,7 @@ impl ZabFs {
     /// Counts a new descriptor. Returns whether its thread is seen.
     pub(in crate::fs) fn note_opener(self: &Rc<Self>, node: &Rc<FilePages>, request: RequestHeader) -> bool {
         let is_seen = self.callers.sees_threads(request.pid) && self.self_calls.reaches_files_of(request.pid);
-        self.note_user(node, request.pid);
+        self.note_user(node, request.pid, Some(Holds::Yes));
         let was_guarded = node.is_guarded();
         node.openers.seen.update(|count| count + u32::from(is_seen));
         node.openers.has_stranger.update(|has| has || request.uid != os::own_ids().0);
@@ -173,7 +173,9 @@ impl ZabFs {
         if !node.openers.is_knocking.replace(true) {
             let (fs, node) = (self.clone(), node.clone());
             spawn_local(async move {
-                node.openers.is_out_of_reach.set(!fs.self_calls.knock((node.inode.0, fs.file_of(node.inode.0))).await);
+                node.openers
+                    .is_out_of_reach
+                    .set(!fs.self_calls.knock((node.inode.0, fs.file_of(node.inode.0))).await);
                 node.openers.is_knocking.set(false);
             });
         }
