@@ -31,13 +31,13 @@ impl ZabFs {
             .set(self.meta.is_stopped());
         metrics
             .counter("zabfs_mount_searches_total", "Searches of all processes in /proc.")
-            .set(self.callers.searches());
+            .set(self.kernel.callers().searches());
         metrics
             .counter("zabfs_mount_grace_periods_total", "Waits for the readers of a growing file.")
             .set(self.grace_periods());
         metrics
             .counter("zabfs_mount_self_calls_total", "Calls of the mount on its own files.")
-            .set(self.self_calls.count());
+            .set(self.kernel.self_calls.count());
         let reads = self.engine.files.read_counts();
         metrics
             .counter("zabfs_mount_chunk_reads_total", "Reads of chunks, by the replica that answered.")

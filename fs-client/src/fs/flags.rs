@@ -70,8 +70,11 @@ impl ZabFs {
     ) -> Result<(), Errno> {
         let (node, change) = (request.node, self.engine.begin(caller)?);
         // The kernel lets an owner set the flags that it has just read. That must not undo another mount's change.
-        let is_privileged =
-            self.callers.device().and_then(|_| callers::rights::may_change_flags(request.pid, request.uid));
+        let is_privileged = self
+            .kernel
+            .callers()
+            .device()
+            .and_then(|_| callers::rights::may_change_flags(request.pid, request.uid));
         if !is_privileged.unwrap_or(request.uid == 0) {
             return if self.meta.flags(self.inode(node)).await? == flags {
                 Ok(())

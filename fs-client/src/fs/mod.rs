@@ -43,7 +43,6 @@ pub(crate) use kernel::pages::PAGES_PATIENCE;
 pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
-use crate::callers::Callers;
 use crate::core::padding::Sizing;
 use crate::core::removers;
 use crate::data::DataClient;
@@ -51,7 +50,7 @@ use crate::engine::{Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
-use crate::self_calls::{HANDLE_IOCTL, KNOCK, SelfCalls};
+use crate::self_calls::{HANDLE_IOCTL, KNOCK};
 use crate::special::Special;
 use bytes::Bytes;
 use contents::Cursor;
@@ -131,8 +130,6 @@ pub struct ZabFs {
     pub(crate) waiting: Waiting,
     pub(crate) special: Special,
     pub(crate) kernel: Kernel,
-    pub(crate) callers: Rc<Callers>,
-    pub(crate) self_calls: Rc<SelfCalls>,
     pub(crate) fence: Fence,
     names: Names,
     pages: PageCache,
@@ -148,7 +145,6 @@ impl ZabFs {
             name: config.mountpoint.clone(),
             outlasts_silence: true,
         };
-        let kernel = Kernel::default();
         Rc::new_cyclic(|observer: &Weak<Self>| Self {
             engine: Engine::start(meta.clone(), data, engine_config, Some(observer.clone())),
             meta,
@@ -156,9 +152,7 @@ impl ZabFs {
             handles: Handles::default(),
             waiting,
             special: Special::default(),
-            callers: kernel.self_calls.callers.clone(),
-            self_calls: kernel.self_calls.clone(),
-            kernel,
+            kernel: Kernel::default(),
             fence: Fence::default(),
             names: Names::default(),
             pages: PageCache::default(),
@@ -267,7 +261,7 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.note_call(request, &operation);
-        if !self.callers.sees_threads(request.pid) {
+        if !self.kernel.callers().sees_threads(request.pid) {
             interrupt.note_unseen();
         }
         if matches!(operation, Operation::Rename { .. } | Operation::Unlink { .. } | Operation::RmDir { .. })

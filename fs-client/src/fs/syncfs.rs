@@ -86,7 +86,7 @@ impl ZabFs {
         const LOOKS_MAX: u32 = 50;
         // A caller that was let go may be in `exec` by now, where this look would wait for the mount.
         for _ in (0..LOOKS_MAX).take_while(|_| !self.waiting.goes_on(&[unique])) {
-            match self.callers.device().map_or(Intent::Unknown, |_| progress::intent(thread)) {
+            match self.kernel.callers().device().map_or(Intent::Unknown, |_| progress::intent(thread)) {
                 Intent::Running => tokio::time::sleep(Duration::from_millis(1)).await,
                 intent => return intent,
             }

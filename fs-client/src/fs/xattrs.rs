@@ -97,7 +97,8 @@ impl ZabFs {
     }
 
     fn is_administrator(&self, request: RequestHeader) -> bool {
-        self.callers
+        self.kernel
+            .callers()
             .device()
             .and_then(|_| callers::rights::is_administrator(request.pid))
             .unwrap_or(request.uid == 0)

@@ -88,7 +88,7 @@ impl Way {
 /// Those of one mount. Empty until it is mounted.
 #[derive(Default)]
 pub(crate) struct SelfCalls {
-    pub(crate) callers: Rc<Callers>,
+    pub(crate) callers: Callers,
     /// Takes the calls in a simulation.
     model: OnceCell<Rc<dyn simulation::Kernel>>,
     device: Cell<Option<Device>>,

@@ -135,7 +135,7 @@ impl ZabFs {
         if let Some((parent, name)) = name {
             self.pages.usages.note_name(attr.inode, name.as_bytes());
             self.kernel.permissions.note_entry((parent, name.as_bytes()), Some(attr.inode));
-            if attr.kind == FileKind::Directory && self.callers.device().is_some() {
+            if attr.kind == FileKind::Directory && self.kernel.callers().device().is_some() {
                 self.names.moves.place(attr.inode, parent, name);
             }
         }

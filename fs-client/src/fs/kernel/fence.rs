@@ -193,9 +193,9 @@ impl ZabFs {
             }
         }
         if files.values().any(|file| file.has_others) {
-            self.self_calls.start_watchdog();
+            self.kernel.self_calls.start_watchdog();
         }
-        Some(Wanted { device: self.callers.device()?, files })
+        Some(Wanted { device: self.kernel.callers().device()?, files })
     }
 
     /// Fences every process that has one of these handles open.
@@ -214,7 +214,7 @@ impl ZabFs {
         fence.cleared.borrow_mut().clear();
         let mappable: Vec<_> = self.handles.files().into_iter().filter(|file| file.may_map()).collect();
         let Some(wanted) = self.wanted(&handles).filter(|_| !mappable.is_empty()) else { return };
-        self.callers.count_search();
+        self.kernel.callers().count_search();
         fence.searches.send_modify(|running| *running += 1);
         let fs = self.clone();
         spawn_local(async move {

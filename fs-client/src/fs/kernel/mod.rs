@@ -23,6 +23,7 @@ mod removals;
 mod stop;
 
 use crate::backoff::Backoff;
+use crate::callers::Callers;
 use crate::fuse::init::Limitations;
 use crate::fuse::notify::Known;
 use crate::fuse::{Mount, Notifier, mountinfo};
@@ -47,7 +48,7 @@ pub(crate) struct Kernel {
     /// Stands for the notifier in a simulation.
     model: OnceCell<Rc<dyn simulation::Kernel>>,
     mountpoint: OnceCell<PathBuf>,
-    pub(in crate::fs) self_calls: Rc<SelfCalls>,
+    pub(crate) self_calls: SelfCalls,
     ignores_permissions: Cell<bool>,
     limitations: Cell<Limitations>,
     pub(in crate::fs) permissions: permissions::KernelPermissions,
@@ -71,6 +72,10 @@ impl Kernel {
         self.ignores_permissions.set(mount.granted().ignores_permissions());
         self.limitations.set(Limitations::of(&mount.granted(), mount.is_block()));
         Ok(())
+    }
+
+    pub(crate) fn callers(&self) -> &Callers {
+        &self.self_calls.callers
     }
 
     fn checks_access(&self) -> bool {

@@ -86,7 +86,7 @@ impl CacheObserver for ZabFs {
     fn name_recalled(self: Rc<Self>, inode: InodeId) {
         if self.names.moves.is_directory(inode) {
             self.suspect_move(inode, false);
-        } else if self.callers.device().is_some() {
+        } else if self.kernel.callers().device().is_some() {
             self.keep_referenced(inode);
         }
     }

@@ -37,7 +37,7 @@ impl ZabFs {
     /// As `SelfCalls::knock` for a directory.
     pub(in crate::fs) async fn knock_at_directory(&self, directory: InodeId) -> bool {
         let is_plain = !special::is_local(directory.0) || self.kernel.model.get().is_some();
-        is_plain && self.self_calls.knock((directory.0, directory)).await
+        is_plain && self.kernel.self_calls.knock((directory.0, directory)).await
             || self.call_by_path(self.node_id(directory), 0, Duration::MAX, knock).await.is_ok()
     }
 
@@ -48,7 +48,7 @@ impl ZabFs {
         call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
         if node == inode.0 {
-            match self.self_calls.call_by_handle(inode, call.clone()).await {
+            match self.kernel.self_calls.call_by_handle(inode, call.clone()).await {
                 Err(Miss::Unreachable) => {}
                 result => return result,
             }
@@ -57,9 +57,12 @@ impl ZabFs {
             self.call_by_path(node, pid, LOOKUP_TIMEOUT, call).await
         } else if node != inode.0 || self.is_in_some_view(inode) {
             // A descriptor does not show whether it is a view's.
-            self.self_calls.call_one_way((inode, Way::PrivateName(node)), pid, LOOKUP_TIMEOUT, call).await
+            self.kernel
+                .self_calls
+                .call_one_way((inode, Way::PrivateName(node)), pid, LOOKUP_TIMEOUT, call)
+                .await
         } else {
-            self.self_calls.call_somehow((node, inode), pid, LOOKUP_TIMEOUT, call).await
+            self.kernel.self_calls.call_somehow((node, inode), pid, LOOKUP_TIMEOUT, call).await
         }
     }
 
@@ -72,7 +75,8 @@ impl ZabFs {
         call: impl FnOnce(OwnedFd) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, Miss> {
         let (path, inode) = self.path_of(node).await.ok_or(Miss::Unreachable)?;
-        match self.self_calls.call_one_way((inode, Way::Path(path.clone())), caller, limit, call).await {
+        match self.kernel.self_calls.call_one_way((inode, Way::Path(path.clone())), caller, limit, call).await
+        {
             Err(Miss::Unreachable) => {}
             result => return result,
         }

@@ -188,7 +188,7 @@ impl ZabFs {
             return is_leased();
         }
         if let Some(path) = self.path_in_mount(directory).await {
-            self.self_calls.look_up(path).await;
+            self.kernel.self_calls.look_up(path).await;
         }
         true
     }

@@ -41,7 +41,7 @@ impl ZabFs {
             if !(self.names.census.is_requested.take() | has_lost | self.names.references.is_due(began)) {
                 continue;
             }
-            let Some(in_use) = self.self_calls.inodes_in_use().await else { continue };
+            let Some(in_use) = self.kernel.self_calls.inodes_in_use().await else { continue };
             let rest = (os::boottime() - began).saturating_mul(REST_FACTOR).clamp(REST_MIN, REST_MAX);
             self.review_references(began, &in_use);
             if has_lost {
@@ -65,7 +65,7 @@ impl ZabFs {
         (name, attr): (EntryName, &Attr),
         known_parent: Option<InodeId>,
     ) {
-        if self.callers.device().is_none() || caller.is_abandoned() {
+        if self.kernel.callers().device().is_none() || caller.is_abandoned() {
             return;
         }
         let parent = self.inode(request.node);

@@ -74,7 +74,8 @@ impl ZabFs {
 
     /// This mount is about to remove or replace a name.
     pub(in crate::fs) fn keep_target(&self, parent: InodeId, name: &EntryName) {
-        let Some(inode) = self.callers.device().and_then(|_| self.kernel_target(parent, name)) else {
+        let Some(inode) = self.kernel.callers().device().and_then(|_| self.kernel_target(parent, name))
+        else {
             return;
         };
         if self.meta.known_links(inode).is_none_or(|links| links <= 1) {

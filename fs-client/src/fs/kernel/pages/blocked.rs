@@ -90,7 +90,7 @@ impl ZabFs {
             answer.thread != 0 && answer.zeroes() && self.known_sizes().answers.is_untaken(answer)
         };
         for answer in answers.iter().filter(is_left) {
-            if self.callers.is_past_sizes(answer.thread).await {
+            if self.kernel.callers().is_past_sizes(answer.thread).await {
                 self.sizes().answers.take(answer);
             }
         }
@@ -106,10 +106,11 @@ impl ZabFs {
 
     async fn probe(self: Rc<Self>, node: Rc<FilePages>, blocked: Vec<Untaken>) {
         let Some(start) = blocked.iter().map(|answer| answer.size).min() else { return };
-        let waits: Vec<_> = blocked.iter().map(|answer| self.callers.wait_number(answer.thread)).collect();
+        let waits: Vec<_> =
+            blocked.iter().map(|answer| self.kernel.callers().wait_number(answer.thread)).collect();
         self.take_page_locks(&node, start).await;
         for (answer, wait) in blocked.iter().zip(waits) {
-            if wait.is_some() && wait == self.callers.wait_number(answer.thread) {
+            if wait.is_some() && wait == self.kernel.callers().wait_number(answer.thread) {
                 self.sizes().answers.take(answer);
             }
         }

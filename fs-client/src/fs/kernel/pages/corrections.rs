@@ -140,7 +140,7 @@ impl ZabFs {
         asker: Asker,
     ) -> Result<Attr, Errno> {
         let (id, reads) = (request.node, asker == Asker::Read);
-        let is_unseen = !self.callers.sees_threads(request.pid);
+        let is_unseen = !self.kernel.callers().sees_threads(request.pid);
         // Without a cached descriptor, a visible caller may put the size in place itself.
         let is_settled = self.has_size(id, attr.size)
             || node.readers.get() == 0
@@ -268,13 +268,15 @@ impl ZabFs {
             self.sizes().amend(id, |given| given.size_min = u64::MAX);
             let (wanted, patience) = (size..=u64::MAX, patience(round));
             let believed = match asker {
-                Asker::Stat => self.self_calls.correct_size_anyhow(file, request.pid, wanted, patience).await,
-                _ => self.self_calls.correct_size(file, request.pid, wanted, patience).await,
+                Asker::Stat => {
+                    self.kernel.self_calls.correct_size_anyhow(file, request.pid, wanted, patience).await
+                }
+                _ => self.kernel.self_calls.correct_size(file, request.pid, wanted, patience).await,
             };
             self.sizes().amend(id, |given| given.size_min = given.size_min.min(believed.unwrap_or(before)));
             drop(raising);
             match believed {
-                None if !self.callers.sees(request.pid) => return Err(Errno::EIO),
+                None if !self.kernel.callers().sees(request.pid) => return Err(Errno::EIO),
                 Some(believed) if believed < size => {}
                 _ => return Ok(cut),
             }
@@ -338,10 +340,10 @@ impl ZabFs {
         self.kernel.invalidate_attributes(id);
         let (file, since) = ((id, self.file_of(id)), node.padding().mark());
         let mut believed =
-            self.self_calls.correct_size(file, request.pid, 0..=u64::MAX, Duration::ZERO).await;
+            self.kernel.self_calls.correct_size(file, request.pid, 0..=u64::MAX, Duration::ZERO).await;
         if let Some(size) = believed.filter(|size| *size > end) {
             node.padding().set_lowering(Some((size, since)));
-            believed = self.self_calls.correct_size(file, request.pid, 0..=end, patience(round)).await;
+            believed = self.kernel.self_calls.correct_size(file, request.pid, 0..=end, patience(round)).await;
             node.padding().set_lowering(None);
         }
         self.sizes().amend(id, |given| given.size_max = given.size_max.max(believed.unwrap_or(before)));

@@ -86,7 +86,8 @@ impl ZabFs {
         let may_exceed = |end: u64| self.known_sizes().may_exceed(id, end);
         // Only a mapping may show zeros after the end.
         let may_fail = async || {
-            self.reads_pages(handle) || self.callers.survives_failed_fill(request.pid, node.inode).await
+            self.reads_pages(handle)
+                || self.kernel.callers().survives_failed_fill(request.pid, node.inode).await
         };
         let padded = async |parts, end, is_doomed: bool| {
             if (is_doomed || !node.turns().may_pad(end)) && may_fail().await {
@@ -124,7 +125,7 @@ impl ZabFs {
                 }
             }
             let believed = self.lower_size(request, node, end, round).await;
-            if believed.is_none() && self.reads_pages(handle) && !self.callers.sees(request.pid) {
+            if believed.is_none() && self.reads_pages(handle) && !self.kernel.callers().sees(request.pid) {
                 break;
             }
             // A file that cannot be reached has no descriptor in the reader: it is a mapping's page, where zeros follow the end.

@@ -23,7 +23,6 @@ mod rivals;
 mod sharing;
 mod sizes;
 mod unseen;
-mod users;
 mod views;
 mod write_back;
 
@@ -107,7 +106,6 @@ pub(crate) struct FilePages {
     pub(in crate::fs) readers: Cell<u32>,
     pub(in crate::fs) openers: unseen::Openers,
     grace: grace::Grace,
-    users: users::FileUsers,
     pub(in crate::fs) resizes: resizes::Resizes,
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,
@@ -438,7 +436,7 @@ impl ZabFs {
 
     /// Files of this mount that these processes map shared; `None` if one of them cannot be seen.
     async fn mapped_by(&self, users: &[u32]) -> Option<BTreeSet<InodeId>> {
-        let (device, users) = (self.callers.device()?, BTreeSet::from_iter(users.iter().copied()));
+        let (device, users) = (self.kernel.callers().device()?, BTreeSet::from_iter(users.iter().copied()));
         let read = move || {
             let each = users.into_iter().map(|pid| callers::files::shared_mappings(pid, device));
             each.collect::<Option<Vec<_>>>().map(|sets| sets.into_iter().flatten().collect())

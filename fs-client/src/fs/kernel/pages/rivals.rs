@@ -136,7 +136,7 @@ impl ZabFs {
     }
 
     pub(super) fn note_creator(&self, thread: u32, directory: u64, (id, size): (u64, u64)) {
-        if self.callers.sees_threads(thread) {
+        if self.kernel.callers().sees_threads(thread) {
             self.note_answer(thread, (id, size), Sizing::Creates);
         } else {
             self.sizes().creations.note(id, directory);

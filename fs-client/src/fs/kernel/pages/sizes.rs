@@ -45,7 +45,7 @@ impl ZabFs {
 
     /// A request shows what its thread has left behind.
     pub(in crate::fs) fn note_call(self: &Rc<Self>, request: RequestHeader, operation: &Operation) {
-        let is_unseen = !self.callers.sees_threads(request.pid);
+        let is_unseen = !self.kernel.callers().sees_threads(request.pid);
         let file = self.pages.find(self.inode(request.node));
         let holds = matches!(operation, Operation::Flush { .. }).then_some(Holds::Unknown);
         file.iter().for_each(|node| self.note_user(node, request.pid, holds));
@@ -216,7 +216,7 @@ impl ZabFs {
     }
 
     pub(in crate::fs) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
-        let thread = if self.callers.sees_threads(thread) { thread } else { 0 };
+        let thread = if self.kernel.callers().sees_threads(thread) { thread } else { 0 };
         let others = self.sizes().answers.note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
             self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())
@@ -244,7 +244,10 @@ impl ZabFs {
 
     /// Whether one look ends the wait for an answer.
     fn sweep(&self, answer: &Untaken) -> bool {
-        self.settle_answer(answer, answer.judge(self.callers.activity(answer.thread), os::boottime()))
+        self.settle_answer(
+            answer,
+            answer.judge(self.kernel.callers().activity(answer.thread), os::boottime()),
+        )
     }
 
     pub(super) fn settle_answer(&self, answer: &Untaken, verdict: Verdict) -> bool {

@@ -62,7 +62,8 @@ impl FilePages {
 impl ZabFs {
     /// Counts a new descriptor. Returns whether its thread is seen.
     pub(in crate::fs) fn note_opener(self: &Rc<Self>, node: &Rc<FilePages>, request: RequestHeader) -> bool {
-        let is_seen = self.callers.sees_threads(request.pid) && self.self_calls.reaches_files_of(request.pid);
+        let is_seen = self.kernel.callers().sees_threads(request.pid)
+            && self.kernel.self_calls.reaches_files_of(request.pid);
         self.note_user(node, request.pid, Some(Holds::Yes));
         let was_guarded = node.is_guarded();
         node.openers.seen.update(|count| count + u32::from(is_seen));
@@ -82,7 +83,7 @@ impl ZabFs {
 
     /// The thread is about to get a size. If it is unseen, the file gets no cached descriptor until the kernel forgets it.
     pub(in crate::fs) fn is_unseen_user(&self, thread: u32, inode: InodeId) -> bool {
-        let is_unseen = !self.callers.sees_threads(thread);
+        let is_unseen = !self.kernel.callers().sees_threads(thread);
         if is_unseen {
             self.sizes().amend(self.node_id(inode), |given| given.has_unseen_user = true);
         }
@@ -95,7 +96,7 @@ impl ZabFs {
         let is_up_to_caller = node.readers.get() == 0
             && !self.has_size(id, attr.size)
             && self.is_unseen_user(thread, attr.inode)
-            && !self.self_calls.reaches((id, self.file_of(id))).await;
+            && !self.kernel.self_calls.reaches((id, self.file_of(id))).await;
         if !is_up_to_caller {
             return Handover::Discard;
         }
@@ -175,7 +176,7 @@ impl ZabFs {
             spawn_local(async move {
                 node.openers
                     .is_out_of_reach
-                    .set(!fs.self_calls.knock((node.inode.0, fs.file_of(node.inode.0))).await);
+                    .set(!fs.kernel.self_calls.knock((node.inode.0, fs.file_of(node.inode.0))).await);
                 node.openers.is_knocking.set(false);
             });
         }

@@ -164,7 +164,8 @@ impl Check<'_> {
 
     fn judge(self, right: Right<'_>, attr: &Attr, acl: Option<&Acl>) -> Verdict {
         let RequestHeader { pid, uid, gid, .. } = self.request;
-        let rights = self.fs.callers.device().and_then(|_| callers::rights::rights_of(pid, uid, attr.uid));
+        let rights =
+            self.fs.kernel.callers().device().and_then(|_| callers::rights::rights_of(pid, uid, attr.uid));
         right.judge(&Caller { uid, gid, rights }, (attr, acl), Policy::of_machine)
     }
 

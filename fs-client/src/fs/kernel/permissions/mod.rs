@@ -163,8 +163,8 @@ impl ZabFs {
             _ => self.offer_permissions(node, attr),
         }
         // Answers about files are noted for their sizes. A creator has no lock of the node that would prove anything.
-        let is_awaited =
-            sizing == Sizing::Sets || sizing == Sizing::Creates && self.callers.sees_threads(request.pid);
+        let is_awaited = sizing == Sizing::Sets
+            || sizing == Sizing::Creates && self.kernel.callers().sees_threads(request.pid);
         if is_awaited && (attr.kind != FileKind::File || special::is_local(attr.inode.0)) {
             self.note_answer(request.pid, (node, attr.size), sizing);
         }

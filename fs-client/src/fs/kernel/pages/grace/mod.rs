@@ -2,6 +2,8 @@
 //!
 //! [`core::padding`](crate::core::padding) has the reasons and the state.
 
+mod users;
+
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
 use crate::callers::LOOKS_PER_TURN;
@@ -28,6 +30,7 @@ const FILLS_END_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Grace {
     padding: RefCell<Padding>,
     turns: RefCell<Turns>,
+    users: users::FileUsers,
     /// The last thread that was awaited, and when.
     awaited: Cell<Option<(u32, Duration)>>,
     /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
@@ -64,9 +67,11 @@ impl FilePages {
 impl ZabFs {
     /// The thread is answered within a `read`, or a fault.
     pub(super) fn note_reading(&self, node: &FilePages, thread: u32) {
-        if self.callers.sees_threads(thread) {
+        if self.kernel.callers().sees_threads(thread) {
             let known = node.padding().note_reading(thread);
-            for gone in known.into_iter().filter(|other| self.callers.activity(*other) == Activity::Gone) {
+            for gone in
+                known.into_iter().filter(|other| self.kernel.callers().activity(*other) == Activity::Gone)
+            {
                 node.padding().forget(gone);
             }
         }
@@ -274,7 +279,7 @@ impl ZabFs {
                 if has_called {
                     continue;
                 }
-                let activity = self.callers.examine(thread).await;
+                let activity = self.kernel.callers().examine(thread).await;
                 if activity == Activity::Unseen {
                     self.knock(node);
                 }
