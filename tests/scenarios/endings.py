@@ -118,7 +118,8 @@ def a_log_is_saved(_, b, command, data_server):
     def write(path):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.write(fd, b"x" * 100_000)
-        yield os.fsync(fd)
+        os.fsync(fd)
+        yield
         yield os.write(fd, b"last")
 
     with mounted(b, command) as (process, a):
