@@ -347,7 +347,7 @@ impl Cluster {
 
     /// Adds the tails of all logs to an error.
     pub fn with_logs(&self, error: anyhow::Error) -> anyhow::Error {
-        error.context(format!("the logs end so:\n{}", log_tails(&self.layout.logs(), TAIL_LINES)))
+        anyhow::anyhow!("{error:#}\nthe logs end so:\n{}", log_tails(&self.layout.logs(), TAIL_LINES))
     }
 
     /// What `zabfs status` says.

@@ -105,7 +105,7 @@ impl Load {
             [Shared::copy, Shared::small_files, Shared::rows];
         let threads = bodies.into_iter().map(|body| {
             let shared = Arc::clone(&shared);
-            thread::spawn(move || {
+            spawn_apart(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
                     if let Err(error) = body(&shared) {
                         guard(&shared.errors).push(format!("{error:#}"));
@@ -114,7 +114,7 @@ impl Load {
                 }
             })
         });
-        let threads = threads.collect();
+        let threads = threads.collect::<anyhow::Result<_>>()?;
         Ok(Load { shared, threads, mnt: mnt.to_owned() })
     }
 
@@ -305,6 +305,20 @@ impl Shared {
         }
         result.with_context(|| format!("{what} (after {took:?})"))
     }
+}
+
+/// A thread with a descriptor table of its own. Otherwise every program that the test starts would close copies of its files,
+/// and wait for their buffered writes: even the data server that those are waiting for.
+#[allow(unsafe_code, reason = "unshare(2) is not in std")]
+fn spawn_apart(work: impl FnOnce() + Send + 'static) -> anyhow::Result<JoinHandle<()>> {
+    let (report, is_apart) = std::sync::mpsc::channel();
+    let thread = thread::spawn(move || {
+        // SAFETY: it takes an integer, and the load passes no descriptor between threads.
+        let _ = report.send(unsafe { libc::unshare(libc::CLONE_FILES) } == 0);
+        work();
+    });
+    ensure!(is_apart.recv()?, "a thread got no descriptor table of its own");
+    Ok(thread)
 }
 
 fn run_sqlite(database: &Path, text: &str) -> anyhow::Result<String> {
