@@ -147,9 +147,14 @@ fn losses_are_told(scene: &Scene) -> anyhow::Result<()> {
     for round in 0..8 {
         let synced = write("synced")?;
         synced.sync_all()?;
-        let (lost, other) = (write("lost")?, write("other")?);
-        // Every program that starts below closes a copy of these files, and would wait for their buffered writes.
-        drop((lost.try_clone()?, other.try_clone()?));
+        let (lost, other) = (File::create(mnt.join("lost"))?, File::create(mnt.join("other"))?);
+        // Both end just before the cut, however slow the disk is.
+        for part in bytes.chunks(23 << 20) {
+            for file in [&lost, &other] {
+                // Closing sends the buffered writes. Every program that starts below closes a copy, and would wait for them.
+                file.try_clone()?.write_all(part)?;
+            }
+        }
         disk.cut(scene.seed() + round)?;
         cluster.kill_all_servers()?;
         power.off(&disk)?;
