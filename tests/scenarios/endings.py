@@ -81,6 +81,9 @@ def work_is_saved_before_the_kill(_, b, command, server):
         (directory / "next").rename(directory / "settings")
         (directory / "link").symlink_to("log")
         (directory / "unwanted").unlink()
+        os.link(directory / "log", directory / "second")
+        os.setxattr(directory / "log", "user.kind", b"text")
+        os.utime(directory / "edited", (7, 7))
 
     with mounted(b, command) as (process, a):
         directory = b / deferred_in(a, server, ["log", "edited", "changed", "settings", "unwanted"], work)
@@ -100,14 +103,22 @@ def saved_work_is_restored_without_overwriting(_, b, command, directory):
     expect([name in report for report in reports], [True] * 3, "status, doctor and a mount report it")
     wanted = dict.fromkeys(("sub/a\nb", "log", "link", "edited", "settings"), b"new")
     wanted |= {"log.1": b"old", "unwanted": b"old", "changed": b"theirs", "taken": b"theirs"}
+    before = sorted(directory.iterdir())
+    dry = zabfs(command, "rescue", "restore", "--dry-run", name)
+    expect((sorted(directory.iterdir()), dry.stdout.count("would restore")), (before, 7), f"the dry run: {dry}")
     for _ in range(2):
         restore = zabfs(command, "rescue", "restore", name)
-        expect((restore.returncode, restore.stderr.count("not restored")), (1, 2), restore.stderr)
+        expect((restore.returncode, restore.stderr.count("not restored"), restore.stderr), (1, 2, dry.stderr), restore.stderr)
         expect({name: (directory / name).read_bytes() for name in wanted}, wanted, "the files")
-    expect(((directory / "sub").stat().st_mode & 0o777, "unwanted" in restore.stdout), (0o750, True), "a mode, and the report")
+    expect(((directory / "sub").stat().st_mode & 0o777, (directory / "edited").stat().st_mtime), (0o750, 7), "a mode and a time")
+    expect(((directory / "log").stat().st_nlink, os.getxattr(directory / "second", "user.kind")), (2, b"text"), "a link")
     expect(zabfs(command, "rescue", "delete", directory).returncode, 1, "deleting another directory")
     (directory / "taken").unlink()
     (directory / "changed").write_bytes(b"new")
+    (directory / "settings").write_bytes(b"edited after its restore")
+    restore = zabfs(command, "rescue", "restore", name)
+    expect((restore.returncode, restore.stderr.count("not re"), "unwanted" in restore.stderr), (1, 1, True), restore.stderr)
+    (directory / "unwanted").unlink()
     expect((zabfs(command, "rescue", "restore", name).returncode, saved(b, command)), (0, []), "the last restore")
     expect(name in zabfs(command, "status").stdout, False, "status still reports it")
 

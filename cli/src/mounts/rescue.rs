@@ -24,10 +24,14 @@ pub(crate) enum RescueCommand {
     },
     /// Bring saved work into the cluster, and delete the copy if all of it is there
     ///
-    /// A file that has changed since is never overwritten. It is named, the copy stays, and the exit status is 1.
+    /// A file that has changed since is never overwritten, and no removal is repeated. Each is named, the copy stays, and
+    /// the exit status is 1.
     Restore {
         #[command(flatten)]
         place: Place,
+        /// Only say what would be restored
+        #[arg(long)]
+        dry_run: bool,
         /// As 'zabfs rescue list' shows it, or its directory
         name: PathBuf,
     },
@@ -35,6 +39,9 @@ pub(crate) enum RescueCommand {
     Delete {
         #[command(flatten)]
         place: Place,
+        /// Only say what would be deleted
+        #[arg(long)]
+        dry_run: bool,
         /// As 'zabfs rescue list' shows it, or its directory
         name: PathBuf,
     },
@@ -53,8 +60,8 @@ impl RescueCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::List { place, json } => list(&place.all()?, json)?,
-            Self::Restore { place, name } => restore(&place.client, place.find(&name)?)?,
-            Self::Delete { place, name } => delete(place.find(&name)?)?,
+            Self::Restore { place, name, dry_run } => restore(&place.client, place.find(&name)?, dry_run)?,
+            Self::Delete { place, name, dry_run } => delete(place.find(&name)?, dry_run)?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -108,7 +115,7 @@ fn list(all: &[Saved], json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn restore(arguments: &ClientArguments, saved: Saved) -> anyhow::Result<()> {
+fn restore(arguments: &ClientArguments, saved: Saved, is_dry: bool) -> anyhow::Result<()> {
     let identity = arguments.resolve(&["client", "admin"])?.identity;
     let loaded = Identity::load(&identity)
         .with_context(|| format!("cannot use the certificate in {}", escape_path(&identity)))?;
@@ -126,24 +133,29 @@ fn restore(arguments: &ClientArguments, saved: Saved) -> anyhow::Result<()> {
             .name("zabfs-rescue")
             .connect()
             .await?;
-        let restored = until_signal(saved.restore(&client)).await;
+        let restored = until_signal(saved.restore(&client, is_dry)).await;
         let closed = until_signal(client.close()).await;
         let (restored, closed) = restored.zip(closed).context("interrupted; run it again")?;
         let restored = restored.with_context(|| format!("cannot restore {name}"))?;
         Ok(closed.map(|()| restored)?)
     })?;
-    restored.unrepeated.iter().for_each(|change| println!("not repeated: {}", escape_message(change)));
+    let verb = if is_dry { "would restore" } else { "restored" };
+    restored.paths.iter().for_each(|path| println!("{verb} {}", escape_path(path)));
     restored.refused.iter().for_each(|refusal| eprintln!("not restored: {}", escape_message(refusal)));
-    println!("restored {} files", restored.files);
+    restored.unremoved.iter().for_each(|path| eprintln!("not removed: {}", escape_path(path)));
     ensure!(
-        restored.refused.is_empty(),
-        "the copy stays; take what you need from it, then run 'zabfs rescue delete {name}'"
+        restored.refused.is_empty() && restored.unremoved.is_empty(),
+        "the copy stays; deal with these by hand, then run 'zabfs rescue delete {name}'"
     );
-    delete(saved)
+    delete(saved, is_dry)
 }
 
-fn delete(saved: Saved) -> anyhow::Result<()> {
+fn delete(saved: Saved, is_dry: bool) -> anyhow::Result<()> {
     let shown = escape_path(saved.path()).to_string();
+    if is_dry {
+        println!("would delete {shown}");
+        return Ok(());
+    }
     saved.delete().with_context(|| format!("cannot delete {shown}"))?;
     println!("deleted {shown}");
     Ok(())

@@ -2,12 +2,16 @@
 
 use protocol::{Attr, InodeId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
 pub(super) const FILE: &str = "manifest.json";
 const VERSION: u32 = 1;
+
+/// A directory, and a name in it.
+pub(super) type Name = (InodeId, Vec<u8>);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
@@ -21,8 +25,8 @@ pub(super) struct Manifest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Work {
     pub(super) items: Vec<Item>,
-    /// The dropped changes that a restore does not make, for people.
-    pub(super) unrepeated: Vec<String>,
+    /// The names that the dropped changes remove or move.
+    pub(super) vacated: BTreeSet<Name>,
 }
 
 /// An inode as the dropped changes would have left it. The fields are those of `core::behind::Unsent`.
@@ -31,7 +35,10 @@ pub(super) struct Item {
     /// For people.
     pub(super) path: Vec<u8>,
     pub(super) attr: Attr,
-    pub(super) name: Option<(InodeId, Vec<u8>)>,
+    pub(super) names: Vec<Name>,
+    pub(super) sets_permissions: bool,
+    pub(super) sets_mtime: bool,
+    pub(super) xattrs: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub(super) creation: Option<Vec<u8>>,
     pub(super) contents: Option<Contents>,
 }

@@ -5,10 +5,9 @@
 //! | this one | when a mount saves it |
 //! | `remains`, `manifest`, `saving` | what is saved, and how |
 //! | `saved` | finding and deleting it |
-//! | `plan`, `restore` | bringing it back |
+//! | `restore` | bringing it back |
 
 mod manifest;
-mod plan;
 mod remains;
 mod restore;
 mod saved;
@@ -141,6 +140,7 @@ impl Rescues {
         if destination.directories.is_empty() || self.is_ending.replace(true) {
             return;
         }
+        let mut has_failed = false;
         loop {
             sleep(PRECAUTION_EVERY).await;
             let mut copy = self.precaution.lock().await;
@@ -150,9 +150,11 @@ impl Rescues {
             let remains = Arc::new(uncommitted());
             if remains.is_empty() {
                 self.discard(&mut copy).await;
-            } else if remains != last
-                && let Some(place) = destination.save(&remains, true).await
-            {
+            } else if remains != last {
+                let Some(place) = destination.save(&remains, !has_failed).await else {
+                    has_failed = true;
+                    continue;
+                };
                 tracing::warn!("deferred work is saved in {} until it is committed", escape_path(&place));
                 self.discard(&mut copy).await;
                 *copy = Some(place);

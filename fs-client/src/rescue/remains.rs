@@ -3,8 +3,8 @@
 use super::manifest::{Contents, Item, Work};
 use crate::core::behind::{Dropped, DroppedChange, Place, Unsent};
 use bytes::Bytes;
-use protocol::InodeId;
 use protocol::text::escape_word;
+use protocol::{EntryName, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
@@ -106,23 +106,24 @@ impl Remains {
             )
         };
         let mut contents: BTreeMap<_, _> = self.files.iter().zip(saved).map(contents).collect();
+        let plain = |(parent, name): &(InodeId, EntryName)| (*parent, name.as_bytes().to_vec());
         let item = |unsent: &Unsent| Item {
             path: self.path(&unsent.place),
             attr: unsent.attr,
-            name: unsent.name.as_ref().map(|(parent, name)| (*parent, name.as_bytes().to_vec())),
+            names: unsent.names.iter().map(plain).collect(),
+            sets_permissions: unsent.settings.permissions,
+            sets_mtime: unsent.settings.mtime,
+            xattrs: unsent.settings.xattrs.clone().into_iter().collect(),
             creation: unsent.creation.clone(),
             contents: contents.remove(&unsent.inode),
         };
-        let is_left = |change: &&DroppedChange| {
-            ["unlink", "rmdir", "link", "setxattr", "removexattr"].contains(&change.verb)
-        };
         Work {
             items: self.inodes.iter().map(item).collect(),
-            unrepeated: self.changes.iter().filter(is_left).map(|change| self.describe(change)).collect(),
+            vacated: self.changes.iter().flat_map(|change| &change.vacated).map(plain).collect(),
         }
     }
 
-    fn describe(&self, DroppedChange { verb, places, detail }: &DroppedChange) -> String {
+    fn describe(&self, DroppedChange { verb, places, detail, .. }: &DroppedChange) -> String {
         let words =
             places.iter().map(|place| self.path(place)).chain((!detail.is_empty()).then(|| detail.clone()));
         let words: Vec<String> = words.map(|word| escape_word(&word).to_string()).collect();
@@ -166,7 +167,6 @@ impl Remains {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use protocol::EntryName;
 
     fn remnant(size: u64, inline: Option<&[u8]>, buffered: &[(u64, &'static [u8])]) -> Remnant {
         let place = Place { anchor: InodeId(1), names: vec![EntryName::new("a\nb").expect("a name")] };

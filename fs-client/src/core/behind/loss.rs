@@ -23,14 +23,25 @@ pub(crate) struct Unsent {
     pub(crate) place: Place,
     /// As the changes leave it. A later ctime than this one is that of somebody else's change.
     pub(crate) attr: Attr,
-    /// One of its names, if that is known.
-    pub(crate) name: Option<(InodeId, EntryName)>,
+    /// Those that are known.
+    pub(crate) names: Vec<(InodeId, EntryName)>,
+    pub(crate) settings: Settings,
     /// If the changes create it: the target of a symbolic link, or nothing.
     pub(crate) creation: Option<Vec<u8>>,
     /// Those changes include its creation, or writes to it.
     pub(crate) lacks_bytes: bool,
     /// Of a regular file that still has a name: its size without its buffer, and its bytes if it is inline or staged.
     pub(crate) file: Option<(u64, Option<Vec<u8>>)>,
+}
+
+/// What the changes set besides an inode's names and bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Settings {
+    /// The mode or an owner.
+    pub(crate) permissions: bool,
+    pub(crate) mtime: bool,
+    /// `None` removes one.
+    pub(crate) xattrs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 /// A deferred change, for people.
@@ -41,6 +52,8 @@ pub(crate) struct DroppedChange {
     pub(crate) places: Vec<Place>,
     /// The target of a new symbolic link, new attributes, or the name of an extended attribute.
     pub(crate) detail: Vec<u8>,
+    /// The name that it removes or moves.
+    pub(crate) vacated: Option<(InodeId, EntryName)>,
 }
 
 /// Everything that was acknowledged and is not known to be committed.
@@ -60,6 +73,27 @@ fn attributes(change: &SetAttr) -> String {
         change.atime.or(change.mtime).map(|_| "times".to_owned()),
     ];
     fields.into_iter().flatten().collect::<Vec<_>>().join(",")
+}
+
+fn settings<'a>(changes: impl Iterator<Item = &'a Deferred>) -> BTreeMap<InodeId, Settings> {
+    let mut all = BTreeMap::<_, Settings>::new();
+    for change in changes {
+        match &change.op {
+            WriteOp::Setattr { inode, change } => {
+                let settings = all.entry(*inode).or_default();
+                settings.permissions |= change.mode.or(change.uid).or(change.gid).is_some();
+                settings.mtime |= change.mtime.is_some() && change.size.is_none();
+            }
+            WriteOp::Setxattr { inode, name, value, .. } => {
+                all.entry(*inode).or_default().xattrs.insert(name.clone(), Some(value.clone()));
+            }
+            WriteOp::Removexattr { inode, name } => {
+                all.entry(*inode).or_default().xattrs.insert(name.clone(), None);
+            }
+            _ => {}
+        }
+    }
+    all
 }
 
 impl Behind {
@@ -96,7 +130,7 @@ impl Behind {
             _ => None,
         };
         let mut creations: BTreeMap<_, _> = changes().filter_map(creation).collect();
-        let mut inodes = Vec::new();
+        let (mut inodes, mut settings) = (Vec::new(), settings(changes()));
         for (inode, lease) in &self.leases {
             if lease.buffered_since.is_some() || !self.is_committed(lease.changed_in) {
                 let is_file = lease.attr.kind == FileKind::File && lease.attr.nlink > 0;
@@ -105,7 +139,8 @@ impl Behind {
                     inode: *inode,
                     place: self.locate(*inode),
                     attr: Attr { ctime: lease.attr.ctime.max(self.clock.last()), ..lease.attr },
-                    name: lease.names.first().cloned(),
+                    names: lease.names.to_vec(),
+                    settings: settings.remove(inode).unwrap_or_default(),
                     creation: creations.remove(inode),
                     lacks_bytes: lease.buffered_since.is_some() || written.contains(inode),
                     file: is_file.then(|| (lease.attr.size, bytes())),
@@ -149,7 +184,13 @@ impl Behind {
             WriteOp::Removexattr { inode, name } => ("removexattr", vec![self.locate(*inode)], name.clone()),
             _ => unreachable!("nothing else is deferred"),
         };
-        DroppedChange { verb, places, detail }
+        let vacated = match op {
+            WriteOp::Unlink { parent, name }
+            | WriteOp::Rmdir { parent, name }
+            | WriteOp::Rename { parent, name, .. } => Some((*parent, name.clone())),
+            _ => None,
+        };
+        DroppedChange { verb, places, detail, vacated }
     }
 
     fn locate(&self, inode: InodeId) -> Place {

@@ -220,7 +220,10 @@ fn a_lost_session_drops_the_stream_and_names_what_it_held() {
     let unsent = inodes.iter().find(|unsent| unsent.inode == file).expect("the file is named");
     assert_eq!((&unsent.place, unsent.lacks_bytes), (&place, true));
     assert!(inodes.iter().all(|unsent| unsent.lacks_bytes == (unsent.inode == file)));
-    assert_eq!(changes, [DroppedChange { verb: "create", places: vec![place], detail: Vec::new() }]);
+    assert_eq!(
+        changes,
+        [DroppedChange { verb: "create", places: vec![place], detail: Vec::new(), vacated: None }]
+    );
     assert_eq!((inodes.len(), behind.poll(SOON), behind.newest_batch()), (2, Step::Rest, 0));
 }
 

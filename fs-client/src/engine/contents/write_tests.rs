@@ -114,7 +114,8 @@ fn a_file_whose_deferred_bytes_are_dropped_takes_no_more() {
         let place = Place { anchor: written.inode(), names: Vec::new() };
         let unsent = Unsent {
             attr: crate::engine::testing::attr(0, 0),
-            name: None,
+            names: Vec::new(),
+            settings: Default::default(),
             creation: None,
             inode: written.inode(),
             place,
