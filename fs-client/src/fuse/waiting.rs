@@ -357,7 +357,16 @@ impl Waiting {
         if let Some(pending) = table.in_flight.remove(&unique) {
             return Some(Finished::Unanswered(pending));
         }
-        table.abandoned.remove(&unique).map(Finished::Abandoned)
+        let abandoned = table.abandoned.remove(&unique)?;
+        // A call that always outlasts the signals of its unseen caller would be repeated for ever.
+        let call = |pending: &Pending| (pending.header.pid, pending.header.node, pending.opcode);
+        if abandoned.interrupt.is_unseen() {
+            let mut later = table.in_flight.range(unique..).map(|(_, pending)| pending);
+            if let Some(repeated) = later.find(|pending| call(pending) == call(&abandoned)) {
+                repeated.interrupt.note_effect();
+            }
+        }
+        Some(Finished::Abandoned(abandoned))
     }
 
     /// The request is about to be answered without its operation, which goes on.

@@ -149,3 +149,14 @@ fn who_relies_on_a_killed_writer_can_wait_for_it() {
     waiting.finish(2);
     assert!(!waiting.goes_on(&[2]) && waiting.goes_on(&[2, 6]));
 }
+
+#[test]
+fn an_unseen_callers_repetition_of_a_slow_call_is_finished() {
+    let (waiting, now) = (Waiting::default(), Instant::now());
+    for (unique, node) in [(2, 5), (4, 6), (6, 5)] {
+        let header = RequestHeader { pid: 0, node, ..header(unique) };
+        waiting.register(header, &Operation::StatFs, opcode::STATFS, now).note_unseen();
+    }
+    assert!(waiting.withdraw(2) && waiting.abandon(2).is_some() && waiting.finish(2).is_some());
+    assert_eq!([4, 6].map(|unique| waiting.withdraw(unique)), [true, false]);
+}

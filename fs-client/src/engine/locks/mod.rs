@@ -166,6 +166,8 @@ impl Locks {
         }
         tokio::select! {
             biased;
+            // It would hold up the repeated call of its owner.
+            () = caller.abandoned() => return Err(Errno::EINTR),
             () = locks.settled(owner) => {}
             () = signal(waits.then_some(caller)) => return Err(Errno::EINTR),
         }
@@ -174,6 +176,11 @@ impl Locks {
             locks.releases_finished().await;
         }
         let is_conversion = if class == LockClass::Flock { had_some } else { locks.owners.holds(owner) };
+        if had_some && !waits {
+            caller.check_wanted()?;
+            // It would not be given back.
+            caller.note_effect();
+        }
         Ok(Acquisition {
             file,
             class,
