@@ -1,6 +1,8 @@
 """Renames and signals, for callers that the mount may not see."""
 
 import contextlib
+import fcntl
+import multiprocessing
 import os
 import signal
 import threading
@@ -67,6 +69,33 @@ def what_has_just_moved_is_usable(a, b):
     in_parallel((move,), (use,), (use,))
 
 
+def a_directory_is_entered_as_it_arrives(a, b):
+    """Another process watches its old name."""
+    jobs, start = range(sized(100, 1000)), multiprocessing.Barrier(3)
+    for job in jobs:
+        (a / f"old-{job}").mkdir()
+
+    def move(job):
+        os.rename(a / f"old-{job}", a / f"new-{job}")
+
+    def watch(job):
+        while (b / f"old-{job}").exists():
+            pass
+
+    def enter(job):
+        while (entered := outcome(os.chdir, b / f"new-{job}")) == "ENOENT":
+            pass
+        (b / f"new-{job}/result").touch()
+        expect((entered, outcome(os.getcwd)), ("ok", "ok"), f"entering directory {job}, and naming it")
+
+    def each(step):
+        for job in jobs:
+            start.wait(30)
+            step(job)
+
+    in_parallel((each, enter), (each, move), (each, watch))
+
+
 def a_timer_repeats_nothing(a, b, metadata_server, data_server):
     def ticking(call):
         signal.signal(signal.SIGALRM, lambda *_: None)
@@ -77,7 +106,7 @@ def a_timer_repeats_nothing(a, b, metadata_server, data_server):
 
     def has_outlasted_its_signal():
         requests = os.pread(waiting, 1 << 16, 0).decode().splitlines()[1:]
-        return any(line.startswith("WRITE") and float(line.split(" for ")[1].split()[0]) > 1.3 for line in requests)
+        return any(line.startswith("WRITE") and float(line.split(" for ")[1].split()[0]) > 2.3 for line in requests)
 
     for name, size in (("small", 1), ("large", 100_000)):
         (a / name).write_bytes(b"x" * size)
@@ -85,6 +114,8 @@ def a_timer_repeats_nothing(a, b, metadata_server, data_server):
     files = [os.open(path, os.O_WRONLY | os.O_APPEND) for path in (a / "small", a / "large", queue)]
     waiting = os.open(a.parent / ".zabfs/waiting", os.O_RDONLY)
     calls = [lambda fd=fd: os.write(fd, b"pay") for fd in files] + [(a / "made").mkdir]
+    lock = os.open(a / "lock", os.O_RDWR | os.O_CREAT)
+    calls += [lambda take=take: take(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) for take in (fcntl.flock, fcntl.lockf)]
     actors = [Actor(ticking, call) for call in calls]
     os.listdir(a)
     with frozen(metadata_server, data_server):

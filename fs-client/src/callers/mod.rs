@@ -1,6 +1,6 @@
 //! [`Callers`]: what `/proc` shows of the threads that use the mount. Nothing else reads other processes' files there.
 //!
-//! A look that fails means that nothing is known. It may cost time, never a result.
+//! A look that fails means that nothing is known.
 //!
 //! | module | job |
 //! |---|---|

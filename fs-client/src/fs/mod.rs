@@ -281,6 +281,7 @@ impl ZabFs {
         if crate::engine::is_alias(InodeId(request.node)) {
             return Box::pin(self.snapshot_operation(request, operation)).await;
         }
+        self.await_detour(request, &operation).await;
         let _holder = self.note_lock_holder(request, &operation);
         if InodeId::LOCAL_BASE <= request.node {
             return Box::pin(self.special_operation(request, operation, interrupt)).await;

@@ -35,7 +35,7 @@ impl ZabFs {
             let known_as = (self.waiting.node_of(request), name.clone());
             self.names.unleased.borrow_mut().refresh(&known_as);
             if let Some(twin) = self.twin(request, &known_as, attr).await {
-                return Ok(Reply::Entry(twin));
+                return twin.map(Reply::Entry);
             }
             // No recall reaches the names of a view.
             if known_as.0 != request.node

@@ -15,6 +15,7 @@ pub(crate) const TESTS: &[Row] = &[
 fn renames(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     stage.play("callers", "workers_claim_each_job_once", &[])?;
+    stage.play("callers", "a_directory_is_entered_as_it_arrives", &[])?;
     stage.play("callers", "what_has_just_moved_is_usable", &[])
 }
 

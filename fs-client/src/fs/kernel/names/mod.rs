@@ -18,6 +18,7 @@ mod vanished;
 pub(in crate::fs) use vanished::Named;
 
 use super::cache::Lending;
+use crate::core::detours::Detours;
 use crate::core::removers::Removers;
 use crate::core::unleased::Unleased;
 use std::cell::RefCell;
@@ -32,6 +33,7 @@ pub(in crate::fs) struct Names {
     pub(in crate::fs) moves: moves::Moves,
     pub(in crate::fs) removers: RefCell<Removers>,
     pub(in crate::fs) unleased: RefCell<Unleased>,
+    detours: RefCell<Detours>,
     expiries: expiries::Expiries,
     census: proc_scan::Census,
     yielded: recall_deadlock::Yielded,

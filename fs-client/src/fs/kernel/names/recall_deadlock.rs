@@ -31,6 +31,11 @@ fn call_of(thread: u32, names: &[Name]) -> u64 {
 }
 
 impl Yielded {
+    /// Whether the thread may be repeating a change of this name.
+    pub(super) fn has(&self, thread: u32, name: Name) -> bool {
+        self.0.borrow().contains_key(&call_of(thread, &[name]))
+    }
+
     /// Whether the thread may be told ESTALE, as it will be then.
     fn begin(&self, thread: u64) -> bool {
         let mut threads = self.0.borrow_mut();

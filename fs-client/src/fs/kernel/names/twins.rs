@@ -7,12 +7,16 @@
 //!
 //! A twin's first use gets ESTALE, and the kernel walks the path again. An `O_PATH` descriptor has no path, so from then on the
 //! twin works as a [view](crate::fs::fenced).
+//!
+//! `chdir` and inotify send nothing that `fstat` does not, so they would keep a twin. The lookup of a directory is therefore
+//! [refused](crate::core::detours) if its caller can repeat it.
 
 use crate::backoff::Backoff;
 use crate::core::unleased::KernelName;
 use crate::fs::ZabFs;
 use crate::fs::fenced::ViewId;
 use crate::fuse::{Entry, Operation, RequestHeader};
+use crate::os::boottime;
 use crate::special::Node;
 use protocol::{Attr, Errno, FileKind, InodeId, mutant};
 use std::cell::RefCell;
@@ -42,16 +46,51 @@ impl ZabFs {
         request: RequestHeader,
         name: &KernelName,
         attr: Attr,
-    ) -> Option<Entry> {
+    ) -> Option<Result<Entry, Errno>> {
         let lost = self.lost_name(name, &attr).await.filter(|_| !mutant!("a-rename-succeeds-twice"))?;
         // The mount's own lookups are to move the kernel's entry.
         if crate::self_calls::own(request.pid).is_some() {
             return None;
         }
+        if attr.kind == FileKind::Directory && self.begin_detour(request.pid, attr.inode, &lost) {
+            return Some(Err(Errno::ESTALE));
+        }
         let view = ViewId { twin: Some(request.unique), ..self.outside(name.0).0 };
         let entry = self.view_entry(view, self.node_id(attr.inode), attr);
         self.names.twins.0.borrow_mut().insert(entry.node, (attr.inode, attr.kind, lost));
-        Some(entry)
+        Some(Ok(entry))
+    }
+
+    fn begin_detour(&self, thread: u32, inode: InodeId, lost: &KernelName) -> bool {
+        let source = (self.inode(self.outside(lost.0).1), lost.1.clone());
+        let may = !self.names.yielded.has(thread, source)
+            && !self.names.vanished.met_inode_within(thread, RETRIES_WITHIN)
+            && self.names.detours.borrow_mut().begin(boottime(), thread, inode, lost.clone());
+        if may {
+            self.names.vanished.note(thread, super::Named::Other);
+            // The next walk asks for them before it takes the lock.
+            self.kernel.invalidate_attributes(lost.0);
+        }
+        may
+    }
+
+    /// Holds a refused caller's next walk until the old name has expired.
+    pub(in crate::fs) async fn await_detour(&self, request: RequestHeader, operation: &Operation) {
+        let locked = match operation {
+            Operation::Lookup { .. } => Some(request.node),
+            Operation::GetAttr { .. } => None,
+            _ => return,
+        };
+        let is_pending = || {
+            let (detours, unleased) = (self.names.detours.borrow(), self.names.unleased.borrow());
+            detours.of(request.pid, boottime().saturating_sub(EXPIRY_TIMEOUT)).any(|(inode, lost)| {
+                locked != Some(lost.0) && unleased.names_of(inode).any(|name| name == lost)
+            })
+        };
+        let mut backoff = Backoff::short();
+        while is_pending() {
+            Box::pin(backoff.wait()).await;
+        }
     }
 
     /// A name under which a rename to `name` may have found the same node, and which no longer leads there.

@@ -94,6 +94,14 @@ impl Vanished {
         self.threads.borrow().iter().any(|(other, at, _)| *other == thread && at.elapsed() < time)
     }
 
+    /// The same, unless it was told so for a name.
+    pub(super) fn met_inode_within(&self, thread: u32, time: Duration) -> bool {
+        self.threads
+            .borrow()
+            .iter()
+            .any(|(other, at, by)| *other == thread && at.elapsed() < time && *by != Named::Other)
+    }
+
     /// The kernel gets these attributes.
     pub(in crate::fs) fn note_attr(&self, attr: &Attr) {
         if matches!(attr.kind, FileKind::File | FileKind::Symlink) {
