@@ -163,7 +163,7 @@ async fn mount_and_serve(
         let _ = ready.send(());
         let leaving = async {
             shutdown.await;
-            session.fs.leave();
+            Some(session.fs.clone())
         };
         let ended = serve(&mount, dispatcher, leaving).await;
         return session.end(mount, ended).await;
@@ -176,7 +176,10 @@ async fn mount_and_serve(
         let mut shutdown = pin!(shutdown);
         let started = tokio::select! {
             started = starting => started,
-            () = &mut shutdown => return early.resolve(Err(Errno::EIO)),
+            () = &mut shutdown => {
+                early.resolve(Err(Errno::EIO));
+                return None;
+            }
         };
         late = started
             .and_then(|mut session| Ok(session.attach(&mount).map(|()| session)?))
@@ -184,7 +187,7 @@ async fn mount_and_serve(
             .ok();
         early.resolve(late.as_ref().map(|session| session.fs.clone()).ok_or(Errno::EIO));
         shutdown.await;
-        late.iter().for_each(|session| session.fs.leave());
+        late.as_ref().map(|session| session.fs.clone())
     };
     let ended = serve(&mount, dispatcher, leaving).await;
     match late {
@@ -294,13 +297,13 @@ fn default_cache_mode(setting: &str) -> Result<CacheMode, String> {
 async fn serve(
     mount: &Mount,
     dispatcher: Dispatcher<impl crate::fuse::Filesystem>,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = Option<Rc<ZabFs>>>,
 ) -> Result<(), RunError> {
     let serving = dispatcher.run();
     tokio::pin!(serving, shutdown);
-    let ended = tokio::select! {
-        ended = &mut serving => Some(ended?),
-        () = &mut shutdown => None,
+    let (ended, fs) = tokio::select! {
+        ended = &mut serving => (Some(ended?), None),
+        fs = &mut shutdown => (None, fs),
     };
     match ended {
         Some(Ended::Unmounted) => tracing::info!(mountpoint = %mount.mountpoint().display(), "unmounted"),
@@ -309,6 +312,7 @@ async fn serve(
             "somebody aborted the connection of this mount; mount again"
         ),
         None => {
+            fs.iter().for_each(|fs| fs.leave());
             // Not from this thread: taking it away may write pages back, which this thread serves.
             let mountpoint = mount.mountpoint().to_owned();
             let leaving = tokio::task::spawn_blocking(move || unmount(&mountpoint, Unmount::Detach));
@@ -320,6 +324,11 @@ async fn serve(
                 }
                 // Programs that still use it keep it; after this their calls fail.
                 tokio::time::sleep(LEAVE_PATIENCE).await;
+                if let Some(fs) = &fs
+                    && tokio::time::timeout(LEAVE_PATIENCE, fs.flush_mappings()).await.is_err()
+                {
+                    tracing::error!("what programs have stored in their mappings may be lost");
+                }
             };
             tokio::select! {
                 ended = &mut serving => drop(ended?),

@@ -25,6 +25,7 @@ pub(super) struct Reported {
 impl ZabFs {
     /// Waits for as long as it takes.
     pub(crate) async fn syncfs(self: &Rc<Self>) -> Answer {
+        Box::pin(self.flush_mappings()).await;
         let synced = self.sync_everything().await;
         let losses = self.engine.files.losses();
         let has_lost_some = self.state.reported.reader.replace(losses) != losses;

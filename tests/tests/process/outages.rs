@@ -64,6 +64,7 @@ fn loss(scene: &Scene) -> anyhow::Result<()> {
 fn ending(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     let arguments = [&command(&stage)?[..], &stage.pid(&Target::Server(Server::metadata(1)))?];
+    stage.play("endings", "mapped_pages_are_written", &arguments[..1])?;
     stage.play("endings", "the_copy_is_deleted_once_it_is_committed", &arguments)?;
     let (_, server) = stage.cluster.find(&Target::Server(Server::metadata(1)))?;
     let directory = stage.play_in("killed", "endings", "work_is_saved_before_the_kill", &arguments)?;

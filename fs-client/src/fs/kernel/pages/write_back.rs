@@ -235,6 +235,16 @@ impl ZabFs {
         written
     }
 
+    /// Has the kernel write back every dirty page.
+    pub(crate) async fn flush_mappings(self: &Rc<Self>) {
+        let mut mapped = self.pages.all();
+        mapped.retain(|node| node.mappers.get() > 0 && node.cached_pages.are_there());
+        self.invalidate_all(self.meta.generation(), &mapped).await;
+        for node in &mapped {
+            self.settle_invalidated(node).await;
+        }
+    }
+
     /// Waits for all pages that are on their way now, of any file.
     pub(crate) async fn settle_pages(&self) {
         if self.pages.page_room.is_all_free() {
