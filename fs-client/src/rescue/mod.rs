@@ -190,7 +190,7 @@ async fn name_paths(meta: &MetaClient, remains: &mut Remains) {
     let deadline = Instant::now() + PATHS_PATIENCE;
     let path = |anchor| async move { (anchor, meta.path_within(anchor, deadline - Instant::now()).await) };
     let paths: Vec<_> = stream::iter(anchors).map(path).buffered(PATHS_AT_ONCE).collect().await;
-    remains.anchors = paths.into_iter().filter_map(|(anchor, path)| Some((anchor, path?))).collect();
+    remains.anchors.extend(paths.into_iter().filter_map(|(anchor, path)| Some((anchor, path?))));
     for place in places.take(LOGGED_MAX) {
         tracing::error!("changes of {} may be lost", escape(&remains.path(place)));
     }

@@ -89,7 +89,7 @@ impl Remains {
         let files = written
             .filter_map(|unsent| Some(remnant(unsent.inode, unsent.place.clone(), unsent.file.take()?)))
             .collect();
-        Self { inodes, files, changes, anchors: BTreeMap::new() }
+        Self { inodes, files, changes, anchors: [(InodeId::ROOT, b"/".to_vec())].into() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

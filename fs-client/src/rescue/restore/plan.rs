@@ -4,7 +4,7 @@ use crate::rescue::manifest::{Contents, Item};
 use protocol::{Attr, FileKind};
 use serde::{Deserialize, Serialize};
 
-pub(super) const CHANGED: &str = "it has changed since";
+pub(super) const CHANGED: &str = "it has changed since, or was being overwritten when its mount ended";
 pub(super) const TAKEN: &str = "another file has its name";
 pub(super) const REMOVED: &str = "it is no longer in the cluster";
 const SHORT: &str = "the cluster lacks bytes before the saved ones";
