@@ -484,6 +484,9 @@ class Bench:
             else:
                 with multiprocessing.get_context("fork").Pool(procs) as pool:
                     results = pool.map(_create_worker, jobs, chunksize=1)
+                    # Leaving the block sends SIGTERM, whose handler a worker can miss just before it sleeps.
+                    pool.close()
+                    pool.join()
             made = sum(m for m, _ in results)
             before_commit = time.monotonic()
             self.commit()
