@@ -157,8 +157,9 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     write_files(&mounts[0], FILES)?;
     run(&old, "znode create /kept before --acl world:anyone:r")?;
     fs::write(mounts[0].join(".zabfs/queues/kept"), "record")?;
-    let lock = fs::File::create(mounts[0].join(".zabfs/locks/kept"))?;
     let loads = [start(&mounts[0], 0)?, start(&mounts[1], 1)?];
+    // Not earlier: a load keeps copies of the files that are open when it starts.
+    let lock = fs::File::create(mounts[0].join(".zabfs/locks/kept"))?;
     wait_for_new_processes(&new, 0, 8)?;
     let replace = |cluster: &Cluster, server| {
         restart(cluster, server, &loads[0])?;
