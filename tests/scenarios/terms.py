@@ -106,16 +106,20 @@ def a_home_directory_defers_like_any_other(a, b, servers, *quota_command):
     os.setxattr(b, "user.owner", b"ada")
     (b / "synchronous").mkdir()
     work(b / "synchronous")
-    wanted, names = state(b / "synchronous"), iter(map(str, range(1000)))
+    wanted = state(b / "synchronous")
+    names: list[str] = []
 
     def is_deferred():
-        directory = warmed(a, next(names))
+        names.append(str(len(names)))
+        directory = warmed(a, names[-1])
         has_returned = returns_without(servers, lambda: work(directory))
         expect(state(directory), wanted, "what the mount shows")
-        expect(state(b / directory.name), wanted, "what it has committed")
         return has_returned
 
     wait_until("the work returns without the metadata servers", is_deferred)
+    # Only now: once both mounts use the parent, the next attempt's mkdir has its leases withheld for a second.
+    for name in names:
+        expect(state(b / name), wanted, "what it has committed")
     expect(outcome(os.setxattr, a / "0/large", "user.origin", b"x", os.XATTR_CREATE), "EEXIST", "a second creation")
 
 
