@@ -159,9 +159,12 @@ fn lock_out(server: &Host, guest: &Host) -> anyhow::Result<()> {
     guest.run("dd if=copy of=/mnt/d/3 conv=notrunc,fsync")?;
 
     server.refuses("zabfs cert revoke server", "zabfs: refused: 'server.")?;
+    // A running mount hears of its eviction, and may hang up first.
+    guest.run("pkill -STOP zabfs")?;
     server.run("zabfs cert revoke guest")?;
     // The metadata server and the data server each close the mount's connection, and log that once.
     server.wait("[ $(grep -c 'Closed the connection.*has been revoked' \"$LOG\") -ge 2 ]")?;
+    guest.run("pkill -CONT zabfs")?;
     guest.refuses("zabfs status", "'guest.client-2' has been revoked")?;
     server.run("zabfs cert unrevoke guest.client-2")?;
     guest.wait("cmp copy /mnt/d/again && touch /mnt/d/back")
