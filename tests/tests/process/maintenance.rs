@@ -94,8 +94,9 @@ fn scrub_rot(scene: &Scene) -> anyhow::Result<()> {
     }
     // What was read before, and in the same second, does not count.
     wait_until("the clock to pass the first scrubs", HEAL_LIMIT, || {
-        let (_, newest) = read_ends(&cluster).map_err(|error| format!("{error:#}"))?;
-        if unix_seconds() > newest { Ok(()) } else { Err(format!("one ended at {newest}")) }
+        let (oldest, newest) = read_ends(&cluster).map_err(|error| format!("{error:#}"))?;
+        let are_over = oldest > 0 && unix_seconds() > newest;
+        if are_over { Ok(()) } else { Err(format!("they ended from {oldest} to {newest}")) }
     })?;
     let flipped = flip_bytes_of(&cluster, Server::data(1))?;
     println!("{flipped} bytes flipped");
