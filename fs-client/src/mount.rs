@@ -324,20 +324,20 @@ async fn serve(
                 }
                 // Programs that still use it keep it; after this their calls fail.
                 tokio::time::sleep(LEAVE_PATIENCE).await;
-                if let Some(fs) = &fs
-                    && tokio::time::timeout(LEAVE_PATIENCE, fs.flush_mappings()).await.is_err()
-                {
-                    tracing::error!("what programs have stored in their mappings may be lost");
+                match &fs {
+                    Some(fs) if !fs.flush_mappings_while_served().await => Err(pages_lost()),
+                    _ => Ok(()),
                 }
             };
             tokio::select! {
                 ended = &mut serving => drop(ended?),
-                () = leave => {
+                flushed = leave => {
                     tracing::warn!("programs still use the mount; their calls fail from now on");
                     // Those that wait for an answer, too: nobody looks after them any more.
                     if let Err(error) = mount.abort() {
                         tracing::warn!(%error, "calls that wait for an answer end with this process");
                     }
+                    flushed?;
                 }
             }
         }
@@ -347,12 +347,7 @@ async fn serve(
 
 /// Commits what is on its way and closes the session. Fails if deferred work may be lost.
 async fn settle(fs: &ZabFs) -> std::io::Result<()> {
-    if tokio::time::timeout(PAGES_PATIENCE, fs.settle_pages()).await.is_err() {
-        tracing::error!(
-            "no data server has taken pages that programs changed through mappings for {PAGES_PATIENCE:?}: unless one does within \
-             a minute, they are lost"
-        );
-    }
+    let pages = tokio::time::timeout(PAGES_PATIENCE, fs.settle_pages()).await.map_err(|_| pages_lost());
     // As on a local disk: what was written before the file system was unmounted survives a power failure.
     let ended = fs.shut_down().await;
     if ended != Ok(true) {
@@ -361,5 +356,12 @@ async fn settle(fs: &ZabFs) -> std::io::Result<()> {
              them in the next seconds could take it away"
         );
     }
-    ended.map(drop).inspect_err(|loss| tracing::error!("{loss}")).map_err(std::io::Error::other)
+    ended.map(drop).inspect_err(|loss| tracing::error!("{loss}")).map_err(std::io::Error::other).and(pages)
+}
+
+/// Logs the error at once, since the mount may be killed before it exits.
+fn pages_lost() -> std::io::Error {
+    let loss = "no data server takes pages: what programs have stored in their mappings may be lost";
+    tracing::error!("{loss}");
+    std::io::Error::other(loss)
 }

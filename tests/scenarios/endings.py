@@ -1,7 +1,6 @@
 """A mount that is told to end, or is killed, while a server does not answer."""
 
 import json
-import mmap
 import os
 import signal
 import subprocess
@@ -69,25 +68,6 @@ def the_copy_is_deleted_once_it_is_committed(_, b, command, server):
             wait_until("the work is saved", lambda: saved(b, command))
         expect(process.wait(60), 0, "the mount's exit status")
     expect((saved(b, command), (b / name / "late").read_bytes()), ([], b"late"), "the copy and the file")
-
-
-def mapped_pages_are_written(_, b, command):
-    def store(path):
-        pages = mmap.mmap(os.open(path, os.O_RDWR), 0)
-        for word in (b"one", b"two"):
-            pages[:3] = word
-            yield
-
-    (b / "file").write_bytes(b"x" * 100_000)
-    with mounted(b, command) as (process, a):
-        program = Actor(store, a / "file")
-        program.step()
-        sync(a)
-        expect((b / "file").read_bytes()[:3], b"one", "the file after a sync")
-        program.step()
-        process.terminate()
-        expect((process.wait(60), (b / "file").read_bytes()[:3]), (0, b"two"), "the mount's exit status, and the file")
-    program.stop()
 
 
 def work_is_saved_before_the_kill(_, b, command, server):

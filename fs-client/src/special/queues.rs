@@ -89,6 +89,7 @@ impl ZabFs {
         }
         let claim = queue.taken.borrow().clone().ok_or(Errno::ENODATA)?;
         // What the worker made of the record must not be lost after it.
+        Box::pin(self.flush_mappings()).await;
         self.sync_everything().await?;
         claim.try_release(true).await?;
         Ok(())

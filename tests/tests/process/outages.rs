@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::a_program_that_starts_meanwhile_hangs_nothing", (60, 60), exec),
     ("outages::a_loss_stops_the_mount_and_is_saved", (90, 90), loss),
     ("outages::a_mount_that_is_told_to_end_saves_its_work_first", (90, 90), ending),
+    ("outages::dirty_pages_are_written_or_reported", (90, 90), dirty_pages),
     ("outages::a_mount_that_is_killed_with_its_watchdog_is_taken_over", (60, 60), zombie),
     ("outages::syncfs_and_umount_commit", (90, 90), syncs),
     ("outages::results_are_true_in_both_modes", (240, 600), results),
@@ -64,7 +65,6 @@ fn loss(scene: &Scene) -> anyhow::Result<()> {
 fn ending(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     let arguments = [&command(&stage)?[..], &stage.pid(&Target::Server(Server::metadata(1)))?];
-    stage.play("endings", "mapped_pages_are_written", &arguments[..1])?;
     stage.play("endings", "the_copy_is_deleted_once_it_is_committed", &arguments)?;
     let (_, server) = stage.cluster.find(&Target::Server(Server::metadata(1)))?;
     let directory = stage.play_in("killed", "endings", "work_is_saved_before_the_kill", &arguments)?;
@@ -77,6 +77,13 @@ fn ending(scene: &Scene) -> anyhow::Result<()> {
     server.wait_gone(LIMIT)?;
     stage.cluster.start(Server::data(1))?;
     stage.play("endings", "the_log_is_completed", &arguments[..1])
+}
+
+fn dirty_pages(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    let arguments = [&command(&stage)?[..], &stage.pid(&Target::Server(Server::data(1)))?];
+    stage.play("dirty_pages", "are_written_by_sync_ack_and_sigterm", &arguments[..1])?;
+    stage.play("dirty_pages", "fail_the_exit_status_if_no_server_takes_them", &arguments)
 }
 
 fn zombie(scene: &Scene) -> anyhow::Result<()> {
@@ -234,6 +241,8 @@ fn workers(scene: &Scene) -> anyhow::Result<()> {
         is "$(status zabfs queue run $d -- sh -c 'kill -INT $$')" 130
         is "$(status zabfs queue run $d -- ./missing 2> /dev/null)" 127
         is "$(cat <> $other/.zabfs/work/$d)" one
+        # The mount gives the record back after the close has returned.
+        until [ "$(zabfs queue run $d -- sh -c 'cat; exit 1' || true)" = one ]; do sleep 0.05; done
         is "$(zabfs queue run $d -- cat)" one
         exec 3<> $m/.zabfs/work/$d
         fails 'No data' bash -c 'echo ack >&3'

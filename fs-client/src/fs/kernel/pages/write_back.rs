@@ -245,6 +245,19 @@ impl ZabFs {
         }
     }
 
+    /// The same, for as long as servers take pages. Returns whether they have all.
+    pub(crate) async fn flush_mappings_while_served(self: &Rc<Self>) -> bool {
+        let (nodes, mut flushing) = (self.pages.all(), Box::pin(self.flush_mappings()));
+        let finished = || nodes.iter().map(|node| node.write_backs.finished()).sum::<u64>();
+        loop {
+            let before = finished();
+            let is_flushed = timeout(super::UNLOCK_TIMEOUT, &mut flushing).await.is_ok();
+            if is_flushed || finished() == before {
+                return is_flushed;
+            }
+        }
+    }
+
     /// Waits for all pages that are on their way now, of any file.
     pub(crate) async fn settle_pages(&self) {
         if self.pages.page_room.is_all_free() {
