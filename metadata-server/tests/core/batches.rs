@@ -180,3 +180,25 @@ fn no_directory_is_leased_that_another_mount_passes_through() {
     rig.fetch(other, entry("web"));
     assert_eq!(rig.leased(one, InodeId::ROOT, 0), []);
 }
+
+#[test]
+fn bytes_that_were_fetched_beside_a_buffered_overwrite_are_not_confirmed() {
+    for is_buffered in [false, true] {
+        let mut rig = Rig::new();
+        let (writer, reader) = (rig.mount(1), rig.mount(2));
+        let inode = rig.chunked_file(writer);
+        rig.lease(writer, inode, protocol::lease::WriteMode::Shared).expect("a write lease");
+        let fetch = |known| Fetch::View { inode, known, pages: false };
+        let view = rig.fetch(reader, fetch(0)).items.remove(0).view.expect("a view");
+        if is_buffered {
+            assert_eq!(rig.leased(writer, inode, 0).len(), 1);
+        }
+        let truncate_seq = view.truncate_seq();
+        let commit =
+            WriteOp::CommitWrite { inode, truncate_seq, end: 1, allocated: 0, kill_privileges: false };
+        rig.change(writer, commit, None).expect("a commit");
+        rig.batch(writer, |batch| batch.returns = vec![(inode, Parts::NONE)]);
+        let later = rig.fetch(reader, fetch(view.data_revision)).items[0].data_revision;
+        assert_eq!(later != view.data_revision, is_buffered);
+    }
+}

@@ -4,6 +4,7 @@
 //! replicated mark without which no bytes past the committed size may reach a data server: if the holder dies,
 //! the file is truncated at its committed size, so that what it wrote beyond never shows.
 
+use super::batch::holder;
 use super::pool::INLINE_LIMIT_MAX;
 use super::{Prep, Result};
 use crate::state::key;
@@ -185,7 +186,11 @@ impl Prep<'_> {
             inode.chunked = true;
             inode.set_allocated(0);
         }
-        if needs_hold {
+        // A reader fetches bytes while its view is confirmed, and only the confirmation recalls a buffered write. A new
+        // revision makes it fetch again. An exclusive lease gives one when it ends.
+        let may_have_returned =
+            inode.deferred_by != Some(session) && holder(&self.draft, id)? == Some(session);
+        if needs_hold || may_have_returned {
             inode.attr.size = inode.attr.size.max(end);
             inode.data_revision = self.revision;
         }
