@@ -186,8 +186,8 @@ def cached_readers_see_no_zeros(a, command):
 
 
 def all_patterns(a, b, command, sight):
-    for pattern in PATTERNS:
-        b.with_name(pattern.__name__).mkdir()
+    # A mount could keep leases on them, and after their recall nothing would be deferred for two seconds.
+    zabfs(command, "fs", "mkdir", *(f"/{pattern.__name__}" for pattern in PATTERNS)).check_returncode()
     # First, because removals cause searches in the background.
     cost = cached_readers_see_no_zeros(a, command)
     print("three readers", cost)
