@@ -505,7 +505,9 @@ mod tests {
         assert!(patches.len() >= leases::MUTANTS.len());
         for path in patches.iter().map(std::fs::DirEntry::path) {
             let mut patch = std::process::Command::new("patch");
-            patch.args(["--dry-run", "--strip=1", "--batch", "--forward", "--quiet"]).current_dir(root);
+            patch
+                .args(["--dry-run", "--strip=1", "--fuzz=1", "--batch", "--forward", "--quiet"])
+                .current_dir(root);
             let status = patch.arg("--input").arg(&path).status().expect("patch(1) is installed");
             assert!(status.success(), "{} does not apply any more", path.display());
         }
