@@ -173,6 +173,9 @@ def a_refused_write_is_reported(a, b, mount, data_server, zabfs, cluster):
     fill = '"$0" data set-nearfull-ratio 0.01 --dir "$1" && "$0" data set-full-ratio 0.02 --dir "$1"'
     probe = 'while head -c 100000 /dev/zero > "$2"; do sleep 0.1; done'
     filler = prepared("sh", "-c", f"{fill} && {probe}", zabfs, cluster, b.parent / "probe")
+    (a.parent / ".zabfs/queues/refused").write_text("job")
+    work = os.open(a.parent / ".zabfs/work/refused", os.O_RDWR)
+    expect(os.read(work, 3), b"job", "the record")
     (a / "d").mkdir()
     by_close, by_fsync, by_sync = files = [
         os.open(a / "d" / name, os.O_WRONLY | os.O_CREAT) for name in ("by-close", "by-fsync", "by-sync")
@@ -192,6 +195,7 @@ def a_refused_write_is_reported(a, b, mount, data_server, zabfs, cluster):
     expect(outcome(os.close, by_fsync), "ok", "close after fsync reported the error")
     expect([outcome(sync, a), outcome(sync, a)], ["EIO", "ok"], "two reads of .zabfs/sync")
     expect(outcome(os.close, by_sync), "ENOSPC", "close after .zabfs/sync")
+    expect(outcome(os.write, work, b"ack"), "EIO", "an acknowledgement of work whose writes were refused")
     for name in ("by-close", "by-fsync", "by-sync"):
         expect((a / "d" / name).read_bytes(), (b / "d" / name).read_bytes(), f"{name} on both mounts")
     for name in ("by-close", "new"):

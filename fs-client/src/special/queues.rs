@@ -36,8 +36,8 @@ pub(super) struct QueueHandle {
     was_killed: Cell<bool>,
     /// It was opened below `.zabfs/work`.
     needs_ack: bool,
-    /// The claim on the record that it has delivered, until that is acknowledged.
-    taken: RefCell<Option<Rc<Claim>>>,
+    /// The claim on the record that it has delivered, until that is acknowledged, and the mount's count of lost writes then.
+    taken: RefCell<Option<(Rc<Claim>, u64)>>,
 }
 
 impl QueueHandle {
@@ -87,10 +87,13 @@ impl ZabFs {
         if data.trim_ascii() != b"ack" {
             return Err(Errno::EINVAL);
         }
-        let claim = queue.taken.borrow().clone().ok_or(Errno::ENODATA)?;
+        let (claim, losses) = queue.taken.borrow().clone().ok_or(Errno::ENODATA)?;
         // What the worker made of the record must not be lost after it.
         Box::pin(self.flush_mappings()).await;
         self.sync_everything().await?;
+        if self.engine.files.losses() != losses {
+            return Err(Errno::EIO);
+        }
         claim.try_release(true).await?;
         Ok(())
     }
@@ -129,7 +132,7 @@ impl ZabFs {
         }
         let delivering = async {
             let record = claim.granted().await?;
-            queue.taken.replace(Some(claim.clone()));
+            queue.taken.replace(Some((claim.clone(), self.engine.files.losses())));
             queue.feed.deliver(self, record, Status::Ended);
             std::future::pending::<Result<(), MetaFailure>>().await
         };
