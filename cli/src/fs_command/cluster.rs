@@ -1,14 +1,19 @@
 //! The cluster as an end of a copy.
 
-use super::store::{Info, Kept, Reader, Store, TEMPORARY_PREFIX, Writer, parent_of};
+use super::store::{
+    ACL_XATTR, Info, Kept, Reader, Store, TEMPORARY_PREFIX, UNFINISHED_XATTR, Writer, parent_of,
+};
 use anyhow::Result;
 use bytes::Bytes;
-use fs_client::client::{self, Client, File, Metadata, OpenOptions, SetAttributes};
+use fs_client::client::{self, Client, File, Metadata, OpenOptions, SetAttributes, SetXattr};
 use std::ffi::OsString;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+
+/// Locked while a directory is created and marked. An interrupted command waits for it before it closes its session.
+pub(super) static MARKING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn info(found: Metadata) -> Info {
     Info {
@@ -28,6 +33,11 @@ fn info(found: Metadata) -> Info {
 fn changes(kept: Kept) -> SetAttributes {
     let changes = SetAttributes::new().modified(kept.modified);
     kept.owner.map_or(changes.clone(), |(uid, gid)| changes.uid(uid).gid(gid))
+}
+
+/// Accepts the removal of an extended attribute that did not exist.
+fn unless_absent(removed: client::Result<()>) -> client::Result<()> {
+    removed.or_else(|error| if error.errno() == libc::ENODATA { Ok(()) } else { Err(error) })
 }
 
 /// Has `create` make the name `path`. If that exists it makes another name, which then replaces it.
@@ -77,11 +87,32 @@ impl Store for Client {
         Ok(client::Dir::open(self, path, OpenOptions::new().read(true)).await?)
     }
 
-    async fn create_dir(&self, path: &Path) -> Result<bool> {
-        match self.create_dir_with_mode(path, 0o700).await {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-            created => Ok(created.map(|()| true)?),
+    async fn xattr(&self, path: &Path, name: &'static str) -> Result<Option<Vec<u8>>> {
+        match client::Dir::xattr(self, path, name).await {
+            Err(error) if matches!(error.errno(), libc::ENODATA | libc::EOPNOTSUPP | libc::EACCES) => {
+                Ok(None)
+            }
+            value => Ok(Some(value?)),
         }
+    }
+
+    async fn create_dir(&self, path: &Path, is_topmost: bool) -> Result<bool> {
+        let (client, path, marking) = (self.clone(), path.to_owned(), MARKING.lock().await);
+        let create = async move {
+            let _marking = marking;
+            match client.create_dir_with_mode(&path, 0o700).await {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+                Ok(()) if is_topmost => {
+                    client.set_xattr(&path, UNFINISHED_XATTR, [], SetXattr::Either).await.map(|()| true)
+                }
+                created => created.map(|()| true),
+            }
+        };
+        Ok(tokio::task::spawn_local(create).await??)
+    }
+
+    async fn unmark_dir(&self, path: &Path) -> Result<()> {
+        Ok(unless_absent(self.remove_xattr(path, UNFINISHED_XATTR).await)?)
     }
 
     async fn finish_dir(&self, path: &Path, kept: Kept) -> Result<()> {
@@ -123,6 +154,38 @@ pub(super) struct Unnamed {
     path: PathBuf,
 }
 
+impl Unnamed {
+    /// Takes over the owner and the group of the file that this one replaces, as far as the user may.
+    async fn inherit(&self, with_permissions: bool) -> client::Result<()> {
+        let old = match self.client.symlink_metadata(&self.path).await {
+            Ok(old) if old.is_file() => old,
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => return Ok(()),
+        };
+        let new = self.file.metadata().await?;
+        let attempt = async |change| match self.file.set_attributes(change).await {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
+            changed => changed.map(|()| true),
+        };
+        let has_group = new.gid() == old.gid() || attempt(SetAttributes::new().gid(old.gid())).await?;
+        if with_permissions {
+            match client::Dir::xattr(&self.client, &self.path, ACL_XATTR).await {
+                Err(error) if error.errno() == libc::ENODATA => {
+                    unless_absent(self.file.remove_xattr(ACL_XATTR).await)?
+                }
+                acl => self.file.set_xattr(ACL_XATTR, acl?, SetXattr::Either).await?,
+            }
+            // Another group gets no more than all users had.
+            let allowed = if has_group { 0o777 } else { 0o707 | (old.permissions() & 0o7) << 3 };
+            self.file.set_attributes(SetAttributes::new().permissions(old.permissions() & allowed)).await?;
+        }
+        if new.uid() != old.uid() {
+            attempt(SetAttributes::new().uid(old.uid())).await?;
+        }
+        Ok(())
+    }
+}
+
 impl Writer for Unnamed {
     async fn write(&self, offset: u64, data: Bytes) -> Result<()> {
         Ok(self.file.write_at(offset, data).await?)
@@ -136,8 +199,13 @@ impl Writer for Unnamed {
         if let Some(kept) = kept {
             self.file.set_attributes(changes(kept).permissions(kept.permissions)).await?;
         }
-        create_or_replace(&self.client, &self.path, async |path| self.file.link(&self.client, path).await)
-            .await?;
+        let link = async |path: &Path| {
+            if path != self.path && kept.is_none_or(|kept| kept.owner.is_none()) {
+                self.inherit(kept.is_none()).await?;
+            }
+            self.file.link(&self.client, path).await
+        };
+        create_or_replace(&self.client, &self.path, link).await?;
         Ok(self.file.close().await?)
     }
 }

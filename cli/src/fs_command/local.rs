@@ -1,17 +1,18 @@
 //! The local disk as an end of a copy. Every call runs on a thread of its own.
 
-use super::store::{Info, Kept, Reader, Store, TEMPORARY_PREFIX, Writer, parent_of};
+use super::store::{Info, Kept, Reader, Store, TEMPORARY_PREFIX, UNFINISHED_XATTR, Writer, parent_of};
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use fs_client::client::FileType;
 use protocol::text::escape_path;
-use rustix::fs::{AtFlags, CWD, SeekFrom, Timespec, Timestamps, UTIME_OMIT};
+use rustix::fs::{AtFlags, CWD, SeekFrom, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use rustix::io::Errno;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink,
+    DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -103,12 +104,36 @@ impl Store for Local {
         })
     }
 
-    async fn create_dir(&self, path: &Path) -> Result<bool> {
-        let create = |path: &Path| match DirBuilder::new().mode(0o700).create(path) {
+    async fn xattr(&self, path: &Path, name: &'static str) -> Result<Option<Vec<u8>>> {
+        let read = move |path: &Path| {
+            let mut value = Vec::with_capacity(protocol::meta::XATTR_VALUE_MAX);
+            match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
+                Err(Errno::NODATA | Errno::NOTSUP | Errno::ACCESS) => Ok(None),
+                read => Ok(read.map(|_| Some(value))?),
+            }
+        };
+        blocking("read an attribute of", path, read).await
+    }
+
+    async fn create_dir(&self, path: &Path, is_topmost: bool) -> Result<bool> {
+        let create = move |path: &Path| match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            Ok(()) if is_topmost => {
+                // Not every file system has extended attributes.
+                _ = rustix::fs::lsetxattr(path, UNFINISHED_XATTR, b"", XattrFlags::empty());
+                Ok(true)
+            }
             created => created.map(|()| true),
         };
         blocking("create the directory", path, create).await
+    }
+
+    async fn unmark_dir(&self, path: &Path) -> Result<()> {
+        let remove = |path: &Path| match rustix::fs::lremovexattr(path, UNFINISHED_XATTR) {
+            Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
+            removed => Ok(removed?),
+        };
+        blocking("change the attributes of", path, remove).await
     }
 
     async fn finish_dir(&self, path: &Path, kept: Kept) -> Result<()> {
@@ -153,7 +178,7 @@ impl Reader for Source {
     async fn data_after(&self, offset: u64) -> Result<Range<u64>> {
         let file = self.file.clone();
         let seek = move |_: &Path| match rustix::fs::seek(&file, SeekFrom::Data(offset)) {
-            Err(rustix::io::Errno::NXIO) => file.metadata().map(|found| found.len()..found.len()),
+            Err(Errno::NXIO) => file.metadata().map(|found| found.len()..found.len()),
             start => Ok(start?..rustix::fs::seek(&file, SeekFrom::Hole(start?))?),
         };
         blocking("seek in", &self.path, seek).await
@@ -194,6 +219,13 @@ impl Writer for Temporary {
         let Self { file, name, path } = self;
         let publish = move |path: &Path| {
             kept.map_or(Ok(()), |kept| apply(&name, kept, false))?;
+            if let Some(old) = path.symlink_metadata().ok().filter(Metadata::is_file)
+                && kept.is_none_or(|kept| kept.owner.is_none())
+            {
+                // Only root can give a file away.
+                _ = fchown(&file, Some(old.uid()), Some(old.gid()))
+                    .or_else(|_| fchown(&file, None, Some(old.gid())));
+            }
             // A power cut must not take the old contents and the new ones.
             if path.symlink_metadata().is_ok() {
                 file.sync_data()?;

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod local;
+mod rules;
 mod show;
 mod store;
 mod transfer;
@@ -167,7 +168,11 @@ impl<T: Args> With<T> {
                 (builder.cache(CacheMode::Strict).name("zabfs-fs").connect().await?, Failures::default());
             let result =
                 until_signal(body(&self.own, &client, &failures)).await.context(INTERRUPTED).flatten();
-            let closed = until_signal(client.close()).await.context(INTERRUPTED);
+            let close = async {
+                let _marking = cluster::MARKING.lock().await;
+                client.close().await
+            };
+            let closed = until_signal(close).await.context(INTERRUPTED);
             match result {
                 // As if SIGPIPE had ended it, which would have left the session open.
                 Err(error) if is_broken_pipe(&error) => return Ok(ExitCode::from(128 + libc::SIGPIPE as u8)),

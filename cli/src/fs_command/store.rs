@@ -11,6 +11,10 @@ use std::time::SystemTime;
 /// Begins the name that a replacement has for a moment.
 pub(super) const TEMPORARY_PREFIX: &str = ".zabfs-copy-";
 
+/// Marks the topmost directory that a copy has created, until it and those below it have their attributes.
+pub(super) const UNFINISHED_XATTR: &str = "user.zabfs.unfinished";
+pub(super) const ACL_XATTR: &str = "system.posix_acl_access";
+
 /// What a copy knows of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Info {
@@ -28,7 +32,7 @@ pub(super) struct Info {
 pub(super) struct Kept {
     pub(super) permissions: u32,
     pub(super) modified: SystemTime,
-    /// The user and the group. Without them the copy belongs to the user who makes it.
+    /// The user and the group. Without them the copy has those of the file that it replaces, or of the user who makes it.
     pub(super) owner: Option<(u32, u32)>,
 }
 
@@ -47,8 +51,11 @@ pub(super) trait Store {
     async fn list(&self, path: &Path) -> Result<Vec<(OsString, Option<Info>)>>;
     async fn read_link(&self, path: &Path) -> Result<PathBuf>;
     async fn open(&self, path: &Path) -> Result<Self::Reader>;
-    /// Creates a directory that only its owner can use. `false` if the name exists.
-    async fn create_dir(&self, path: &Path) -> Result<bool>;
+    /// `None` if the file has no such extended attribute, or it may not be read.
+    async fn xattr(&self, path: &Path, name: &'static str) -> Result<Option<Vec<u8>>>;
+    /// Creates a directory that only its owner can use, with [`UNFINISHED_XATTR`] if it `is_topmost`. `false` if the name exists.
+    async fn create_dir(&self, path: &Path, is_topmost: bool) -> Result<bool>;
+    async fn unmark_dir(&self, path: &Path) -> Result<()>;
     async fn finish_dir(&self, path: &Path, kept: Kept) -> Result<()>;
     /// Creates a symbolic link, or replaces a file with it.
     async fn create_link(&self, path: &Path, target: &Path, kept: Kept) -> Result<()>;
@@ -67,6 +74,6 @@ pub(super) trait Reader {
 pub(super) trait Writer {
     async fn write(&self, offset: u64, data: Bytes) -> Result<()>;
     async fn set_len(&self, size: u64) -> Result<()>;
-    /// Gives the file its attributes, and then its name in one step.
+    /// Gives the file its attributes, and then its name in one step. Without any, it has those of the file that it replaces.
     async fn publish(self, kept: Option<Kept>) -> Result<()>;
 }

@@ -1,8 +1,8 @@
 //! `zabfs fs put` and `zabfs fs get`: one walk finds the files, and many are copied at once.
 
-use super::Failures;
 use super::local::{Local, Source};
-use super::store::{Info, Kept, Reader, Store, Writer};
+use super::store::{Info, Kept, Reader, Store, UNFINISHED_XATTR, Writer};
+use super::{Failures, rules};
 use crate::progress::Progress;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -11,7 +11,7 @@ use fs_client::status_text::bytes;
 use futures_util::{StreamExt as _, stream};
 use protocol::text::escape_path;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::Range;
@@ -43,6 +43,9 @@ pub(crate) struct TransferArguments {
     /// Keep owners and groups, and with them setuid and setgid; that takes root
     #[arg(long)]
     owners: bool,
+    /// Copy what a SOURCE leads to if it is a symbolic link, and not the link
+    #[arg(short = 'H', long)]
+    follow: bool,
     /// Files that are copied at once
     #[arg(short, long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
@@ -107,10 +110,15 @@ impl TransferArguments {
             return failures.each(&self.sources, async |path| print(client, path, io::stdout()).await).await;
         }
         // A device or a pipe is written to, and never replaced.
-        if Local.stat(&self.target, true).await?.is_some_and(|found| found.kind == FileType::Special) {
+        let is_stream = |found: Info| {
+            found.kind == FileType::Special
+                || (found.kind == FileType::File && rules::is_descriptor(&self.target))
+        };
+        if Local.stat(&self.target, true).await?.is_some_and(is_stream) {
             let open = || {
                 File::options()
                     .write(true)
+                    .append(self.target.is_file())
                     .open(&self.target)
                     .with_context(|| format!("cannot open '{}'", escape_path(&self.target)))
             };
@@ -183,20 +191,12 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
         Ok(())
     }
 
-    fn report(&self, result: Result<()>) {
-        if let Err(error) = result {
-            self.progress.borrow().eprint(&self.failures.line(&error));
-        }
+    fn report<V>(&self, result: Result<V>) -> Option<V> {
+        result.map_err(|error| self.progress.borrow().eprint(&self.failures.line(&error))).ok()
     }
 
-    fn kept(&self, info: &Info) -> Kept {
-        // The new owner must not lend its identity to a program by accident.
-        let dropped = if info.kind == FileType::File { libc::S_ISUID | libc::S_ISGID } else { 0 };
-        if self.asked.owners {
-            info.kept
-        } else {
-            Kept { permissions: info.kept.permissions & !dropped, owner: None, ..info.kept }
-        }
+    async fn kept(&self, from: &Path, info: &Info) -> Result<Kept> {
+        rules::kept(self.source, (from, info), self.asked.owners).await
     }
 
     async fn is_target_a_directory(&self) -> Result<bool> {
@@ -215,7 +215,7 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
             escape_path(to)
         );
         self.found.set(Count(1, 0));
-        let writer = self.target.create(to).await?;
+        let writer = self.target.create(&rules::resolve(self.target, to).await?).await?;
         self.copy_range(stream, &writer, 0..u64::MAX, BLOCK_BYTES).await?;
         writer.publish(None).await?;
         self.done.update(|Count(_, bytes)| Count(1, bytes));
@@ -227,9 +227,11 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
         let (is_into, target) = (self.is_target_a_directory().await?, &self.asked.target);
         let (mut roots, mut names) = (Vec::new(), BTreeSet::new());
         for from in &self.asked.sources {
-            let info = self.source.stat(from, true).await?;
-            let info =
-                info.with_context(|| format!("cannot copy '{}': it does not exist", escape_path(from)))?;
+            let info = self.source.stat(from, self.asked.follow || rules::is_descriptor(from)).await;
+            let info = info.and_then(|info| {
+                info.with_context(|| format!("cannot copy '{}': it does not exist", escape_path(from)))
+            });
+            let Some(info) = self.report(info) else { continue };
             let needs_directory = self.asked.sources.len() > 1
                 || (target.as_os_str().as_bytes().ends_with(b"/") && info.kind != FileType::Directory);
             ensure!(is_into || !needs_directory, "'{}' is not a directory", escape_path(target));
@@ -242,6 +244,9 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
                 _ if is_into => target.join("."),
                 _ => target.clone(),
             };
+            let to =
+                if info.kind == FileType::File { rules::resolve(self.target, &to).await } else { Ok(to) };
+            let Some(to) = self.report(to) else { continue };
             ensure!(
                 info.kind == FileType::Directory || names.insert(to.clone()),
                 "two sources would both become '{}'",
@@ -263,15 +268,16 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
             .for_each_concurrent(usize::from(self.asked.jobs), copy);
         let (created, ()) = tokio::join!(self.walk(roots, sender), copying);
         // Last, and children first: new entries change a directory's time, and its permissions may forbid them.
-        for (path, kept) in created.into_iter().rev() {
-            self.report(self.target.finish_dir(&path, kept).await);
+        for (path, (kept, is_marked)) in created.into_iter().rev() {
+            self.report(rules::finish_directory(self.target, &path, kept, is_marked).await);
         }
         Ok(())
     }
 
-    /// Creates the directories, and queues everything else. Returns the directories that are new.
-    async fn walk(&self, roots: Vec<Job>, jobs: mpsc::Sender<Job>) -> Vec<(PathBuf, Kept)> {
-        let (mut created, mut targets, mut pending) = (Vec::new(), BTreeSet::new(), Vec::new());
+    /// Creates the directories, and queues everything else. Returns the directories that this run or an interrupted one has
+    /// created, and whether each is marked.
+    async fn walk(&self, roots: Vec<Job>, jobs: mpsc::Sender<Job>) -> BTreeMap<PathBuf, (Kept, bool)> {
+        let (mut created, mut targets, mut pending) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
         for root in roots {
             pending.push((root, true));
             while let Some((job, is_root)) = pending.pop() {
@@ -287,21 +293,26 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
                         "cannot copy '{}' into itself",
                         escape_path(&job.from)
                     );
-                    if self.target.create_dir(&job.to).await? {
-                        created.push((job.to.clone(), self.kept(&job.info)));
-                        if !is_root {
-                            return self.entries(&job).await;
+                    let is_topmost =
+                        is_root || !job.to.parent().is_some_and(|parent| created.contains_key(parent));
+                    let is_new = self.target.create_dir(&job.to, is_topmost).await?;
+                    if is_root || !is_new {
+                        match self.target.stat(&job.to, false).await? {
+                            Some(found) if found.kind == FileType::Directory => {
+                                targets.extend(is_root.then_some(found.identity))
+                            }
+                            _ => bail!(
+                                "cannot copy the directory '{}': '{}' is not one",
+                                escape_path(&job.from),
+                                escape_path(&job.to)
+                            ),
                         }
                     }
-                    match self.target.stat(&job.to, false).await? {
-                        Some(found) if found.kind == FileType::Directory => {
-                            targets.extend(is_root.then_some(found.identity))
-                        }
-                        _ => bail!(
-                            "cannot copy the directory '{}': '{}' is not one",
-                            escape_path(&job.from),
-                            escape_path(&job.to)
-                        ),
+                    if is_new || !is_topmost || self.target.xattr(&job.to, UNFINISHED_XATTR).await?.is_some()
+                    {
+                        created
+                            .entry(job.to.clone())
+                            .or_insert((self.kept(&job.from, &job.info).await?, is_topmost));
                     }
                     self.entries(&job).await
                 };
@@ -328,7 +339,9 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
         match info.kind {
             FileType::File => self.copy_file(from, to, info).await?,
             FileType::Symlink => {
-                self.target.create_link(to, &self.source.read_link(from).await?, self.kept(info)).await?;
+                self.target
+                    .create_link(to, &self.source.read_link(from).await?, self.kept(from, info).await?)
+                    .await?;
                 self.advance(info.size);
             }
             _ => bail!("it is a FIFO, a socket or a device"),
@@ -347,7 +360,7 @@ impl<'a, S: Store, T: Store> Transfer<'a, S, T> {
         } else {
             self.copy_range(&reader, &writer, 0..u64::MAX, block).await?;
         }
-        writer.publish(Some(self.kept(info))).await
+        writer.publish(Some(self.kept(from, info).await?)).await
     }
 
     async fn copy_sparse(&self, reader: &S::Reader, writer: &T::Writer) -> Result<()> {

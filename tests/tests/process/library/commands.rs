@@ -52,6 +52,24 @@ is "$(ls -A mnt/limited) $(cat mnt/limited/file mnt/a/b/plain)" $'file old\nthre
 mkdir -p trap/a elsewhere; ln -s ../../elsewhere trap/a/b
 fails 'is not one' get /a trap; is "$(ls elsewhere)" ''
 
+# Named links, owners, ACLs and setgid directories are treated as cp does.
+mkdir -p rules/tree; echo new | tee rules/plain rules/shared; ln -s plain rules/link; setfacl -m u:9:rw,g::-,o::- rules/shared
+for top in by-cp mnt/by-put; do
+    mkdir -m 2775 $top; echo old | tee $top/real $top/private; chown 7:8 $top/*; ln -s real $top/plain
+    setfacl -m u:9:r,g::-,o::- $top/private
+done
+cp -r rules/{plain,link,tree} by-cp; echo piped > by-cp/private
+fails 'does not exist' put missing rules/{plain,link,tree} /by-put; echo piped | z put -q - /by-put/private
+show() { (cd $1; stat -c '%N %u %g %a' *; cat real private; getfacl -n private); }
+is "$(show mnt/by-put)" "$(show by-cp)"
+z put -qH rules/link /followed; z put -q rules/shared /; is "$(stat -c %a mnt/followed mnt/shared | xargs)" '644 600'
+
+# A second run finishes the directories of an interrupted one.
+mkdir -p site/{1..9}/deep; touch site/{1..9}/{1..40}
+"$ZABFS" fs put -qj1 site / & until [ -d mnt/site/5 ]; do sleep 0.01; done
+kill $! || true; wait $! || true
+z put -q site /; is "$(find mnt/site -type d ! -perm 755; getfattr -d mnt/site)" ''
+
 # A removed tree comes back from the trash whole.
 "$ZABFS" config set trash 1d > /dev/null
 z rm -r /copy; z rm -f /copy; [ ! -e mnt/copy ]
