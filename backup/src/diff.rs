@@ -7,6 +7,7 @@ use fs_client::snapshot::SnapshotReader;
 use futures_util::{StreamExt as _, stream};
 use protocol::{Attr, FileKind, InodeId};
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 /// How much a transfer has to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,8 +40,11 @@ impl Diff {
     /// From one snapshot of `top` to another, which may be the earlier one. Without `old` it is from nothing, and `top` may be any
     /// inode of `new`.
     pub async fn gather(reader: SnapshotReader, top: InodeId, old: Option<u64>, new: u64) -> Result<Self> {
-        let mut diff =
-            Self { source: Source(reader), old, new, names: Names::new(top), work: Work::default() };
+        Self::between(Source(Rc::new(reader)), top, old, new).await
+    }
+
+    pub(crate) async fn between(source: Source, top: InodeId, old: Option<u64>, new: u64) -> Result<Self> {
+        let mut diff = Self { source, old, new, names: Names::new(top), work: Work::default() };
         diff.describe([top]).await?;
         let attr = diff.names.sides[NEW].get(&top).context("the snapshot does not have that directory")?.attr;
         match old {

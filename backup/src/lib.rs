@@ -9,11 +9,13 @@
 //! | `send` | a plan as steps, with the contents of files |
 //! | [`step`], [`stream`] | the steps, and their stored form |
 //! | `receive` | steps applied to a local directory, which can be interrupted |
+//! | [`mirror`] | a local directory brought up to date from any state |
 //! | `verify` | steps compared with a local directory |
 
 mod changes;
 mod diff;
 mod local;
+pub mod mirror;
 mod plan;
 mod receive;
 mod send;
@@ -24,5 +26,5 @@ mod verify;
 
 pub use changes::Change;
 pub use diff::{Diff, Work};
-pub use receive::{Holding, Losses, Receiver};
+pub use receive::{Holding, Losses, Mixed, Receiver, Strategy};
 pub use verify::Verifier;

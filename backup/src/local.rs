@@ -1,6 +1,6 @@
 //! A local directory and what is below it. No path leaves it: every name is opened by itself, and no symbolic link is followed.
 
-use crate::step::TreePath;
+use crate::step::{Node, TreePath};
 use anyhow::{Context as _, Result, ensure};
 use protocol::EntryName;
 use protocol::text::escape_path;
@@ -14,11 +14,13 @@ use std::sync::Arc;
 
 /// Marks a target that a transfer has begun to change, and holds its journal and what is staged.
 pub(crate) const INCOMPLETE: &[u8] = b".zabfs-incomplete";
+/// Collects a transfer while the target is still whole. It is renamed to [`INCOMPLETE`] before the first change.
+pub(crate) const STAGING: &[u8] = b".zabfs-staging";
 /// Says which snapshot a target holds: an extended attribute, or else a file.
 pub(crate) const MARK_XATTR: &[u8] = b"user.zabfs.received";
 pub(crate) const MARK_FILE: &[u8] = b".zabfs-received";
 /// Names at the top that no stream may have.
-pub(crate) const RESERVED: [&[u8]; 2] = [INCOMPLETE, MARK_FILE];
+pub(crate) const RESERVED: [&[u8]; 3] = [INCOMPLETE, STAGING, MARK_FILE];
 /// The top of a disk has it although it is empty.
 pub(crate) const LOST_AND_FOUND: &[u8] = b"lost+found";
 /// Linux has no longer value, or list of names.
@@ -46,6 +48,39 @@ impl Handle {
 
     pub(crate) fn kind(&self) -> Result<FileType, Errno> {
         Ok(FileType::from_raw_mode(self.stat()?.st_mode))
+    }
+
+    /// Whether the file has the kind of `node`, and its link target or device number.
+    pub(crate) fn is(&self, node: &Node) -> Result<bool, Errno> {
+        Ok(match (node, self.kind()?) {
+            (Node::File, FileType::RegularFile) | (Node::Directory, FileType::Directory) => true,
+            (Node::Symlink(target), FileType::Symlink) => {
+                fs::readlinkat(&self.0, "", Vec::new())?.as_bytes() == target
+            }
+            (Node::Special { format, device: number }, kind) => {
+                kind.as_raw_mode() == *format && self.stat()?.st_rdev == device(*number)
+            }
+            _ => false,
+        })
+    }
+
+    /// Opens a private subdirectory, and creates it if it is missing.
+    pub(crate) fn subdirectory(&self, name: &[u8]) -> Result<Self, Errno> {
+        match fs::mkdirat(&self.unlock()?.0, name, Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => self.child(name),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates a private file under a name that is free.
+    pub(crate) fn create(&self, name: &[u8]) -> Result<File, Errno> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        fs::openat(&self.unlock()?.0, name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+    }
+
+    /// Makes the entries of a directory durable.
+    pub(crate) fn sync(&self) -> Result<()> {
+        Ok(File::open(self.path())?.sync_all()?)
     }
 
     /// For calls that take no descriptor of this sort. It leads to a symbolic link itself.
@@ -110,12 +145,32 @@ impl Handle {
 
 /// Whether a target's file may have this extended attribute although the stream does not say so.
 pub(crate) fn is_local_xattr(name: &[u8], path: &TreePath) -> bool {
-    name == b"security.selinux" || (name == MARK_XATTR && path.0.is_empty())
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
+    // Other namespaces belong to the file system, like `btrfs.`. XFS shows root each ACL under a second name.
+    !has_prefix(&["user.", "trusted.", "security.", "system.posix_acl_"])
+        || has_prefix(&[
+            "security.selinux",
+            "security.SMACK64",
+            "security.ima",
+            "security.evm",
+            "trusted.SGI_ACL_",
+        ])
+        || (name == MARK_XATTR && path.0.is_empty())
 }
 
 /// Unpacks the kernel's encoding of a device number.
 pub(crate) fn device(number: u32) -> u64 {
     fs::makedev((number >> 8) & 0xfff, (number & 0xff) | ((number >> 12) & 0xfff00))
+}
+
+/// The error number of a failed system call.
+pub(crate) fn errno(error: &anyhow::Error) -> Option<Errno> {
+    error.downcast_ref().copied().or_else(|| error.downcast_ref().and_then(Errno::from_io_error))
+}
+
+/// Whether a call failed because the disk or a quota is full.
+pub(crate) fn is_full(error: &anyhow::Error) -> bool {
+    matches!(errno(error), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
 /// See the module.

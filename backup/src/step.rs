@@ -51,6 +51,11 @@ impl Label {
             (snapshot.directory, snapshot.id, snapshot.time, snapshot.name.clone());
         Self { cluster, directory, id, time, name }
     }
+
+    /// Whether both snapshots are of one directory in one cluster.
+    pub fn has_origin_of(&self, other: &Self) -> bool {
+        (self.cluster, self.directory) == (other.cluster, other.directory)
+    }
 }
 
 impl std::fmt::Display for Label {

@@ -121,6 +121,24 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
+    /// Reads all streams to their end, and checks that each continues the one before it. Returns the first base and the last
+    /// result.
+    pub fn check_chain(mut self) -> Result<Transfer> {
+        let (mut chain, mut count) = (None::<Transfer>, 0u64);
+        while let Some(next) = self.begin()? {
+            while self.step()?.is_some() {}
+            count += 1;
+            let Transfer { to: reached, .. } = chain.get_or_insert_with(|| next.clone());
+            ensure!(
+                next.to == *reached || next.from.as_ref() == Some(reached),
+                "stream {count} needs {}, and the one before it ends with {reached}: a stream is missing, or the order is wrong",
+                next.from.map_or("an empty target".into(), |from| from.to_string())
+            );
+            *reached = next.to;
+        }
+        chain.context("the input is empty")
+    }
+
     fn frame(&mut self) -> Result<Frame> {
         let (start, length) = (self.offset, self.number()?);
         let damaged = |how| format!("the stream is damaged at byte {start}: {how}");

@@ -1,6 +1,6 @@
 //! Comparing a local directory with all of a snapshot, which comes as the steps from nothing.
 
-use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, device, is_local_xattr};
+use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, is_local_xattr};
 use crate::step::{Attributes, Node, Step, TreePath};
 use anyhow::{Result, bail, ensure};
 use protocol::text::escape;
@@ -56,17 +56,7 @@ impl Verifier {
         match (step, &mut self.file) {
             (Step::Make(node), _) => {
                 let found = self.tree.get(&self.path)?;
-                let is_same = match (&node, found.kind()?) {
-                    (Node::File, FileType::RegularFile) | (Node::Directory, FileType::Directory) => true,
-                    (Node::Symlink(target), FileType::Symlink) => {
-                        fs::readlinkat(&found.0, "", Vec::new())?.as_bytes() == target
-                    }
-                    (Node::Special { format, device: number }, kind) => {
-                        kind.as_raw_mode() == *format && found.stat()?.st_rdev == device(*number)
-                    }
-                    _ => false,
-                };
-                ensure!(is_same, "it is another kind of file, or leads elsewhere");
+                ensure!(found.is(&node)?, "it is another kind of file, or leads elsewhere");
                 self.file = (node == Node::File)
                     .then(|| found.open(OFlags::RDONLY))
                     .transpose()?
@@ -143,7 +133,7 @@ impl Verifier {
     }
 }
 
-fn check_zeros(file: &File, mut offset: u64, end: u64) -> Result<()> {
+pub(crate) fn check_zeros(file: &File, mut offset: u64, end: u64) -> Result<()> {
     while offset < end {
         offset = match fs::seek(file, SeekFrom::Data(offset)) {
             Err(Errno::NXIO) => end,

@@ -1,5 +1,6 @@
 //! Single steps on a local tree. Each can be repeated while the next phase has not begun.
 
+use super::disk::Disk;
 use crate::local::{Handle, INCOMPLETE, Tree, device, is_local_xattr};
 use crate::step::{Attributes, Node, Step, TreePath};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,6 +11,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 
 /// Some file systems keep times in units of so many seconds.
 const TIME_UNIT: u64 = 2;
@@ -27,8 +29,9 @@ pub struct Losses {
     pub devices: u64,
 }
 
-pub(super) struct Applier {
-    pub(super) tree: Tree,
+pub(crate) struct Applier {
+    pub(crate) tree: Tree,
+    pub(crate) disk: Disk,
     pub(super) losses: Losses,
     /// That of the current item.
     file: Option<File>,
@@ -39,16 +42,24 @@ fn is_missing(error: &anyhow::Error) -> bool {
 }
 
 impl Applier {
-    pub(super) fn new(tree: Tree) -> Self {
-        Self { tree, losses: Losses::default(), file: None }
+    pub(super) fn new(tree: Tree) -> Result<Self> {
+        Ok(Self { disk: Disk::new(tree.top.clone())?, tree, losses: Losses::default(), file: None })
+    }
+
+    /// Whether the current item's file has only a part of its contents.
+    pub(super) fn is_writing(&self) -> bool {
+        self.file.is_some()
     }
 
     /// The next steps are about another path.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.file = None;
     }
 
-    pub(super) fn apply(&mut self, path: &TreePath, step: Step) -> Result<()> {
+    pub(crate) fn apply(&mut self, path: &TreePath, step: Step) -> Result<()> {
+        if !self.is_writing() {
+            self.disk.trim()?;
+        }
         match step {
             Step::Expect { size, mtime, links } => {
                 let found = self.tree.get(path)?.stat()?;
@@ -68,33 +79,39 @@ impl Applier {
             Step::Stage(number) => {
                 let staging = self.tree.top.child(INCOMPLETE)?;
                 if staging.find(number.to_string().as_bytes())?.is_none() {
-                    let (parent, name) = self.tree.parent(path)?;
+                    let (parent, name) = self.parent(path)?;
                     parent.child(name)?.unlock()?;
                     fs::renameat(&parent.unlock()?.0, name, &staging.0, number.to_string())?;
                 }
             }
-            Step::Remove => match self.tree.parent(path) {
+            Step::Remove => match self.parent(path) {
                 Err(error) if is_missing(&error) => {}
                 found => found.and_then(|(parent, name)| parent.remove(name))?,
             },
             Step::Make(node) => self.make(path, node)?,
             Step::Unstage(number) => {
-                let ((parent, name), staging) = (self.tree.parent(path)?, self.tree.top.child(INCOMPLETE)?);
+                let ((parent, name), staging) = (self.place(path)?, self.tree.top.child(INCOMPLETE)?);
                 if staging.find(number.to_string().as_bytes())?.is_some() || parent.find(name)?.is_none() {
                     fs::renameat(&staging.0, number.to_string(), &parent.unlock()?.0, name)?;
                 }
             }
             Step::LinkKept(number) => {
-                let ((parent, name), staging) = (self.tree.parent(path)?, self.tree.top.child(INCOMPLETE)?);
+                let ((parent, name), staging) = (self.place(path)?, self.tree.top.child(INCOMPLETE)?);
                 link((&staging, number.to_string().as_bytes()), (&parent, name))?;
             }
             Step::Link(first) => {
-                let (from, to) = (self.tree.parent(&first)?, self.tree.parent(path)?);
+                let (from, to) = (self.tree.parent(&first)?, self.place(path)?);
                 link((&from.0, from.1), (&to.0, to.1))?;
             }
-            Step::Resize(size) => self.file(path)?.set_len(size)?,
-            Step::Write { offset, bytes } => self.file(path)?.write_all_at(&bytes, offset)?,
-            Step::Hole { offset, length } => punch(self.file(path)?, offset, length)?,
+            Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => {
+                let file = match self.file.take() {
+                    Some(file) => file,
+                    None => self.tree.get(path).and_then(|file| self.open(&file))?,
+                };
+                let written = self.write(&file, &step);
+                self.file = Some(file);
+                written?;
+            }
             Step::Attributes(attributes) => {
                 self.close();
                 let file = self.tree.get(path)?;
@@ -105,50 +122,86 @@ impl Applier {
         Ok(())
     }
 
-    fn file(&mut self, path: &TreePath) -> Result<&File> {
-        let file = match self.file.take() {
-            Some(file) => file,
-            None => self.tree.get(path)?.unlock()?.open(OFlags::WRONLY)?,
-        };
-        Ok(self.file.insert(file))
+    /// The directory in which a name changes.
+    fn parent<'a>(&mut self, path: &'a TreePath) -> Result<(Arc<Handle>, &'a [u8])> {
+        let (parent, name) = self.tree.parent(path)?;
+        self.disk.touch(&parent).map(|()| (parent, name))
+    }
+
+    /// The directory for a new name. Fails if the file system ignores case, and has another spelling of that name.
+    pub(crate) fn place<'a>(&mut self, path: &'a TreePath) -> Result<(Arc<Handle>, &'a [u8])> {
+        let (parent, name) = self.parent(path)?;
+        if parent.find(name)?.is_some() && self.tree.top.find(&INCOMPLETE.to_ascii_uppercase())?.is_some() {
+            ensure!(
+                parent.names()?.iter().any(|listed| listed == name),
+                "the target ignores case, and has another file of that name"
+            );
+        }
+        Ok((parent, name))
+    }
+
+    /// Opens a regular file for [`Self::write`].
+    pub(crate) fn open(&mut self, file: &Handle) -> Result<File> {
+        self.disk.touch(file.unlock()?)?;
+        file.open(OFlags::WRONLY)
+    }
+
+    /// Applies a step that changes contents.
+    pub(crate) fn write(&mut self, file: &File, step: &Step) -> Result<()> {
+        #[cfg(test)]
+        self.disk.faults.write(file, step)?;
+        match step {
+            Step::Resize(size) => Ok(file.set_len(*size)?),
+            Step::Write { offset, bytes } => Ok(file.write_all_at(bytes, *offset)?),
+            Step::Hole { offset, length } => punch(file, *offset, *length),
+            _ => bail!("it is no change of contents"),
+        }
     }
 
     /// Replaces what has the name, unless both are directories.
     fn make(&mut self, path: &TreePath, node: Node) -> Result<()> {
-        let ((parent, name), private) = (self.tree.parent(path)?, Mode::RUSR | Mode::WUSR);
+        let (parent, name) = self.place(path)?;
         self.close();
+        self.file = self.make_in(&parent, name, &node)?;
+        Ok(())
+    }
+
+    /// Creates or replaces an entry of any directory. Returns a regular file open for writing.
+    pub(crate) fn make_in(&mut self, parent: &Handle, name: &[u8], node: &Node) -> Result<Option<File>> {
         if let Some(found) = parent.find(name)? {
-            if node == Node::Directory && found.kind()? == FileType::Directory {
-                return Ok(());
+            if *node == Node::Directory && found.kind()? == FileType::Directory {
+                return Ok(None);
             }
             parent.remove(name)?;
         }
-        let directory = &parent.unlock()?.0;
-        let create = || {
-            fs::openat(
-                directory,
-                name,
-                OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC,
-                private,
-            )
-        };
+        let (directory, private) = (&parent.unlock()?.0, Mode::RUSR | Mode::WUSR);
         match node {
-            Node::File => self.file = Some(create()?.into()),
+            Node::File => {
+                let file = parent.create(name)?;
+                return self.disk.touch(&parent.child(name)?).map(|()| Some(file));
+            }
             Node::Directory => fs::mkdirat(directory, name, Mode::RWXU)?,
             Node::Symlink(target) => fs::symlinkat(&target[..], directory, name)?,
             Node::Special { format, device: number } => {
-                match fs::mknodat(directory, name, FileType::from_raw_mode(format), private, device(number)) {
-                    Err(Errno::PERM) => self.losses.devices += create().map(|_| 1)?,
+                match fs::mknodat(directory, name, FileType::from_raw_mode(*format), private, device(*number))
+                {
+                    Err(Errno::PERM) => self.losses.devices += parent.create(name).map(|_| 1)?,
                     made => made?,
                 }
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// In this order, since a change of the owner drops capabilities and setuid, and an ACL changes the mode.
-    fn set_attributes(&mut self, file: &Handle, path: &TreePath, mut wanted: Attributes) -> Result<()> {
+    pub(crate) fn set_attributes(
+        &mut self,
+        file: &Handle,
+        path: &TreePath,
+        mut wanted: Attributes,
+    ) -> Result<()> {
         let (found, kind) = (file.unlock()?.stat()?, file.kind()?);
+        self.disk.touch(file)?;
         ensure!(wanted.uid != u32::MAX && wanted.gid != u32::MAX, "its owner is -1");
         if (found.st_uid, found.st_gid) != (wanted.uid, wanted.gid) {
             let (uid, gid) = (Uid::from_raw(wanted.uid), Gid::from_raw(wanted.gid));
@@ -194,7 +247,7 @@ impl Applier {
 }
 
 /// Replaces what has the new name.
-fn link((from, old): (&Handle, &[u8]), (to, new): (&Handle, &[u8])) -> Result<()> {
+pub(crate) fn link((from, old): (&Handle, &[u8]), (to, new): (&Handle, &[u8])) -> Result<()> {
     to.remove(new)?;
     Ok(fs::linkat(&from.0, old, &to.unlock()?.0, new, AtFlags::empty())?)
 }

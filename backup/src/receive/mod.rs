@@ -1,32 +1,57 @@
 //! Applying transfers to a local directory.
 //!
-//! A journal in the target says up to which position the transfer is on stable storage. It is written at the beginning of every
-//! phase, and now and then within one. An interrupted transfer goes on from there.
+//! A target that holds a snapshot first stages the whole transfer, and then applies it from its own disk. An empty target applies
+//! each step at once.
+//!
+//! While steps are applied, a journal says up to which position they are on stable storage. It is written at the beginning of
+//! every phase, and now and then within one. An interrupted transfer goes on from there.
 
-mod apply;
-mod state;
+pub(crate) mod apply;
+mod disk;
+mod log;
+pub(crate) mod patch;
+pub(crate) mod staging;
+pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
-use crate::local::{INCOMPLETE, Tree};
-use crate::step::{Attributes, Phase, Position, Step, Transfer, TreePath};
+use crate::local::{INCOMPLETE, STAGING, Tree, is_full};
+use crate::step::{Attributes, Label, Phase, Position, Step, Transfer, TreePath};
 use anyhow::{Context as _, Result, bail, ensure};
 use apply::Applier;
 pub use apply::Losses;
+use patch::Patch;
 use protocol::mutant;
 use protocol::text::escape_path;
-use rustix::fs::{self, FlockOperation};
-pub use state::Holding;
+use rustix::fs::{self, FileType, FlockOperation};
+use staging::{Checkpoint, Staging};
+use state::Leftover;
+pub use state::{Holding, Mixed};
 use std::path::Path;
 
 /// The journal is written after so many bytes. Each item counts as some.
 const JOURNAL_EVERY_BYTES: u64 = 256 << 20;
 const ITEM_BYTES: u64 = 16 << 10;
+const NOT_BEGUN: &str = "no transfer has begun";
+
+/// How a target that holds a snapshot takes the next one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Strategy {
+    /// It stages all changes first. Without space for that, the transfer fails.
+    Staged,
+    /// It stages as long as there is space, and then goes on in place.
+    #[default]
+    StagedIfItFits,
+    /// It applies each step at once. After an interruption it needs the stream again.
+    InPlace,
+}
 
 /// A directory that takes transfers. No other receiver has it meanwhile.
 pub struct Receiver {
-    applier: Applier,
+    pub(crate) applier: Applier,
     holding: Holding,
+    strategy: Strategy,
     running: Option<Running>,
 }
 
@@ -38,6 +63,14 @@ struct Running {
     unsynced_bytes: u64,
     /// Those of the top directory, which are set last.
     attributes: Option<Attributes>,
+    /// `None` while steps are applied to the tree.
+    staging: Option<Staging>,
+}
+
+impl Running {
+    fn new(transfer: Transfer, durable: Position, staging: Option<Staging>) -> Self {
+        Self { transfer, durable, item: None, unsynced_bytes: 0, attributes: None, staging }
+    }
 }
 
 impl Receiver {
@@ -56,11 +89,11 @@ impl Receiver {
         ensure!(!is_locked, "another process is receiving into {}", escape_path(path));
         let holding =
             state::read(&tree.top).with_context(|| format!("cannot receive into {}", escape_path(path)))?;
-        if !matches!(holding, Holding::Incomplete(..)) {
+        if !matches!(holding, Holding::Incomplete(..) | Holding::Mixed(_)) {
             // A receiver was killed while it cleaned up. What it had staged would count as hard links.
             tree.top.remove(INCOMPLETE)?;
         }
-        Ok(Self { applier: Applier::new(tree), holding, running: None })
+        Ok(Self { applier: Applier::new(tree)?, holding, strategy: Strategy::default(), running: None })
     }
 
     /// What the directory has.
@@ -73,65 +106,211 @@ impl Receiver {
         self.applier.losses
     }
 
+    /// Sets the strategy of the transfers that begin from now on.
+    pub fn set_strategy(&mut self, strategy: Strategy) {
+        self.strategy = strategy;
+    }
+
+    /// Completes an interrupted transfer, if the directory has all of its steps.
+    pub fn complete(&mut self) -> Result<()> {
+        match self.holding {
+            Holding::Incomplete(_, position) => match Checkpoint::committed(&self.applier.tree.top)? {
+                Some(log) => self.replay(&log, position).and_then(|()| self.finish()),
+                None => Ok(()),
+            },
+            Holding::Mixed(_) => Patch::complete(&mut self.applier),
+            Holding::Nothing | Holding::Snapshot(_) => Ok(()),
+        }
+    }
+
     /// Begins or resumes a transfer, if the directory has its base. Returns the position before which steps are not needed.
     pub fn begin(&mut self, transfer: Transfer) -> Result<Position> {
-        let durable = self.holding.resume(&transfer)?;
-        self.running = Some(Running { transfer, durable, item: None, unsynced_bytes: 0, attributes: None });
+        if let Holding::Incomplete(begun, _) = &self.holding
+            && begun.to.has_origin_of(&transfer.to)
+        {
+            // Its own stream does without the log.
+            let is_resumed = *begun == transfer;
+            self.complete().or_else(|error| if is_resumed { Ok(()) } else { Err(error) })?;
+        }
+        let (mut durable, mut staging) = (self.holding.resume(&transfer)?, None);
+        match &self.holding {
+            Holding::Snapshot(has) if *has == transfer.to => {}
+            Holding::Snapshot(_) if self.strategy != Strategy::InPlace => {
+                let begun =
+                    Staging::begin(&self.applier.tree.top, &transfer).context("cannot stage the changes")?;
+                (staging, durable) = (Some(begun.0), begun.1);
+            }
+            Holding::Incomplete(..) => _ = staging::discard(&self.applier.tree.top)?,
+            _ => self.applier.tree.top.remove(STAGING)?,
+        }
+        self.running = Some(Running::new(transfer, durable, staging));
         Ok(durable)
     }
 
     /// Takes the next step.
     pub fn apply(&mut self, step: Step) -> Result<()> {
-        let running = self.running.as_mut().context("no transfer has begun")?;
         if let Step::Item(position, path) = step {
-            ensure!(
-                running.item.as_ref().is_none_or(|(last, _)| *last < position),
-                "the stream is malformed: it goes back at {path}"
-            );
-            let is_due =
-                position.phase > running.durable.phase || running.unsynced_bytes >= JOURNAL_EVERY_BYTES;
-            if is_due && position > running.durable && position.phase > Phase::Check {
-                let is_first = !matches!(self.holding, Holding::Incomplete(..));
-                if is_first || !mutant!("phases-are-not-journaled") {
-                    state::write_journal(&self.applier.tree.top, &running.transfer, position)
-                        .context("cannot write the journal")?;
-                }
-                (running.durable, running.unsynced_bytes) = (position, 0);
-                self.holding = Holding::Incomplete(running.transfer.clone(), position);
+            return self.begin_item(position, path);
+        }
+        let running = self.running.as_ref().context(NOT_BEGUN)?;
+        let (position, path) =
+            running.item.as_ref().context("the stream is malformed: a step has no path")?;
+        match (position.phase, &step) {
+            (Phase::Check, Step::Expect { .. })
+                if running.staging.is_some() || *position >= running.durable =>
+            {
+                let cause = "was changed in the target, so the stream does not fit";
+                self.applier
+                    .apply(path, step)
+                    .with_context(|| format!("{path} {cause}; receive a full one into an empty directory"))
             }
-            running.unsynced_bytes += ITEM_BYTES;
-            running.item = Some((position, path));
-            self.applier.close();
+            _ if *position < running.durable => Ok(()),
+            (Phase::Finish, Step::Attributes(_)) => self.change(step),
+            (Phase::Check | Phase::Finish, _) => {
+                bail!("the stream is malformed: it changes {path} out of turn")
+            }
+            _ => self.change(step),
+        }
+    }
+
+    fn begin_item(&mut self, position: Position, path: TreePath) -> Result<()> {
+        let running = self.running.as_mut().context(NOT_BEGUN)?;
+        ensure!(
+            running.item.as_ref().is_none_or(|(last, _)| *last < position),
+            "the stream is malformed: it goes back at {path}"
+        );
+        running.item = Some((position, path.clone()));
+        self.applier.close();
+        if position < running.durable || position.phase == Phase::Check {
             return Ok(());
         }
-        let Some((position, path)) = &running.item else {
-            bail!("the stream is malformed: a step has no path")
-        };
-        match (position.phase, step) {
-            _ if *position < running.durable => Ok(()),
-            (Phase::Finish, Step::Attributes(attributes)) => { running.attributes = Some(attributes); Ok(()) }
-            (Phase::Check, step @ Step::Expect { .. }) => self.applier.apply(path, step).with_context(|| {
-                format!("{path} was changed in the target, so the stream does not fit; receive a full one into an empty directory")
-            }),
-            (Phase::Check | Phase::Finish, _) => bail!("the stream is malformed: it changes {path} out of turn"),
-            (_, step) => {
-                running.unsynced_bytes += if let Step::Write { bytes, .. } = &step { bytes.len() as u64 } else { 0 };
-                self.applier.apply(path, step).with_context(|| format!("cannot receive {path}"))
+        let is_new_phase = running.staging.is_none() && position.phase > running.durable.phase;
+        if is_new_phase || running.unsynced_bytes >= JOURNAL_EVERY_BYTES {
+            (running.durable, running.unsynced_bytes) = (position, 0);
+            let holding = Holding::Incomplete(running.transfer.clone(), position);
+            match (&mut running.staging, &self.holding) {
+                (Some(staging), _) => staging.checkpoint(&mut self.applier, position)?,
+                (None, Holding::Incomplete(..)) if mutant!("phases-are-not-journaled") => {}
+                (None, _) => self.record(holding)?,
             }
         }
+        self.change(Step::Item(position, path))
+    }
+
+    /// Stages or applies a step of the current item.
+    fn change(&mut self, step: Step) -> Result<()> {
+        let running = self.running.as_mut().context(NOT_BEGUN)?;
+        let bytes = match &step {
+            Step::Item(..) => ITEM_BYTES,
+            Step::Write { bytes, .. } => bytes.len() as u64,
+            _ => 0,
+        };
+        if let Some(staging) = &mut running.staging
+            && !staging.admits(&self.applier, bytes)?
+        {
+            ensure!(self.strategy != Strategy::Staged, "the target has no space for all changes at once");
+            self.commit(false)?;
+            staging::discard(&self.applier.tree.top)?;
+            return self.apply(step);
+        }
+        running.unsynced_bytes += bytes;
+        let item = running.item.as_ref().expect("every step follows an item");
+        if let (Phase::Finish, Step::Attributes(attributes)) = (item.0.phase, &step) {
+            running.attributes = Some(attributes.clone());
+        }
+        let changed = match &mut running.staging {
+            Some(staging) => staging.take(&mut self.applier, item, step),
+            None if item.0.phase == Phase::Finish || matches!(step, Step::Item(..)) => Ok(()),
+            None => self.applier.apply(&item.1, step),
+        };
+        changed.with_context(|| format!("cannot receive {}", item.1))
+    }
+
+    /// Applies the staged steps. Further ones are applied at once.
+    fn commit(&mut self, is_whole: bool) -> Result<()> {
+        let staging =
+            self.running.take().and_then(|running| running.staging).expect("the transfer is staged");
+        let start = Position::new(Phase::Keep, 0);
+        let log = staging.commit(&mut self.applier, start, is_whole).context("cannot stage the changes")?;
+        self.holding = Holding::Incomplete(log.transfer.clone(), start);
+        self.replay(&log, start)
+    }
+
+    fn replay(&mut self, log: &Checkpoint, from: Position) -> Result<()> {
+        self.running = Some(Running::new(log.transfer.clone(), from, None));
+        log.replay(&self.applier.tree.top.clone(), |step, is_replaced| {
+            // The rename replaces it, so that the name always has a whole file.
+            let is_spared = is_replaced && step == Step::Remove && !self.is_at_directory();
+            if is_spared { Ok(()) } else { self.apply(step) }
+        })
+    }
+
+    fn is_at_directory(&mut self) -> bool {
+        let item = self.running.as_ref().and_then(|running| running.item.as_ref());
+        item.and_then(|(_, path)| self.applier.tree.get(path).ok()?.kind().ok()) == Some(FileType::Directory)
     }
 
     /// Ends the transfer. When this returns, the directory has the snapshot on stable storage.
     pub fn finish(&mut self) -> Result<()> {
-        let running = self.running.take().context("no transfer has begun")?;
-        let attributes = running.attributes.context("the stream is malformed: it ends early")?;
-        let top = self.applier.tree.top.clone();
-        state::write_mark(&top, &running.transfer.to).context("cannot mark the target")?;
-        top.remove(INCOMPLETE)?;
-        self.holding = Holding::Snapshot(running.transfer.to);
+        let running = self.running.as_ref().context(NOT_BEGUN)?;
+        let attributes = running.attributes.clone().context("the stream is malformed: it ends early")?;
+        let snapshot = running.transfer.to.clone();
+        if running.staging.is_some() {
+            self.commit(true)?;
+        }
+        self.running = None;
+        self.seal(snapshot, attributes)
+    }
+
+    /// Marks the target as whole, and gives its top directory these attributes.
+    pub(crate) fn seal(&mut self, snapshot: Label, attributes: Attributes) -> Result<()> {
+        self.record(Holding::Snapshot(snapshot))?;
         self.applier
             .apply(&TreePath::default(), Step::Attributes(attributes))
             .context("cannot set the target's attributes")?;
-        Ok(fs::syncfs(&top.0)?)
+        self.applier.disk.sync()
+    }
+
+    pub(crate) fn record(&mut self, holding: Holding) -> Result<()> {
+        state::write(&mut self.applier, &holding)?;
+        self.holding = holding;
+        Ok(())
+    }
+
+    /// The transfer that can be resumed.
+    pub(crate) fn interrupted(&self) -> Option<Transfer> {
+        match &self.holding {
+            Holding::Incomplete(begun, _) => Some(begun.clone()),
+            Holding::Snapshot(has) => Checkpoint::staged(&self.applier.tree.top)
+                .map(|staged| staged.transfer)
+                .filter(|staged| staged.from.as_ref() == Some(has)),
+            Holding::Nothing | Holding::Mixed(_) => None,
+        }
+    }
+
+    /// Whether a redo log that has failed with this error is the only way to whole files without the cluster.
+    pub(crate) fn needs_log(&self, error: &anyhow::Error) -> bool {
+        let is_half_done = is_full(error) || self.applier.is_writing() || self.applier.disk.has_failed;
+        matches!(self.holding, Holding::Mixed(_))
+            || (is_half_done && matches!(Checkpoint::committed(&self.applier.tree.top), Ok(Some(_))))
+    }
+
+    /// Gives up a transfer that has failed. Returns the file that it may have left half changed.
+    pub(crate) fn abandon(&mut self) -> Result<Option<Leftover>> {
+        let item =
+            self.running.take().filter(|running| running.staging.is_none()).and_then(|running| running.item);
+        let is_partial = self.applier.is_writing();
+        self.applier.close();
+        // This closes the files. Whatever it could not sync is removed or compared next.
+        _ = self.applier.disk.sync();
+        self.applier.disk.has_failed = false;
+        self.applier.tree.top.remove(STAGING)?;
+        let Some((position, path)) = item.filter(|(position, _)| position.phase >= Phase::Add) else {
+            return Ok(None);
+        };
+        if position.phase == Phase::Add && (is_partial || position.offset > 0) {
+            self.applier.apply(&path, Step::Remove)?;
+        }
+        Ok(self.applier.tree.get(&path).ok().and_then(|file| Some(Leftover::new(&path, &file.stat().ok()?))))
     }
 }

@@ -177,3 +177,38 @@ fn every_cut_and_every_flipped_bit_is_refused() {
     assert!(check(b"\x1f\x8b\x08").unwrap_err().contains("not a stream"));
     assert!(check(&[&stream[..], b"\n"].concat()).unwrap_err().contains("follows at byte"));
 }
+
+#[test]
+fn a_chain_with_a_gap_or_in_the_wrong_order_is_refused() {
+    let third = (Transfer::new(Some(label(2)), label(3)), second().1);
+    let streams = [first(), second(), third].map(encode);
+    let check = |order: &[usize]| {
+        let input: Vec<u8> = order.iter().flat_map(|index| streams[*index].clone()).collect();
+        Reader::new(&input[..]).check_chain().map_err(|error| error.to_string())
+    };
+    assert_eq!(check(&[0, 1, 1, 2]), Ok(Transfer::new(None, label(3))));
+    assert_eq!(check(&[1, 2]), Ok(Transfer::new(Some(label(1)), label(3))));
+    assert!(check(&[0, 2]).unwrap_err().contains("stream 2 needs 's2'"));
+    assert!(check(&[1, 0]).unwrap_err().contains("needs an empty target"));
+}
+
+#[test]
+fn staging_resumes_at_its_checkpoint_inside_a_file() {
+    let target = tempfile::tempdir().unwrap();
+    receive(target.path(), first()).unwrap();
+    let (transfer, middle) = (second().0, Position { offset: 3, ..Position::new(Phase::Add, 0) });
+    let rest =
+        [Step::Item(middle, path("new")), Step::Write { offset: 3, bytes: "two".into() }, attributes(0o444)];
+    let all = steps(vec![(Phase::Add, "new", [&[Step::Make(Node::File), write("one")], &rest[..]].concat())]);
+    let mut receiver = Receiver::open(target.path()).unwrap();
+    receiver.begin(transfer.clone()).unwrap();
+    for step in &all[..6] {
+        receiver.running.as_mut().unwrap().unsynced_bytes = JOURNAL_EVERY_BYTES;
+        receiver.apply(step.clone()).unwrap();
+    }
+    drop(receiver);
+    assert!(!target.path().join("new").exists());
+    assert_eq!(Receiver::open(target.path()).unwrap().begin(transfer.clone()).unwrap(), middle);
+    receive(target.path(), (transfer, all[3..].to_vec())).unwrap();
+    assert_eq!(std::fs::read_to_string(target.path().join("new")).unwrap(), "onetwo");
+}

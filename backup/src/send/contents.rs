@@ -10,9 +10,9 @@ use std::ops::Range;
 use std::rc::Rc;
 
 /// No write is longer, or crosses a multiple of this.
-pub(super) const PIECE_BYTES: u64 = 1 << 20;
+pub(crate) const PIECE_BYTES: u64 = 1 << 20;
 
-pub(super) struct Contents {
+pub(crate) struct Contents {
     snapshot: u64,
     view: Rc<FileView>,
     /// From here on nothing of the old file stays. `None` for a new file.
@@ -23,7 +23,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// What differs from the `old` snapshot, which has the file, or else all of it.
-    pub(super) async fn survey(
+    pub(crate) async fn survey(
         source: &Source,
         old: Option<u64>,
         snapshot: u64,
@@ -60,18 +60,18 @@ impl Contents {
     }
 
     /// The steps before the first write.
-    pub(super) fn shaping(&self) -> impl Iterator<Item = Step> {
+    pub(crate) fn shaping(&self) -> impl Iterator<Item = Step> {
         let size = self.view.attr.size;
         let holes =
             self.holes.iter().map(|hole| Step::Hole { offset: hole.start, length: hole.end - hole.start });
         self.cut.filter(|cut| *cut < size).into_iter().chain([size]).map(Step::Resize).chain(holes)
     }
 
-    pub(super) fn skip_to(&mut self, offset: u64) {
+    pub(crate) fn skip_to(&mut self, offset: u64) {
         self.data.remove(0..offset);
     }
 
-    pub(super) fn pieces(&self) -> impl Iterator<Item = Range<u64>> {
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = Range<u64>> {
         self.data.iter().flat_map(|span| {
             let piece = |index: u64| {
                 span.start.max(index * PIECE_BYTES)..span.end.min((index + 1).saturating_mul(PIECE_BYTES))
@@ -80,7 +80,7 @@ impl Contents {
         })
     }
 
-    pub(super) async fn read(&self, source: &Source, piece: Range<u64>) -> Result<Step> {
+    pub(crate) async fn read(&self, source: &Source, piece: Range<u64>) -> Result<Step> {
         Ok(Step::Write { offset: piece.start, bytes: source.read(self.snapshot, &self.view, piece).await? })
     }
 }

@@ -1,12 +1,12 @@
 //! A diff as steps.
 
-mod contents;
+pub(crate) mod contents;
 
 use crate::diff::{Diff, Work};
 use crate::local::RESERVED;
 use crate::plan::{NEW, OLD};
 use crate::source::{PARALLEL, Walk};
-use crate::step::{Attributes, Node, Phase, Position, Step, TreePath};
+use crate::step::{Phase, Position, Step, TreePath};
 use anyhow::{Context as _, Result, ensure};
 use contents::{Contents, PIECE_BYTES};
 use futures_util::{StreamExt as _, stream};
@@ -99,12 +99,7 @@ impl Diff {
         let (attr, source) = (&described.attr, &self.source);
         let base = self.old.zip(self.names.sides[OLD].get(&attr.inode));
         if base.is_none() && (item.is_opening || attr.kind != FileKind::Directory) {
-            prepared.first.push(Step::Make(match attr.kind {
-                FileKind::File => Node::File,
-                FileKind::Directory => Node::Directory,
-                FileKind::Symlink => Node::Symlink(source.target(self.new, attr.inode).await?),
-                special => Node::Special { format: special.mode_bits(), device: attr.rdev },
-            }));
+            prepared.first.push(Step::Make(source.node(self.new, attr).await?));
         }
         if attr.kind == FileKind::File
             && base.map_or(attr.size > 0, |(_, before)| before.modified != described.modified)
@@ -125,9 +120,7 @@ impl Diff {
             }
         }
         if !item.is_opening {
-            let xattrs =
-                if described.has_xattrs { source.xattrs(self.new, attr.inode).await? } else { Vec::new() };
-            prepared.last = Some(Step::Attributes(Attributes::new(attr, xattrs)));
+            prepared.last = Some(Step::Attributes(source.attributes(self.new, described).await?));
         }
         Ok(prepared)
     }

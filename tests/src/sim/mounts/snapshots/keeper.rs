@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::rc::Rc;
 use std::time::Duration;
 
+use backup::mirror::{Goal, Mirror};
 use backup::step::{Label, Transfer, TreePath};
 use backup::{Diff, Holding, Receiver};
 use bytes::Bytes;
@@ -224,17 +225,26 @@ async fn mirror_once(process: &Process, album: &Album) -> anyhow::Result<()> {
         Holding::Incomplete(begun, _) => {
             begun.from.as_ref().map_or(Some(None), |from| find(from).map(Some)).zip(find(&begun.to))
         }
+        Holding::Mixed(_) => None,
         _ => Some(None).zip(any(None)),
     };
     // Without its base it starts over.
     let Some((from, to)) = pair else { return Ok(()) };
     album.target.replace(Some(target));
-    let resume = receiver.begin(Transfer::new(from.as_deref().map(label), label(&to)))?;
+    let transfer = Transfer::new(from.as_deref().map(label), label(&to));
+    let (is_repair, opened) = (env.chance(200), path.clone());
     let (ids, directory) =
         ((from.as_ref().map(|from| from.snapshot.id), to.snapshot.id), to.snapshot.directory);
     let (mut steps_left, losses) =
         (if env.chance(400) { env.below(30) } else { u64::MAX }, process.status.losses());
     let send = async move |reader| {
+        if is_repair {
+            drop(receiver);
+            let mut goal = Goal::new(transfer.to, transfer.from.into_iter().collect());
+            goal.repair = true;
+            return Mirror::open(&opened)?.update(reader, &goal, &mut drop).await;
+        }
+        let resume = receiver.begin(transfer)?;
         let emit = async |step, _| {
             steps_left =
                 steps_left.checked_sub(1).ok_or(std::io::Error::from(std::io::ErrorKind::Interrupted))?;

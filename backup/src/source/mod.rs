@@ -1,13 +1,16 @@
 //! Typed questions about snapshots.
 
+mod backend;
+
+use crate::step::{Attributes, Node};
 use anyhow::{Result, anyhow, bail};
+pub(crate) use backend::{Backend, on_thread};
 use bytes::Bytes;
 use fs_client::meta::MetaFailure;
-use fs_client::snapshot::SnapshotReader;
 use protocol::data_call::Question;
 use protocol::meta::{DirEntry, MetaReply, ReadOp};
 use protocol::snapshot::{DESCRIBED_MAX, Described, Reply, Request};
-use protocol::{EntryName, Errno, FileView, InodeId};
+use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId};
 use rangemap::RangeSet;
 use std::ops::Range;
 use std::rc::Rc;
@@ -18,16 +21,21 @@ const WRONG_KIND: &str = "the metadata leader gave an answer of the wrong kind";
 
 fn explain(failure: MetaFailure) -> anyhow::Error {
     match failure {
-        MetaFailure::Errno(Errno::ESTALE) => anyhow!("the snapshot has been deleted"),
+        MetaFailure::Errno(Errno::ESTALE) => anyhow!(failure).context("the snapshot has been deleted"),
         MetaFailure::Errno(Errno::EAGAIN) => {
-            anyhow!("too many snapshots in between are being deleted; try again later")
+            anyhow!(failure).context("too many snapshots in between are being deleted; try again later")
         }
         other => other.into(),
     }
 }
 
+/// Whether an error concerns the session or a whole snapshot, so that the next file would fail too.
+pub(crate) fn is_fatal(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<MetaFailure>().is_some_and(|failure| *failure != MetaFailure::Errno(Errno::EIO))
+}
+
 #[derive(Clone)]
-pub(crate) struct Source(pub(crate) SnapshotReader);
+pub(crate) struct Source(pub(crate) Rc<dyn Backend>);
 
 impl Source {
     async fn ask(&self, request: Request) -> Result<Reply> {
@@ -35,7 +43,8 @@ impl Source {
     }
 
     async fn metadata(&self, snapshot: u64, op: ReadOp) -> Result<MetaReply> {
-        self.0.metadata(snapshot, op).await.map_err(explain)
+        let Reply::Read(reply) = self.ask(Request::Read { snapshot, op }).await? else { bail!(WRONG_KIND) };
+        Ok(*reply)
     }
 
     pub(crate) async fn changes(&self, between: [u64; 2]) -> Result<Vec<InodeId>> {
@@ -96,8 +105,19 @@ impl Source {
         Ok(bytes.into())
     }
 
-    pub(crate) async fn target(&self, snapshot: u64, link: InodeId) -> Result<Bytes> {
-        self.bytes(snapshot, ReadOp::Readlink(link)).await
+    pub(crate) async fn node(&self, snapshot: u64, attr: &Attr) -> Result<Node> {
+        Ok(match attr.kind {
+            FileKind::File => Node::File,
+            FileKind::Directory => Node::Directory,
+            FileKind::Symlink => Node::Symlink(self.bytes(snapshot, ReadOp::Readlink(attr.inode)).await?),
+            special => Node::Special { format: special.mode_bits(), device: attr.rdev },
+        })
+    }
+
+    pub(crate) async fn attributes(&self, snapshot: u64, inode: &Described) -> Result<Attributes> {
+        let xattrs =
+            if inode.has_xattrs { self.xattrs(snapshot, inode.attr.inode).await? } else { Vec::new() };
+        Ok(Attributes::new(&inode.attr, xattrs))
     }
 
     pub(crate) async fn xattrs(&self, snapshot: u64, inode: InodeId) -> Result<Vec<(Bytes, Bytes)>> {
@@ -113,7 +133,10 @@ impl Source {
     }
 
     pub(crate) async fn view(&self, snapshot: u64, inode: InodeId) -> Result<Rc<FileView>> {
-        self.0.view(snapshot, inode).await.map_err(explain)
+        let MetaReply::View(view) = self.metadata(snapshot, ReadOp::View { inode, known: 0 }).await? else {
+            bail!(WRONG_KIND)
+        };
+        Ok(Rc::new(view))
     }
 
     pub(crate) async fn read(&self, snapshot: u64, view: &Rc<FileView>, bytes: Range<u64>) -> Result<Bytes> {
@@ -152,6 +175,13 @@ impl<T: Clone> Walk<T> {
 
     pub(crate) fn enter(&mut self, directory: InodeId, note: T) {
         self.pending.push((directory, note, 0));
+    }
+
+    /// Makes the pending page with this number the next one.
+    pub(crate) fn choose(&mut self, number: usize) {
+        if let Some(last) = self.pending.len().checked_sub(1) {
+            self.pending.swap(number % (last + 1), last);
+        }
     }
 
     /// The note of a directory, some of its entries, and whether they are its last.
