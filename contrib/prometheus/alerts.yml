@@ -130,6 +130,14 @@ groups:
           description: >-
             'zabfs status' names the directory and the cause.
 
+      - alert: ZabfsMirrorLate
+        expr: max by (job) (zabfs_cluster_mirrors_late) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A mirror has not succeeded in time.
+          description: >-
+            'zabfs snapshot mirrors' names it. Run it by hand to see the cause.
+
       - alert: ZabfsBackupLate
         expr: max by (job) (zabfs_cluster_backup_late) > 0
         labels: {severity: warning}

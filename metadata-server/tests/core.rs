@@ -26,6 +26,8 @@ use zab::{ChangeError, Membership, MembershipChange, ProposeError, ReadError, Ro
 mod access;
 #[path = "core/allowances.rs"]
 mod allowances;
+#[path = "core/backups.rs"]
+mod backups;
 #[path = "core/batches.rs"]
 mod batches;
 #[path = "core/coordination.rs"]

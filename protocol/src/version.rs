@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The oldest protocol version that this build speaks. A cluster that has recorded no version is at this one.
 pub const OLDEST: u16 = 22;
 /// The newest.
-pub const NEWEST: u16 = 24;
+pub const NEWEST: u16 = 25;
 
 /// From this version on a connection carries [`Request::Versions`](crate::monitor::Request::Versions) and
 /// [`Request::FinishUpgrade`](crate::monitor::Request::FinishUpgrade).
@@ -63,6 +63,11 @@ pub const LOST_BLOCKS: u16 = 24;
 /// forwarded requests again, and has long names, former ACLs, the event log in blocks, and the setting
 /// [`ZOOKEEPER_MAX_BUFFER`](crate::settings::ZOOKEEPER_MAX_BUFFER).
 pub const FULL_ZOOKEEPER: u16 = 24;
+
+/// From this version on a connection carries the requests about [holders](crate::snapshot::Holder) and
+/// [mirrors](crate::snapshot::Mirror), and [`Request::Enter`](crate::snapshot::Request::Enter). A cluster records holders,
+/// mirrors, and the permissions above a snapshot.
+pub const SAFE_BACKUPS: u16 = 25;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

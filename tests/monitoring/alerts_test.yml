@@ -46,9 +46,10 @@ tests:
   - name: late backups and expiring certificates
     interval: 1m
     input_series:
+      - {series: 'zabfs_cluster_mirrors_late{job="zabfs"}', values: 0 1 1}
       - {series: 'zabfs_cluster_backup_late{job="zabfs"}', values: 0 1 1}
       - {series: 'zabfs_cluster_expiring_certificates{job="zabfs"}', values: 0 0 2}
     promql_expr_test:
-      - expr: count(ALERTS{alertname=~"ZabfsBackupLate|ZabfsCertificateExpiring",alertstate="firing"})
+      - expr: count(ALERTS{alertname=~"ZabfsBackupLate|ZabfsMirrorLate|ZabfsCertificateExpiring",alertstate="firing"})
         eval_time: 2m
-        exp_samples: [{labels: '{}', value: 2}]
+        exp_samples: [{labels: '{}', value: 3}]

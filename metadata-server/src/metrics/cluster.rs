@@ -54,7 +54,7 @@ pub(crate) fn add_cluster(metrics: &mut Metrics, status: &ClusterStatus, in_main
     add_recovery(metrics, &status.recovery);
 }
 
-pub(crate) fn add_snapshots(metrics: &mut Metrics, (ledger, missed): (Ledger, usize)) {
+pub(crate) fn add_snapshots(metrics: &mut Metrics, (ledger, missed, late): (Ledger, usize, usize)) {
     let mut counts = metrics.gauge("zabfs_cluster_snapshots", "Snapshots in a state.");
     let ready = ledger.count - ledger.pending - ledger.deleting;
     for (state, count) in [("pending", ledger.pending), ("ready", ready), ("deleting", ledger.deleting)] {
@@ -66,6 +66,7 @@ pub(crate) fn add_snapshots(metrics: &mut Metrics, (ledger, missed): (Ledger, us
     metrics
         .gauge("zabfs_cluster_snapshot_schedules_missed", "Schedules whose last slot has no snapshot.")
         .set(missed as u64);
+    metrics.gauge("zabfs_cluster_mirrors_late", "Mirrors without a recent success.").set(late as u64);
 }
 
 pub(crate) fn add_fleet(metrics: &mut Metrics, (last_backup, is_late, expiring): (Option<i64>, bool, usize)) {

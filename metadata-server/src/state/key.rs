@@ -75,6 +75,9 @@
 //! | 55 | coverage | inode | `Cover` |
 //! | 56 | inodes that changed after a snapshot | id, inode | where reclaim goes on |
 //! | 57 | schedules | directory | `Scheduled` |
+//! | 58 | holders of snapshots | id | `Holds` |
+//! | 59 | permissions above snapshots | id | `Gate`s |
+//! | 5a | mirrors | place | `Mirrored` |
 //! | 60 | access keys of S3 clients | id | `AccessKey` |
 //! | 70 | transient: events | index | events |
 //! | 71 | transient: revisions are skipped | – | the revision before |
@@ -236,6 +239,12 @@ tables! {
     CHANGED = 0x56,
     /// directory → Scheduled
     SCHEDULE = 0x57,
+    /// id → Holds
+    SNAPSHOT_HOLDS = 0x58,
+    /// id → the gates above its directory
+    SNAPSHOT_GATES = 0x59,
+    /// place → Mirrored
+    MIRROR = 0x5a,
     /// id → AccessKey
     ACCESS_KEY = 0x60,
     /// index → events

@@ -17,14 +17,14 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 type Tree = BTreeMap<InodeId, (Attr, Vec<Option<InodeId>>, [Vec<u8>; 2])>;
 
 impl Volume {
-    fn snapshots(&mut self, request: Ask) -> Result<snapshot::Reply, MetaError> {
+    pub(super) fn snapshots(&mut self, request: Ask) -> Result<snapshot::Reply, MetaError> {
         match self.rig.call(self.admin, Request::Snapshot(request), None)? {
             Reply::Snapshot(reply) => Ok(reply),
             other => panic!("{other:?}"),
         }
     }
 
-    fn tick_with_data_servers(&mut self) {
+    pub(super) fn tick_with_data_servers(&mut self) {
         self.tick();
         for calls in std::mem::take(&mut self.rig.data_calls) {
             let now = self.rig.now();
@@ -34,7 +34,7 @@ impl Volume {
         self.rig.settle();
     }
 
-    fn take(&mut self, directory: InodeId, number: u64) -> u64 {
+    pub(super) fn take(&mut self, directory: InodeId, number: u64) -> u64 {
         let request = Ask::Create {
             directory,
             name: name(&format!("s{number}")),

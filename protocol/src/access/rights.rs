@@ -155,8 +155,14 @@ impl Rights {
     fn of_snapshots(request: &snapshot::Request) -> Self {
         use snapshot::Request;
         match request {
+            // Reading a whole snapshot includes keeping it meanwhile.
+            Request::HoldFor { holder: snapshot::Holder::Session, .. } | Request::Mirrors { .. } => {
+                row(Clients, Reads, Superuser)
+            }
             Request::Create { .. }
             | Request::Delete { .. }
+            | Request::HoldFor { .. }
+            | Request::ChangeMirror { .. }
             | Request::Hold { .. }
             | Request::Schedule { .. } => {
                 administrators("only administrators take, schedule and delete snapshots")
@@ -166,6 +172,7 @@ impl Rights {
             | Request::Schedules { .. }
             | Request::Covering { .. }
             | Request::Find { .. }
+            | Request::Enter { .. }
             | Request::Read { .. }
             | Request::Entries { .. } => row(Clients, Reads, Guarded),
             Request::Changes { .. }

@@ -2,8 +2,10 @@
 //!
 //! A snapshot's id is the revision that it shows. A request about one that is not ready gets `ESTALE`.
 
+mod mirror;
 mod schedule;
 
+pub use mirror::{LATE_AFTER_DEFAULT_S, MIRRORS_MAX, Mirror, MirrorChange, PLACE_BYTES_MAX};
 pub use schedule::{KEPT_MAX, Period, Retention, SCHEDULES_MAX, Schedule};
 
 use crate::attr::{Attr, FileView, Timestamp};
@@ -22,6 +24,9 @@ pub const SNAPSHOTS_MAX: u32 = 65_536;
 pub const NAME_BYTES_MAX: usize = 200;
 /// Most inodes in one [`Request::Describe`].
 pub const DESCRIBED_MAX: usize = 256;
+
+/// Most holders of one snapshot.
+pub const HOLDERS_MAX: usize = 256;
 
 /// Splits `NAME@INODE`.
 pub fn split_name(name: &[u8]) -> Option<(&[u8], InodeId)> {
@@ -73,7 +78,7 @@ pub struct Snapshot {
     pub is_orphan: bool,
     /// Of the schedule that took it.
     pub period: Option<Period>,
-    /// A mirror needs it, so retention spares it and deleting it takes force.
+    /// A mirror or a [`Holder`] needs it, so retention spares it and deleting it takes force.
     pub is_held: bool,
     /// It is older than a restore of the metadata or a salvage, and may lack bytes.
     pub is_suspect: bool,
@@ -96,6 +101,18 @@ impl Snapshot {
             is_suspect,
         }
     }
+}
+
+/// A reason to keep a snapshot. While it has one, retention spares it and deleting it takes force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Holder {
+    /// The calling session reads it. The hold ends with that session.
+    Session,
+    /// `zabfs snapshot hold`. Releasing this also releases the holds of restores.
+    Administrator,
+    /// An unfinished restore of this inode.
+    Restore(InodeId),
 }
 
 /// What is asked about snapshots. Every request may be repeated.
@@ -136,6 +153,26 @@ pub enum Request {
     /// What deleting a directory's snapshots from the first to the last would free, of inodes after this one →
     /// [`Reply::Usage`]
     Usage { between: [u64; 2], after: InodeId },
+    /// Adds or releases one hold, independently of the flag that [`Request::Hold`] sets → [`Reply::Done`]
+    HoldFor { snapshot: u64, holder: Holder, is_held: bool },
+    /// A directory as its own `.snap` shows it in this snapshot → [`Reply::Found`]
+    Enter { snapshot: u64, directory: InodeId },
+    /// → [`Reply::Done`]
+    ChangeMirror { place: Vec<u8>, change: MirrorChange },
+    /// The mirrors in places after this one → [`Reply::Mirrors`]
+    Mirrors { after: Vec<u8> },
+}
+
+impl Request {
+    /// The protocol version from which on a connection carries it.
+    pub fn version(&self) -> u16 {
+        match self {
+            Self::HoldFor { .. } | Self::Enter { .. } | Self::ChangeMirror { .. } | Self::Mirrors { .. } => {
+                crate::version::SAFE_BACKUPS
+            }
+            _ => crate::version::SNAPSHOTS,
+        }
+    }
 }
 
 /// A part of a list. It may be empty although more follows.
@@ -211,6 +248,9 @@ pub enum Reply {
     /// `None` for an inode that the snapshot does not have.
     Described(Vec<Option<Described>>),
     Usage(Page<Freed, InodeId>),
+    Mirrors(Page<Mirror, Vec<u8>>),
+    /// Nothing has changed, because the cluster's protocol version is too old for the request.
+    NeedsUpgrade,
 }
 
 #[cfg(test)]

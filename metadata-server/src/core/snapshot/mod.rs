@@ -2,11 +2,15 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `take` | getting a tree to stand still, and the barrier that makes a snapshot ready |
+//! | `take` | getting a tree to stand still |
+//! | `barriers` | the syncs that make a snapshot ready |
+//! | `mirrors` | mirrors that are late |
 //! | `schedule` | snapshots that are due, and those that were missed |
 //! | `reclaim` | giving back the space of deleted snapshots |
 //! | `read` | answers, within the client's scope |
 
+mod barriers;
+mod mirrors;
 mod read;
 mod reclaim;
 mod schedule;
@@ -31,6 +35,7 @@ pub(super) struct Snapshots {
     taking: take::Taking,
     schedules: schedule::Schedules,
     reclaim: reclaim::Reclaim,
+    mirrors: mirrors::LateMirrors,
 }
 
 fn answer(reply: Reply) -> Step {
@@ -44,18 +49,19 @@ impl<D: Disk, T> Core<D, T> {
         announced.is_none_or(|announced| announced.newest >= version::SNAPSHOTS)
     }
 
-    /// The counts of snapshots, and of the schedules that have missed one.
-    pub(crate) fn snapshot_counts(&self) -> (Ledger, usize) {
+    /// The counts of snapshots, of the schedules that have missed one, and of late mirrors.
+    pub(crate) fn snapshot_counts(&self) -> (Ledger, usize, usize) {
         (
             Ledger::load(&self.machine.committed()).unwrap_or_default(),
             self.leader.snapshots.schedules.missed.len(),
+            self.leader.snapshots.mirrors.count(),
         )
     }
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn snapshot(&mut self, client: ClientId, request: Request) -> Flow {
-        self.session(client)?;
+        let session = self.session(client)?;
         let done = |()| answer(Reply::Done);
         match request {
             Request::Create { directory, name, nonce, is_held } => {
@@ -70,6 +76,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Schedule { directory, keep } => {
                 self.change(|prep| prep.schedule_snapshots(directory, &keep), done)
             }
+            Request::HoldFor { .. } | Request::ChangeMirror { .. }
+                if self.core.machine.cluster_version() < version::SAFE_BACKUPS =>
+            {
+                self.say(Reply::NeedsUpgrade)
+            }
+            Request::HoldFor { snapshot, holder, is_held } => {
+                self.change(|prep| prep.hold_snapshot_for(snapshot, (holder, session), is_held), done)
+            }
+            Request::ChangeMirror { place, change } => {
+                self.change(|prep| prep.change_mirror(&place, &change), done)
+            }
             read => self.confirm_read(client, Step::ReadSnapshot(read)),
         }
     }
@@ -79,7 +96,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let ledger = Ledger::load(&self.core.machine.committed());
         let Ok(ledger) = self.core.stored(ledger) else { return };
         self.core.leader.snapshots.taking.forget_old(self.now.ms);
-        _ = self.send_barrier();
+        let seconds = self.core.machine.time(self.now.wall).seconds;
+        let refreshed =
+            self.core.leader.snapshots.mirrors.refresh(&self.core.machine.committed(), self.now.ms, seconds);
+        _ = self.core.stored(refreshed);
+        _ = self.advance_barriers();
         _ = self.tend_schedules(ledger);
         if ledger.deleting > 0 {
             _ = self.reclaim();

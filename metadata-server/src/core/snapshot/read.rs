@@ -7,7 +7,7 @@ use crate::state::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
 use crate::state::layers::{Disk, View};
 use crate::state::read::{ReadError, directory, inode};
 use crate::state::snapshot::read::{self, Shown};
-use crate::state::snapshot::{At, compare};
+use crate::state::snapshot::{At, compare, gates, mirrors};
 use protocol::meta::{DirEntry, MetaError};
 use protocol::snapshot::{DESCRIBED_MAX, Page, Reply, Request};
 use protocol::{Errno, InodeId};
@@ -28,7 +28,7 @@ fn enter<'a>(
     {
         return Ok(None);
     }
-    let attr = inode(&at, directory)?.attr;
+    let attr = gates::narrow(state, &at, inode(&at, directory)?.attr)?;
     Ok(Some((at, attr)))
 }
 
@@ -73,6 +73,10 @@ fn reply(
             let first = ids.into_iter().find_map(|snapshot| enter(state, guard, snapshot, *id).transpose());
             first.ok_or(Errno::ENOENT)?.map(|(at, attr)| Reply::Found(at.id, attr))?
         }
+        Request::Enter { snapshot, directory } => {
+            Reply::Found(*snapshot, enter(state, guard, *snapshot, *directory)?.ok_or(Errno::ESTALE)?.1)
+        }
+        Request::Mirrors { after } => Reply::Mirrors(mirrors::page(state, after, now)?),
         Request::Confirm(snapshot) => read::at(state, *snapshot).map(|_| Reply::Done)?,
         Request::Read { snapshot, op } => Reply::Read(Box::new(read::one(&read::at(state, *snapshot)?, op)?)),
         Request::Entries { snapshot, directory, after } => {
@@ -103,6 +107,7 @@ fn check(state: &dyn View, guard: &Guard<'_>, request: &Request) -> Verdict {
         Request::Read { snapshot, op } if read::is_about_one(op) => {
             within(*snapshot, &|guard| guard.read(op))
         }
+        Request::Enter { snapshot, directory } => within(*snapshot, &|guard| guard.check(*directory, 0)),
         Request::Entries { snapshot, directory, .. } => {
             within(*snapshot, &|guard| guard.check(*directory, READ | SEARCH))
         }

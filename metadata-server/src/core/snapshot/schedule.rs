@@ -103,9 +103,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Ok((is_due, is_there, records.first().map(|record| record.state)))
         };
+        let snapshots = rows::of(&self.core.machine.proposed(), root);
+        let has_snapshots = !self.core.stored(snapshots)?.is_empty();
         let found = look(&self.core.machine.proposed());
         match self.core.stored(found)? {
             (false, ..) => Ok(None),
+            (_, false, _) if has_snapshots => Err(MetaError::Refused(
+                "its directory was removed; restore that, or end the schedule with '--keep none'".into(),
+            )),
             (_, false, _) => {
                 self.propose(|prep| prep.schedule_snapshots(root, &Retention::default())).1.map(|()| None)
             }
@@ -123,10 +128,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(in crate::core) fn snapshot_warnings(&self) -> Vec<String> {
         let (own, state) = (&self.core.leader.snapshots.schedules, self.core.machine.committed());
         let warning = |root: &InodeId| {
-            let path = read::path(&state, *root).ok().flatten().unwrap_or_default();
+            let path = read::last_path(&state, *root).unwrap_or_default();
             let cause = own.obstacles.get(root).map_or(String::new(), |why| format!(": {why}"));
             format!("the schedule of {} has missed a snapshot{cause}", escape(&path))
         };
-        own.missed.iter().take(NAMED_MAX).map(warning).collect()
+        let late = self.core.leader.snapshots.mirrors.warnings().take(NAMED_MAX);
+        own.missed.iter().take(NAMED_MAX).map(warning).chain(late).collect()
     }
 }

@@ -3,10 +3,11 @@
 //! 1. It pauses and recalls the write-behind leases in the tree.
 //! 2. When those are gone, it does so with the write leases. Both at once would deadlock: draining a buffer takes a write lease.
 //! 3. It proposes the pending snapshot, and writers go on.
-//! 4. Every placement group learns the newest fence and syncs. Then neither a fenced writer nor a power failure changes what the
-//!    snapshot shows, and it is ready.
+//! 4. Every placement group of its pools learns the newest fence and syncs. Then neither a fenced writer nor a power failure changes
+//!    what the snapshot shows, and it is ready.
 
 use super::answer;
+use super::barriers::Barriers;
 use crate::core::Turn;
 use crate::core::flow::{Flow, Next, Step};
 use crate::core::purge::TrimFailed;
@@ -15,7 +16,7 @@ use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::snapshot::{PENDING_MAX, Wanted};
 use crate::state::prep::{PrepError, load};
 use crate::state::record::Inode;
-use crate::state::snapshot::{Ledger, Record, leases, read, rows};
+use crate::state::snapshot::{Ledger, Record, leases, read, rows, rows_below};
 use crate::state::usage::{Ancestors, row};
 use protocol::call::Notice;
 use protocol::data_call::Versioning;
@@ -32,8 +33,6 @@ const PAUSE_MS: u64 = 2_000;
 const ATTEMPT_MS: u64 = 1_000;
 /// Nobody is paused for the sake of a session that was not heard for so long.
 const SILENT_MS: u64 = 3_000;
-/// After a barrier has failed.
-const RETRY_MS: u64 = 100;
 /// Most directories with attempts at once, and most silent mounts that one names.
 const ATTEMPTS_MAX: usize = 64;
 const SILENT_MAX: usize = 32;
@@ -41,11 +40,7 @@ const SILENT_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Taking {
     attempts: BTreeMap<InodeId, Attempt>,
-    /// The number of the barrier's calls, and the snapshots that were pending before it.
-    barrier: Option<(u64, Vec<u64>)>,
-    barrier_at: u64,
-    /// Why the last one failed.
-    obstacle: Option<String>,
+    barriers: Barriers,
 }
 
 #[derive(Debug, Default)]
@@ -82,7 +77,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Some((silent, shown)) if shown.state == State::Ready => {
                 return self.settle(answer(Reply::Created(shown, silent)));
             }
-            Some(_) => self.send_barrier().map(|()| self.core.leader.snapshots.taking.obstacle.clone()),
+            Some((_, shown)) => self
+                .advance_barriers()
+                .map(|()| self.core.leader.snapshots.taking.barriers.obstacle(shown.id)),
             None => self.attempt_snapshot(wanted),
         };
         let step = match waiting {
@@ -226,53 +223,49 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.stored(found)? { Err(MetaError::Busy) } else { Ok(()) }
     }
 
-    /// Begins a barrier if a snapshot waits for one.
-    pub(super) fn send_barrier(&mut self) -> Result<(), MetaError> {
-        let taking = &self.core.leader.snapshots.taking;
-        if taking.barrier.is_some() || self.now.ms < taking.barrier_at {
-            return Ok(());
-        }
+    /// Sends the barriers that pending snapshots wait for, and confirms the snapshots that have had theirs.
+    pub(super) fn advance_barriers(&mut self) -> Result<(), MetaError> {
         let look = |state: &dyn View| -> Result<_, StoreError> {
-            let pending = if Ledger::load(state)?.pending > 0 {
-                rows::pending(state, PENDING_MAX)?
-            } else {
-                Vec::new()
-            };
-            Ok((pending, load(state, &key::system("fence"))?.unwrap_or_default()))
-        };
-        let found = look(&self.core.machine.committed());
-        let (pending, fence) = self.core.stored(found)?;
-        if pending.is_empty() {
-            return Ok(());
-        }
-        let map = self.core.machine.map();
-        self.core.charge(map.pgs.len());
-        let groups = map
-            .pools
-            .keys()
-            .flat_map(|pool| map.extents(*pool))
-            .filter(|_| !mutant!("snapshots-need-no-barrier"));
-        match self.syncs(groups, &Versioning::Barrier(fence)) {
-            Ok(calls) => {
-                self.core.leader.snapshots.taking.barrier = Some((self.ask_data_servers(calls), pending))
+            if Ledger::load(state)?.pending == 0 {
+                return Ok(None);
             }
-            Err(why) => self.barrier_failed(why),
+            let rows = rows_below(state, &rows::work_prefix(State::Pending), PENDING_MAX)?;
+            let pending =
+                rows.iter().filter_map(|(row, _)| rows::parse_work(row)).map(|(root, id)| (id, root));
+            Ok(Some((pending.collect(), load(state, &key::system("fence"))?.unwrap_or_default())))
+        };
+        let (found, now) = (look(&self.core.machine.committed()), self.now.ms);
+        let Some((pending, fence)) = self.core.stored(found)? else { return Ok(()) };
+        let pools = self.core.machine.map().pools.keys().copied().collect();
+        self.core.leader.snapshots.taking.barriers.update(now, &pools, &pending);
+        while let Some(pool) = self.core.leader.snapshots.taking.barriers.due(now) {
+            let groups = self.core.machine.map().extents(pool);
+            let groups: Vec<_> = groups.filter(|_| !mutant!("snapshots-need-no-barrier")).collect();
+            self.core.charge(groups.len());
+            let sent =
+                self.syncs(groups, &Versioning::Barrier(fence)).map(|calls| self.ask_data_servers(calls));
+            self.core.leader.snapshots.taking.barriers.handle_sent(now, pool, sent);
+        }
+        while !self.core.is_turn_over() {
+            let searched =
+                self.core.leader.snapshots.taking.barriers.search(now, &self.core.machine.committed());
+            if !self.core.stored(searched)? {
+                break;
+            }
+        }
+        for id in self.core.leader.snapshots.taking.barriers.ready() {
+            let record = Record::load(&self.core.machine.proposed(), id);
+            if self.core.stored(record)?.is_some_and(|record| record.state == State::Pending) {
+                _ = self.propose(|prep| prep.confirm_snapshot(id));
+            }
         }
         Ok(())
     }
 
-    fn barrier_failed(&mut self, why: String) {
-        let taking = &mut self.core.leader.snapshots.taking;
-        (taking.obstacle, taking.barrier_at) = (Some(why), self.now.ms + RETRY_MS);
-    }
-
     pub(super) fn barrier_ended(&mut self, number: u64, result: &Result<(), TrimFailed>) {
-        let taking = &mut self.core.leader.snapshots.taking;
-        let Some((_, pending)) = taking.barrier.take_if(|(own, _)| *own == number) else { return };
-        taking.obstacle = None;
-        match result {
-            Ok(()) => pending.into_iter().for_each(|id| _ = self.propose(|prep| prep.confirm_snapshot(id))),
-            Err(failure) => self.barrier_failed(failure.why.clone()),
+        let failure = result.as_ref().err().map(|failure| &failure.why);
+        if self.core.leader.snapshots.taking.barriers.handle_ended(self.now.ms, number, failure) {
+            _ = self.advance_barriers();
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::location::{Location, locate, permissions};
 use crate::state::record::{Dentry, Inode, encode};
+use crate::state::snapshot::rows::Scheduled;
 use crate::state::trash::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create};
 use crate::state::usage::{oldest_link, row};
 use crate::state::znode::{Tree, export};
@@ -161,6 +162,10 @@ impl Prep<'_> {
         };
         self.put_quota(old, None)?;
         self.put_quota(new, quota)?;
+        if let Some(schedule) = self.draft.get(&Scheduled::key(old))? {
+            self.draft.delete(Scheduled::key(old));
+            self.draft.put(Scheduled::key(new), schedule);
+        }
         Ok(directory)
     }
 

@@ -14,6 +14,7 @@ fn format_of(version: u16) -> u32 {
     match version {
         ..=22 => 9,
         23 => 10,
+        24 => 11,
         _ => FORMAT_VERSION,
     }
 }

@@ -28,8 +28,12 @@ pub(crate) type Page = (Vec<(Key, Bytes)>, Option<Key>);
 impl<'a> At<'a> {
     /// `None` unless the snapshot is ready.
     pub(crate) fn new(state: &'a dyn View, id: u64) -> Result<Option<Self>> {
-        let Some(record) = Record::ready(state, id)? else { return Ok(None) };
-        Ok(Some(Self { coverage: Coverage::new(state)?, id, root: record.root, named: RefCell::default() }))
+        Record::ready(state, id)?.map(|record| Self::of(state, id, record.root)).transpose()
+    }
+
+    /// A snapshot that is ready or pending.
+    pub(super) fn of(state: &'a dyn View, id: u64, root: InodeId) -> Result<Self> {
+        Ok(Self { coverage: Coverage::new(state)?, id, root, named: RefCell::default() })
     }
 
     pub(crate) fn has(&self, inode: InodeId) -> Result<bool> {

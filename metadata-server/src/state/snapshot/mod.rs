@@ -10,13 +10,21 @@
 //! | `history` | saved values |
 //! | `at` | the state as a snapshot shows it |
 //! | `leases` | who may be changing a tree without the leader |
+//! | `holds` | the reasons to keep a snapshot |
+//! | `gates` | the permissions that were above a directory |
+//! | `pools` | the pools in which a snapshot has data |
+//! | `mirrors` | the last success of each mirror |
 //! | `read`, `compare` | answers about one snapshot, and about two |
 
 mod at;
 pub(crate) mod compare;
 pub(crate) mod coverage;
+pub(crate) mod gates;
 pub(crate) mod history;
+pub(crate) mod holds;
 pub(crate) mod leases;
+pub(crate) mod mirrors;
+pub(crate) mod pools;
 pub(crate) mod read;
 pub(crate) mod rows;
 

@@ -1,5 +1,6 @@
 //! Answers about the snapshots that there are, and about the contents of one.
 
+use super::holds::Holds;
 use super::rows::{self, Scheduled};
 use super::{At, Coverage, Ledger, Record};
 use crate::state::key;
@@ -34,11 +35,20 @@ pub(crate) fn path(state: &dyn View, directory: InodeId) -> std::result::Result<
     }
 }
 
+/// Where a directory is, or else where its newest snapshot was taken.
+pub(crate) fn last_path(state: &dyn View, directory: InodeId) -> std::result::Result<Vec<u8>, StoreError> {
+    Ok(match (path(state, directory)?, rows::of(state, directory)?.last()) {
+        (None, Some(newest)) => Record::load(state, *newest)?.map(|record| record.path),
+        (path, _) => path,
+    }
+    .unwrap_or_default())
+}
+
 pub(crate) fn show(state: &dyn View, id: u64, record: Record) -> std::result::Result<Snapshot, StoreError> {
     let (mut shown, now) =
         (Snapshot::new(id, record.root, record.name, record.time, record.state), path(state, record.root)?);
     (shown.is_orphan, shown.path) = (now.is_none(), now.unwrap_or(record.path));
-    (shown.period, shown.is_held) = (record.period, record.is_held);
+    (shown.period, shown.is_held) = (record.period, record.is_held || Holds::load(state, id)?.count() > 0);
     shown.is_suspect = id <= Ledger::load(state)?.suspect_through;
     Ok(shown)
 }
@@ -58,7 +68,7 @@ pub(crate) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Pa
     let mut items = Vec::new();
     for (directory, scheduled) in Scheduled::list(state, after, LISTED_MAX)? {
         let mut shown = Schedule::default();
-        (shown.directory, shown.path) = (directory, path(state, directory)?.unwrap_or_default());
+        (shown.directory, shown.path) = (directory, last_path(state, directory)?);
         (shown.missed, shown.keep) = (scheduled.missed(now), scheduled.keep);
         items.push(shown);
     }

@@ -141,10 +141,17 @@ impl Scheduled {
         Ok(found)
     }
 
+    /// Drops the slots that a clock which was ahead has filled.
+    pub(crate) fn forget_future(&mut self, now: i64) {
+        self.last.retain(|_, (slot, _)| *slot <= now + OVERDUE_S);
+        self.since = self.since.min(now);
+    }
+
     /// The periods whose present slot has no snapshot yet.
     pub(crate) fn due(&self, now: i64) -> impl Iterator<Item = Period> {
-        let is_due =
-            move |period: &Period| self.last.get(period).is_none_or(|(last, _)| *last < period.slot(now));
+        let is_due = move |period: &Period| {
+            self.last.get(period).is_none_or(|(last, _)| !(period.slot(now)..=now + OVERDUE_S).contains(last))
+        };
         self.keep.0.keys().copied().filter(is_due)
     }
 

@@ -17,16 +17,19 @@ use super::{Prep, Result, load};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::encode;
+use crate::state::snapshot::holds::Holds;
+use crate::state::snapshot::mirrors::Mirrored;
 use crate::state::snapshot::rows::{self, Scheduled};
-use crate::state::snapshot::{Ledger, Record, leases, read};
+use crate::state::snapshot::{Ledger, Record, gates, leases, read};
 use protocol::map::PgConfig;
 use protocol::meta::MetaError;
 use protocol::snapshot::{
-    NAME_BYTES_MAX, PER_DIRECTORY_MAX, Period, Retention, SCHEDULES_MAX, SNAPSHOTS_MAX, State, split_name,
+    HOLDERS_MAX, Holder, MIRRORS_MAX, MirrorChange, NAME_BYTES_MAX, PER_DIRECTORY_MAX, PLACE_BYTES_MAX,
+    Period, Retention, SCHEDULES_MAX, SNAPSHOTS_MAX, State, split_name,
 };
 use protocol::text::escape;
-use protocol::version::SNAPSHOTS;
-use protocol::{EntryName, Errno, InodeId};
+use protocol::version::{SAFE_BACKUPS, SNAPSHOTS};
+use protocol::{EntryName, Errno, InodeId, SessionId};
 use zab::mutant;
 
 /// Most snapshots that are pending at once. An interruption deletes all of them in one transaction.
@@ -103,6 +106,10 @@ impl Prep<'_> {
         self.draft.put(rows::of_key(root), encode(&[ids, vec![id]].concat()));
         self.draft.put(rows::name_key(root, name.as_bytes()), encode(&id));
         self.draft.put(rows::work_key(State::Pending, root, id), bytes::Bytes::new());
+        let above = gates::above(&self.draft, root)?;
+        if !above.is_empty() && cluster_version(&self.draft)? >= SAFE_BACKUPS {
+            self.draft.put(gates::key(id), encode(&above));
+        }
         let record = Record {
             root,
             name,
@@ -120,7 +127,7 @@ impl Prep<'_> {
         })
     }
 
-    /// Every placement group has passed a barrier since the snapshot was taken.
+    /// Every placement group that may have its data has passed a barrier since the snapshot was taken.
     pub(crate) fn confirm_snapshot(&mut self, id: u64) -> Result<()> {
         let Some(record) = Record::load(&self.draft, id)?.filter(|record| record.state == State::Pending)
         else {
@@ -138,15 +145,14 @@ impl Prep<'_> {
     pub(crate) fn fill_slot(&mut self, root: InodeId, period: Period, slot: i64) -> Result<()> {
         let Some(mut scheduled) = self.load::<Scheduled>(&Scheduled::key(root))? else { return Ok(()) };
         let Some(count) = scheduled.keep.0.get(&period).copied() else { return Ok(()) };
+        scheduled.forget_future(self.time.seconds);
         scheduled.note(period, slot);
         self.draft.put(Scheduled::key(root), encode(&scheduled));
         let mut own = Vec::new();
         for id in rows::of(&self.draft, root)?.into_iter().rev() {
-            own.extend(
-                Record::ready(&self.draft, id)?
-                    .filter(|record| record.period == Some(period) && !record.is_held)
-                    .map(|_| id),
-            );
+            let is_own = Record::ready(&self.draft, id)?
+                .is_some_and(|record| record.period == Some(period) && !record.is_held);
+            own.extend((is_own && Holds::load(&self.draft, id)?.count() == 0).then_some(id));
         }
         own.into_iter().skip(count as usize).try_for_each(|id| self.delete_snapshot(id, false))
     }
@@ -154,6 +160,42 @@ impl Prep<'_> {
     pub(crate) fn hold_snapshot(&mut self, id: u64, is_held: bool) -> Result<()> {
         let record = Record::ready(&self.draft, id)?.ok_or(Errno::ESTALE)?;
         self.draft.put(Record::key(id), encode(&Record { is_held, ..record }));
+        Ok(())
+    }
+
+    pub(crate) fn hold_snapshot_for(
+        &mut self,
+        id: u64,
+        (holder, caller): (Holder, SessionId),
+        is_held: bool,
+    ) -> Result<()> {
+        Record::ready(&self.draft, id)?.ok_or(Errno::ESTALE)?;
+        let mut holds = Holds::load(&self.draft, id)?;
+        holds.set(holder, caller, is_held);
+        match holds.count() {
+            0 => self.draft.delete(Holds::key(id)),
+            1..=HOLDERS_MAX => self.draft.put(Holds::key(id), encode(&holds)),
+            _ => return refuse(format!("a snapshot has at most {HOLDERS_MAX} holders")),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn change_mirror(&mut self, place: &[u8], change: &MirrorChange) -> Result<()> {
+        if !(1..=PLACE_BYTES_MAX).contains(&place.len()) {
+            return refuse(format!("a mirror's host and path have 1 to {PLACE_BYTES_MAX} bytes"));
+        }
+        let old = self.load(&Mirrored::key(place))?;
+        match Mirrored::changed(old, change, self.time.seconds) {
+            None => self.draft.delete(Mirrored::key(place)),
+            Some(_)
+                if old.is_none() && Mirrored::list(&self.draft, b"", MIRRORS_MAX)?.len() == MIRRORS_MAX =>
+            {
+                return refuse(format!(
+                    "a cluster has at most {MIRRORS_MAX} mirrors; see 'zabfs snapshot mirrors --help'"
+                ));
+            }
+            Some(new) => self.draft.put(Mirrored::key(place), encode(&new)),
+        }
         Ok(())
     }
 
@@ -165,9 +207,14 @@ impl Prep<'_> {
         };
         if record.is_held && !force {
             return refuse(
-                "a mirror needs it for its next run, which would then have to start over; --force deletes it all the same",
+                "it is held, and a mirror that needs it would have to be repaired; --force deletes it all the same",
             );
         }
+        if let Some(reason) = Holds::load(&self.draft, id)?.reason().filter(|_| !force) {
+            return refuse(format!("{reason}; --force deletes it all the same"));
+        }
+        self.draft.delete(Holds::key(id));
+        self.draft.delete(gates::key(id));
         let (root, was_pending) = (record.root, record.state == State::Pending);
         match rows::of(&self.draft, root)?.into_iter().filter(|other| *other != id).collect::<Vec<_>>() {
             left if left.is_empty() => self.draft.delete(rows::of_key(root)),
