@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 /// Regular files bypass the page cache: another mount may change it at any time.
 pub(super) const FILE_FLAGS: u32 = fopen::DIRECT_IO | fopen::PARALLEL_DIRECT_WRITES;
 /// The kernel's `__FMODE_EXEC` among the flags of an OPEN: it is for execve(2).
-const OPEN_TO_EXECUTE: u32 = 0x20;
+pub(super) const OPEN_TO_EXECUTE: u32 = 0x20;
 /// How often in a row others may make and remove the name that a call creates.
 const RACES_MAX: u32 = 100;
 /// close(2) waits this long for its locks to be released; then that goes on by itself.

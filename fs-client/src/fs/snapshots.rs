@@ -17,6 +17,22 @@ impl ZabFs {
         Entry { node: attr.inode.0, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
     }
 
+    /// EACCES if running a snapshot's program would give its caller privileges. The mode stays visible, so that copies keep it.
+    async fn check_unprivileged(&self, request: RequestHeader) -> Result<(), Errno> {
+        let program = self.engine.snapshots().attr(InodeId(request.node)).await?;
+        let has = |bits| program.mode & bits == bits;
+        if (has(libc::S_ISUID) && program.uid != request.uid)
+            || (has(libc::S_ISGID | libc::S_IXGRP) && program.gid != request.gid)
+        {
+            return Err(Errno::EACCES);
+        }
+        match self.engine.namespace.xattr(program.inode, protocol::terms::CAPABILITY_XATTR.to_vec()).await {
+            Ok(_) if request.uid != 0 => Err(Errno::EACCES),
+            Ok(_) | Err(Errno::ENODATA) => Ok(()),
+            Err(errno) => Err(errno),
+        }
+    }
+
     pub(super) async fn snapshot_operation(
         self: &Rc<Self>,
         request: RequestHeader,
@@ -50,6 +66,9 @@ impl ZabFs {
             Operation::Open { flags, .. }
                 if flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY =>
             {
+                if flags & super::open::OPEN_TO_EXECUTE != 0 {
+                    self.check_unprivileged(request).await?;
+                }
                 let has_pages = self.meta.writes_behind() || self.kernel.limitations().no_shared_mappings;
                 Ok(Reply::Opened(Opened {
                     handle: self.engine.files.next_number(),

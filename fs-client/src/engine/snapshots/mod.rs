@@ -87,11 +87,19 @@ impl Snapshots {
         Ok(Attr { inode: self.alias(None, directory), mode: 0o555, nlink: 1, size: 0, ..newest })
     }
 
-    async fn attr_by(&self, within: (u64, InodeId), op: ReadOp) -> Result<Attr, Errno> {
-        Ok(self.shown(
-            within,
-            super::expect_attr(self.reader.metadata(within.0, op).await?, "a read of a snapshot")?,
-        ))
+    async fn attr_by(
+        &self,
+        within @ (snapshot, directory): (u64, InodeId),
+        op: ReadOp,
+    ) -> Result<Attr, Errno> {
+        let mut attr = super::expect_attr(self.reader.metadata(snapshot, op).await?, "a read of a snapshot")?;
+        // The entry of a `.snap` may have a narrower mode than its inode.
+        if attr.inode == directory
+            && let Reply::Found(_, entered) = self.reader.ask(Request::Enter { snapshot, directory }).await?
+        {
+            attr = entered;
+        }
+        Ok(self.shown(within, attr))
     }
 
     pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {
