@@ -9,7 +9,7 @@ use fs_client::meta::znodes::Znodes;
 use fs_client::meta::{MetaClient, MetaFailure};
 use fs_client::snapshot::SnapshotReader;
 use protocol::identity::ClusterId;
-use protocol::snapshot::{Reply, Request, Schedule, Snapshot, State};
+use protocol::snapshot::{Holder, Reply, Request, Retention, Schedule, Snapshot, State};
 use protocol::text::{escape, escape_path};
 use protocol::transport::Endpoint;
 use protocol::{EntryName, Errno, InodeId};
@@ -31,7 +31,7 @@ const NO_LEADER: &str = "no metadata leader answers";
 pub(super) struct Catalog {
     pub(super) meta: Rc<MetaClient>,
     pub(super) reader: SnapshotReader,
-    cluster: ClusterId,
+    pub(super) cluster: ClusterId,
 }
 
 /// The time in UTC, as a part of a name.
@@ -103,12 +103,50 @@ impl Catalog {
         })
     }
 
-    /// As `find`, for a snapshot that is to be read.
+    /// As `find`, for a snapshot that is to be read. It is held until this command ends.
     pub(super) async fn ready(&self, given: &Path, name: &OsStr) -> Result<Snapshot> {
         match self.find(given, name).await? {
-            snapshot if snapshot.state == State::Ready => Ok(snapshot),
+            snapshot if snapshot.state == State::Ready => {
+                self.hold(&snapshot, Holder::Session, true).await.map(|_| snapshot)
+            }
             snapshot => bail!("snapshot {} is not ready yet: see 'zabfs status'", self.label(&snapshot)),
         }
+    }
+
+    /// Adds or releases a hold. Returns false if the cluster's protocol version has no holders yet.
+    pub(super) async fn hold(&self, snapshot: &Snapshot, holder: Holder, is_held: bool) -> Result<bool> {
+        let reply = self.meta.snapshot(Request::HoldFor { snapshot: snapshot.id, holder, is_held }).await;
+        Ok(reply.with_context(|| format!("cannot use snapshot {}", self.label(snapshot)))?
+            != Reply::NeedsUpgrade)
+    }
+
+    /// Sets the one hold that a snapshot has in every protocol version.
+    pub(super) async fn set_held(&self, snapshot: &Snapshot, is_held: bool) -> Result<()> {
+        let reply = self.meta.snapshot(Request::Hold { snapshot: snapshot.id, is_held }).await;
+        reply.map(drop).with_context(|| format!("cannot use snapshot {}", self.label(snapshot)))
+    }
+
+    /// Sets a directory's schedule, and ends those of removed directories that had its path. `None` only ends those.
+    pub(super) async fn set_schedule(
+        &self,
+        path: &[u8],
+        directory: Option<InodeId>,
+        keep: &Retention,
+    ) -> Result<()> {
+        let removed = self
+            .schedules()
+            .await?
+            .into_iter()
+            .filter(|old| old.path == path && Some(old.directory) != directory);
+        let changes = directory
+            .map(|directory| (directory, keep.clone()))
+            .into_iter()
+            .chain(removed.map(|old| (old.directory, Retention::default())));
+        for (directory, keep) in changes {
+            let changed = self.meta.snapshot(Request::Schedule { directory, keep }).await;
+            changed.with_context(|| format!("cannot change the schedule of {}", escape(path)))?;
+        }
+        Ok(())
     }
 
     pub(super) async fn take(&self, given: &Path, name: &[u8], is_held: bool) -> Result<Snapshot> {

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `catalog` | finding, taking and deleting snapshots |
 //! | `report` | `list`, `schedule`, `diff` and `usage` |
-//! | `transfer` | `send` and `receive`, and the pipe between a cluster and a local directory |
-//! | `mirror` | `mirror` |
+//! | `transfer` | `send`, and the pipe between a cluster and a local directory |
+//! | `receive` | `receive` |
+//! | `mirror` | `mirror` and `mirrors` |
 //! | `restore` | `restore` |
 
 mod catalog;
 mod mirror;
+mod receive;
 mod report;
 mod restore;
 mod transfer;
@@ -19,7 +21,7 @@ use crate::znode_session::{INTERRUPTED, until_signal, with_session};
 use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use clap::{Args, Subcommand};
-use protocol::snapshot::Retention;
+use protocol::snapshot::{Holder, Retention};
 use protocol::text::escape;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -35,6 +37,10 @@ pub(crate) enum SnapshotCommand {
     /// Delete a snapshot; its space comes back in the background
     #[command(visible_alias = "rm")]
     Delete(With<Delete>),
+    /// Keep a snapshot: retention spares it, and deleting it takes --force
+    Hold(With<Named>),
+    /// End the holds of 'hold', of mirrors, and of unfinished restores
+    Release(With<Named>),
     /// Take snapshots regularly and keep the newest, or show the schedules
     Schedule(With<Schedule>),
     /// List what was added (+), removed (-), renamed (R) and modified (M) between two snapshots
@@ -50,9 +56,11 @@ pub(crate) enum SnapshotCommand {
     /// Apply what 'send' wrote to a local directory; this needs no cluster
     ///
     /// An interrupted directory has .zabfs-incomplete, and the same command goes on where it stopped.
-    Receive(transfer::Receive),
+    Receive(receive::Receive),
     /// Take a snapshot, and bring a local directory up to date with it
     Mirror(With<mirror::Mirror>),
+    /// List the mirrors with their last successes
+    Mirrors(With<mirror::Mirrors>),
 }
 
 /// A command's own arguments, and the cluster.
@@ -99,7 +107,7 @@ pub(crate) struct List {
 pub(crate) struct Delete {
     #[command(flatten)]
     snapshot: Named,
-    /// Also if a mirror needs it
+    /// Also if it is held
     #[arg(long)]
     force: bool,
 }
@@ -150,6 +158,9 @@ impl SnapshotCommand {
             Self::Create(command) => command.run(Create::run),
             Self::List(command) => command.run(report::list),
             Self::Delete(command) => command.run(Delete::run),
+            Self::Hold(command) => command.run(Named::hold),
+            Self::Release(command) => command.run(Named::release),
+            Self::Mirrors(command) => command.run(mirror::Mirrors::run),
             Self::Schedule(command) => command.run(report::schedule),
             Self::Diff(command) => command.run(report::diff),
             Self::Usage(command) => command.run(report::usage),
@@ -175,6 +186,25 @@ impl<T: Args> With<T> {
         with_session(self.client.resolve(&["admin", "client"])?, async |znodes, endpoint| {
             until_signal(body(&self.own, &Catalog::new(znodes, endpoint))).await.context(INTERRUPTED)?
         })
+    }
+}
+
+impl Named {
+    async fn hold(&self, catalog: &Catalog) -> Result<()> {
+        let snapshot = catalog.ready(&self.directory, &self.name).await?;
+        if !catalog.hold(&snapshot, Holder::Administrator, true).await? {
+            catalog.set_held(&snapshot, true).await?;
+        }
+        println!("Snapshot {} is held.", catalog.label(&snapshot));
+        Ok(())
+    }
+
+    async fn release(&self, catalog: &Catalog) -> Result<()> {
+        let snapshot = catalog.find(&self.directory, &self.name).await?;
+        catalog.hold(&snapshot, Holder::Administrator, false).await?;
+        catalog.set_held(&snapshot, false).await?;
+        println!("Released snapshot {}.", catalog.label(&snapshot));
+        Ok(())
     }
 }
 

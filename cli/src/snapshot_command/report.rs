@@ -4,7 +4,7 @@ use super::catalog::Catalog;
 use super::{Diff, List, Schedule, Usage};
 use crate::admin::WRONG_KIND;
 use crate::tree_command::{path, with_path};
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use backup::Change;
 use backup::step::TreePath;
 use fs_client::status_text;
@@ -19,18 +19,16 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, UNIX_EPOCH};
 use unicode_width::UnicodeWidthStr as _;
 
-fn time(snapshot: &Snapshot) -> String {
-    humantime::format_rfc3339_seconds(
-        UNIX_EPOCH + Duration::from_secs(snapshot.time.seconds.max(0).unsigned_abs()),
-    )
-    .to_string()
+pub(super) fn time(seconds: i64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs()))
+        .to_string()
 }
 
 pub(super) fn as_json(snapshot: &Snapshot) -> Value {
     let mut object = json!({
         "id": snapshot.id,
         "name": snapshot.name.to_string(),
-        "time": time(snapshot),
+        "time": time(snapshot.time.seconds),
         "state": snapshot.state,
         "inode": snapshot.directory.0,
         "period": snapshot.period,
@@ -44,7 +42,10 @@ pub(super) fn as_json(snapshot: &Snapshot) -> Value {
     with_path(object, Some(&snapshot.path))
 }
 
-fn print_table<const N: usize>(heading: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Result<()> {
+pub(super) fn print_table<const N: usize>(
+    heading: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> Result<()> {
     let rows: Vec<_> = [heading.map(str::to_owned)].into_iter().chain(rows).collect();
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].width()).max().unwrap_or(0));
@@ -76,7 +77,13 @@ pub(super) async fn list(command: &List, catalog: &Catalog) -> Result<()> {
         let notes: String = notes.iter().filter_map(|(holds, note)| holds.then_some(*note)).collect();
         let (name, path) =
             (escape_word(snapshot.name.as_bytes()).to_string(), escape(&snapshot.path).to_string());
-        [snapshot.id.to_string(), time(snapshot), format!("{}{notes}", snapshot.state), name, path]
+        [
+            snapshot.id.to_string(),
+            time(snapshot.time.seconds),
+            format!("{}{notes}", snapshot.state),
+            name,
+            path,
+        ]
     };
     print_table(["id", "time", "state", "name", "directory"], snapshots.iter().map(row))
 }
@@ -84,15 +91,21 @@ pub(super) async fn list(command: &List, catalog: &Catalog) -> Result<()> {
 pub(super) async fn schedule(command: &Schedule, catalog: &Catalog) -> Result<()> {
     let mut only = None;
     if let Some(given) = &command.directory {
-        let (path, directory) = path::directory(&catalog.meta, given).await?;
-        if let Some(keep) = command.keep.clone() {
-            let changed = catalog.meta.snapshot(Request::Schedule { directory, keep }).await;
-            changed.with_context(|| format!("cannot change the schedule of {}", escape(&path)))?;
+        let path = path::in_tree(&catalog.meta, given).await?;
+        // A schedule outlasts its directory, and can then only be shown or ended.
+        let needs_directory = command.keep.as_ref().is_some_and(|keep| !keep.0.is_empty())
+            || catalog.schedules().await?.iter().all(|schedule| schedule.path != path);
+        let directory = match path::directory(&catalog.meta, given).await {
+            Err(_) if !needs_directory => None,
+            found => Some(found?.1),
+        };
+        if let Some(keep) = &command.keep {
+            catalog.set_schedule(&path, directory, keep).await?;
         }
-        only = Some(directory);
+        only = Some(path);
     }
     let mut schedules = catalog.schedules().await?;
-    schedules.retain(|schedule| only.is_none_or(|only| only == schedule.directory));
+    schedules.retain(|schedule| only.as_ref().is_none_or(|only| *only == schedule.path));
     if command.json {
         let objects = schedules.iter().map(|schedule| {
             with_path(

@@ -1,29 +1,25 @@
-//! `zabfs snapshot send` and `receive`.
+//! `zabfs snapshot send`, and the parts that other transfers share with it.
 
 use super::catalog::Catalog;
 use super::{Named, report};
 use crate::progress::Progress;
 use anyhow::{Result, anyhow, ensure};
 use backup::step::{Position, Step, Transfer, TreePath};
-use backup::stream::{Reader, Writer};
-use backup::{Diff, Losses, Receiver, Work};
+use backup::stream::Writer;
+use backup::{Diff, Losses, Work};
 use clap::Args;
 use fs_client::status_text;
 use protocol::snapshot::Snapshot;
-use protocol::text::escape_path;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, IsTerminal as _, Seek as _};
+use std::io::{self, BufWriter, IsTerminal as _};
 use std::os::fd::AsFd as _;
-use std::path::PathBuf;
 use tokio::sync::{mpsc, oneshot};
 
 /// Steps that wait for a slow target. Each has about 1 MiB at most.
 const QUEUED_MAX: usize = 32;
-const BUFFER_BYTES: usize = 256 << 10;
-/// Removing a tree takes some of it for each level.
-const STACK_BYTES: usize = 64 << 20;
+pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Send {
@@ -32,16 +28,6 @@ pub(crate) struct Send {
     /// Only the changes since this snapshot, which the target must hold
     #[arg(long, value_name = "OLD")]
     from: Option<OsString>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Receive {
-    /// A directory that is empty or missing, or has received the stream's base
-    #[arg(required_unless_present = "check")]
-    target: Option<PathBuf>,
-    /// Only read the input and check its checksums
-    #[arg(long, conflicts_with = "target")]
-    check: bool,
 }
 
 /// Shows how far a diff's steps are.
@@ -62,11 +48,10 @@ pub(super) fn show(progress: &mut Progress, done: Work, all: Work) {
 /// `take` gets `None`.
 pub(super) async fn pipe(
     diff: &Diff,
-    resume: Position,
     mut take: impl FnMut(Option<Step>) -> Result<()> + std::marker::Send + 'static,
 ) -> Result<()> {
     let ((queue, mut queued), (end, ended)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
-    std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
+    std::thread::Builder::new().spawn(move || {
         let taken = std::iter::from_fn(|| queued.blocking_recv()).try_for_each(&mut take);
         drop((take, queued));
         _ = end.send(taken);
@@ -78,7 +63,7 @@ pub(super) async fn pipe(
         }
         queue.send(Some(step)).await.map_err(|_| anyhow!("the target has failed"))
     };
-    let sent = diff.send(TreePath::default(), resume, emit).await;
+    let sent = diff.send(TreePath::default(), Position::default(), emit).await;
     if sent.is_ok() {
         _ = queue.send(None).await;
     }
@@ -89,11 +74,7 @@ pub(super) async fn pipe(
 }
 
 /// The steps from one snapshot to another.
-pub(super) async fn gather(
-    catalog: &Catalog,
-    from: Option<&Snapshot>,
-    to: &Snapshot,
-) -> Result<(Transfer, Diff)> {
+async fn gather(catalog: &Catalog, from: Option<&Snapshot>, to: &Snapshot) -> Result<(Transfer, Diff)> {
     let transfer = Transfer::new(from.map(|from| catalog.label(from)), catalog.label(to));
     if let Some(base) = from.filter(|from| from.is_suspect) {
         anyhow::bail!(
@@ -149,49 +130,6 @@ impl Send {
                 Ok(if out.metadata()?.is_file() { out.sync_all() } else { Ok(()) }?)
             }),
         };
-        pipe(&diff, Position::default(), write).await
-    }
-}
-
-impl Receive {
-    pub(super) fn run(&self) -> Result<()> {
-        ensure!(
-            !io::stdin().is_terminal(),
-            "the stream comes on standard input: 'zabfs snapshot receive TARGET < FILE'"
-        );
-        let mut input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let check = |input: &File| Reader::new(BufReader::with_capacity(BUFFER_BYTES, input)).check();
-        let Some(target) = &self.target else {
-            return check(&input).map(|()| println!("The input is whole."));
-        };
-        let (found, mut size) = (input.metadata()?, None);
-        // What can be read twice changes nothing unless it is whole.
-        if found.is_file() {
-            let start = input.stream_position()?;
-            check(&input)?;
-            input.seek(io::SeekFrom::Start(start))?;
-            size = Some(found.len() - start);
-        }
-        allow_deep_trees();
-        let mut reader = Reader::new(BufReader::with_capacity(BUFFER_BYTES, input));
-        while let Some(transfer) = reader.begin()? {
-            let (mut receiver, to) = (Receiver::open(target)?, transfer.to.clone());
-            receiver.begin(transfer)?;
-            // At the other end of a pipe, the sender shows it.
-            let mut progress = size.map(|size| (Progress::on_stderr(), size));
-            while let Some(step) = reader.step()? {
-                receiver.apply(step)?;
-                if let Some((progress, size)) = &mut progress {
-                    let message =
-                        format!("{} of {}", status_text::bytes(reader.offset()), status_text::bytes(*size));
-                    progress.show_share(reader.offset(), *size, &message);
-                }
-            }
-            receiver.finish()?;
-            progress.into_iter().for_each(|(progress, _)| progress.clear());
-            warn_of(receiver.losses());
-            println!("{} holds snapshot {to}.", escape_path(target));
-        }
-        Ok(())
+        pipe(&diff, write).await
     }
 }

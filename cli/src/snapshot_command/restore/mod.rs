@@ -22,7 +22,7 @@ use fs_client::client::{CacheMode, Client, Credentials, Rename};
 use fs_client::meta::MetaFailure;
 use protocol::coordination::watch::{is_within, join, normalize};
 use protocol::meta::{MetaReply, ReadOp};
-use protocol::snapshot::Snapshot;
+use protocol::snapshot::{Holder, Snapshot};
 use protocol::text::{escape, escape_path};
 use protocol::{EntryName, Errno, InodeId};
 use rules::Rules;
@@ -63,6 +63,12 @@ impl Restore {
             Some(to) => path::in_tree(&catalog.meta, to).await?,
             None => source.clone(),
         };
+        // The hold outlasts a run that fails, because the next one needs the snapshot.
+        let (holder, replaces) = (Holder::Restore(inode), self.to.is_none());
+        let sets_flag = replaces && !catalog.hold(&snapshot, holder, true).await? && !snapshot.is_held;
+        if sets_flag {
+            catalog.set_held(&snapshot, true).await?;
+        }
         let builder = Client::builder(arguments.directory().unwrap_or_default()).servers(&arguments.metadata);
         let builder = builder
             .identity(arguments.resolve(&["admin", "client"])?.identity)
@@ -71,6 +77,11 @@ impl Restore {
         let restored = self.restore(catalog, &client, (&snapshot, inode), &place).await;
         let closed = client.close().await;
         restored.and(Ok(closed?)).with_context(|| format!("cannot restore {}", escape(&source)))?;
+        if sets_flag {
+            catalog.set_held(&snapshot, false).await?;
+        } else if replaces {
+            catalog.hold(&snapshot, holder, false).await?;
+        }
         println!("{} is as in snapshot {}.", escape(&place), catalog.label(&snapshot));
         Ok(())
     }

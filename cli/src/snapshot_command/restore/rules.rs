@@ -5,7 +5,7 @@ use crate::tree_command::path::directory_at;
 use anyhow::{Context as _, Result};
 use protocol::coordination::watch::is_within;
 use protocol::quota::{LimitsChange, Report};
-use protocol::snapshot::{Request, Schedule};
+use protocol::snapshot::Schedule;
 use std::collections::BTreeSet;
 
 pub(super) struct Rules {
@@ -39,8 +39,10 @@ impl Rules {
         }
         for Schedule { path, keep, .. } in &self.schedules {
             if let Ok(directory) = directory_at(&catalog.meta, path).await {
-                let request = Request::Schedule { directory, keep: keep.clone() };
-                catalog.meta.snapshot(request).await.context("it is restored, but lacks a schedule")?;
+                catalog
+                    .set_schedule(path, Some(directory), keep)
+                    .await
+                    .context("it is restored, but lacks a schedule")?;
             }
         }
         Ok(())

@@ -80,7 +80,7 @@ fn change(top: &Path, rng: &mut ChaCha8Rng) -> anyhow::Result<()> {
     })?)
 }
 
-/// Gives `receive` the beginning of a stream, and kills it once it has begun to change the target.
+/// Gives `receive` the beginning of a stream, and kills it once it has begun to write into the target.
 fn kill_receiver(stream: &[u8], target: &Path) -> anyhow::Result<()> {
     let mut child = Command::new(zabfs_binary()?)
         .args(["snapshot", "receive"])
@@ -89,7 +89,11 @@ fn kill_receiver(stream: &[u8], target: &Path) -> anyhow::Result<()> {
         .spawn()?;
     let written = child.stdin.as_mut().context("it has a pipe")?.write_all(stream);
     let begun = wait_until("the target to be marked", LIMIT, || {
-        target.join(".zabfs-incomplete").metadata().map(drop)
+        target
+            .join(".zabfs-incomplete")
+            .metadata()
+            .or_else(|_| target.join(".zabfs-staging").metadata())
+            .map(drop)
     });
     child.kill()?;
     child.wait()?;
@@ -140,6 +144,7 @@ pub(super) fn chain(scene: &Scene) -> anyhow::Result<()> {
         fails --force zabfs snapshot delete /top/in "$(basename mnt/top/in/.snap/mirror-*)"
         printf x | dd of=mirror/last conv=notrunc status=none; touch -r mnt/top/in/last mirror/last
         fails 'last: its contents differ' zabfs snapshot mirror /top/in mirror --verify
+        zabfs snapshot mirror /top/in mirror --repair --verify
         rm -r mnt/top"#;
     scene.bash(60, &(prelude + script))?;
     ensure!(
@@ -169,6 +174,12 @@ pub(super) fn bad_streams(scene: &Scene) -> anyhow::Result<()> {
         fails 'the target is empty' receive < changes
         fails truncated receive < <(cat cut); fails 'is incomplete' receive < changes
         receive < full; fails 'another directory' receive < foreign
+        fails truncated receive < <(head -c -20 changes); diff -r target mnt/d/.snap/1
+        zabfs snapshot receive --finish target; zabfs snapshot receive --check < changes
+        fails 'full stream is missing' zabfs snapshot receive --check --full < changes
+        fails 'order is wrong' zabfs snapshot receive --check < <(cat changes full)
+        for _ in 1 2; do cat full changes | zabfs snapshot receive twice; done
+        fails 'the target holds' zabfs snapshot receive twice < full
         echo mine >> target/f; fails 'f was changed in the target' receive < changes
         fails 'neither empty' zabfs snapshot receive mnt/d < full
 

@@ -1,5 +1,6 @@
 //! Snapshots and their copies, through mounts and commands.
 
+mod accidents;
 mod commands;
 mod crashes;
 mod mirrors;
@@ -25,6 +26,8 @@ pub(crate) const TESTS: &[Row] = &[
         mirrors::chain,
     ),
     ("snapshots::bad_streams_are_refused_with_their_cause", (60, 60), mirrors::bad_streams),
+    ("snapshots::a_mirror_survives_a_full_an_edited_and_an_unmounted_disk", (120, 120), accidents::targets),
+    ("snapshots::holds_schedules_and_privacy_outlast_accidents", (120, 120), accidents::protection),
 ];
 
 const LIMIT: Duration = Duration::from_secs(120);
