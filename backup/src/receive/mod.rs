@@ -262,6 +262,15 @@ impl Receiver {
         self.seal(snapshot, attributes)
     }
 
+    /// Ends a transfer that has failed. Its staged changes are removed, unless they reach a checkpoint to resume from.
+    pub fn cancel(&mut self) -> Result<()> {
+        if self.running.take().is_some() && self.interrupted().is_none() {
+            self.abandon().map(drop)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Marks the target as whole, and gives its top directory these attributes.
     pub(crate) fn seal(&mut self, snapshot: Label, attributes: Attributes) -> Result<()> {
         self.record(Holding::Snapshot(snapshot))?;

@@ -66,7 +66,8 @@ impl Receive {
                 while reader.step()?.is_some() {}
                 continue;
             }
-            self.receive(&mut receiver, &transfer, (&mut reader, size))?;
+            self.receive(&mut receiver, &transfer, (&mut reader, size))
+                .inspect_err(|_| _ = receiver.cancel())?;
             println!("{} holds snapshot {}.", escape_path(target), transfer.to);
             (outcome, has_received) = (Ok(()), true);
         }
