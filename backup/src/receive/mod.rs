@@ -134,8 +134,9 @@ impl Receiver {
         }
         let (mut durable, mut staging) = (self.holding.resume(&transfer)?, None);
         match &self.holding {
-            Holding::Snapshot(has) if *has == transfer.to => {}
-            Holding::Snapshot(_) if self.strategy != Strategy::InPlace => {
+            // The next stream of a chain may resume at its checkpoint.
+            Holding::Snapshot(has) if *has == transfer.to && self.interrupted().is_some() => {}
+            Holding::Snapshot(has) if *has != transfer.to && self.strategy != Strategy::InPlace => {
                 let begun =
                     Staging::begin(&self.applier.tree.top, &transfer).context("cannot stage the changes")?;
                 (staging, durable) = (Some(begun.0), begun.1);

@@ -212,3 +212,13 @@ fn staging_resumes_at_its_checkpoint_inside_a_file() {
     receive(target.path(), (transfer, all[3..].to_vec())).unwrap();
     assert_eq!(std::fs::read_to_string(target.path().join("new")).unwrap(), "onetwo");
 }
+
+#[test]
+fn a_repeated_stream_removes_staged_changes_that_cannot_resume() {
+    let target = tempfile::tempdir().unwrap();
+    receive(target.path(), first()).unwrap();
+    Receiver::open(target.path()).unwrap().begin(second().0).unwrap();
+    assert!(target.path().join(".zabfs-staging").exists());
+    receive(target.path(), first()).unwrap();
+    assert!(!target.path().join(".zabfs-staging").exists());
+}
