@@ -21,6 +21,8 @@ pub enum Suite {
     Library,
     /// The same as `Sim`, with mounts that often lose deferred work.
     Losses,
+    /// Only the simulated workloads that starve threads.
+    Overloaded,
     /// zab alone, simulated.
     ZabSim,
     /// zab, one rule per test.

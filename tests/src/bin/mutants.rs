@@ -23,6 +23,8 @@ use cluster_tests::mutants::{Mutant, Suite, all};
 const SIM_SEEDS: &str = "500000..500080";
 /// Those with contents.
 const CONTENTS_SEEDS: &str = "0..20";
+/// Worlds that starve threads.
+const OVERLOADED_SEEDS: &str = "0..10";
 /// Worlds of zab alone.
 const ZAB_RUNS: &str = "3000";
 /// Worlds whose steps are compared with the model's.
@@ -44,7 +46,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 16] = [
+const SUITES: [Suite; 17] = [
     Suite::Paper,
     Suite::Core,
     Suite::Port,
@@ -55,6 +57,7 @@ const SUITES: [Suite; 16] = [
     Suite::Sim,
     Suite::Library,
     Suite::Losses,
+    Suite::Overloaded,
     Suite::Client,
     Suite::Chunks,
     Suite::Groups,
@@ -92,7 +95,15 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     }
     let suites = |mutant: &Mutant| if cli.every_suite { SUITES.to_vec() } else { mutant.suites.to_vec() };
     let is_simulated = |suite| {
-        matches!(suite, Suite::Sim | Suite::Contents | Suite::Snapshots | Suite::Library | Suite::Losses)
+        matches!(
+            suite,
+            Suite::Sim
+                | Suite::Contents
+                | Suite::Snapshots
+                | Suite::Library
+                | Suite::Losses
+                | Suite::Overloaded
+        )
     };
     let programs = build(!chosen.iter().flat_map(|mutant| suites(mutant)).all(is_simulated))?;
     let mut sound = BTreeSet::new();
@@ -177,6 +188,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Snapshots => ("tests", "bin sim", &["--data", "--snapshots", "--seeds", CONTENTS_SEEDS]),
         Suite::Library => ("tests", "bin sim", &["--library", "--seeds", SIM_SEEDS]),
         Suite::Losses => ("tests", "bin sim", &["--losses", "--seeds", SIM_SEEDS]),
+        Suite::Overloaded => ("tests", "bin sim", &["--overloaded", "--seeds", OVERLOADED_SEEDS]),
         Suite::ZabSim => ("zab", "test integration", &["sim::seeds"]),
         Suite::Paper => ("zab", "test integration", &["paper::"]),
         Suite::Model => ("zab", "test integration", &["what_real"]),

@@ -177,7 +177,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "writes-overtake-a-size",
         "caching: padding",
-        LOSSES,
+        &[Suite::Overloaded],
         "a write extends a file while a caller has yet to zero a page",
     ),
     mutant(
