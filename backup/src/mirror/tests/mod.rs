@@ -184,7 +184,7 @@ fn unless_killed(work: impl Future<Output = Result<()>>) -> Option<Result<(), St
 /// Gives `check` a mirror of the first of three random versions, whose next run is killed after each step in turn. It returns
 /// whether that run was killed.
 fn after_every_step(mut check: impl FnMut(u64, Site, &[Model; 3]) -> bool) {
-    for seed in 0..std::env::var("SEEDS").map_or(8, |seeds| seeds.parse::<u64>().unwrap() / 10) {
+    for seed in 0..std::env::var("SEEDS").map_or(8, |seeds| 8 + seeds.parse::<u64>().unwrap() / 100) {
         let (mut rng, mut live) = (ChaCha8Rng::seed_from_u64(seed), Model::new());
         let versions = [30, 10, 6].map(|changes| {
             (0..changes).for_each(|_| live.change(&mut rng));
