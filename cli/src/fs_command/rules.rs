@@ -28,9 +28,8 @@ pub(super) async fn resolve(store: &impl Store, named: &Path) -> Result<PathBuf>
 
 /// Whether a path names an open descriptor, so that its link is of no use as a copy.
 pub(super) fn is_descriptor(path: &Path) -> bool {
-    ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"]
-        .iter()
-        .any(|prefix| path.starts_with(prefix))
+    ["/dev/stdin", "/dev/stdout", "/dev/stderr"].map(Path::new).contains(&path)
+        || ["/dev/fd", "/proc/self/fd"].map(Path::new).contains(&parent_of(path))
 }
 
 /// The attributes of a copy of this source.

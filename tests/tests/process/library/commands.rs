@@ -64,6 +64,10 @@ show() { (cd $1; stat -c '%N %u %g %a' *; cat real private; getfacl -n private);
 is "$(show mnt/by-put)" "$(show by-cp)"
 z put -qH rules/link /followed; z put -q rules/shared /; is "$(stat -c %a mnt/followed mnt/shared | xargs)" '644 600'
 
+# A descriptor is written to, but a file below one is replaced.
+echo old | tee rules/log rules/below; z get /followed /dev/stdout >> rules/log; z get -q /followed /dev/fd/7/below 7< rules
+is "$(cat rules/log rules/below | xargs)" 'old new new'
+
 # A second run finishes the directories of an interrupted one.
 mkdir -p site/{1..9}/deep; touch site/{1..9}/{1..40}
 "$ZABFS" fs put -qj1 site / & until [ -d mnt/site/5 ]; do sleep 0.01; done
