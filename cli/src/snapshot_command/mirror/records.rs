@@ -44,8 +44,13 @@ impl Place {
         Ok(Self([host.trim_ascii(), b":", path.as_os_str().as_encoded_bytes()].concat()))
     }
 
+    /// Whether a mirror has succeeded at this path on any host. A host's name can change, as that of a container does.
     pub(super) async fn has_succeeded(&self, catalog: &Catalog) -> Result<bool> {
-        Ok(all(catalog).await?.iter().any(|mirror| mirror.place == self.0 && mirror.succeeded.is_some()))
+        let path = |place: &[u8]| place.splitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
+        Ok(all(catalog)
+            .await?
+            .iter()
+            .any(|mirror| path(&mirror.place) == path(&self.0) && mirror.succeeded.is_some()))
     }
 
     pub(super) async fn change(&self, catalog: &Catalog, change: MirrorChange) -> Result<()> {

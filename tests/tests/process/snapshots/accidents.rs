@@ -24,6 +24,7 @@ pub(super) fn targets(scene: &Scene) -> anyhow::Result<()> {
         is "$(zabfs snapshot list | grep -c ready)" 1
 
         umount disk; fails 'is its disk mounted' mirror; is "$(ls disk)" ''
+        fails 'is its disk mounted' unshare -u sh -c 'hostname renamed && "$0" snapshot mirror /p disk/p' "$bin"
         mirror --new --late-after 1s
         until [[ $(zabfs status) == *'disk/p is late'* ]]; do sleep 0.1; done
         is "$(zabfs snapshot mirrors --forget disk/p --json)" '[]'
