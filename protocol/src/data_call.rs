@@ -3,10 +3,12 @@
 //! [`data`](crate::data)'s types are closed, so whatever is new travels beside one of its requests, on a channel of kind
 //! [`DATA_CALLS`](crate::channel_kind::DATA_CALLS). The answer is a [`DataResponse`](crate::data::DataResponse).
 
+use crate::attr::{FileView, Truncation};
 use crate::channel_kind;
 use crate::data::DataRequest;
-use crate::id::{InodeId, MapEpoch};
+use crate::id::{InodeId, MapEpoch, SessionId};
 use crate::ranges::{FileRange, Stored};
+use crate::ticket::Ticket;
 use serde::{Deserialize, Serialize};
 
 /// A request with what refines it.
@@ -49,6 +51,39 @@ pub enum Versioning {
     Prune(Pruning),
     /// A list, of which only the group counts, is answered with [`Findings`]. They must be confirmed like a read.
     Survey(Box<Survey>),
+    /// A zeroing writes the chunk's own bytes of a snapshot instead, since [`SAFE_BACKUPS`](crate::version::SAFE_BACKUPS). It
+    /// must be confirmed like a read.
+    Revert(Box<Revert>),
+}
+
+/// The source of a [`Versioning::Revert`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Revert {
+    /// The snapshot.
+    pub snapshot: u64,
+    /// The file's truncations in it.
+    pub truncations: Vec<Truncation>,
+    /// Admits reads of the file in it.
+    pub ticket: Ticket,
+    /// As in [`Versioning::Stamp`].
+    pub stamp: u64,
+}
+
+impl Revert {
+    /// A return to this view of a snapshot.
+    pub fn new(snapshot: u64, view: &FileView, stamp: u64) -> Self {
+        Self { snapshot, truncations: view.truncations.clone(), ticket: view.ticket, stamp }
+    }
+}
+
+/// Keys of [`ClusterMap::blocked`](crate::map::ClusterMap::blocked) from here on are no sessions, but files with a *stamp floor*:
+/// data servers raise the stamp of every write to the entry's value. That keeps a silent writer's bytes out of a snapshot.
+pub const STAMP_FLOORS: SessionId = SessionId(1 << 63);
+
+/// The key of a file's [stamp floor](STAMP_FLOORS).
+pub fn stamp_floor_key(file: InodeId) -> SessionId {
+    SessionId(STAMP_FLOORS.0 | file.0)
 }
 
 /// The snapshots that a file has.

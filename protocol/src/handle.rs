@@ -3,6 +3,7 @@
 const TAG_SHIFT: u32 = 48;
 const EXECUTION_TAG: u64 = 0x7a78;
 const REFERENCE_TAG: u64 = 0x7a72;
+const WRITING_TAG: u64 = 0x7a77;
 
 /// Why a session has a file open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +15,8 @@ pub enum Purpose {
     Execution,
     /// The kernel may refer to it without having opened it: an `O_PATH` descriptor or a bind mount.
     Reference,
+    /// It is open for writing. Older clients say [`Access`](Self::Access).
+    Writing,
 }
 
 impl Purpose {
@@ -22,6 +25,7 @@ impl Purpose {
         match handle >> TAG_SHIFT {
             EXECUTION_TAG => Self::Execution,
             REFERENCE_TAG => Self::Reference,
+            WRITING_TAG => Self::Writing,
             _ => Self::Access,
         }
     }
@@ -30,6 +34,7 @@ impl Purpose {
     pub fn handle(self, serial: u64) -> u64 {
         match self {
             Self::Access => serial,
+            Self::Writing => WRITING_TAG << TAG_SHIFT | serial,
             Self::Execution => EXECUTION_TAG << TAG_SHIFT | serial,
             Self::Reference => REFERENCE_TAG << TAG_SHIFT | serial,
         }

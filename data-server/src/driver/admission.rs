@@ -61,6 +61,10 @@ impl Admission {
             (Some(Versioning::At(snapshot)), DataRequest::Read { context, .. }) => {
                 self.check_snapshot(peer, context.object.inode, *snapshot, context.ticket)
             }
+            (Some(Versioning::Revert(revert)), DataRequest::Zero { context, .. }) => {
+                self.admit(peer, request)?;
+                self.check_snapshot(peer, context.object.inode, revert.snapshot, revert.ticket)
+            }
             (Some(Versioning::Survey(survey)), DataRequest::List { .. }) => {
                 self.check_snapshot(peer, survey.range.inode, survey.snapshot, survey.range.ticket)
             }

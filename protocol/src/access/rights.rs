@@ -167,6 +167,9 @@ impl Rights {
             | Request::Schedule { .. } => {
                 administrators("only administrators take, schedule and delete snapshots")
             }
+            Request::Restore(_) | Request::SetProperties { .. } => {
+                administrators("only administrators restore in the servers")
+            }
             Request::Confirm(_) => row(Clients, Reads, Unrestricted),
             Request::List { .. }
             | Request::Schedules { .. }
@@ -178,6 +181,7 @@ impl Rights {
             Request::Changes { .. }
             | Request::ChangedEntries { .. }
             | Request::Describe { .. }
+            | Request::Properties { .. }
             | Request::Usage { .. } => row(Clients, Reads, Superuser),
         }
     }

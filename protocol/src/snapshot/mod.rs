@@ -3,9 +3,12 @@
 //! A snapshot's id is the revision that it shows. A request about one that is not ready gets `ESTALE`.
 
 mod mirror;
+mod property;
+pub mod restore;
 mod schedule;
 
 pub use mirror::{LATE_AFTER_DEFAULT_S, MIRRORS_MAX, Mirror, MirrorChange, PLACE_BYTES_MAX};
+pub use property::{PROPERTIES_XATTR, Property};
 pub use schedule::{KEPT_MAX, Period, Retention, SCHEDULES_MAX, Schedule};
 
 use crate::attr::{Attr, FileView, Timestamp};
@@ -161,15 +164,25 @@ pub enum Request {
     ChangeMirror { place: Vec<u8>, change: MirrorChange },
     /// The mirrors in places after this one → [`Reply::Mirrors`]
     Mirrors { after: Vec<u8> },
+    /// → [`Reply::Restored`]
+    Restore(Box<(restore::Job, restore::Op)>),
+    /// → [`Reply::Properties`]
+    Properties { snapshot: u64, inode: InodeId },
+    /// Gives a live inode these properties, apart from a quota and the export → [`Reply::Done`]
+    SetProperties { inode: InodeId, properties: Vec<Property> },
 }
 
 impl Request {
     /// The protocol version from which on a connection carries it.
     pub fn version(&self) -> u16 {
         match self {
-            Self::HoldFor { .. } | Self::Enter { .. } | Self::ChangeMirror { .. } | Self::Mirrors { .. } => {
-                crate::version::SAFE_BACKUPS
-            }
+            Self::HoldFor { .. }
+            | Self::Enter { .. }
+            | Self::ChangeMirror { .. }
+            | Self::Mirrors { .. }
+            | Self::Restore(_)
+            | Self::Properties { .. }
+            | Self::SetProperties { .. } => crate::version::SAFE_BACKUPS,
             _ => crate::version::SNAPSHOTS,
         }
     }
@@ -202,7 +215,7 @@ pub struct Described {
     pub modified: u64,
     /// One of its directories in the snapshot, and its name there. The snapshot's own directory has none.
     pub link: Option<(InodeId, EntryName)>,
-    /// Whether it has extended attributes.
+    /// Whether it may have extended attributes or properties.
     pub has_xattrs: bool,
 }
 
@@ -251,6 +264,9 @@ pub enum Reply {
     Mirrors(Page<Mirror, Vec<u8>>),
     /// Nothing has changed, because the cluster's protocol version is too old for the request.
     NeedsUpgrade,
+    Restored(restore::Outcome),
+    /// With whether the snapshot is new enough to be sure of them.
+    Properties(Vec<Property>, bool),
 }
 
 #[cfg(test)]

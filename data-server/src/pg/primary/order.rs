@@ -126,6 +126,22 @@ impl Primary {
             (Some(Versioning::Survey(survey)), DataRequest::List { .. }) => {
                 return self.survey_at(g, cx, token, survey);
             }
+            (
+                Some(Versioning::Revert(revert)),
+                &DataRequest::Zero { request: id, ref context, offset, length },
+            ) => {
+                let bytes = self.reverted(g, cx, (revert, context), (offset, length))?;
+                return self.modify(
+                    g,
+                    cx,
+                    token,
+                    id,
+                    (context, Some(revert.stamp)),
+                    (offset, length),
+                    Some(bytes),
+                    None,
+                );
+            }
             (Some(other), _) => {
                 return Err(DataError::Malformed(format!("{other:?} does not go with this request")).into());
             }
@@ -309,7 +325,7 @@ impl Primary {
             info.size.min(cut.map_or(u64::MAX, u64::from)) as u32
         });
         let creates_nothing = bytes.is_none() && info.is_none();
-        if let Some(stamp) = stamp.filter(|_| !creates_nothing) {
+        if let Some(stamp) = g.view.fences.raise(object.inode, stamp).filter(|_| !creates_nothing) {
             let (chunk_size, info) = (context.chunk_size, info.unwrap_or_default());
             let change = Change { chunk: object, chunk_size, info, cut, bytes: offset..offset + length };
             self.save(g, cx, stamp, &change, Space::Ordinary)?;

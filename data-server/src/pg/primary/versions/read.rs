@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, IO_MAX, ObjectContext};
+use protocol::data_call::Revert;
 use protocol::replication::Position;
 
+use crate::pg::copy::OpBytes;
 use crate::pg::group::Group;
 use crate::pg::primary::Primary;
 use crate::pg::primary::order::Judged;
@@ -23,6 +25,43 @@ impl Primary {
         (revision, context): (u64, &ObjectContext),
         (offset, length): (u32, u32),
     ) -> Judged<()> {
+        let bytes = self.bytes_at(g, cx, (revision, context), (offset, length))?;
+        let (crc, at) = (crc32c(&bytes), Position::default());
+        g.answer(
+            token,
+            DataReply::Data { crc, at, member: None, changed: 0, placed: None, leased: false },
+            Bytes::from(bytes),
+        );
+        Ok(())
+    }
+
+    /// The bytes that a revert writes.
+    pub(in crate::pg::primary) fn reverted(
+        &self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        (revert, live): (&Revert, &ObjectContext),
+        (offset, length): (u32, u32),
+    ) -> Judged<OpBytes> {
+        if length == 0 || revert.stamp < revert.snapshot.max(1) {
+            return Err(
+                DataError::Malformed("a revert is empty, or older than its snapshot".to_owned()).into()
+            );
+        }
+        let context = ObjectContext { truncations: revert.truncations.clone(), ..live.clone() };
+        let mut bytes = self.bytes_at(g, cx, (revert.snapshot, &context), (offset, length))?;
+        bytes.resize(length as usize, 0);
+        Ok(OpBytes { crc: crc32c(&bytes), bytes: bytes.into() })
+    }
+
+    /// Fewer bytes where the object ends.
+    fn bytes_at(
+        &self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        (revision, context): (u64, &ObjectContext),
+        (offset, length): (u32, u32),
+    ) -> Judged<Vec<u8>> {
         let Some(end) = offset.checked_add(length).filter(|_| length <= IO_MAX) else {
             return Err(DataError::Malformed(format!("a read of {length} bytes at {offset}")).into());
         };
@@ -39,12 +78,6 @@ impl Primary {
             }
             bytes.resize(filled, 0);
         }
-        let (crc, at) = (crc32c(&bytes), Position::default());
-        g.answer(
-            token,
-            DataReply::Data { crc, at, member: None, changed: 0, placed: None, leased: false },
-            Bytes::from(bytes),
-        );
-        Ok(())
+        Ok(bytes)
     }
 }
