@@ -67,7 +67,7 @@ impl From<Trim> for DataCalls {
     }
 }
 
-fn refined(requests: Requests, versioning: Option<&Versioning>) -> Calls {
+pub(super) fn refined(requests: Requests, versioning: Option<&Versioning>) -> Calls {
     let call = |request| DataCall::new(request, channel_kind::DATA, versioning.cloned());
     requests.into_iter().map(|(server, address, request)| (server, address, call(request))).collect()
 }
@@ -326,7 +326,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// One request per chunk that a session which is gone may have appended to. None for a file that is gone too.
-    fn measure_requests(&self, id: InodeId) -> Result<Requests, String> {
+    pub(super) fn measure_requests(&self, id: InodeId) -> Result<Requests, String> {
         let state = self.core.machine.committed();
         let inode = load::<Inode>(&state, &key::inode(id)).map_err(|error| error.to_string())?;
         let Some(inode) = inode.filter(|inode| inode.open_end().is_some()) else { return Ok(Vec::new()) };
@@ -363,7 +363,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return;
         }
         let Some(item) = self.core.purger.under_way.remove(&number) else {
-            return self.snapshot_calls_ended(number, result.map(drop));
+            return self.snapshot_calls_ended(number, result);
         };
         let result = result.and_then(|replies| match &item {
             Item::Cut(..) => Ok(0),
@@ -389,7 +389,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Where the bytes of a file end that was measured from the chunk of its committed size on.
-    fn end_in(&self, id: InodeId, replies: &[DataReply]) -> Result<u64, TrimFailed> {
+    pub(super) fn end_in(&self, id: InodeId, replies: &[DataReply]) -> Result<u64, TrimFailed> {
         let failed = |why: String| TrimFailed { silent: None, why };
         let state = self.core.machine.committed();
         let inode = load::<Inode>(&state, &key::inode(id));

@@ -93,6 +93,16 @@ pub type Key = Vec<u8>;
 macro_rules! tables {
     ($($(#[$doc:meta])* $name:ident = $byte:literal),* $(,)?) => {
         $($(#[$doc])* pub const $name: u8 = $byte;)*
+
+        /// The same as a type, so that a `match` has to name every table.
+        #[derive(Clone, Copy)]
+        #[allow(non_camel_case_types, clippy::upper_case_acronyms, reason = "named as the constants")]
+        pub(crate) enum Table { $($name = $byte),* }
+
+        impl Table {
+            /// In the order of their bytes.
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
+        }
     };
 }
 

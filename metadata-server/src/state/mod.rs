@@ -10,6 +10,7 @@
 pub(crate) mod access;
 pub mod balance;
 pub(crate) mod coordination;
+pub(crate) mod description;
 pub mod examine;
 pub(crate) mod fleet;
 pub(crate) mod guard;
@@ -25,6 +26,7 @@ pub mod prep;
 pub(crate) mod protection;
 pub mod read;
 pub mod record;
+pub(crate) mod restore;
 mod row_cache;
 pub(crate) mod rows;
 pub(crate) mod snapshot;

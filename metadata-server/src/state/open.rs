@@ -166,6 +166,12 @@ impl OpenTable {
         others.flat_map(|(_, handles)| handles).any(|handle| Purpose::of(*handle) == Purpose::Execution)
     }
 
+    /// A session that has the file open for this purpose.
+    pub(crate) fn user(&self, inode: InodeId, purpose: Purpose) -> Option<SessionId> {
+        let has_it = |handles: &BTreeSet<u64>| handles.iter().any(|handle| Purpose::of(*handle) == purpose);
+        self.by_inode.get(&inode)?.iter().find(|(_, handles)| has_it(handles)).map(|(session, _)| *session)
+    }
+
     /// Sessions that must be assumed to have `inode` open.
     pub fn holders(&self, inode: InodeId) -> BTreeSet<SessionId> {
         let known = self.by_inode.get(&inode).into_iter().flat_map(|sessions| sessions.keys().copied());

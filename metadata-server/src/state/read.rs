@@ -1,5 +1,6 @@
 //! Answers to what changes nothing, from committed state.
 
+use super::description::is_internal_xattr;
 use super::key;
 use super::layers::{StoreError, View};
 use super::prep::data;
@@ -13,7 +14,6 @@ use protocol::map::Pool;
 use protocol::meta::{
     DirEntry, LockEntry, LockHolderInfo, LockResource, MetaReply, POOL_XATTR, ReadOp, Space,
 };
-use protocol::object::RECORD_XATTR;
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId, MapEpoch, SessionId, Timestamp};
 use zab::mutant;
@@ -97,7 +97,7 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
             if name == POOL_XATTR {
                 return pool_name(state, &inode);
             }
-            if name == RECORD_XATTR {
+            if is_internal_xattr(name) {
                 return Err(Errno::ENODATA.into());
             }
             if name == ACCESS_XATTR {
@@ -110,7 +110,9 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
             let prefix = key::prefix1(key::XATTR, id.0);
             let keys = state.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
             let names = keys.into_iter().map(|(k, _)| k[prefix.len()..].to_vec());
-            Ok(MetaReply::Names(names.filter(|name| name != FLAGS_XATTR && name != RECORD_XATTR).collect()))
+            Ok(MetaReply::Names(
+                names.filter(|name| name != FLAGS_XATTR && !is_internal_xattr(name)).collect(),
+            ))
         }
         ReadOp::Statfs | ReadOp::StatfsAt(_) => {
             let counters: Counters = load(state, &key::system("counters"))?.unwrap_or_default();

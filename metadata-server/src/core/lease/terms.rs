@@ -38,7 +38,7 @@ fn describe_grant(
         false => state.scan(&prefix, &key::prefix_end(&prefix), XATTRS_MAX + 1)?,
     };
     let xattrs = rows.iter().map(|(row, value)| (&row[prefix.len()..], &value[..]));
-    let xattrs = xattrs.filter(|(name, _)| *name != protocol::object::RECORD_XATTR);
+    let xattrs = xattrs.filter(|(name, _)| !crate::state::description::is_internal_xattr(name));
     let bytes: usize = xattrs.clone().map(|(name, value)| name.len() + value.len()).sum();
     if rows.len() <= XATTRS_MAX
         && bytes <= XATTR_BYTES_MAX.min(*bytes_left)

@@ -4,15 +4,19 @@
 //! |---|---|
 //! | `take` | getting a tree to stand still |
 //! | `barriers` | the syncs that make a snapshot ready |
+//! | `ends` | the sizes of files with silent writers |
+//! | `restore` | the recalls around each step of a restore |
 //! | `mirrors` | mirrors that are late |
 //! | `schedule` | snapshots that are due, and those that were missed |
 //! | `reclaim` | giving back the space of deleted snapshots |
 //! | `read` | answers, within the client's scope |
 
 mod barriers;
+mod ends;
 mod mirrors;
 mod read;
 mod reclaim;
+mod restore;
 mod schedule;
 mod take;
 
@@ -22,7 +26,7 @@ use super::{ClientId, Core, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::snapshot::Wanted;
 use crate::state::snapshot::Ledger;
-use protocol::data::DataRequest;
+use protocol::data::{DataReply, DataRequest};
 use protocol::data_call::{DataCall, Versioning};
 use protocol::snapshot::{Reply, Request};
 use protocol::split::Extent;
@@ -33,6 +37,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     taking: take::Taking,
+    ends: ends::Ends,
     schedules: schedule::Schedules,
     reclaim: reclaim::Reclaim,
     mirrors: mirrors::LateMirrors,
@@ -87,6 +92,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ChangeMirror { place, change } => {
                 self.change(|prep| prep.change_mirror(&place, &change), done)
             }
+            Request::Restore(step) => self.restore_step(session, &step.0, &step.1),
+            Request::SetProperties { inode, properties } => {
+                self.change(|prep| prep.set_properties(inode, properties), done)
+            }
             read => self.confirm_read(client, Step::ReadSnapshot(read)),
         }
     }
@@ -95,7 +104,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn tend_snapshots(&mut self) {
         let ledger = Ledger::load(&self.core.machine.committed());
         let Ok(ledger) = self.core.stored(ledger) else { return };
-        self.core.leader.snapshots.taking.forget_old(self.now.ms);
+        if self.core.leader.snapshots.taking.forget_old(self.now.ms) {
+            self.core.leader.snapshots.ends = Default::default();
+        }
         let seconds = self.core.machine.time(self.now.wall).seconds;
         let refreshed =
             self.core.leader.snapshots.mirrors.refresh(&self.core.machine.committed(), self.now.ms, seconds);
@@ -107,8 +118,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
     }
 
-    /// Data servers have answered calls, which may be a barrier or a pruning.
-    pub(super) fn snapshot_calls_ended(&mut self, number: u64, result: Result<(), TrimFailed>) {
+    /// Data servers have answered calls, which may be a measurement, a barrier or a pruning.
+    pub(super) fn snapshot_calls_ended(&mut self, number: u64, result: Result<Vec<DataReply>, TrimFailed>) {
+        self.measuring_ended(number, &result);
+        let result = result.map(drop);
         self.barrier_ended(number, &result);
         self.pruning_ended(number, &result);
     }

@@ -3,6 +3,7 @@
 use crate::core::flow::Flow;
 use crate::core::scope::Basis;
 use crate::core::{ClientId, Turn};
+use crate::state::description::properties;
 use crate::state::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
 use crate::state::layers::{Disk, View};
 use crate::state::read::{ReadError, directory, inode};
@@ -88,7 +89,13 @@ fn reply(
         }
         Request::Describe { snapshot, inodes } if inodes.len() <= DESCRIBED_MAX => {
             let at = read::at(state, *snapshot)?;
-            Reply::Described(inodes.iter().map(|id| read::describe(&at, *id)).collect::<Result<_, _>>()?)
+            Reply::Described(
+                inodes.iter().map(|id| read::describe(state, &at, *id)).collect::<Result<_, _>>()?,
+            )
+        }
+        Request::Properties { snapshot, inode: id } => {
+            let at = read::at(state, *snapshot)?;
+            Reply::Properties(properties::of(state, &at, &inode(&at, *id)?)?, at.has_all_tables()?)
         }
         Request::Usage { between, after } => Reply::Usage(compare::usage(state, *between, *after)?),
         _ => return Err(Errno::EINVAL.into()),

@@ -2,6 +2,7 @@
 //!
 //! 1. It pauses and recalls the write-behind leases in the tree.
 //! 2. When those are gone, it does so with the write leases. Both at once would deadlock: draining a buffer takes a write lease.
+//!    Stale sessions keep theirs, and their files get a stamp floor.
 //! 3. It proposes the pending snapshot, and writers go on.
 //! 4. Every placement group of its pools learns the newest fence and syncs. Then neither a fenced writer nor a power failure changes
 //!    what the snapshot shows, and it is ready.
@@ -13,7 +14,7 @@ use crate::core::flow::{Flow, Next, Step};
 use crate::core::purge::TrimFailed;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::snapshot::{PENDING_MAX, Wanted};
+use crate::state::prep::snapshot::{PENDING_MAX, Wanted, take_silent};
 use crate::state::prep::{PrepError, load};
 use crate::state::record::Inode;
 use crate::state::snapshot::{Ledger, Record, leases, read, rows, rows_below};
@@ -24,7 +25,7 @@ use protocol::meta::{MetaError, Push};
 use protocol::snapshot::{Reply, State};
 use protocol::text::escape;
 use protocol::{InodeId, SessionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use zab::mutant;
 
 /// Writers are paused for at most so many milliseconds, and are then left alone for as long.
@@ -49,6 +50,8 @@ struct Attempt {
     paused_at: Option<u64>,
     /// Sessions that were in the way and silent, for people.
     silent: BTreeMap<SessionId, String>,
+    /// The [sizes](super::ends) of the files that they have appended to.
+    ends: BTreeMap<InodeId, u64>,
 }
 
 impl Attempt {
@@ -58,8 +61,10 @@ impl Attempt {
 }
 
 impl Taking {
-    pub(super) fn forget_old(&mut self, now: u64) {
+    /// Returns whether no attempt is left.
+    pub(super) fn forget_old(&mut self, now: u64) -> bool {
         self.attempts.retain(|_, attempt| now < attempt.asked_at + 2 * PAUSE_MS);
+        self.attempts.is_empty()
     }
 }
 
@@ -125,7 +130,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .collect();
         let most = self.core.room.growth_max();
         self.propose(|prep| {
-            prep.take_snapshot(wanted, silent)
+            prep.take_snapshot(wanted, silent, &attempt.ends)
                 .and_then(|()| most.map_or(Ok(()), |most| prep.check_room(most)))
         })
         .1?;
@@ -154,10 +159,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let found = leases::writing(&self.core.machine.proposed(), root);
         let mut writing = self.core.stored(found)?;
-        let silent: Vec<_> =
+        let mut silent: BTreeSet<_> =
             writing.iter().filter(|(session, _)| self.note_silence(*session, attempt)).copied().collect();
+        let found = take_silent(&self.core.machine.proposed(), &mut writing);
+        let outlasting = self.core.stored(found)?;
+        let Some(ends) = self.silent_ends(&outlasting)? else {
+            return Ok(silent.first().map(|(session, _)| *session));
+        };
+        attempt.ends = ends;
+        silent.retain(|lease| writing.contains(lease));
         if !silent.is_empty() {
-            writing = silent.into_iter().collect();
+            writing = silent;
         } else if attempt.paused_at.is_none_or(|at| now >= at + 2 * PAUSE_MS) {
             attempt.paused_at = Some(now);
         } else if !attempt.pauses(now) {

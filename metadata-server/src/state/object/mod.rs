@@ -12,6 +12,7 @@ use protocol::object::key::{Path, UPLOADS_NAME, is_bucket_name};
 use protocol::object::{
     Context, Digest, Labels, Object, PartState, RECORD_XATTR, Refusal, UploadState, Version,
 };
+use protocol::snapshot::{PROPERTIES_XATTR, Property};
 use protocol::{EntryName, FileKind, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 const PART_PREFIX: &str = "part-";
 
 /// The value of [`RECORD_XATTR`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Record {
     /// A file. The digest describes its bytes as of the revision `modified`.
     Object { modified: u64, digest: Digest, labels: Labels },
@@ -85,6 +86,18 @@ impl Tree<'_> {
     /// A record that does not decode counts as absent: the file is then served like one that a mount wrote.
     pub(crate) fn record(self, inode: InodeId) -> Result<Option<Record>, StoreError> {
         Ok(self.0.get(&key::xattr(inode, RECORD_XATTR))?.and_then(|row| postcard::from_bytes(&row).ok()))
+    }
+
+    /// A mirror that lies in this cluster has its records among its properties.
+    fn own_or_mirrored_record(self, inode: &Inode) -> Result<Option<Record>, StoreError> {
+        if let Some(own) = self.record(inode.attr.inode)? {
+            return Ok(Some(own));
+        }
+        let stored = self.0.get(&key::xattr(inode.attr.inode, PROPERTIES_XATTR))?;
+        let mut all = stored.and_then(|value| Property::decode(&value)).into_iter().flatten();
+        Ok(all.find_map(|property| {
+            super::description::properties::record(property, &inode.attr, inode.modified)
+        }))
     }
 
     pub(crate) fn inode(self, id: InodeId) -> Result<Option<Inode>, StoreError> {
@@ -164,7 +177,7 @@ impl Tree<'_> {
             ..Digest::default()
         };
         let (size, mtime) = (inode.attr.size, inode.attr.mtime);
-        let (digest, labels) = match (inode.attr.kind, self.record(version.inode)?) {
+        let (digest, labels) = match (inode.attr.kind, self.own_or_mirrored_record(inode)?) {
             (FileKind::Directory, Some(Record::Marker { time, digest, labels })) => {
                 return Ok(Some(Object { version, size: 0, mtime: time, digest, labels }));
             }

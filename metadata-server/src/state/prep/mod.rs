@@ -11,6 +11,7 @@ pub(crate) mod batch;
 pub(crate) mod coordination;
 pub(crate) mod data;
 mod deferral;
+mod description;
 mod fleet;
 pub(crate) mod lease;
 pub(crate) mod lock;

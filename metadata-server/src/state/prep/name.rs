@@ -370,7 +370,7 @@ impl Prep<'_> {
     }
 
     /// A directory cannot move into itself or below (rename(2), EINVAL).
-    fn check_not_below(&self, mut directory: InodeId, ancestor: InodeId) -> Result<()> {
+    pub(super) fn check_not_below(&self, mut directory: InodeId, ancestor: InodeId) -> Result<()> {
         for _ in 0..DEPTH_MAX {
             if directory == ancestor {
                 return Err(Errno::EINVAL.into());

@@ -374,7 +374,7 @@ impl Prep<'_> {
         Ok(pools)
     }
 
-    fn pool_named(&self, name: &str) -> Result<Option<(PoolId, Pool)>> {
+    pub(super) fn pool_named(&self, name: &str) -> Result<Option<(PoolId, Pool)>> {
         Ok(self.pools()?.into_iter().find(|(_, pool)| pool.name == name))
     }
 

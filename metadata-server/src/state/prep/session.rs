@@ -4,6 +4,7 @@ use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Session, SessionKind, encode};
+use protocol::data_call::STAMP_FLOORS;
 use protocol::map::BLOCKED_MAX;
 use protocol::meta::{ClientInfo, MetaError, MetaReply, Push};
 use protocol::{Errno, InodeId, MapEpoch, SessionId};
@@ -189,11 +190,10 @@ impl Prep<'_> {
     /// From this transaction on, grants carry the map epoch that fences the session, and every primary that
     /// serves a holder of such a grant refuses what the session sent.
     fn block(&mut self, id: SessionId) -> Result<()> {
-        let epoch = MapEpoch(self.map_epoch()?.0 + 1);
+        let epoch = self.raise_fence()?;
         self.draft.put(key::map_blocked(id), encode(&epoch));
-        self.draft.put(key::system("fence"), encode(&epoch));
         let prefix = vec![key::MAP, key::MAP_BLOCKED];
-        let blocked = self.draft.scan(&prefix, &key::prefix_end(&prefix), BLOCKED_MAX + 1)?;
+        let blocked = self.draft.scan(&prefix, &key::map_blocked(STAMP_FLOORS), BLOCKED_MAX + 1)?;
         if blocked.len() > BLOCKED_MAX {
             // The one that ended first, whose number may be larger than this one's.
             let ended =
@@ -203,6 +203,13 @@ impl Prep<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Data operations wait for the map of this transaction from now on. Returns its epoch.
+    pub(super) fn raise_fence(&mut self) -> Result<MapEpoch> {
+        let epoch = MapEpoch(self.map_epoch()?.0 + 1);
+        self.draft.put(key::system("fence"), encode(&epoch));
+        Ok(epoch)
     }
 }
 

@@ -2,12 +2,12 @@
 
 use super::version::cluster_version;
 use super::{Prep, Result, settings};
+use crate::state::description::Description;
 use crate::state::examine::{Found, find};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::location::{Location, locate, permissions};
 use crate::state::record::{Dentry, Inode, encode};
-use crate::state::snapshot::rows::Scheduled;
 use crate::state::trash::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create};
 use crate::state::usage::{oldest_link, row};
 use crate::state::znode::{Tree, export};
@@ -147,26 +147,28 @@ impl Prep<'_> {
     /// would go on refusing to list it or to create in it.
     fn copy_directory(&mut self, mut directory: Inode) -> Result<Inode> {
         let (old, mut counters) = (directory.attr.inode, self.counters()?);
-        let new = InodeId(counters.next_inode);
+        let (new, description) = (InodeId(counters.next_inode), Description::of(&self.draft, &directory)?);
         (counters.next_inode, counters.inodes) = (new.0 + 1, counters.inodes + 1);
         self.put_counters(&counters);
         (directory.attr.inode, directory.attr.nlink) = (new, 0);
         self.count_in_pool(&directory, true)?;
-        let prefix = key::prefix1(key::XATTR, old.0);
-        for (row, value) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
-            self.draft.put(key::xattr(new, &row[prefix.len()..]), value);
-        }
+        self.put_inode(&directory);
+        self.impose(new, &description)?;
         let quota = match find(&self.draft, &key::quota(old))? {
             Found::Broken => return Err(Errno::EIO.into()),
             found => found.value(),
         };
         self.put_quota(old, None)?;
         self.put_quota(new, quota)?;
-        if let Some(schedule) = self.draft.get(&Scheduled::key(old))? {
-            self.draft.delete(Scheduled::key(old));
-            self.draft.put(Scheduled::key(new), schedule);
-        }
+        self.pass_schedule(old, new)?;
         Ok(directory)
+    }
+
+    /// A restore from a snapshot has given the inode a name again, so its newest entry is not needed.
+    pub(super) fn take_from_trash(&mut self, id: InodeId) -> Result<()> {
+        let Some(Kept { last, .. }) = row(&self.draft, &key::trashed(id))? else { return Ok(()) };
+        let entry = self.draft.get(&key::trash(last))?.and_then(|value| decode(&value));
+        entry.map_or(Ok(()), |(trashed, details)| self.drop_from_trash(&trashed.entry, details))
     }
 
     /// Removes entries for good. Those that do not exist for the user count as removed.

@@ -1,6 +1,7 @@
 //! The state as a snapshot shows it. Inodes that the snapshot does not have are absent, and so are links in them.
 
 use super::{Coverage, Record, Result, history};
+use crate::state::description::tables::has_history;
 use crate::state::key::{self, Key};
 use crate::state::layers::View;
 use crate::state::record::Dentry;
@@ -38,6 +39,12 @@ impl<'a> At<'a> {
 
     pub(crate) fn has(&self, inode: InodeId) -> Result<bool> {
         Ok(self.named.borrow().contains(&inode) || self.coverage.covers(inode, self.root, self.id)?)
+    }
+
+    /// Whether every leader since it was taken has kept the history of znodes and quotas.
+    pub(crate) fn has_all_tables(&self) -> Result<bool> {
+        let first = crate::state::prep::load::<u64>(self.coverage.state, &super::rows::first_whole_key())?;
+        Ok(first.is_some_and(|first| first <= self.id))
     }
 
     fn is_visible(&self, row: &[u8]) -> Result<bool> {
@@ -91,7 +98,7 @@ impl<'a> At<'a> {
 
 impl View for At<'_> {
     fn get(&self, row: &[u8]) -> Result<Option<Bytes>> {
-        if !row.first().is_some_and(|table| history::TABLES.contains(table)) {
+        if !row.first().is_some_and(|table| has_history(*table)) {
             return self.coverage.state.get(row);
         }
         let value = if self.is_visible(row)? { self.value(row)? } else { None };
@@ -102,10 +109,7 @@ impl View for At<'_> {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>> {
-        assert!(
-            from.first().is_some_and(|table| history::TABLES.contains(table)),
-            "a snapshot has no other tables"
-        );
+        assert!(from.first().is_some_and(|table| has_history(*table)), "a snapshot has no other tables");
         let (mut rows, mut next) = self.page((from, false), to, limit.clamp(8, PAGE_MAX))?;
         while let Some(last) = next.filter(|_| rows.len() < limit) {
             let more;

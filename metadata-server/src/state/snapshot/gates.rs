@@ -49,6 +49,17 @@ pub(crate) fn key(snapshot: u64) -> Key {
     key::prefix1(key::SNAPSHOT_GATES, snapshot)
 }
 
+/// The owner, group and mode for a directory that stands in for the lost ones above a snapshot.
+pub(crate) fn stand_in(state: &dyn View, snapshot: u64, below: InodeId) -> Result<Option<(u32, u32, u32)>> {
+    let (mut lost, present) =
+        (load::<Vec<Gate>>(state, &key(snapshot))?.unwrap_or_default(), above(state, below)?);
+    lost.retain(|gate| !present.iter().any(|present| present.implies(gate)));
+    let narrowest = lost.iter().min_by_key(|gate| gate.search);
+    Ok(narrowest.map(|gate| {
+        (gate.uid, gate.gid, if gate.search & GROUP == 0 || lost.len() > 1 { OWNER } else { 0o750 })
+    }))
+}
+
 /// The gates above a directory, as far up as the state has directories.
 pub(crate) fn above(state: &dyn View, directory: InodeId) -> Result<BTreeSet<Gate>> {
     let (mut gates, mut seen, mut next) = (BTreeSet::new(), BTreeSet::new(), directory);

@@ -6,9 +6,6 @@ use crate::state::layers::View;
 use bytes::Bytes;
 use protocol::InodeId;
 
-/// The tables that have history. Their keys begin with the inode that owns the row.
-pub(crate) const TABLES: std::ops::RangeInclusive<u8> = key::INODE..=key::INLINE;
-
 /// The value of a key before its first change with this stamp; `None` if it had none.
 pub(crate) struct Saved {
     pub(crate) key: Key,

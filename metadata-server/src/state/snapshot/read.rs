@@ -3,6 +3,7 @@
 use super::holds::Holds;
 use super::rows::{self, Scheduled};
 use super::{At, Coverage, Ledger, Record};
+use crate::state::description::properties;
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::prep::load;
@@ -185,10 +186,11 @@ pub(crate) fn entries(at: &At<'_>, directory: InodeId, after: u64) -> Result<Pag
     Ok(Page::new(items, next.and_then(|row| key::number_at(&row, 9))))
 }
 
-pub(crate) fn describe(at: &At<'_>, id: InodeId) -> Result<Option<Described>> {
+pub(crate) fn describe(live: &dyn View, at: &At<'_>, id: InodeId) -> Result<Option<Described>> {
     let Some(inode) = load::<Inode>(at, &key::inode(id))? else { return Ok(None) };
     let first = |table| super::rows_below(at, &key::prefix1(table, id.0), 1);
     let link = first(key::LINK)?.first().and_then(|(row, _)| key::parse_link(row));
     let modified = inode.modified.max(inode.data_revision);
-    Ok(Some(Described::new(inode.attr, modified, link, !first(key::XATTR)?.is_empty())))
+    let has_more = !first(key::XATTR)?.is_empty() || !properties::of(live, at, &inode)?.is_empty();
+    Ok(Some(Described::new(inode.attr, modified, link, has_more)))
 }

@@ -71,6 +71,11 @@ pub(crate) fn of_key(root: InodeId) -> Key {
     key::prefix1(key::SNAPSHOTS_OF, root.0)
 }
 
+/// The key of the id of the first snapshot since [`SAFE_BACKUPS`](protocol::version::SAFE_BACKUPS).
+pub(crate) fn first_whole_key() -> Key {
+    key::system("first_whole_snapshot")
+}
+
 /// A directory's pending and ready snapshots, oldest first.
 pub(crate) fn of(state: &dyn View, root: InodeId) -> Result<Vec<u64>> {
     Ok(load(state, &of_key(root))?.unwrap_or_default())

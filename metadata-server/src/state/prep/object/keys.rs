@@ -128,6 +128,11 @@ impl Changer<'_, '_> {
                 removed => removed?,
             }
         }
+        // It is to come back from the trash as a key.
+        if path.is_marker && self.prep.draft.get(&key::trashed(object.version.inode))?.is_some() {
+            let marker = Record::Marker { time: object.mtime, digest: object.digest, labels: object.labels };
+            self.set_record(object.version.inode, &marker)?;
+        }
         Ok(())
     }
 

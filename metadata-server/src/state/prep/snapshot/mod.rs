@@ -4,11 +4,17 @@
 //! |---|---|
 //! | this one | taking, holding, deleting and scheduling |
 //! | `save` | what every transaction saves, derived from its keys |
+//! | `floors` | write leases of stale sessions, which outlast a snapshot |
+//! | `restore` | carrying out what [`crate::state::restore`] decides |
 //! | `reclaim` | keeping removed inodes, and dropping what only deleted snapshots read |
 
+mod floors;
 mod reclaim;
+mod restore;
 mod save;
 
+pub(crate) use floors::take_silent;
+pub(crate) use restore::Restorer;
 pub(crate) use save::outdated_writers;
 
 use super::batch::refuse;
@@ -23,6 +29,7 @@ use crate::state::snapshot::rows::{self, Scheduled};
 use crate::state::snapshot::{Ledger, Record, gates, leases, read};
 use protocol::map::PgConfig;
 use protocol::meta::MetaError;
+use protocol::snapshot::restore::{SAFETY_PREFIX, SAFETY_RESERVE};
 use protocol::snapshot::{
     HOLDERS_MAX, Holder, MIRRORS_MAX, MirrorChange, NAME_BYTES_MAX, PER_DIRECTORY_MAX, PLACE_BYTES_MAX,
     Period, Retention, SCHEDULES_MAX, SNAPSHOTS_MAX, State, split_name,
@@ -30,6 +37,7 @@ use protocol::snapshot::{
 use protocol::text::escape;
 use protocol::version::{SAFE_BACKUPS, SNAPSHOTS};
 use protocol::{EntryName, Errno, InodeId, SessionId};
+use std::collections::BTreeMap;
 use zab::mutant;
 
 /// Most snapshots that are pending at once. An interruption deletes all of them in one transaction.
@@ -57,6 +65,7 @@ impl Wanted {
     pub(crate) fn check(&self, state: &dyn View) -> Result<()> {
         let (name, ledger) = (self.name.as_bytes(), Ledger::load(state)?);
         check_version(state)?;
+        let reserve = if name.starts_with(SAFETY_PREFIX.as_bytes()) { SAFETY_RESERVE } else { 0 };
         let root = load::<crate::state::record::Inode>(state, &key::inode(self.root))?;
         match root.filter(|root| root.attr.nlink > 0) {
             None => Err(Errno::ENOENT.into()),
@@ -70,10 +79,10 @@ impl Wanted {
             _ if rows::named(state, self.root, name)?.is_some() => {
                 refuse(format!("the directory has a snapshot '{}' already", escape(name)))
             }
-            _ if rows::of(state, self.root)?.len() >= PER_DIRECTORY_MAX => {
+            _ if rows::of(state, self.root)?.len() >= PER_DIRECTORY_MAX + reserve as usize => {
                 refuse(format!("a directory has at most {PER_DIRECTORY_MAX} snapshots"))
             }
-            _ if ledger.count >= SNAPSHOTS_MAX => {
+            _ if ledger.count >= SNAPSHOTS_MAX + reserve => {
                 refuse(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots"))
             }
             _ if ledger.pending as usize >= PENDING_MAX => {
@@ -94,11 +103,20 @@ impl Prep<'_> {
     }
 
     /// Makes this revision a pending snapshot. *Busy* while anybody may be changing the tree: safety rests on this alone.
-    pub(crate) fn take_snapshot(&mut self, wanted: &Wanted, silent: Vec<String>) -> Result<()> {
+    pub(crate) fn take_snapshot(
+        &mut self,
+        wanted: &Wanted,
+        silent: Vec<String>,
+        ends: &BTreeMap<InodeId, u64>,
+    ) -> Result<()> {
         wanted.check(&self.draft)?;
         let (Wanted { root, name, nonce, period, is_held }, id) = (wanted.clone(), self.revision);
-        let is_quiet = leases::deferring(&self.draft, root)?.values().all(|is_stale| *is_stale)
-            && leases::writing(&self.draft, root)?.is_empty();
+        let mut writing = leases::writing(&self.draft, root)?;
+        take_silent(&self.draft, &mut writing)?
+            .into_iter()
+            .try_for_each(|file| self.raise_stamp_floor(file, ends))?;
+        let is_quiet =
+            leases::deferring(&self.draft, root)?.values().all(|is_stale| *is_stale) && writing.is_empty();
         if !is_quiet && !mutant!("snapshots-ignore-leases") {
             return Err(MetaError::Busy.into());
         }
@@ -106,9 +124,14 @@ impl Prep<'_> {
         self.draft.put(rows::of_key(root), encode(&[ids, vec![id]].concat()));
         self.draft.put(rows::name_key(root, name.as_bytes()), encode(&id));
         self.draft.put(rows::work_key(State::Pending, root, id), bytes::Bytes::new());
-        let above = gates::above(&self.draft, root)?;
-        if !above.is_empty() && cluster_version(&self.draft)? >= SAFE_BACKUPS {
-            self.draft.put(gates::key(id), encode(&above));
+        if cluster_version(&self.draft)? >= SAFE_BACKUPS {
+            let above = gates::above(&self.draft, root)?;
+            if !above.is_empty() {
+                self.draft.put(gates::key(id), encode(&above));
+            }
+            if self.draft.get(&rows::first_whole_key())?.is_none() {
+                self.draft.put(rows::first_whole_key(), encode(&id));
+            }
         }
         let record = Record {
             root,

@@ -1,5 +1,6 @@
 //! Keeping removed inodes for snapshots, and dropping what only deleted snapshots would read.
 
+use crate::state::description::tables;
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::prep::lease::writers;
@@ -136,7 +137,7 @@ impl Prep<'_> {
         is_read: impl Fn(u64, u64) -> bool,
         rows_left: &mut usize,
     ) -> Result<Option<key::Key>> {
-        for table in history::TABLES {
+        for table in tables::with_history() {
             let all = history::place(&key::prefix1(table, id.0));
             let (mut from, end) = (all.as_slice().max(cursor).to_vec(), key::prefix_end(&all));
             let most = if matches!(table, key::XATTR | key::INLINE) { LARGE_ROWS_MAX } else { ROWS_MAX };

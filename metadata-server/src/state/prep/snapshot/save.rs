@@ -1,5 +1,6 @@
 //! What a transaction saves for snapshots. It is derived from its keys, so no kind of request can bypass it.
 
+use crate::state::description::tables;
 use crate::state::key::{self, Key};
 use crate::state::layers::View;
 use crate::state::prep::lease::writers;
@@ -35,6 +36,7 @@ impl Prep<'_> {
         if ledger.count == 0 {
             return Ok(());
         }
+        self.drop_stamp_floors()?;
         let coverage = Coverage::new(self.draft.base())?;
         if mutant!("saving-has-a-limit") && self.created.len() > 1 {
             return Err(Errno::ENOSPC.into());
@@ -44,8 +46,8 @@ impl Prep<'_> {
 
     fn touches(&self) -> BTreeMap<InodeId, Touch> {
         let mut touches = BTreeMap::<InodeId, Touch>::new();
-        for (row, value) in self.draft.writes().iter().take_while(|(row, _)| row[0] <= key::WRITER) {
-            let has_history = history::TABLES.contains(&row[0]);
+        for (row, value) in self.draft.writes() {
+            let has_history = tables::has_history(row[0]);
             let changes_chunks = matches!(row[0], key::HOLD | key::WRITER | key::PURGE) && value.is_some();
             let Some(id) = key::number_at(row, 1).filter(|_| has_history || changes_chunks) else { continue };
             let touch = touches.entry(InodeId(id)).or_default();

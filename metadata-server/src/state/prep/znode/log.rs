@@ -118,7 +118,7 @@ impl Prep<'_> {
         inodes.filter(|inode| inode.attr.kind == FileKind::File && is_written(inode)).collect()
     }
 
-    pub(super) fn note_if_exported(&mut self, file: &Inode) -> prep::Result<()> {
+    pub(in crate::state::prep) fn note_if_exported(&mut self, file: &Inode) -> prep::Result<()> {
         match self.note_written(file) {
             Err(Fault::Prep(error)) => Err(error),
             // Damage around a file must not keep a session from ending.

@@ -6,6 +6,7 @@
 //! | `mounted` | the rules and events of file operations in the export |
 //! | `former` | what a znode had that a mount removed, for the file that takes its place |
 //! | `opening` | events for znodes that modes close no more |
+//! | `restored` | the rows and events of znodes that a restore changes |
 //! | `session` | sessions of ZooKeeper's clients |
 //! | `ephemerals` | the limit on a session's ephemeral znodes, and their end |
 //! | `sweep` | containers and znodes with a time to live |
@@ -23,6 +24,7 @@ mod former;
 mod log;
 mod mounted;
 mod opening;
+mod restored;
 mod session;
 mod set;
 mod sweep;

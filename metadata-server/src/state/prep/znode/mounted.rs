@@ -15,19 +15,19 @@ use protocol::znode::{EventKind, data_bytes_max};
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
 
 /// A name in a directory of the export.
-struct Place<'a> {
+pub(super) struct Place<'a> {
     directory: InodeId,
     name: &'a EntryName,
-    path: String,
+    pub(super) path: String,
 }
 
 impl Place<'_> {
-    fn is_data(&self) -> bool {
+    pub(super) fn is_data(&self) -> bool {
         self.name.as_bytes() == DATA_NAME.as_bytes()
     }
 
     /// Whether its entry is a child that was created, unlike `.znode` and `/zookeeper`.
-    fn is_child(&self) -> bool {
+    pub(super) fn is_child(&self) -> bool {
         !self.is_data() && !system::is_builtin(&self.path)
     }
 
@@ -122,7 +122,7 @@ impl Prep<'_> {
     }
 
     /// `None` outside the export.
-    fn place<'a>(
+    pub(super) fn place<'a>(
         &self,
         export: ExportRow,
         directory: InodeId,
@@ -157,7 +157,7 @@ impl Prep<'_> {
         Ok(if let MetaReply::Entry(_) = reply { MetaReply::Entry(inode.attr) } else { reply })
     }
 
-    fn remove_name(
+    pub(super) fn remove_name(
         &mut self,
         export: ExportRow,
         place: &Place<'_>,
@@ -294,7 +294,7 @@ impl Prep<'_> {
         Ok(node.inode)
     }
 
-    fn count_child(&mut self, export: ExportRow, directory: InodeId) -> Result<Node> {
+    pub(super) fn count_child(&mut self, export: ExportRow, directory: InodeId) -> Result<Node> {
         let mut parent = self.tree_at(export.directory).directory(directory)?;
         parent.inode.children = self.revision;
         parent.inode.children_version += 1;
@@ -302,7 +302,7 @@ impl Prep<'_> {
         Ok(parent)
     }
 
-    fn data_file_changed(&mut self, place: &Place<'_>) -> Result<()> {
+    pub(super) fn data_file_changed(&mut self, place: &Place<'_>) -> Result<()> {
         let (path, _) = path::split(&place.path).expect("a place has a directory");
         let mut directory = self.tree()?.directory(place.directory)?;
         directory.znode.is_null = false;
