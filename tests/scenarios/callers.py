@@ -127,5 +127,21 @@ def a_timer_repeats_nothing(a, b, metadata_server, data_server):
     expect(os.getxattr(queue, "zabfs.records"), b"1", "the records")
 
 
+def a_timer_does_not_starve_a_lock(a, _):
+    """Each signal comes sooner than the leader's answer."""
+
+    def take(path):
+        signal.signal(signal.SIGALRM, lambda *_: None)
+        signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.0005)
+        for _ in range(5):
+            with open(path, "r+b", buffering=0) as lock:
+                token = int(lock.read())
+        yield token > 0
+
+    actor = Actor(take, a.parent / ".zabfs/locks/ticking")
+    expect(actor.step(), True, "it has a token")
+    actor.stop()
+
+
 if __name__ == "__main__":
     main(globals())

@@ -23,7 +23,7 @@ static MAY_HIDE: LazyLock<bool> = LazyLock::new(|| {
 });
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Caller {
+pub(crate) enum Caller {
     /// With its number in `/proc`, where it is missing only if it has ended.
     Seen(u32),
     /// It is in another pid namespace, or `/proc` is, or hides it.
@@ -32,7 +32,7 @@ pub(super) enum Caller {
 
 impl Caller {
     /// `thread` is its number in a request.
-    pub(super) fn of(thread: u32) -> Self {
+    pub(crate) fn of(thread: u32) -> Self {
         let shown = match thread {
             0 => None,
             _ if *IS_OURS => Some(thread).filter(|_| !(*MAY_HIDE && is_hidden(thread))),

@@ -18,11 +18,10 @@ pub(crate) mod rights;
 mod users;
 
 pub use caller::proc_is_ours;
-pub(crate) use caller::{command_of, is_own, is_runnable, is_running, process_of, status_field};
+pub(crate) use caller::{Caller, command_of, is_own, is_runnable, is_running, process_of, status_field};
 
 use crate::core::padding::{Activity, Progress, Verdict};
 use crate::{self_calls, simulation};
-use caller::Caller;
 use protocol::InodeId;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;

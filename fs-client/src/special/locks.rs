@@ -12,7 +12,7 @@ use super::queues::QueueHandle;
 use super::services::Registration;
 use super::watches::WatchHandle;
 use super::{now, text};
-use crate::callers;
+use crate::callers::{self, Caller};
 use crate::engine::RELEASE_TIMEOUT;
 use crate::fs::{Handle, Loss, ZabFs};
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
@@ -27,6 +27,8 @@ use std::time::Duration;
 
 /// An interrupted wait keeps its place in the queue for this long, if its process lives on.
 const PARKED_FOR: Duration = Duration::from_secs(5);
+/// The same for a caller that the mount cannot see, which may have been killed.
+const UNSEEN_PARKED_FOR: Duration = Duration::from_millis(500);
 /// How often the process of an interrupted wait is looked at.
 const PARKED_LOOK: Duration = Duration::from_millis(50);
 /// Most waits that keep their place; further ones give it up at once.
@@ -102,12 +104,14 @@ impl SpecialHandle {
     }
 }
 
+/// The process, its user, and whether it wants the lock exclusively.
+type Wish = (u32, u32, bool);
+
 /// A wait that was interrupted.
 pub(super) struct Parked {
     id: u64,
     name: EntryName,
-    /// The process, and whether it wants the lock exclusively.
-    wish: (u32, bool),
+    wish: Wish,
     owner: u64,
     wait: LockWait,
 }
@@ -130,13 +134,13 @@ impl ZabFs {
             (number, self.meta.try_lock_as(ask(), Some(request.uid)).await?)
         } else {
             let (owner, mut wait) = self
-                .unpark(&name, (process, exclusive))
+                .unpark(&name, (process, request.uid, exclusive))
                 .unwrap_or_else(|| (number, self.meta.lock_as(ask(), Some(request.uid))));
             tokio::select! {
                 biased;
                 taken = &mut wait => (owner, taken?),
                 () = interrupt.any_signal() => {
-                    self.park(name, (process, exclusive), owner, wait);
+                    self.park(name, (process, request.uid, exclusive), owner, wait);
                     return Err(Errno::EINTR);
                 }
             }
@@ -188,7 +192,7 @@ impl ZabFs {
     }
 
     /// Keeps the place of an interrupted wait, until its process comes back, ends, or takes too long.
-    fn park(self: &Rc<Self>, name: EntryName, wish: (u32, bool), owner: u64, wait: LockWait) {
+    fn park(self: &Rc<Self>, name: EntryName, wish: Wish, owner: u64, wait: LockWait) {
         if self.special.parked.borrow().len() >= PARKED_MAX {
             return;
         }
@@ -197,6 +201,9 @@ impl ZabFs {
         let fs = self.clone();
         tokio::task::spawn_local(async move {
             let deadline = tokio::time::Instant::now() + PARKED_FOR;
+            if Caller::of(wish.0) == Caller::Unseen {
+                tokio::time::sleep(UNSEEN_PARKED_FOR).await;
+            }
             while callers::is_running(wish.0) && tokio::time::Instant::now() < deadline {
                 tokio::time::sleep(PARKED_LOOK).await;
             }
@@ -205,7 +212,7 @@ impl ZabFs {
         });
     }
 
-    fn unpark(&self, name: &EntryName, wish: (u32, bool)) -> Option<(u64, LockWait)> {
+    fn unpark(&self, name: &EntryName, wish: Wish) -> Option<(u64, LockWait)> {
         let mut parked = self.special.parked.borrow_mut();
         let index = parked.iter().position(|one| one.wish == wish && one.name == *name)?;
         let Parked { owner, wait, .. } = parked.remove(index);

@@ -22,6 +22,7 @@ fn renames(scene: &Scene) -> anyhow::Result<()> {
 fn signals(scene: &Scene) -> anyhow::Result<()> {
     let mut stage = stage(scene, "rw")?;
     stage.mounts.reverse();
+    stage.play("callers", "a_timer_does_not_starve_a_lock", &[])?;
     let pid = |server| stage.pid(&Target::Server(server));
     stage.play("callers", "a_timer_repeats_nothing", &[&pid(Server::metadata(1))?, &pid(Server::data(1))?])
 }
