@@ -2,10 +2,11 @@
 
 import mmap
 import os
+from pathlib import Path
 
 from caching import frozen
 from deferral import sync
-from endings import mounted
+from endings import mounted, saved
 from scenario import Actor, expect, main, outcome, wait_until
 
 
@@ -43,6 +44,9 @@ def fail_the_exit_status_if_no_server_takes_them(_, b, command, data_server):
         directory = os.open(a, os.O_PATH)
         with frozen(data_server):
             process.terminate()
+            wait_until("the pages are saved", lambda: saved(b, command))
+            copies = Path(saved(b, command)[0]["path"], "parts").rglob("*")
+            expect([copy.read_bytes()[:4] for copy in copies if copy.is_file()], [b"onex"], "the saved pages")
             wait_until("the mount gives up", lambda: outcome(os.fstatvfs, directory) == "ENOTCONN")
         expect(process.wait(60), 1, "the mount's exit status")
     program.stop()

@@ -50,6 +50,7 @@ def deferred_in(a, server, names, work):
     for attempt in map(str, range(10)):
         (a / attempt).mkdir()
         for name in [*map(str, range(20)), *names]:
+            (a / attempt / name).parent.mkdir(exist_ok=True)
             (a / attempt / name).write_bytes(b"old")
         sync(a)
         actor = Actor(map, work, [a / attempt])
@@ -76,7 +77,10 @@ def work_is_saved_before_the_kill(_, b, command, server):
     def work(directory):
         (directory / "sub").mkdir(0o750)
         (directory / "log").rename(directory / "log.1")
-        for name in ("sub/a\nb", "log", "edited", "changed", "taken", "next"):
+        (directory / "again/f").unlink()
+        (directory / "again").rmdir()
+        (directory / "again").mkdir()
+        for name in ("sub/a\nb", "again/f", "log", "edited", "changed", "taken", "next"):
             (directory / name).write_bytes(b"new")
         (directory / "next").rename(directory / "settings")
         (directory / "link").symlink_to("log")
@@ -86,7 +90,7 @@ def work_is_saved_before_the_kill(_, b, command, server):
         os.utime(directory / "edited", (7, 7))
 
     with mounted(b, command) as (process, a):
-        directory = b / deferred_in(a, server, ["log", "edited", "changed", "settings", "unwanted"], work)
+        directory = b / deferred_in(a, server, ["again/f", "log", "edited", "changed", "settings", "unwanted"], work)
         os.kill(int(server), signal.SIGKILL)
         process.terminate()
         wait_until("the work is saved", lambda: saved(b, command))
@@ -101,11 +105,11 @@ def saved_work_is_restored_without_overwriting(_, b, command, directory):
         (directory / theirs).write_bytes(b"theirs")
     reports = [zabfs(command, "status").stdout, zabfs(command, "doctor").stdout, (b.parent / ".zabfs/status").read_text()]
     expect([name in report for report in reports], [True] * 3, "status, doctor and a mount report it")
-    wanted = dict.fromkeys(("sub/a\nb", "log", "link", "edited", "settings"), b"new")
+    wanted = dict.fromkeys(("sub/a\nb", "again/f", "log", "link", "edited", "settings"), b"new")
     wanted |= {"log.1": b"old", "unwanted": b"old", "changed": b"theirs", "taken": b"theirs"}
     before = sorted(directory.iterdir())
     dry = zabfs(command, "rescue", "restore", "--dry-run", name)
-    expect((sorted(directory.iterdir()), dry.stdout.count("would restore")), (before, 7), f"the dry run: {dry}")
+    expect((sorted(directory.iterdir()), dry.stdout.count("would restore")), (before, 8), f"the dry run: {dry}")
     for _ in range(2):
         restore = zabfs(command, "rescue", "restore", name)
         expect((restore.returncode, restore.stderr.count("not restored"), restore.stderr), (1, 2, dry.stderr), restore.stderr)

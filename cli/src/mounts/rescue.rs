@@ -11,6 +11,11 @@ use protocol::identity::Identity;
 use protocol::text::{escape, escape_message, escape_path};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
+
+const INTERRUPTED: &str = "interrupted; run it again";
+/// How long an interrupted restore tries to end its session.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RescueCommand {
@@ -133,9 +138,11 @@ fn restore(arguments: &ClientArguments, saved: Saved, is_dry: bool) -> anyhow::R
             .name("zabfs-rescue")
             .connect()
             .await?;
-        let restored = until_signal(saved.restore(&client, is_dry)).await;
-        let closed = until_signal(client.close()).await;
-        let (restored, closed) = restored.zip(closed).context("interrupted; run it again")?;
+        let Some(restored) = until_signal(saved.restore(&client, is_dry)).await else {
+            _ = tokio::time::timeout(CLOSE_PATIENCE, client.close()).await;
+            bail!(INTERRUPTED);
+        };
+        let closed = until_signal(client.close()).await.context(INTERRUPTED)?;
         let restored = restored.with_context(|| format!("cannot restore {name}"))?;
         Ok(closed.map(|()| restored)?)
     })?;

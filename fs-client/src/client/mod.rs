@@ -124,6 +124,19 @@ impl Client {
         self.root.caller().call(Order::Tree { changes: false }, 0, find).await.context("find a path")
     }
 
+    /// The truncations of a regular file that still count.
+    pub(crate) async fn truncations_of(&self, inode: InodeId) -> Result<Vec<protocol::Truncation>> {
+        let ask = async move |call: vfs::Call<'_>| match call
+            .meta()
+            .read(ReadOp::View { inode, known: 0 })
+            .await?
+        {
+            MetaReply::View(view) => Ok(view.truncations),
+            _ => Err(Errno::EIO),
+        };
+        self.root.caller().call(Order::Tree { changes: false }, 0, ask).await.context("inspect a file")
+    }
+
     /// The runtime of the engine's thread. Calls of its tasks wake no other thread. They must not block it.
     #[doc(hidden)]
     pub async fn runtime(&self) -> Result<Handle> {

@@ -52,6 +52,8 @@ pub(super) struct Contents {
     pub(super) ranges: Option<Vec<(u64, u64)>>,
     /// The mount was extending the file. The end of its session settles the size, which changes the times.
     pub(super) was_growing: bool,
+    /// The newest revision of its contents that the mount had seen.
+    pub(super) revision: Option<u64>,
 }
 
 impl Manifest {

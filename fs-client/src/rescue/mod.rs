@@ -3,16 +3,18 @@
 //! | module | job |
 //! |---|---|
 //! | this one | when a mount saves it |
-//! | `remains`, `manifest`, `saving` | what is saved, and how |
+//! | `remains`, `pages`, `manifest`, `saving` | what is saved, and how |
 //! | `saved` | finding and deleting it |
 //! | `restore` | bringing it back |
 
 mod manifest;
+mod pages;
 mod remains;
 mod restore;
 mod saved;
 mod saving;
 
+pub(crate) use pages::UnsentRun;
 pub(crate) use remains::{Remains, Remnant};
 pub use restore::Restored;
 pub use saved::Saved;
@@ -87,12 +89,13 @@ pub(crate) struct Rescues {
     precaution: Mutex<Option<PathBuf>>,
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
+    pub(crate) pages: Rc<pages::UnsentPages>,
 }
 
 impl Rescues {
     pub(crate) fn new(meta: Rc<MetaClient>, name: String) -> Self {
-        let (destination, running, unsaved, precaution, is_ending, has_ended) = Default::default();
-        Self { meta, name, destination, running, unsaved, precaution, is_ending, has_ended }
+        let (destination, running, unsaved, precaution, is_ending, has_ended, pages) = Default::default();
+        Self { meta, name, destination, running, unsaved, precaution, is_ending, has_ended, pages }
     }
 
     pub(crate) fn name(&self) -> &str {

@@ -25,6 +25,7 @@ pub(crate) struct Remnant {
     /// Whatever is not in the runs is zero.
     is_whole: bool,
     was_growing: bool,
+    revision: Option<u64>,
 }
 
 impl Remnant {
@@ -36,7 +37,8 @@ impl Remnant {
     ) -> Self {
         let is_inline = inline.is_some();
         let runs: Vec<_> = inline.map(|bytes| (0, bytes.into())).into_iter().chain(buffered).collect();
-        let mut remnant = Self { inode, place, size, runs, is_whole: is_inline, was_growing: false };
+        let mut remnant =
+            Self { inode, place, size, runs, is_whole: is_inline, was_growing: false, revision: None };
         let ranges = remnant.ranges();
         remnant.is_whole |=
             size == 0 || ranges.first().is_some_and(|(start, end)| *start == 0 && *end >= size);
@@ -44,9 +46,9 @@ impl Remnant {
         remnant
     }
 
-    /// If the mount's write lease covers the size.
-    pub(crate) fn growing(self, was_growing: bool) -> Self {
-        Self { was_growing, ..self }
+    /// If the mount's write lease covers the size. `revision` is that of its newest view.
+    pub(crate) fn growing(self, was_growing: bool, revision: u64) -> Self {
+        Self { was_growing, revision: Some(revision), ..self }
     }
 
     /// The starts and ends of what the runs cover.
@@ -102,7 +104,13 @@ impl Remains {
             let ranges = (!file.is_whole).then(|| file.ranges());
             (
                 file.inode,
-                Contents { file: name.clone(), size: file.size, ranges, was_growing: file.was_growing },
+                Contents {
+                    file: name.clone(),
+                    size: file.size,
+                    ranges,
+                    was_growing: file.was_growing,
+                    revision: file.revision,
+                },
             )
         };
         let mut contents: BTreeMap<_, _> = self.files.iter().zip(saved).map(contents).collect();

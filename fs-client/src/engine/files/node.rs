@@ -48,7 +48,7 @@ pub(in crate::engine) struct Node {
     pub(in crate::engine) gate: RwLock<()>,
     view: RefCell<Option<Rc<FileView>>>,
     /// The newest view number seen: an answer that was overtaken by a newer one is ignored.
-    newest: Cell<u64>,
+    pub(super) newest: Cell<u64>,
     /// Pool and size of a file whose bytes went into the znode last: the next write may go there without a view.
     inline: Cell<Option<(PoolId, u64)>>,
     /// Its inline limit, once a write lease has shown that it is not that of its pool.

@@ -30,7 +30,7 @@ impl Files {
     pub(crate) fn take_precautions(self: &Rc<Self>) {
         let files = self.clone();
         tokio::task::spawn_local(async move {
-            files.rescues.take_precautions(|| files.remains(files.meta.uncommitted())).await
+            files.rescues.take_precautions(|| files.remains(files.unconfirmed())).await
         });
     }
 
@@ -102,19 +102,27 @@ impl Files {
         self.discard_buffers();
     }
 
+    /// What the end of the process would lose now.
+    fn unconfirmed(&self) -> Dropped {
+        self.rescues
+            .pages
+            .join(self.meta.uncommitted(), |inode| self.nodes.get(inode).view().map(|view| view.attr))
+    }
+
     /// To be called while the buffers are still there.
     fn remains(&self, dropped: Dropped) -> Remains {
         Remains::new(dropped, |inode, place, (size, inline)| {
             let node = self.nodes.get(inode);
             let size = node.lease.get().size(size);
-            Remnant::new((inode, place), (size, inline), self.buffers.borrow().unsent(inode))
-                .growing(node.lease.owns_size())
+            let runs = [self.buffers.borrow().unsent(inode), self.rescues.pages.of(inode)].concat();
+            Remnant::new((inode, place), (size, inline), runs)
+                .growing(node.lease.owns_size(), node.newest.get())
         })
     }
 
     /// The engine ends. Saves the work that no server has taken, and waits for that.
     pub(in crate::engine) async fn finish_rescues(&self) {
-        let dropped = self.meta.uncommitted();
+        let dropped = self.unconfirmed();
         if !dropped.inodes.is_empty() {
             self.rescues.start(self.remains(dropped));
         }

@@ -26,7 +26,11 @@ impl Body<'_> {
         }
         if let Some(contents) = &self.item.contents {
             let file = self.open(path, OpenOptions::new().read(true)).await?;
-            state.size = file.metadata().await?.size();
+            let found = file.metadata().await?.0;
+            state.size = found.size;
+            if found.size < contents.size {
+                agrees = !contents.is_cut_off(&self.client.truncations_of(found.inode).await?);
+            }
             for piece in self.pieces(contents)? {
                 let (offset, bytes) = piece?;
                 let mut found = file.read_at(offset, bytes.len()).await?.to_vec();

@@ -15,7 +15,7 @@ use plan::{CHANGED, Occupant, REMOVED, Step, TAKEN};
 use progress::{Progress, Stage};
 use protocol::text::{escape, escape_path};
 use protocol::{Attr, FileKind, InodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -101,14 +101,28 @@ impl<'a> Restore<'a> {
                 self.body(item).set_mtime(&path).await?;
             }
         }
-        let mut unremoved = Vec::new();
-        for (inode, names) in &self.old_names {
-            for name in names.iter().filter(|_| self.items[inode].attr.nlink == 0 || self.is_done(*inode)) {
-                unremoved.push(self.path(name).await?);
-            }
-        }
+        let unremoved = self.unremoved().await?;
         self.client.sync_all().await?;
         Ok(Restored { paths: self.changed.into_values().collect(), refused, unremoved })
+    }
+
+    /// The user will remove these paths, so none of them holds restored work.
+    async fn unremoved(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = BTreeSet::new();
+        for (inode, names) in &self.old_names {
+            for name in names.iter().filter(|_| self.items[inode].attr.nlink == 0 || self.is_done(*inode)) {
+                paths.insert(self.path(name).await?);
+            }
+        }
+        let restored = self.items.values().filter(|item| self.is_done(item.attr.inode));
+        for name in restored.flat_map(|item| &item.names) {
+            if !paths.is_empty()
+                && let Ok(path) = self.path(name).await
+            {
+                path.ancestors().for_each(|above| _ = paths.remove(above));
+            }
+        }
+        Ok(paths.into_iter().collect())
     }
 
     async fn find_old_names(&mut self, work: &'a Work) -> io::Result<()> {

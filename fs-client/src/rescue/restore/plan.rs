@@ -1,7 +1,7 @@
 //! What a restore does with one inode, and with each of its names. Pure.
 
 use crate::rescue::manifest::{Contents, Item};
-use protocol::{Attr, FileKind};
+use protocol::{Attr, FileKind, Truncation};
 use serde::{Deserialize, Serialize};
 
 pub(super) const CHANGED: &str = "it has changed since, or was being overwritten when its mount ended";
@@ -71,6 +71,12 @@ impl Contents {
         })
     }
 
+    /// Whether a truncation has since removed bytes that the saved ones were to follow.
+    pub(super) fn is_cut_off(&self, truncations: &[Truncation]) -> bool {
+        let start = self.ranges.iter().flatten().last().map_or(0, |(start, _)| *start);
+        truncations.iter().any(|cut| self.revision.is_some_and(|known| cut.seq > known) && cut.size < start)
+    }
+
     /// Whether all bytes from `offset` on are saved.
     fn covers(&self, offset: u64) -> bool {
         let is_tail = |(start, end): &(u64, u64)| *start <= offset && *end == self.size;
@@ -107,8 +113,10 @@ pub(super) fn step(item: &Item, found: &Found, begun: Option<&State>) -> Result<
         xattrs: item.xattrs.iter().map(|(_, value)| value.clone()).collect(),
     };
     let (state, new) = (&found.state, wanted(&found.state));
+    // Another inode stands in for a new one only if it admits the same users.
+    let needs_permissions = item.sets_permissions || found.attr.inode != item.attr.inode;
     let has_settings = state.xattrs == new.xattrs
-        && (!item.sets_permissions || state.permissions == new.permissions)
+        && (!needs_permissions || state.permissions == new.permissions)
         && (!item.sets_mtime || item.attr.kind == FileKind::Directory || found.attr.mtime == item.attr.mtime);
     let was_growing = found.attr.inode == item.attr.inode
         && item.contents.as_ref().is_some_and(|contents| contents.was_growing);
@@ -160,7 +168,7 @@ mod tests {
             sets_mtime: false,
             xattrs: Vec::new(),
             creation: None,
-            contents: Some(Contents { file: Vec::new(), size, ranges, was_growing }),
+            contents: Some(Contents { file: Vec::new(), size, ranges, was_growing, revision: None }),
         }
     }
 
@@ -198,6 +206,26 @@ mod tests {
             [Err(SHORT), Ok(Step::Append), Ok(Step::Append), keep, keep]
         );
         assert_eq!(steps(item(20, tail, false)), [Err(SHORT), Err(CHANGED), Err(CHANGED), keep, keep]);
+    }
+
+    #[test]
+    fn an_append_follows_no_rewritten_bytes() {
+        let tail = Contents { revision: Some(5), ..item(20, Some(vec![(10, 20)]), true).contents.unwrap() };
+        assert_eq!(
+            [(5, 0), (6, 10), (6, 9)].map(|(seq, size)| tail.is_cut_off(&[Truncation { seq, size }])),
+            [false, false, true]
+        );
+    }
+
+    #[test]
+    fn a_more_open_inode_stands_in_for_no_private_one() {
+        let item = item(20, None, false);
+        let steps = [0o600, 0o644].map(|mode| {
+            let mut found = changed(&item, 20, [9, 9], mode);
+            found.attr.inode.0 += 1;
+            step(&item, &found, None)
+        });
+        assert_eq!(steps, [Ok(Step::Keep), Err(CHANGED)]);
     }
 
     #[test]

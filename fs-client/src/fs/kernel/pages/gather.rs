@@ -103,9 +103,11 @@ impl ZabFs {
         // Each is a task and a request, so even one page counts for the largest.
         drop(room.split(RUN_BYTES_MAX - bytes.len().max(PAGE_BYTES_MAX)));
         pages.filled = self.last_fill(node.inode, write_back.range.clone());
-        let changes = self.take_changes(node.inode, write_back.range.start, &Bytes::from(bytes));
+        let (offset, bytes) = (write_back.range.start, Bytes::from(bytes));
+        let changes = self.take_changes(node.inode, offset, &bytes);
         if !changes.writes.is_empty() {
-            self.finish_pages(node.inode, self.clone().write_pages(pages, changes, room));
+            let unsent = self.engine.files.rescues().pages.add(node.inode, offset, bytes);
+            self.finish_pages(node.inode, self.clone().write_pages(pages, changes, unsent, room));
         }
     }
 }

@@ -18,6 +18,7 @@ use super::{FilePages, gather};
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::Reply;
 use crate::fuse::operation::Write;
+use crate::rescue::UnsentRun;
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -161,13 +162,14 @@ impl ZabFs {
             write.offset..write.offset.saturating_add(length.into()),
             write.kill_suid_gid,
         );
+        let unsent = self.engine.files.rescues().pages.add(inode, write.offset, write.data);
         let Some(room) = self.pages.page_room.take(length).await else {
             self.engine.files.note_losses([]);
             self.roll_back_changes(changes.rollback);
             tracing::error!(%inode, "changed pages of a mapping are lost: no server took any for {PATIENCE:?}; msync and fsync say EIO");
             return Err(Errno::EIO);
         };
-        let mut writing = Box::pin(self.clone().write_pages(pages, changes, room));
+        let mut writing = Box::pin(self.clone().write_pages(pages, changes, unsent, room));
         match timeout(ANSWER_WITHIN, &mut writing).await {
             Ok(written) => written?,
             Err(_) => self.finish_pages(inode, writing),
@@ -208,6 +210,7 @@ impl ZabFs {
         self: Rc<Self>,
         pages: Pages,
         changes: Changes,
+        unsent: UnsentRun,
         _room: OwnedSemaphorePermit,
     ) -> Result<(), Errno> {
         let Pages { write_back, generation, earlier, filled, kill_privileges } = pages;
@@ -226,6 +229,9 @@ impl ZabFs {
             .contents
             .write_back(write_back.node.inode, changes.writes, generation, kill_privileges)
             .await;
+        if written.is_err() && self.state.is_leaving.get() {
+            unsent.keep();
+        }
         if written.is_err() && self.meta.generation() != generation {
             self.drop_pages(&write_back, filled);
             written = Ok(());
