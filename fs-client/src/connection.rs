@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// How long closing a session that was not used may take.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the farewell to servers may take.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 

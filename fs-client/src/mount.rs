@@ -208,13 +208,25 @@ struct Session {
 impl Session {
     async fn start(config: &MountConfig, options: &RunOptions, waiting: &Waiting) -> Result<Self, RunError> {
         let name = config.mountpoint.display().to_string();
+        let (mut subtree, mut in_snapshot) = (config.subtree.trim_end_matches('/'), None);
         let connection = loop {
             let session = MetaConfig {
                 session_timeout: config.session_timeout,
                 ..connection::config(config.metadata.clone(), &name)
             };
-            match Connection::open(&config.identity, options.resolver.clone(), session, &config.subtree).await
+            match Connection::open(
+                &config.identity,
+                options.resolver.clone(),
+                session,
+                if subtree.is_empty() { "/" } else { subtree },
+            )
+            .await
             {
+                // A real entry of that name wins.
+                Err(error @ RunError::Subtree { .. }) if in_snapshot.is_none() => {
+                    let (live, rest) = subtree.rsplit_once("/.snap/").ok_or(error)?;
+                    (subtree, in_snapshot) = (live, Some(rest));
+                }
                 Err(RunError::Cluster(why)) if options.early.is_some() && !is_revoked_message(&why) => {
                     tracing::warn!("still waiting for the cluster: {why}");
                 }
@@ -240,6 +252,12 @@ impl Session {
         };
         let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
         fs.set_cache_options(&cache);
+        if let Some(path) = in_snapshot
+            && let Err(errno) = fs.enter_snapshot(path).await
+        {
+            fs.meta.close(connection::CLOSE_TIMEOUT).await;
+            return Err(RunError::Subtree { path: config.subtree.clone(), why: errno.to_string() });
+        }
         let rescues = fs.engine.files.rescues();
         rescues.enable(options.rescue_dir.clone(), connection.cluster());
         rescues.reminders().await.iter().for_each(|reminder| tracing::warn!("{reminder}"));
@@ -312,7 +330,11 @@ async fn serve(
             "somebody aborted the connection of this mount; mount again"
         ),
         None => {
-            fs.iter().for_each(|fs| fs.leave());
+            if let Some(fs) = fs.clone() {
+                fs.leave();
+                // Only pages that the kernel has written back can be saved.
+                tokio::task::spawn_local(async move { fs.flush_mappings().await });
+            }
             // Not from this thread: taking it away may write pages back, which this thread serves.
             let mountpoint = mount.mountpoint().to_owned();
             let leaving = tokio::task::spawn_blocking(move || unmount(&mountpoint, Unmount::Detach));

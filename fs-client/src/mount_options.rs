@@ -16,7 +16,7 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 17] = [
+const FIXED_AT_MOUNT: [&str; 19] = [
     "errors",
     "rescue_dir",
     "fuseblk",
@@ -30,6 +30,8 @@ const FIXED_AT_MOUNT: [&str; 17] = [
     "timeout",
     "session_timeout",
     "subtree",
+    "snapdir",
+    "nosnapdir",
     "read_ahead",
     "allow_other",
     "noallow_other",
@@ -59,7 +61,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, nosnapdir, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -239,6 +241,8 @@ pub struct CacheOptions {
     pub mode: Option<CacheMode>,
     /// What follows a loss of deferred work.
     pub errors: ErrorMode,
+    /// Directories have no `.snap`.
+    pub hides_snapshots: bool,
 }
 
 impl Default for CacheOptions {
@@ -248,6 +252,7 @@ impl Default for CacheOptions {
             kernel: true,
             mode: None,
             errors: ErrorMode::default(),
+            hides_snapshots: false,
         }
     }
 }
@@ -264,6 +269,8 @@ impl CacheOptions {
                 self.mode =
                     Some(mode.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?);
             }
+            ("snapdir", None) => self.hides_snapshots = false,
+            ("nosnapdir", None) => self.hides_snapshots = true,
             ("errors", Some("remount-ro")) => self.errors = ErrorMode::RemountRo,
             ("errors", Some("continue")) => self.errors = ErrorMode::Continue,
             ("errors", _) => {
@@ -487,7 +494,8 @@ mod tests {
                 memory_bytes: 256 << 20,
                 kernel: true,
                 mode: None,
-                errors: ErrorMode::default()
+                errors: ErrorMode::default(),
+                hides_snapshots: false,
             })
         );
         assert_eq!(
@@ -496,7 +504,8 @@ mod tests {
                 memory_bytes: 1 << 30,
                 kernel: false,
                 mode: Some(CacheMode::Full),
-                errors: ErrorMode::default()
+                errors: ErrorMode::default(),
+                hides_snapshots: false,
             })
         );
         assert!(cache("memory=1").is_err_and(|error| error.to_string().contains("at least 64 MiB")));

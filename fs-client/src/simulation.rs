@@ -163,6 +163,11 @@ pub fn start_library(
     (Client::start_here(data.clone(), cache), data.meta().clone())
 }
 
+/// Starts the session of a command. Must be called within a `LocalSet`.
+pub fn start_command(network: Rc<dyn Network>, meta: MetaConfig) -> crate::snapshot::SnapshotReader {
+    crate::snapshot::SnapshotReader::new(connection::start(net::Network::Simulated(network), meta))
+}
+
 /// Whether the mount has dropped work, and refuses changes.
 pub fn is_stopped(fs: &ZabFs) -> bool {
     is_session_stopped(&fs.meta)

@@ -329,7 +329,8 @@ impl DataClient {
         let number = self.begin(basis.generation, piece.object).await?;
         let request = request(number.request, self.context(basis, piece.object));
         let target = attempt::Target::Object(piece.object);
-        let data = Payload { versioning: self.stamp_of(basis.generation, piece.object.inode), ..data };
+        let versioning = data.versioning.or_else(|| self.stamp_of(basis.generation, piece.object.inode));
+        let data = Payload { versioning, ..data };
         let answer = self.execute(basis.generation, target, &request, data).await;
         let written = match &answer {
             Ok((DataReply::Written { written, .. }, _)) => *written,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest};
-use protocol::data_call::{Findings, Question, Survey, Versioning};
+use protocol::data_call::{Findings, Question, Revert, Survey, Versioning};
 use protocol::ranges::{FileRange, Stored};
 use protocol::split::Extent;
 use protocol::{FileView, InodeId, mutant};
@@ -56,6 +56,19 @@ impl DataClient {
             .get(&file)
             .filter(|_| stamps.generation == generation && !mutant!("writes-have-no-stamp"));
         stamp.copied().map(Versioning::Stamp)
+    }
+
+    /// Has the piece's primary write it with its own bytes of a snapshot.
+    pub(crate) async fn revert(
+        self: &Rc<Self>,
+        basis: &Basis,
+        piece: Piece,
+        source: Revert,
+    ) -> Result<i64, DataFailure> {
+        let Piece { offset, length, .. } = piece;
+        let request = |request, context| DataRequest::Zero { request, context, offset, length };
+        let reverting = self.change(basis, piece, versioned(Versioning::Revert(Box::new(source))), request);
+        within(room(&self.writing_kib, length).await, reverting).await
     }
 
     /// All bytes of a piece, with zeros where its object has none.

@@ -128,6 +128,7 @@ impl Engine {
         // The other half is for buffers, connections and the allocator.
         self.meta.set_cache_bytes(usize::try_from(options.memory_bytes / 2).unwrap_or(usize::MAX));
         self.files.set_error_mode(options.errors);
+        self.snapshots().is_hidden.set(options.hides_snapshots);
         if options.mode == Some(CacheMode::Full) {
             self.meta.enable_write_behind();
         }

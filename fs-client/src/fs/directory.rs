@@ -31,7 +31,9 @@ impl ZabFs {
             (self.inode(request.node), &self.engine.namespace, Directory::new(size));
         let cursor = namespace.seek(&open.listing, offset.checked_sub(AFTER_DOTS)).await;
         let parent = if inode == self.config.root { inode } else { cursor.parent };
-        if offset >= AFTER_DOTS || list_dots((inode, parent), offset, plus, &mut reply) {
+        if offset >= AFTER_DOTS
+            || list_dots((self.shown_number(inode), self.shown_number(parent)), offset, plus, &mut reply)
+        {
             let limit = size / if plus { ENTRY_BYTES_PLUS } else { ENTRY_BYTES_PLAIN };
             // Old attributes would pass for new ones, and the kernel would cut what was written into mapped files that grew
             // meanwhile.
@@ -53,8 +55,12 @@ impl ZabFs {
         listing: &mut Directory,
     ) -> bool {
         let (inode, kind, _) = entry.target;
-        let shown =
-            DirectoryEntry { inode: inode.0, offset: offset_after(entry), kind, name: entry.name.as_bytes() };
+        let shown = DirectoryEntry {
+            inode: self.shown_number(inode).0,
+            offset: offset_after(entry),
+            kind,
+            name: entry.name.as_bytes(),
+        };
         if !plus {
             return listing.push(&shown);
         }

@@ -111,6 +111,8 @@ pub(crate) struct Behavior {
 /// State of the mount as a whole.
 #[derive(Default)]
 struct MountState {
+    /// The alias of the root, if a snapshot is mounted.
+    snapshot_root: Cell<Option<InodeId>>,
     behavior: Cell<Behavior>,
     /// The root's attributes and access ACL as they were seen last.
     root_seen: RefCell<Option<Attr>>,
@@ -278,8 +280,8 @@ impl ZabFs {
         if let Some(node) = kernel::reach::privately_named(request, &operation) {
             return Box::pin(self.look_up_private(node)).await;
         }
-        if crate::engine::is_alias(InodeId(request.node)) {
-            return Box::pin(self.snapshot_operation(request, operation)).await;
+        if let Some(InodeId(node)) = self.alias_of(request.node, &operation) {
+            return Box::pin(self.snapshot_operation(RequestHeader { node, ..request }, operation)).await;
         }
         self.await_detour(request, &operation).await;
         let _holder = self.note_lock_holder(request, &operation);

@@ -154,6 +154,7 @@ impl ZabFs {
             (request.pid, place.0),
             callers::process_of,
         );
+        let directory = is_directory.then(|| self.kernel_target(place.0, &place.1)).flatten();
         let names = [place.clone()];
         let must_yield = self.must_yield(request.pid, &names);
         let remove = async |approval| {
@@ -161,7 +162,7 @@ impl ZabFs {
             self.engine.namespace.remove(change, place.clone(), (is_directory, removal), &must_yield).await
         };
         let removed = self.checked(request, &[Need::Take(&place)], remove).await;
-        self.end_name_change((request.pid, caller), &names, removed)
+        self.end_name_change((request.pid, caller), &names, removed).inspect(|_| self.note_removed(directory))
     }
 
     pub(super) async fn rename(
@@ -211,6 +212,7 @@ impl ZabFs {
             self.checked(request, &[Need::Take(&rename.from), target], send).await
         };
         self.end_name_change((request.pid, caller), &places, renamed)?;
+        self.note_removed(moved[1].filter(|_| mode == RenameMode::Replace));
         let count = if mode == RenameMode::Exchange { 2 } else { 1 };
         for side in 0..count {
             // The kernel moves an entry with its timeout.

@@ -2,7 +2,7 @@
 //!
 //! What a snapshot has never changes, so the kernel keeps names and pages without a lease. Only the names of a `.snap` come and go.
 
-use super::{ALWAYS_READY, Answer, UNCACHED, ZabFs};
+use super::{ALWAYS_READY, Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::operation::LockKind;
 use crate::fuse::{Entry, Opened, Operation, Reply, RequestHeader};
@@ -14,7 +14,32 @@ impl ZabFs {
     pub(super) fn snapshot_entry(&self, directory: InodeId, attr: Attr) -> Entry {
         let is_frozen = self.engine.snapshots().is_frozen(directory) && !self.names.lending.is_off();
         let entry_valid = if is_frozen { self.meta.until_horizon() } else { UNCACHED };
-        Entry { node: attr.inode.0, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
+        let node = if self.state.snapshot_root.get() == Some(attr.inode) { ROOT_NODE } else { attr.inode.0 };
+        Entry { node, generation: 0, attr: self.shown_attr(attr), entry_valid, attr_valid: UNCACHED }
+    }
+
+    /// Makes a directory at `path` in the root's `.snap` the root of this mount.
+    pub(crate) async fn enter_snapshot(&self, path: &str) -> Result<(), Errno> {
+        self.state.snapshot_root.set(Some(self.engine.snapshots().resolve(self.config.root, path).await?));
+        Ok(())
+    }
+
+    /// The alias that a request is about, if any.
+    pub(super) fn alias_of(&self, node: u64, operation: &Operation) -> Option<InodeId> {
+        match operation {
+            _ if node != ROOT_NODE => Some(InodeId(node)).filter(|inode| crate::engine::is_alias(*inode)),
+            Operation::Lookup { name } if self.is_special(node, name) => None,
+            _ => self.state.snapshot_root.get(),
+        }
+    }
+
+    /// The mount of a snapshot has no live files, so it shows the original inode numbers. They are the same in every snapshot.
+    pub(super) fn shown_number(&self, inode: InodeId) -> InodeId {
+        self.state.snapshot_root.get().map_or(inode, |_| self.engine.snapshots().original(inode))
+    }
+
+    fn shown_attr(&self, attr: Attr) -> Attr {
+        Attr { inode: self.shown_number(attr.inode), ..attr }
     }
 
     /// EACCES if running a snapshot's program would give its caller privileges. The mode stays visible, so that copies keep it.
@@ -59,9 +84,11 @@ impl ZabFs {
                 }))
             }
             Operation::GetAttr { .. } => {
-                snapshots.attr(inode).await.map(|attr| Reply::Attributes(attr, UNCACHED))
+                snapshots.attr(inode).await.map(|attr| Reply::Attributes(self.shown_attr(attr), UNCACHED))
             }
-            Operation::Statx { .. } => snapshots.attr(inode).await.map(|attr| Reply::Statx(attr, UNCACHED)),
+            Operation::Statx { .. } => {
+                snapshots.attr(inode).await.map(|attr| Reply::Statx(self.shown_attr(attr), UNCACHED))
+            }
             Operation::ReadLink => Ok(Reply::Data(namespace.read_link(inode).await?.into())),
             Operation::Open { flags, .. }
                 if flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY =>

@@ -94,13 +94,18 @@ impl Files {
         self.last_number.get()
     }
 
+    /// The same for a file, which tells the leader whether it `writes`.
+    pub(in crate::engine) fn next_handle(&self, purpose: Purpose, writes: bool) -> u64 {
+        if writes { Purpose::Writing } else { purpose }.handle(self.next_number())
+    }
+
     pub(super) fn node(&self, inode: InodeId) -> Rc<Node> {
         self.nodes.get(inode)
     }
 
     pub(super) async fn open(&self, inode: InodeId, mode: OpenMode) -> Result<Rc<OpenFile>, Errno> {
         self.meta.check_open(inode, mode.writes).await?;
-        let number = mode.purpose.handle(self.next_number());
+        let number = self.next_handle(mode.purpose, mode.writes);
         let (view, flags) = match mode.writes {
             true => self
                 .open_to_write(inode, number, mode.appends)

@@ -42,7 +42,8 @@ impl Namespace {
         if is_alias(parent) {
             return Box::pin(self.contents.snapshots.lookup(parent, name)).await;
         }
-        let shows_snapshots = name.as_bytes() == protocol::snapshot::DIRECTORY_NAME;
+        let shows_snapshots =
+            name.as_bytes() == protocol::snapshot::DIRECTORY_NAME && !self.contents.snapshots.is_hidden.get();
         let attr = match self.meta.lookup(parent, name).await {
             Err(MetaFailure::Errno(Errno::ENOENT)) if shows_snapshots => {
                 return Box::pin(self.contents.snapshots.of(parent)).await;

@@ -4,6 +4,7 @@ use super::Namespace;
 use crate::core::cache::Name;
 use crate::engine::{Change, OpenFile, expect_attr};
 use crate::meta::Qualified;
+use protocol::handle::Purpose;
 use protocol::meta::{NewNode, RenameMode, SYMLINK_MAX, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::trash::Removal;
@@ -80,7 +81,7 @@ impl Namespace {
         new: NewInode,
         writes: bool,
     ) -> Result<(Attr, Rc<OpenFile>), Errno> {
-        let number = self.files.next_number();
+        let number = self.files.next_handle(Purpose::Access, writes);
         let creation =
             self.creation(change, new, |node| WriteOp::Create { parent, name, node, handle: Some(number) });
         let (attr, view) = match self.meta.defer(Some(change.generation), &creation).await? {
@@ -101,7 +102,7 @@ impl Namespace {
         new: NewInode,
         writes: bool,
     ) -> Result<(Attr, Rc<OpenFile>), Errno> {
-        let handle = self.files.next_number();
+        let handle = self.files.next_handle(Purpose::Access, writes);
         let creation = self.creation(change, new, |node| WriteOp::Tmpfile { parent, node, handle });
         let view = self.meta.create_open(change.generation, handle, creation).await?;
         Ok((view.attr, self.files.register(handle, view.attr.inode, writes, Some(view))))

@@ -15,7 +15,7 @@ use protocol::data_call::Question;
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::snapshot::{Reply, Request};
 use protocol::{Attr, EntryName, Errno, FileView, InodeId};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,6 +34,8 @@ pub(crate) fn check_live(inode: InodeId) -> Result<(), Errno> {
 pub(crate) struct Snapshots {
     meta: Rc<MetaClient>,
     pub(crate) reader: SnapshotReader,
+    /// Live directories have no `.snap`.
+    pub(super) is_hidden: Cell<bool>,
     aliases: RefCell<Aliases>,
     views: RefCell<VecDeque<(InodeId, Rc<FileView>)>>,
     /// Each until the horizon at which it came: for so long a deleted snapshot may still show them.
@@ -45,6 +47,7 @@ impl Snapshots {
         Self {
             meta: data.meta().clone(),
             reader: SnapshotReader::new(data),
+            is_hidden: Cell::default(),
             aliases: RefCell::default(),
             views: RefCell::default(),
             attrs: RefCell::default(),
@@ -68,6 +71,20 @@ impl Snapshots {
 
     fn place(&self, alias: InodeId) -> Result<Place, Errno> {
         self.aliases.borrow().place(alias).ok_or(Errno::ESTALE)
+    }
+
+    /// The number that the inode had when the snapshot was taken.
+    pub(crate) fn original(&self, alias: InodeId) -> InodeId {
+        self.place(alias).map_or(alias, |place| place.inode)
+    }
+
+    /// The directory at `path` in the `.snap` of a live one. The path begins with the name of a snapshot.
+    pub(crate) async fn resolve(&self, directory: InodeId, path: &str) -> Result<InodeId, Errno> {
+        let mut found = self.of(directory).await?;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            found = self.lookup(found.inode, EntryName::new(name)?).await?;
+        }
+        if found.kind == protocol::FileKind::Directory { Ok(found.inode) } else { Err(Errno::ENOTDIR) }
     }
 
     async fn find(&self, directory: InodeId, name: Option<EntryName>) -> Result<(u64, Attr), Errno> {

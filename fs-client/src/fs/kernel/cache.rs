@@ -18,6 +18,10 @@ pub(in crate::fs) struct Given {
     /// A digest of the name that it was given under last; 0 if it had none.
     pub(in crate::fs) place: u64,
     pub(in crate::fs) permissions: SentPermissions,
+    /// The kernel has seen this directory removed, and never uses that inode again.
+    pub(in crate::fs) is_dead: bool,
+    /// Rises when a restore brings such a directory back, so that the kernel makes a new inode.
+    generation: u32,
 }
 
 pub(in crate::fs) fn place_digest(parent: InodeId, name: &EntryName) -> u64 {
@@ -115,6 +119,13 @@ impl ZabFs {
         Entry { attr_valid: self.attr_timeout(&entry.attr), ..entry }
     }
 
+    /// The kernel is about to hear that it has removed or replaced this inode.
+    pub(in crate::fs) fn note_removed(&self, inode: Option<InodeId>) {
+        if let Some(inode) = inode {
+            self.names.lending.amend(self.node_id(inode), |given| given.is_dead = true);
+        }
+    }
+
     /// As [`entry`](Self::entry) for a new name. Its attributes get no timeout: the kernel would take them even if they
     /// are invalidated before it consumes the reply.
     pub(in crate::fs) fn made(&self, mut attr: Attr, name: Option<(InodeId, &EntryName)>) -> Entry {
@@ -130,6 +141,10 @@ impl ZabFs {
             _ => given.permissions.offer(Permissions::of(&attr)),
         }
         given.lookups += 1;
+        if name.is_some() && std::mem::take(&mut given.is_dead) && attr.kind == FileKind::Directory {
+            given.generation += 1;
+        }
+        let generation = given.generation.into();
         name.into_iter().for_each(|(parent, name)| given.place = place_digest(parent, name));
         drop(all);
         if let Some((parent, name)) = name {
@@ -143,7 +158,7 @@ impl ZabFs {
             Some((parent, name)) => self.meta.lend_name(os::boottime(), parent, name, attr.inode),
             None => UNCACHED,
         };
-        Entry { node, generation: 0, attr, entry_valid, attr_valid: UNCACHED }
+        Entry { node, generation, attr, entry_valid, attr_valid: UNCACHED }
     }
 
     /// For how long the kernel may use these attributes, in a reply that follows without a wait.

@@ -1,13 +1,19 @@
 //! Reading snapshots by inode number, for commands. Programs read them by path, below `.snap`.
 
+mod writer;
+
+#[doc(hidden)]
+pub use writer::ChunkWriter;
+
 use crate::backoff::Backoff;
 use crate::data::{DataClient, DataFailure};
-use crate::meta::MetaFailure;
+use crate::meta::{MetaClient, MetaFailure};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
 use protocol::data_call::{Findings, Question};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::ranges::Stored;
+use protocol::snapshot::restore::LIVE;
 use protocol::snapshot::{Reply, Request};
 use protocol::{Errno, FileView, InodeId, Layout, mutant};
 use std::ops::Range;
@@ -27,6 +33,11 @@ impl SnapshotReader {
     /// A reader in the session of this client.
     pub fn new(data: Rc<DataClient>) -> Self {
         Self(data)
+    }
+
+    /// Its session.
+    pub fn meta(&self) -> &Rc<MetaClient> {
+        self.0.meta()
     }
 
     /// Asks the metadata leader.
@@ -108,7 +119,9 @@ impl SnapshotReader {
         let found = self
             .confirmed(snapshot, async || self.0.survey_at((snapshot, view), bytes.clone(), question).await)
             .await?;
-        if let Question::Differences(other) = question {
+        if let Question::Differences(other) = question
+            && *other != LIVE
+        {
             self.ask(Request::Confirm(*other)).await?;
         }
         Ok(found)
