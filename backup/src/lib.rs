@@ -11,13 +11,19 @@
 //! | `receive` | steps applied to a local directory, which can be interrupted |
 //! | [`mirror`] | a local directory brought up to date from any state |
 //! | `verify` | steps compared with a local directory |
+//! | `properties` | the state that POSIX has no place for, as an extended attribute |
+//! | [`restore`] | a tree of the cluster put back as a snapshot has it |
+//! | [`import`] | a mirror brought into a cluster |
 
 mod changes;
 mod diff;
+pub mod import;
 mod local;
 pub mod mirror;
 mod plan;
+mod properties;
 mod receive;
+pub mod restore;
 mod send;
 mod source;
 pub mod step;

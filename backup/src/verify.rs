@@ -3,6 +3,7 @@
 use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, is_local_xattr};
 use crate::step::{Attributes, Node, Step, TreePath};
 use anyhow::{Result, bail, ensure};
+use protocol::snapshot::PROPERTIES_XATTR;
 use protocol::text::escape;
 use rustix::fs::{self, FileType, OFlags, SeekFrom};
 use rustix::io::Errno;
@@ -124,7 +125,10 @@ impl Verifier {
         let counts =
             |name: &[u8]| !is_local_xattr(name, &self.path) && (is_root || name.starts_with(b"user."));
         let mut names: BTreeSet<_> = file.xattr_names()?.into_iter().collect();
-        names.extend(wanted.xattrs.iter().map(|(name, _)| name.to_vec()));
+        // A target that cannot store properties is warned of when it is written.
+        names.extend(
+            wanted.xattrs.iter().map(|(name, _)| name.to_vec()).filter(|name| name != PROPERTIES_XATTR),
+        );
         for name in names.iter().filter(|name| counts(name)) {
             let value = wanted.xattrs.iter().find(|(wanted, _)| wanted == name).map(|(_, value)| &value[..]);
             ensure!(file.xattr(name)?.as_deref() == value, "its extended attribute {} differs", escape(name));

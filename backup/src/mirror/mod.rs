@@ -12,7 +12,9 @@
 //! | `copier` | replacing files, each in one step |
 //! | `files` | comparing and writing the contents of one file |
 //! | `scratch` | the files that wait for their names |
+//! | `backfill` | the properties of files that an older release has written |
 
+mod backfill;
 mod copier;
 mod files;
 mod inspect;
@@ -21,7 +23,7 @@ mod scratch;
 mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
-mod verdict;
+pub(crate) mod verdict;
 
 use crate::receive::state;
 use crate::source::{self, Source, is_fatal};
@@ -142,6 +144,17 @@ impl Run<'_> {
             );
             ensure!(self.is_same_directory(&has).await?, "the target is a mirror of another directory");
         }
+        let (_, is_sure) = self.source.properties(goal.snapshot.id, goal.snapshot.directory).await?;
+        let lacks_none = *self.receiver.holding() == Holding::Nothing
+            || state::has_properties(&self.receiver.applier.tree.top)?;
+        self.receiver.has_properties = is_sure && lacks_none;
+        self.copy().await?;
+        if is_sure && !lacks_none { backfill::run(&mut self).await } else { Ok(()) }
+    }
+
+    async fn copy(&mut self) -> Result<()> {
+        let goal = self.goal;
+        self.receiver.overwrite_edits(goal.repair);
         let completed = self.receiver.complete();
         self.recover(completed)?;
         if let Some(lost) =
@@ -163,14 +176,14 @@ impl Run<'_> {
             }
             Holding::Mixed(mixed) if mixed.older.len() >= MIXED_MAX && !goal.repair => {
                 (self.report)(Event::Resuming);
-                reconcile::run(&mut self, &mixed.newest).await.map(|_| false)?
+                reconcile::run(self, &mixed.newest).await.map(|_| false)?
             }
             _ => false,
         };
         if is_done {
             return Ok(());
         }
-        let skipped = reconcile::run(&mut self, &goal.snapshot).await?;
+        let skipped = reconcile::run(self, &goal.snapshot).await?;
         let count = skipped.len();
         skipped.into_iter().for_each(|(path, cause)| (self.report)(Event::Skipped(path, cause)));
         ensure!(

@@ -27,7 +27,7 @@ pub(super) fn kind(found: &Stat) -> Option<FileKind> {
     FileKind::from_mode(found.st_mode)
 }
 
-pub(super) fn has_time(found: &Stat, time: Timestamp) -> bool {
+pub(crate) fn has_time(found: &Stat, time: Timestamp) -> bool {
     let nanoseconds = |seconds: i64, part: i128| i128::from(seconds) * 1_000_000_000 + part;
     let stored = nanoseconds(found.st_mtime, found.st_mtime_nsec.into());
     let unit = TIME_UNITS.into_iter().find(|unit| stored % unit == 0).unwrap_or(1);

@@ -8,6 +8,7 @@
 
 pub(crate) mod apply;
 mod disk;
+mod edits;
 mod log;
 pub(crate) mod patch;
 pub(crate) mod staging;
@@ -20,6 +21,7 @@ use crate::step::{Attributes, Label, Phase, Position, Step, Transfer, TreePath};
 use anyhow::{Context as _, Result, bail, ensure};
 use apply::Applier;
 pub use apply::Losses;
+use edits::Edits;
 use patch::Patch;
 use protocol::mutant;
 use protocol::text::escape_path;
@@ -53,6 +55,9 @@ pub struct Receiver {
     holding: Holding,
     strategy: Strategy,
     running: Option<Running>,
+    /// What the next mark says about properties.
+    pub(crate) has_properties: bool,
+    overwrites_edits: bool,
 }
 
 struct Running {
@@ -71,6 +76,11 @@ impl Running {
     fn new(transfer: Transfer, durable: Position, staging: Option<Staging>) -> Self {
         Self { transfer, durable, item: None, unsynced_bytes: 0, attributes: None, staging }
     }
+}
+
+/// Whether an incomplete target has all of its steps.
+pub(crate) fn can_complete(top: &crate::local::Handle) -> bool {
+    matches!(Checkpoint::committed(top), Ok(Some(_)))
 }
 
 impl Receiver {
@@ -93,7 +103,14 @@ impl Receiver {
             // A receiver was killed while it cleaned up. What it had staged would count as hard links.
             tree.top.remove(INCOMPLETE)?;
         }
-        Ok(Self { applier: Applier::new(tree)?, holding, strategy: Strategy::default(), running: None })
+        Ok(Self {
+            applier: Applier::new(tree)?,
+            holding,
+            strategy: Strategy::default(),
+            running: None,
+            has_properties: false,
+            overwrites_edits: false,
+        })
     }
 
     /// What the directory has.
@@ -111,11 +128,16 @@ impl Receiver {
         self.strategy = strategy;
     }
 
+    /// Sets whether [`Self::complete`] overwrites files that were edited after the interruption. Otherwise it fails there.
+    pub fn overwrite_edits(&mut self, overwrites: bool) {
+        self.overwrites_edits = overwrites;
+    }
+
     /// Completes an interrupted transfer, if the directory has all of its steps.
     pub fn complete(&mut self) -> Result<()> {
         match self.holding {
             Holding::Incomplete(_, position) => match Checkpoint::committed(&self.applier.tree.top)? {
-                Some(log) => self.replay(&log, position).and_then(|()| self.finish()),
+                Some(log) => self.replay(&log, position, !self.overwrites_edits).and_then(|()| self.finish()),
                 None => Ok(()),
             },
             Holding::Mixed(_) => Patch::complete(&mut self.applier),
@@ -234,12 +256,18 @@ impl Receiver {
         let start = Position::new(Phase::Keep, 0);
         let log = staging.commit(&mut self.applier, start, is_whole).context("cannot stage the changes")?;
         self.holding = Holding::Incomplete(log.transfer.clone(), start);
-        self.replay(&log, start)
+        self.replay(&log, start, false)
     }
 
-    fn replay(&mut self, log: &Checkpoint, from: Position) -> Result<()> {
+    fn replay(&mut self, log: &Checkpoint, from: Position, keeps_edits: bool) -> Result<()> {
+        let mut edits = Edits::new(&self.applier.tree.top, log, from, keeps_edits)?;
         self.running = Some(Running::new(log.transfer.clone(), from, None));
         log.replay(&self.applier.tree.top.clone(), |step, is_replaced| {
+            if let Err(edit) = edits.admit(&mut self.applier.tree, &step) {
+                // The edit must not pass for a file that this run has left half changed.
+                self.running = None;
+                return Err(edit);
+            }
             // The rename replaces it, so that the name always has a whole file.
             let is_spared = is_replaced && step == Step::Remove && !self.is_at_directory();
             if is_spared { Ok(()) } else { self.apply(step) }
@@ -282,7 +310,7 @@ impl Receiver {
     }
 
     pub(crate) fn record(&mut self, holding: Holding) -> Result<()> {
-        state::write(&mut self.applier, &holding)?;
+        state::write(&mut self.applier, &holding, self.has_properties)?;
         self.holding = holding;
         Ok(())
     }
@@ -301,8 +329,7 @@ impl Receiver {
     /// Whether a redo log that has failed with this error is the only way to whole files without the cluster.
     pub(crate) fn needs_log(&self, error: &anyhow::Error) -> bool {
         let is_half_done = is_full(error) || self.applier.is_writing() || self.applier.disk.has_failed;
-        matches!(self.holding, Holding::Mixed(_))
-            || (is_half_done && matches!(Checkpoint::committed(&self.applier.tree.top), Ok(Some(_))))
+        matches!(self.holding, Holding::Mixed(_)) || (is_half_done && can_complete(&self.applier.tree.top))
     }
 
     /// Gives up a transfer that has failed. Returns the file that it may have left half changed.

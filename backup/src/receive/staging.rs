@@ -17,7 +17,7 @@ use std::fs::File;
 
 const CHECKPOINT: &[u8] = b"checkpoint";
 /// A checkpoint whose log reaches the end of the transfer.
-const COMMIT: &[u8] = b"commit";
+pub(super) const COMMIT: &[u8] = b"commit";
 /// New files have numbers from here on. Lower ones are the inode numbers of files that move.
 pub(crate) const FIRST_NEW: u64 = 1 << 63;
 /// Free space that is left for records and buffers.
@@ -65,7 +65,7 @@ impl Checkpoint {
         state::read_record(&top.child(INCOMPLETE)?, COMMIT)
     }
 
-    fn steps(&self, directory: &Handle, mut take: impl FnMut(Step) -> Result<()>) -> Result<()> {
+    pub(super) fn steps(&self, directory: &Handle, mut take: impl FnMut(Step) -> Result<()>) -> Result<()> {
         (0..self.segments).try_for_each(|number| Log::read(directory, &segment(number), &mut take))
     }
 

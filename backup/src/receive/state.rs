@@ -144,7 +144,7 @@ fn is_empty(top: &Handle) -> Result<bool> {
     Ok(top.names()?.iter().all(|name| name == LOST_AND_FOUND || RESERVED.contains(&&name[..])))
 }
 
-pub(super) fn read(top: &Handle) -> Result<Holding> {
+pub(crate) fn read(top: &Handle) -> Result<Holding> {
     if let Some(journal) =
         top.find(INCOMPLETE)?.map(|staging| read_file(&staging, JOURNAL)).transpose()?.flatten()
     {
@@ -174,6 +174,12 @@ pub(crate) fn read_mark(top: &Handle) -> Result<Option<(Label, bool)>> {
     mark.map(|mark| decode(VERSION, &mark))
         .transpose()
         .context("cannot read the mark that says which snapshot it holds")
+}
+
+/// Whether the mark says that every file has its properties. Older releases neither read nor write that field.
+pub(crate) fn has_properties(top: &Handle) -> Result<bool> {
+    let mark = read_file(top, MARK_FILE)?.or(top.xattr(MARK_XATTR)?).unwrap_or_default();
+    Ok(matches!(decode::<(Label, bool, bool)>(VERSION, &mark), Ok((.., true))))
 }
 
 pub(super) fn read_record<T: DeserializeOwned>(directory: &Handle, name: &[u8]) -> Result<Option<T>> {
@@ -229,11 +235,15 @@ pub(crate) fn reserve(top: &Handle) {
 }
 
 /// Records what the target has, once that is on stable storage.
-pub(super) fn write(Applier { tree, disk, .. }: &mut Applier, holding: &Holding) -> Result<()> {
+pub(super) fn write(
+    Applier { tree, disk, .. }: &mut Applier,
+    holding: &Holding,
+    has_properties: bool,
+) -> Result<()> {
     let journal = match holding {
         Holding::Nothing => unreachable!("no transfer leads to an unmarked target"),
         Holding::Snapshot(label) => {
-            return write_mark(&tree.top, disk, label).context("cannot mark the target");
+            return write_mark(&tree.top, disk, label, has_properties).context("cannot mark the target");
         }
         Holding::Incomplete(transfer, position) => encode(VERSION, &(transfer, position))?,
         Holding::Mixed(mixed) => encode(MIXED_VERSION, mixed)?,
@@ -246,8 +256,9 @@ pub(super) fn write(Applier { tree, disk, .. }: &mut Applier, holding: &Holding)
     write().context("cannot write the journal")
 }
 
-fn write_mark(top: &Handle, disk: &mut Disk, label: &Label) -> Result<()> {
-    let (mark, scratch) = (encode(VERSION, &(label, is_empty(top)?))?, top.subdirectory(INCOMPLETE)?);
+fn write_mark(top: &Handle, disk: &mut Disk, label: &Label, has_properties: bool) -> Result<()> {
+    let (mark, scratch) =
+        (encode(VERSION, &(label, is_empty(top)?, has_properties))?, top.subdirectory(INCOMPLETE)?);
     disk.sync()?;
     if top.find(MARK_FILE)?.is_some()
         || fs::fsetxattr(&top.0, MARK_XATTR, &mark, XattrFlags::empty()).is_err()

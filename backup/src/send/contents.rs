@@ -72,17 +72,22 @@ impl Contents {
     }
 
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Range<u64>> {
-        self.data.iter().flat_map(|span| {
-            let piece = |index: u64| {
-                span.start.max(index * PIECE_BYTES)..span.end.min((index + 1).saturating_mul(PIECE_BYTES))
-            };
-            (span.start / PIECE_BYTES..span.end.div_ceil(PIECE_BYTES)).map(piece)
-        })
+        pieces(&self.data)
     }
 
     pub(crate) async fn read(&self, source: &Source, piece: Range<u64>) -> Result<Step> {
         Ok(Step::Write { offset: piece.start, bytes: source.read(self.snapshot, &self.view, piece).await? })
     }
+}
+
+/// Cuts ranges at the multiples of [`PIECE_BYTES`].
+pub(crate) fn pieces(ranges: &RangeSet<u64>) -> impl Iterator<Item = Range<u64>> {
+    ranges.iter().flat_map(|span| {
+        let piece = |index: u64| {
+            span.start.max(index * PIECE_BYTES)..span.end.min((index + 1).saturating_mul(PIECE_BYTES))
+        };
+        (span.start / PIECE_BYTES..span.end.div_ceil(PIECE_BYTES)).map(piece)
+    })
 }
 
 /// The length of the beginning in which only writes and punches have changed a file since the snapshot `id`, which has it as

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use fs_client::meta::MetaFailure;
 use protocol::data_call::Question;
 use protocol::meta::{DirEntry, MetaReply, ReadOp};
-use protocol::snapshot::{DESCRIBED_MAX, Described, Reply, Request};
+use protocol::snapshot::{DESCRIBED_MAX, Described, Property, Reply, Request};
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId};
 use rangemap::RangeSet;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 /// Questions that are under way at once.
 pub(crate) const PARALLEL: usize = 16;
-const WRONG_KIND: &str = "the metadata leader gave an answer of the wrong kind";
+pub(crate) const WRONG_KIND: &str = "the metadata leader gave an answer of the wrong kind";
 
 fn explain(failure: MetaFailure) -> anyhow::Error {
     match failure {
@@ -129,7 +129,17 @@ impl Source {
             let value = self.bytes(snapshot, ReadOp::Getxattr { inode, name: name.clone() }).await?;
             all.push((name.into(), value));
         }
+        crate::properties::add(&mut all, &self.properties(snapshot, inode).await?.0);
         Ok(all)
+    }
+
+    /// With whether the snapshot is new enough to be sure of them.
+    pub(crate) async fn properties(&self, snapshot: u64, inode: InodeId) -> Result<(Vec<Property>, bool)> {
+        match self.ask(Request::Properties { snapshot, inode }).await? {
+            Reply::Properties(all, is_sure) => Ok((all, is_sure)),
+            Reply::NeedsUpgrade => Ok((Vec::new(), false)),
+            _ => bail!(WRONG_KIND),
+        }
     }
 
     pub(crate) async fn view(&self, snapshot: u64, inode: InodeId) -> Result<Rc<FileView>> {

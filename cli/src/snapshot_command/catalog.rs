@@ -8,7 +8,7 @@ use fs_client::data::DataClient;
 use fs_client::meta::znodes::Znodes;
 use fs_client::meta::{MetaClient, MetaFailure};
 use fs_client::snapshot::SnapshotReader;
-use protocol::identity::ClusterId;
+use protocol::identity::{ClusterId, Role};
 use protocol::snapshot::{Holder, Reply, Request, Retention, Schedule, Snapshot, State};
 use protocol::text::{escape, escape_path};
 use protocol::transport::Endpoint;
@@ -32,6 +32,8 @@ pub(super) struct Catalog {
     pub(super) meta: Rc<MetaClient>,
     pub(super) reader: SnapshotReader,
     pub(super) cluster: ClusterId,
+    pub(super) znodes: Znodes,
+    pub(super) is_administrator: bool,
 }
 
 /// The time in UTC, as a part of a name.
@@ -46,6 +48,8 @@ impl Catalog {
             meta: znodes.session().clone(),
             reader: SnapshotReader::new(data),
             cluster: endpoint.identity().me().cluster,
+            znodes: znodes.clone(),
+            is_administrator: endpoint.identity().me().role == Role::Admin,
         }
     }
 

@@ -8,8 +8,10 @@
 //! | `receive` | `receive` |
 //! | `mirror` | `mirror` and `mirrors` |
 //! | `restore` | `restore` |
+//! | `import` | `import` |
 
 mod catalog;
+mod import;
 mod mirror;
 mod receive;
 mod report;
@@ -21,6 +23,7 @@ use crate::znode_session::{INTERRUPTED, until_signal, with_session};
 use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use clap::{Args, Subcommand};
+use fs_client::client::{CacheMode, Client, Credentials};
 use protocol::snapshot::{Holder, Retention};
 use protocol::text::escape;
 use std::ffi::OsString;
@@ -47,9 +50,10 @@ pub(crate) enum SnapshotCommand {
     Diff(With<Diff>),
     /// Show how much space deleting some snapshots would free
     Usage(With<Usage>),
-    /// Put a directory, or a path in it, back as a snapshot has it; stop its writers first
+    /// Put a directory, or a path in it, back as a snapshot has it
     ///
-    /// What it replaces is kept in a new snapshot, before-restore-TIME.
+    /// It first checks space, quotas, flags, locks and writers. What it replaces is kept in a new snapshot,
+    /// before-restore-TIME. The same command continues an interrupted run.
     Restore(With<restore::Restore>),
     /// Write a snapshot, or its changes since another, to standard output
     Send(With<transfer::Send>),
@@ -61,6 +65,8 @@ pub(crate) enum SnapshotCommand {
     Mirror(With<mirror::Mirror>),
     /// List the mirrors with their last successes
     Mirrors(With<mirror::Mirrors>),
+    /// Bring a mirror into this cluster, with its znodes, S3 headers, quotas, pools and flags
+    Import(With<import::Import>),
 }
 
 /// A command's own arguments, and the cluster.
@@ -167,6 +173,9 @@ impl SnapshotCommand {
             Self::Restore(command) => {
                 command.run(async |own, catalog| own.run(catalog, &command.client).await)
             }
+            Self::Import(command) => {
+                command.run(async |own, catalog| own.run(catalog, &command.client).await)
+            }
             Self::Send(command) => command.run(transfer::Send::run),
             Self::Receive(command) => command.run(),
             Self::Mirror(command) => command.run(mirror::Mirror::run),
@@ -187,6 +196,15 @@ impl<T: Args> With<T> {
             until_signal(body(&self.own, &Catalog::new(znodes, endpoint))).await.context(INTERRUPTED)?
         })
     }
+}
+
+/// A client of the library that acts as root.
+async fn connect(arguments: &ClientArguments, name: &str) -> Result<Client> {
+    let builder = Client::builder(arguments.directory().unwrap_or_default()).servers(&arguments.metadata);
+    let builder = builder
+        .identity(arguments.resolve(&["admin", "client"])?.identity)
+        .credentials(Credentials::new(0, 0));
+    Ok(builder.cache(CacheMode::Full).name(name).connect().await?)
 }
 
 impl Named {

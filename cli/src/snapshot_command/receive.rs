@@ -28,6 +28,9 @@ pub(crate) struct Receive {
     /// Read no input, and complete an interrupted target from what it has staged
     #[arg(long, conflicts_with = "check")]
     finish: bool,
+    /// With --finish: overwrite files that were changed in the target after the interruption
+    #[arg(long, requires = "finish")]
+    repair: bool,
     /// Do not stage the changes first; that needs less space, but an interrupted target needs the stream again
     #[arg(long, conflicts_with_all = ["check", "finish"])]
     in_place: bool,
@@ -41,7 +44,7 @@ impl Receive {
     pub(super) fn run(&self) -> Result<()> {
         allow_deep_trees();
         if let Some(target) = self.target.as_ref().filter(|_| self.finish) {
-            return finish(target);
+            return finish(target, self.repair);
         }
         ensure!(
             !io::stdin().is_terminal(),
@@ -120,10 +123,11 @@ impl Receive {
     }
 }
 
-fn finish(target: &Path) -> Result<()> {
+fn finish(target: &Path, repair: bool) -> Result<()> {
     let shown = escape_path(target);
     ensure!(target.is_dir(), "{shown} is no directory");
     let mut receiver = Receiver::open(target)?;
+    receiver.overwrite_edits(repair);
     receiver.complete()?;
     warn_of(receiver.losses());
     match receiver.holding() {

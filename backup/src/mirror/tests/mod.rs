@@ -389,3 +389,30 @@ fn a_copy_of_the_target_by_hard_links_keeps_its_contents() {
     site.succeed();
     assert_eq!(copy.text("one"), "old");
 }
+
+#[test]
+fn an_edit_after_an_interruption_stays() {
+    let mut refusals = 0;
+    for path in ["one", "two", "d/three", "d/added", "new"] {
+        for steps in 0.. {
+            let mut site = Site::small();
+            site.live.write("one", b"patched");
+            ["two", "new"].into_iter().for_each(|path| site.live.create(path, File, b"new"));
+            site.live.remove("d");
+            site.faults.steps_left = Some(steps);
+            if site.run(|_| ()).is_some() {
+                break;
+            }
+            if let Ok(note) = fs::File::open(site.path(".zabfs-incomplete/patching")) {
+                note.set_modified(std::time::SystemTime::now() - std::time::Duration::from_secs(10)).unwrap();
+            }
+            if fs::write(site.path(path), "edit").is_ok() {
+                refusals += u32::from(site.open().0.complete().is_err());
+                assert!(site.run(|_| ()).unwrap().is_err(), "{path} after {steps} steps");
+                assert_eq!(site.text(path), "edit", "{path} after {steps} steps");
+                assert_eq!(site.run(|goal| goal.repair = true), Some(Ok(())));
+            }
+        }
+    }
+    assert!(refusals > 0);
+}

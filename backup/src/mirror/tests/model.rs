@@ -263,6 +263,7 @@ impl Backend for Cluster {
                 MetaReply::View(FileView { attr: at(snapshot).describe(inode).unwrap().attr, ..blank() })
                     .into(),
             ),
+            Request::Properties { .. } => Reply::Properties(Vec::new(), true),
             other => panic!("{other:?}"),
         };
         Box::pin(async { Ok(reply) })

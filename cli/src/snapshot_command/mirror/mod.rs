@@ -60,17 +60,21 @@ impl Mirror {
             );
         }
         let place = Place::of(&self.target)?;
-        let opened = self.open(place.has_succeeded(catalog).await?)?;
-        let prefix = prefix(&self.target)?;
         let mut snapshots = catalog.all().await?;
         snapshots.retain(|old| old.state == State::Ready && old.path == path);
+        let opened = self.open(place.has_succeeded(catalog, &snapshots).await?)?;
+        let prefix = prefix(&self.target)?;
         let available: Vec<_> =
             snapshots.iter().filter(|old| !old.is_suspect).map(|old| catalog.label(old)).collect();
         let begin = MirrorChange::Begin { directory, late_after: self.late_after };
         // A mirror that never succeeds becomes late too. A mistaken run must not change another directory's record.
-        if opened.snapshots().iter().all(|has| (has.cluster, has.directory) == (catalog.cluster, directory)) {
-            place.change(catalog, begin.clone()).await?;
-        }
+        let is_own =
+            opened.snapshots().iter().all(|has| (has.cluster, has.directory) == (catalog.cluster, directory));
+        let suffix = if is_own && !place.change(catalog, begin.clone()).await? {
+            place.suffix()
+        } else {
+            String::new()
+        };
         // A target that has received a stream needs a snapshot that no mirror holds.
         let needed = opened.snapshots();
         for base in snapshots.iter().filter(|old| {
@@ -80,7 +84,8 @@ impl Mirror {
         }
         snapshots.retain(|old| old.name.as_bytes().starts_with(prefix.as_bytes()));
         delete_unused(catalog, &mut snapshots, &opened).await;
-        let new = catalog.take(&self.directory, format!("{prefix}{}", now()).as_bytes(), true).await?;
+        let new =
+            catalog.take(&self.directory, format!("{prefix}{}{suffix}", now()).as_bytes(), true).await?;
         let mut goal = Goal::new(catalog.label(&new), available);
         goal.repair = self.repair;
         let (opened, updated) = opened.update_on_thread(catalog.reader.clone(), goal, reporter()).await?;
@@ -93,7 +98,7 @@ impl Mirror {
             self.verify(catalog, &new).await?;
         }
         place.change(catalog, begin).await?;
-        place.change(catalog, MirrorChange::Succeed).await
+        place.change(catalog, MirrorChange::Succeed).await.map(drop)
     }
 
     /// Refuses an unmarked directory where a mirror `was_here`: that is what an unmounted disk leaves.

@@ -6,7 +6,7 @@ use crate::snapshot_command::report::{print_table, time};
 use crate::tree_command::with_path;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use protocol::snapshot::{Mirror, MirrorChange, Reply, Request};
+use protocol::snapshot::{Mirror, MirrorChange, Reply, Request, Snapshot};
 use protocol::text::{escape, escape_word};
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -45,18 +45,28 @@ impl Place {
     }
 
     /// Whether a mirror has succeeded at this path on any host. A host's name can change, as that of a container does.
-    pub(super) async fn has_succeeded(&self, catalog: &Catalog) -> Result<bool> {
-        let path = |place: &[u8]| place.splitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
-        Ok(all(catalog)
-            .await?
-            .iter()
-            .any(|mirror| path(&mirror.place) == path(&self.0) && mirror.succeeded.is_some()))
+    pub(super) async fn has_succeeded(&self, catalog: &Catalog, snapshots: &[Snapshot]) -> Result<bool> {
+        let is_here =
+            |mirror: &Mirror| path_of(&mirror.place) == path_of(&self.0) && mirror.succeeded.is_some();
+        let suffix = self.suffix();
+        Ok(snapshots.iter().any(|snapshot| snapshot.name.as_bytes().ends_with(suffix.as_bytes()))
+            || all(catalog).await?.iter().any(is_here))
     }
 
-    pub(super) async fn change(&self, catalog: &Catalog, change: MirrorChange) -> Result<()> {
-        let changed = catalog.meta.snapshot(Request::ChangeMirror { place: self.0.clone(), change }).await;
-        changed.map(drop).context("cannot record the mirror in the cluster")
+    /// While the cluster keeps no records, the names of a mirror's snapshots end with this.
+    pub(super) fn suffix(&self) -> String {
+        format!("-at-{:08x}", protocol::crc32c::crc32c(path_of(&self.0)))
     }
+
+    /// Returns whether the cluster keeps records.
+    pub(super) async fn change(&self, catalog: &Catalog, change: MirrorChange) -> Result<bool> {
+        let changed = catalog.meta.snapshot(Request::ChangeMirror { place: self.0.clone(), change }).await;
+        changed.map(|reply| reply != Reply::NeedsUpgrade).context("cannot record the mirror in the cluster")
+    }
+}
+
+fn path_of(place: &[u8]) -> &[u8] {
+    place.splitn(2, |byte| *byte == b'/').nth(1).unwrap_or_default()
 }
 
 async fn all(catalog: &Catalog) -> Result<Vec<Mirror>> {

@@ -1,35 +1,28 @@
 //! `zabfs snapshot restore`.
-//!
-//! A whole directory gets the steps from a new snapshot back to the old one, so only what differs is touched. Anything else is
-//! copied beside its place, and then takes it in one step.
 
-mod rules;
-mod target;
+mod host;
+mod older;
 
-use super::Named;
-use super::catalog::{Catalog, now};
-use super::transfer::show;
+use super::catalog::Catalog;
+use super::{Named, connect};
 use crate::admin::WRONG_KIND;
 use crate::client_arguments::ClientArguments;
-use crate::progress::Progress;
 use crate::tree_command::path;
-use anyhow::{Context as _, Result, bail, ensure};
-use backup::Diff;
-use backup::step::{Position, TreePath};
+use anyhow::{Context as _, Result, ensure};
+use backup::restore::{Host as _, Options, Refusal};
 use clap::Args;
 use fs_client::client::path::descend;
-use fs_client::client::{CacheMode, Client, Credentials, Rename};
 use fs_client::meta::MetaFailure;
+use host::Host;
 use protocol::coordination::watch::{is_within, join, normalize};
 use protocol::meta::{MetaReply, ReadOp};
-use protocol::snapshot::{Holder, Snapshot};
+use protocol::snapshot::Snapshot;
 use protocol::text::{escape, escape_path};
+use protocol::version::SAFE_BACKUPS;
 use protocol::{EntryName, Errno, InodeId};
-use rules::Rules;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use target::Target;
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
@@ -40,10 +33,26 @@ pub(crate) struct Restore {
     /// Make a copy under this new path in the file system instead
     #[arg(long, value_name = "NEW")]
     to: Option<PathBuf>,
+    /// Only check, and list what would be added (+), removed (-), moved back (R) and modified (M)
+    #[arg(long)]
+    dry_run: bool,
+    /// Also change files that are locked or being written
+    #[arg(long)]
+    force: bool,
+    /// Take no snapshot first; that needs less space, but what is overwritten is gone
+    #[arg(long, conflicts_with = "to")]
+    no_snapshot: bool,
 }
 
-fn as_path(bytes: &[u8]) -> &Path {
+pub(super) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
+}
+
+fn names(path: &[u8]) -> Result<Vec<EntryName>> {
+    path.split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty())
+        .map(|name| Ok(EntryName::new(name)?))
+        .collect()
 }
 
 impl Restore {
@@ -63,27 +72,53 @@ impl Restore {
             Some(to) => path::in_tree(&catalog.meta, to).await?,
             None => source.clone(),
         };
-        // The hold outlasts a run that fails, because the next one needs the snapshot.
-        let (holder, replaces) = (Holder::Restore(inode), self.to.is_none());
-        let sets_flag = replaces && !catalog.hold(&snapshot, holder, true).await? && !snapshot.is_held;
-        if sets_flag {
-            catalog.set_held(&snapshot, true).await?;
+        let mut host = Host::new(catalog, (&snapshot, inode), &place, self.to.is_some()).await?;
+        let restore = async {
+            let Some(cause) = self.needs_library(catalog).await else {
+                let options = self.options(&snapshot, [&source, &place], host.safety())?;
+                return backup::restore::run(catalog.reader.clone(), &options, &mut host).await;
+            };
+            ensure!(!self.dry_run && !self.no_snapshot, "--dry-run and --no-snapshot do not work {cause}");
+            eprintln!(
+                "zabfs: warning: {cause}, nothing is checked first, and znodes' ACLs, S3 headers and flags are not restored"
+            );
+            host.prepare(false).await?;
+            let client = connect(arguments, "zabfs-restore").await?;
+            let restored = self.through_library(catalog, &client, (&snapshot, inode), &place).await;
+            restored.and(client.close().await.map_err(Into::into)).map(|()| 0)
+        };
+        let restored = restore.await;
+        let differences = restored.map_err(|error| explain(error, &place, host.has_begun))?;
+        if self.dry_run {
+            eprintln!("Entries that would change: {differences}. Nothing is in the way.");
+        } else {
+            host.finish().await?;
+            println!("{} is as in snapshot {}.", escape(&place), catalog.label(&snapshot));
         }
-        let builder = Client::builder(arguments.directory().unwrap_or_default()).servers(&arguments.metadata);
-        let builder = builder
-            .identity(arguments.resolve(&["admin", "client"])?.identity)
-            .credentials(Credentials::new(0, 0));
-        let client = builder.cache(CacheMode::Full).name("zabfs-restore").connect().await?;
-        let restored = self.restore(catalog, &client, (&snapshot, inode), &place).await;
-        let closed = client.close().await;
-        restored.and(Ok(closed?)).with_context(|| format!("cannot restore {}", escape(&source)))?;
-        if sets_flag {
-            catalog.set_held(&snapshot, false).await?;
-        } else if replaces {
-            catalog.hold(&snapshot, holder, false).await?;
-        }
-        println!("{} is as in snapshot {}.", escape(&place), catalog.label(&snapshot));
         Ok(())
+    }
+
+    /// Why the servers cannot do it.
+    async fn needs_library(&self, catalog: &Catalog) -> Option<&'static str> {
+        if catalog.meta.leader_version().await < SAFE_BACKUPS {
+            return Some("until the metadata leader is upgraded");
+        }
+        (self.to.is_some() && !catalog.is_administrator).then_some("without an administrator's certificate")
+    }
+
+    fn options(
+        &self,
+        snapshot: &Snapshot,
+        [source, place]: [&[u8]; 2],
+        safety: Option<u64>,
+    ) -> Result<Options> {
+        let mut options = Options::default();
+        (options.is_dry, options.is_unprotected) = (self.dry_run, self.no_snapshot);
+        let job = &mut options.job;
+        (job.snapshot, job.source, job.place) =
+            (snapshot.id, names(&source[snapshot.path.len()..])?, names(place)?);
+        (job.is_copy, job.force, job.safety) = (self.to.is_some(), self.force, safety);
+        Ok(options)
     }
 
     /// The path in the file system of what is restored, and its inode in the snapshot.
@@ -111,68 +146,15 @@ impl Restore {
             .with_context(|| format!("snapshot {} has no {}", catalog.label(snapshot), escape(&path)))?;
         Ok((path, inode))
     }
-
-    async fn restore(
-        &self,
-        catalog: &Catalog,
-        client: &Client,
-        (snapshot, inode): (&Snapshot, InodeId),
-        place: &[u8],
-    ) -> Result<()> {
-        let existing = match client.symlink_metadata(as_path(place)).await {
-            Err(error) if error.errno() == libc::ENOENT => None,
-            found => Some(found?),
-        };
-        if existing.is_some() && self.to.is_some() {
-            bail!("{} exists already", escape(place));
-        }
-        let (staging, mut safety) = (format!(".zabfs-restore-{}", now()), None);
-        if existing.is_some() {
-            let taken = catalog
-                .take(as_path(&snapshot.path), format!("before-restore-{}", now()).as_bytes(), false)
-                .await?;
-            println!("Snapshot {} keeps what is there now.", catalog.label(&taken));
-            safety = Some(taken);
-        }
-        let rules = Rules::below(catalog, place).await?;
-        if let Some(safety) = safety.filter(|safety| safety.directory == inode) {
-            let diff = Diff::gather(catalog.reader.clone(), inode, Some(safety.id), snapshot.id).await?;
-            let target = Target::new(client.open_dir(as_path(place)).await?, staging, rules.quota_inodes());
-            let applied = apply(&diff, target, TreePath::default()).await;
-            return applied.context("the directory may be partly restored; the same command finishes it");
-        }
-        let (above, name) = path::split(place).context("it is the root directory")?;
-        // Links are not followed: another user may have put one where a directory was.
-        if let Err(MetaFailure::Errno(Errno::ENOENT)) = path::directory_at(&catalog.meta, above).await {
-            client.create_dir_all(as_path(above)).await?;
-        }
-        let directory = path::directory_at(&catalog.meta, above)
-            .await
-            .with_context(|| format!("{} is no directory", escape(above)))?;
-        let parent = client.open_dir(as_path(above)).await?;
-        ensure!(parent.metadata(".").await?.ino() == directory.0, "{} was replaced meanwhile", escape(above));
-        let diff = Diff::gather(catalog.reader.clone(), inode, None, snapshot.id).await?;
-        parent.create_dir_with_mode(&staging, 0o700).await?;
-        let (beside, copy) = (parent.open_dir(&staging).await?, TreePath(vec![EntryName::new("copy")?]));
-        let mode = if existing.is_some() { Rename::Exchange } else { Rename::NoReplace };
-        let copied = async {
-            apply(&diff, Target::new(beside.clone(), staging.clone(), Default::default()), copy).await?;
-            client.sync_all().await?;
-            beside.rename_with("copy", &parent, as_path(name), mode).await?;
-            rules.set_again(catalog).await
-        };
-        let copied = copied.await;
-        copied.and(parent.remove_dir_all(&staging).await.map_err(Into::into))
-    }
 }
 
-async fn apply(diff: &Diff, mut target: Target, place: TreePath) -> Result<()> {
-    let mut progress = Progress::on_stderr();
-    let emit = async |step, done| {
-        show(&mut progress, done, diff.work());
-        target.apply(step).await
-    };
-    let sent = diff.send(place, Position::default(), emit).await;
-    progress.clear();
-    sent
+/// Lists the obstacles, and says in which state the tree is.
+fn explain(error: anyhow::Error, place: &[u8], has_begun: bool) -> anyhow::Error {
+    if let Some(causes @ [_, _, ..]) = error.downcast_ref().map(Refusal::causes) {
+        causes.iter().for_each(|cause| eprintln!("zabfs: {cause}"));
+    }
+    error.context(match has_begun {
+        true => format!("{} may be partly restored; repeat the command once this is solved", escape(place)),
+        false => format!("cannot restore {}, and nothing has changed", escape(place)),
+    })
 }

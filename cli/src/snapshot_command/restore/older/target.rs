@@ -4,15 +4,14 @@
 
 use super::as_path;
 use anyhow::{Context as _, Result, bail, ensure};
-use backup::step::{Attributes, Node, Phase, Step, TreePath};
-use fs_client::client::{Dir, File, OpenOptions, Rename, SetAttributes, SetXattr};
-use protocol::{EntryName, Timestamp};
+use backup::import::{set_attributes, system_time};
+use backup::step::{Node, Phase, Step, TreePath};
+use fs_client::client::{Dir, File, OpenOptions, Rename, SetAttributes};
+use protocol::EntryName;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 pub(super) struct Target {
     top: Dir,
@@ -35,15 +34,6 @@ struct Staging {
     parent: Dir,
     /// That of the parent before.
     modified: SystemTime,
-}
-
-fn system_time(time: Timestamp) -> SystemTime {
-    let seconds = Duration::from_secs(time.seconds.unsigned_abs());
-    let whole =
-        if time.seconds < 0 { UNIX_EPOCH.checked_sub(seconds) } else { UNIX_EPOCH.checked_add(seconds) };
-    whole
-        .and_then(|whole| whole.checked_add(Duration::from_nanos(time.nanoseconds.into())))
-        .unwrap_or(UNIX_EPOCH)
 }
 
 impl Target {
@@ -127,11 +117,16 @@ impl Target {
             Step::Hole { offset, length } => {
                 self.file(&parent, name).await?.punch_hole(offset, length).await?
             }
-            Step::Attributes(attributes) => {
+            Step::Attributes(mut attributes) => {
                 if let Some(file) = self.file.take() {
                     file.close().await?;
                 }
-                set_attributes(&parent, name, attributes).await?;
+                attributes.take_properties();
+                if !set_attributes(&parent, name, &attributes).await? {
+                    eprintln!(
+                        "zabfs: warning: the extended attributes of the symbolic link {path} are not restored"
+                    );
+                }
             }
             other => bail!("this release cannot restore {other:?}"),
         }
@@ -190,33 +185,4 @@ impl Target {
         };
         Ok(self.file.insert(file))
     }
-}
-
-/// In this order, since a change of the owner drops capabilities and setuid, and an ACL changes the mode.
-async fn set_attributes(parent: &Dir, name: &Path, wanted: Attributes) -> Result<()> {
-    let found = parent.symlink_metadata(name).await?;
-    if (found.uid(), found.gid()) != (wanted.uid, wanted.gid) {
-        parent.set_symlink_attributes(name, SetAttributes::new().uid(wanted.uid).gid(wanted.gid)).await?;
-    }
-    let mut rest =
-        SetAttributes::new().accessed(system_time(wanted.atime)).modified(system_time(wanted.mtime));
-    if found.is_symlink() {
-        if !wanted.xattrs.is_empty() {
-            eprintln!(
-                "zabfs: warning: the extended attributes of the symbolic link {} are not restored",
-                protocol::text::escape_path(name)
-            );
-        }
-    } else {
-        for old in parent.list_xattrs(name).await? {
-            if wanted.xattrs.iter().all(|(wanted, _)| wanted != old.as_bytes()) {
-                parent.remove_xattr(name, old).await?;
-            }
-        }
-        for (key, value) in wanted.xattrs {
-            parent.set_xattr(name, OsStr::from_bytes(&key), value, SetXattr::Either).await?;
-        }
-        rest = rest.permissions(wanted.mode);
-    }
-    Ok(parent.set_symlink_attributes(name, rest).await?)
 }

@@ -1,0 +1,205 @@
+//! Bringing a mirror into a cluster, with the properties that it keeps. The mirror is only read.
+//!
+//! The new directory has a mark until all of it is there, so the same command can go on, and no other directory is written to.
+//!
+//! | module | job |
+//! |---|---|
+//! | this one | the check, and the mark |
+//! | `entry` | reading the mirror |
+//! | `abilities` | the properties that this cluster can take (pure) |
+//! | `copy` | the walk that writes the tree |
+//! | `file` | the contents and attributes of one inode |
+
+mod abilities;
+mod copy;
+mod entry;
+mod file;
+
+use crate::local::{MARK_FILE, Tree};
+use crate::receive::state;
+use crate::step::{Node, TreePath};
+use crate::{Holding, Work};
+use abilities::Abilities;
+use anyhow::{Context as _, Result, bail, ensure};
+use copy::Copier;
+use entry::Entry;
+pub use file::{set_attributes, system_time};
+use fs_client::client::{Client, SetXattr};
+use fs_client::meta::znodes::Znodes;
+use fs_client::status_text::bytes;
+use futures_util::future::LocalBoxFuture;
+use protocol::meta::PoolStatus;
+use protocol::text::{escape, escape_path};
+use protocol::znode::export::Step;
+use rustix::fs::{FlockOperation, flock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+/// Marks the top of an unfinished import. Its value names the mirror's snapshot.
+const MARK: &str = "trusted.zabfs.importing";
+const STATUS_PATIENCE: Duration = Duration::from_secs(30);
+
+/// What an import tells its user.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Event {
+    /// The work done so far, and all the work.
+    Progress(Work, Work),
+    /// Something that the mirror has is not brought back.
+    Omitted(TreePath, String),
+    /// A remark that does not make the import incomplete.
+    Notice(TreePath, &'static str),
+}
+
+/// Passes events on, and counts omissions.
+struct Reporter<'a> {
+    report: &'a mut dyn FnMut(Event),
+    omissions: u64,
+}
+
+impl Reporter<'_> {
+    fn omit(&mut self, path: &TreePath, cause: impl std::fmt::Display) {
+        self.omissions += 1;
+        (self.report)(Event::Omitted(path.clone(), format!("{cause:#}")));
+    }
+}
+
+/// Copies `mirror` durably to `place`, a normalized path that is missing or empty. `client` acts as root, and `znodes` is an
+/// administrator's session. Returns the size of the mirror, and the number of omissions.
+pub fn run<'a>(
+    (client, znodes): (&'a Client, &'a Znodes),
+    [mirror, place]: [&'a Path; 2],
+    is_dry: bool,
+    report: &'a mut dyn FnMut(Event),
+) -> LocalBoxFuture<'a, Result<(Work, u64)>> {
+    Box::pin(async move {
+        let (mut tree, mut reporter) = (Tree::open(mirror)?, Reporter { report, omissions: 0 });
+        let mark =
+            identify(&tree, &mut reporter).with_context(|| format!("cannot use {}", escape_path(mirror)))?;
+        let is_begun = is_begun(client, place, &mark).await?;
+        let pools = znodes
+            .session()
+            .cluster_status(STATUS_PATIENCE)
+            .await
+            .context("no metadata leader answers")?
+            .pools;
+        let abilities = Abilities::new(place, &pools, export_of(znodes).await?);
+        let survey = Survey::of(&mut tree, &abilities, &mut reporter).await?;
+        if !is_begun {
+            survey.check_space(&pools)?;
+        }
+        if !is_dry {
+            client.create_dir_all(place).await?;
+            let top = client.open_dir(place).await?;
+            if !is_begun {
+                top.set_xattr(".", MARK, mark, SetXattr::Either).await?;
+            }
+            let copied = Copier::new((client, znodes), &abilities, survey.work, &mut reporter)
+                .run(&mut tree, top)
+                .await;
+            copied.context("the import is incomplete; repeat the command once this is solved")?;
+        }
+        Ok((survey.work, reporter.omissions))
+    })
+}
+
+/// Keeps receivers out, and returns the value of the mark.
+fn identify(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
+    let is_busy =
+        flock(&tree.top.0, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK);
+    ensure!(!is_busy, "another process is receiving into it, or importing it");
+    let (holding, top) = (state::read(&tree.top)?, TreePath::default());
+    let snapshot = holding.snapshots().pop().context("it is empty: is its disk mounted?")?;
+    match holding {
+        Holding::Snapshot(_) => {}
+        Holding::Incomplete(..) if crate::receive::can_complete(&tree.top) => {
+            bail!("its last run was interrupted: 'zabfs snapshot receive --finish' completes it")
+        }
+        _ => reporter
+            .omit(&top, "the mirror's last run has failed, so some of its files are old, partial or missing"),
+    }
+    Ok(format!("{} {}", snapshot.cluster, snapshot.id))
+}
+
+/// Fails if the place has other files.
+async fn is_begun(client: &Client, place: &Path, mark: &str) -> Result<bool> {
+    let is_empty = match client.read_dir(place).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => true,
+        listing => listing?.next_entry().await?.is_none(),
+    };
+    ensure!(
+        is_empty || client.xattr(place, MARK).await.is_ok_and(|found| found == mark.as_bytes()),
+        "{} is not empty",
+        escape_path(place)
+    );
+    Ok(!is_empty)
+}
+
+async fn export_of(znodes: &Znodes) -> Result<Option<Vec<u8>>> {
+    let Some(export) = znodes.export(Step::Show).await? else { return Ok(None) };
+    Ok(znodes.session().totals(export.directory).await?.path)
+}
+
+/// One walk of the mirror before the first change. It names what the cluster cannot take.
+#[derive(Default)]
+struct Survey {
+    work: Work,
+    /// The stored bytes for each pool. `None` is the default one.
+    space: BTreeMap<Option<String>, u64>,
+}
+
+impl Survey {
+    async fn of(tree: &mut Tree, abilities: &Abilities, reporter: &mut Reporter<'_>) -> Result<Self> {
+        let (mut survey, mut has_properties) =
+            (Self::default(), state::has_properties(&tree.top)? && tree.top.find(MARK_FILE)?.is_none());
+        let (mut pending, mut linked, mut named) =
+            (vec![TreePath::default()], BTreeSet::new(), BTreeSet::new());
+        while let Some(path) = pending.pop() {
+            // The session runs on this thread.
+            tokio::task::yield_now().await;
+            // The copy names an entry that it cannot read.
+            let Ok(mut entry) = Entry::read(tree, &path) else { continue };
+            if entry.is_ephemeral() {
+                (reporter.report)(Event::Notice(path, "it was an ephemeral znode, and is left out"));
+                continue;
+            } else if entry.has_bad_properties {
+                reporter.omit(&path, "its properties are damaged, or of a newer release");
+            }
+            has_properties |= !entry.properties.is_empty();
+            for cause in abilities.filter(&path, &mut entry.properties) {
+                if named.insert(cause.clone()) {
+                    reporter.omit(&path, cause);
+                }
+            }
+            survey.work.files += 1;
+            if entry.node == Node::File && (entry.stat.st_nlink == 1 || linked.insert(entry.stat.st_ino)) {
+                survey.work.bytes += entry.size();
+                *survey.space.entry(entry.pool().map(str::to_owned)).or_default() +=
+                    entry.size().min(entry.stat.st_blocks as u64 * 512);
+            }
+            pending.extend(entry.children().unwrap_or_default());
+        }
+        if !has_properties {
+            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; an older release or its file system may have dropped them";
+            (reporter.report)(Event::Notice(TreePath::default(), notice));
+        }
+        Ok(survey)
+    }
+
+    fn check_space(&self, pools: &[PoolStatus]) -> Result<()> {
+        for pool in pools {
+            let needed = self.space.get(&(!pool.default).then(|| pool.name.clone())).copied().unwrap_or(0);
+            if let Some(free) = pool.available.filter(|free| *free < needed) {
+                bail!(
+                    "it needs {} of space in pool '{}', which has {}",
+                    bytes(needed),
+                    escape(&pool.name),
+                    bytes(free)
+                );
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,139 @@
+//! Finding the files that were edited in an interrupted target, before its redo log overwrites them.
+//!
+//! An edit is newer than the log. So is a file that the log was patching, and a note tells the two apart: it names the furthest
+//! file that was patched, and has the time of the last write.
+
+use super::staging::{COMMIT, Checkpoint};
+use crate::local::{Handle, INCOMPLETE, Tree};
+use crate::mirror::verdict::has_time;
+use crate::step::{Phase, Position, Step, TreePath};
+use anyhow::{Result, ensure};
+use protocol::EntryName;
+use rustix::fs::{FileType, OFlags, Stat};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+const NOTE: &[u8] = b"patching";
+/// A write follows its note within so many seconds.
+const WRITE_LAG: i64 = 2;
+/// The note is not synced, so a power failure may lose so many seconds of it.
+const CRASH_LAG: i64 = 60;
+
+pub(super) struct Edits<'a> {
+    log: &'a Checkpoint,
+    scratch: Handle,
+    /// The log's commit record. `None` if edits may be overwritten.
+    commit: Option<Stat>,
+    from: Position,
+    item: (Position, TreePath),
+    /// A full disk may have no space for it.
+    note: Option<File>,
+    furthest: u64,
+    /// The second of the last write before the interruption.
+    last_write: i64,
+}
+
+/// The second in which the machine started.
+fn boot_time() -> Option<i64> {
+    std::fs::read_to_string("/proc/stat")
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix("btime ")?.parse().ok())
+}
+
+impl<'a> Edits<'a> {
+    pub(super) fn new(top: &Handle, log: &'a Checkpoint, from: Position, are_kept: bool) -> Result<Self> {
+        let (scratch, mut furthest) = (top.child(INCOMPLETE)?, [0; 8]);
+        let stat = |name| scratch.child(name).and_then(|file| file.stat()).ok();
+        let (commit, last_write) = (
+            stat(COMMIT).filter(|_| are_kept),
+            stat(NOTE).or(stat(COMMIT)).map_or(0, |found| found.st_mtime),
+        );
+        let note = scratch.create(NOTE).or_else(|_| scratch.child(NOTE)?.open(OFlags::RDWR)).ok();
+        note.iter().for_each(|note| _ = note.read_at(&mut furthest, 0));
+        Ok(Self {
+            log,
+            scratch,
+            commit,
+            from,
+            item: Default::default(),
+            note,
+            furthest: u64::from_le_bytes(furthest),
+            last_write,
+        })
+    }
+
+    /// Comes before each step of the log. Fails if an edit is in its way.
+    pub(super) fn admit(&mut self, tree: &mut Tree, step: &Step) -> Result<()> {
+        let (position, path) = &self.item;
+        match step {
+            Step::Item(next, path) => {
+                let begins_updates = next.phase == Phase::Update && position.phase < Phase::Update;
+                self.item = (*next, path.clone());
+                // All at once, since the first write changes the note.
+                if begins_updates && self.commit.is_some() { self.check_updates(tree) } else { Ok(()) }
+            }
+            _ if *position < self.from => Ok(()),
+            Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => {
+                self.furthest = self.furthest.max(position.item);
+                self.note.iter().for_each(|note| _ = note.write_at(&self.furthest.to_le_bytes(), 0));
+                Ok(())
+            }
+            _ if self.commit.is_none() => Ok(()),
+            Step::Unstage(number) if self.scratch.find(number.to_string().as_bytes())?.is_none() => Ok(()),
+            Step::Make(crate::step::Node::Directory) => {
+                tree.get(path).map_or(Ok(()), |found| self.check(&found.stat()?, path))
+            }
+            Step::Remove | Step::Make(_) | Step::Unstage(_) | Step::Link(_) | Step::LinkKept(_) => {
+                tree.get(path).map_or(Ok(()), |found| self.check_below(&found, path))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_updates(&self, tree: &mut Tree) -> Result<()> {
+        let has_crashed = boot_time().is_some_and(|boot| boot > self.last_write);
+        let (furthest, lag) = if has_crashed { (u64::MAX, CRASH_LAG) } else { (self.furthest, WRITE_LAG) };
+        let (mut position, mut path) = <(Position, TreePath)>::default();
+        self.log.steps(&self.scratch, |step| {
+            match step {
+                Step::Item(next, next_path) => (position, path) = (next, next_path),
+                Step::Attributes(wanted) if position.phase == Phase::Update && position >= self.from => {
+                    let Ok(file) = tree.get(&path) else { return Ok(()) };
+                    let found = file.stat()?;
+                    let is_own = position.item <= furthest && found.st_mtime <= self.last_write + lag;
+                    if !is_own && !has_time(&found, wanted.mtime) {
+                        self.check(&found, &path)?;
+                    }
+                }
+                _ => {}
+            }
+            Ok(())
+        })
+    }
+
+    fn check_below(&self, entry: &Handle, path: &TreePath) -> Result<()> {
+        if entry.kind()? != FileType::Directory {
+            return self.check(&entry.stat()?, path);
+        }
+        entry
+            .names()?
+            .into_iter()
+            .try_for_each(|name| self.check_below(&entry.child(&name)?, &path.join(&EntryName::new(name)?)))
+    }
+
+    /// A modification time beyond the change time was set, and is no sign of a write.
+    fn check(&self, found: &Stat, path: &TreePath) -> Result<()> {
+        let (written, changed) =
+            ((found.st_mtime, found.st_mtime_nsec), (found.st_ctime, found.st_ctime_nsec));
+        let is_newer = self
+            .commit
+            .is_some_and(|commit| ((commit.st_mtime, commit.st_mtime_nsec)..=changed).contains(&written));
+        let has_data = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile && found.st_size > 0;
+        ensure!(
+            !(is_newer && has_data),
+            "{path} was changed in the target after the interruption; --repair overwrites it"
+        );
+        Ok(())
+    }
+}
