@@ -260,3 +260,25 @@ def test_quotas_trash_and_snapshots_apply(s3, bucket, a):
     zabfs("snapshot", "delete", top, "before")
     shutil.rmtree(top)
     wait_until(lambda: "clean" in zabfs("fsck"))
+
+
+def test_a_restore_and_an_import_keep_headers_and_tags(s3, bucket, a, tmp_path):
+    def shown(bucket):
+        heads = [s3.head_object(Bucket=bucket, Key=key) for key in bodies]
+        tags = s3.get_object_tagging(Bucket=bucket, Key="d/deleted")["TagSet"]
+        return [(head["ETag"], head["ContentType"], head["Metadata"]) for head in heads], tags
+
+    top, bodies = a / "buckets" / bucket, {"d/deleted": b"old", "replaced": b"old", "edited": noise(MIB), "folder/": b""}
+    for key, body in bodies.items():
+        s3.put_object(Bucket=bucket, Key=key, Body=body, ContentType="text/html", Metadata={"key": "wrapped"}, Tagging="a=b")
+    before = shown(bucket)
+    zabfs("snapshot", "create", top, "good")
+    for key in ("d/deleted", "folder/"):
+        s3.delete_object(Bucket=bucket, Key=key)
+    s3.put_object(Bucket=bucket, Key="replaced", Body=b"new")
+    (top / "edited").write_bytes(b"new")
+    zabfs("snapshot", "restore", top, "good")
+    zabfs("snapshot", "restore", top, "good", "--to", f"{top}-copy")
+    zabfs("snapshot", "mirror", top, tmp_path / "mirror")
+    zabfs("snapshot", "import", tmp_path / "mirror", f"{top}-import")
+    assert [shown(bucket + suffix) for suffix in ("", "-copy", "-import")] == [before] * 3

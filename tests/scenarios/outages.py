@@ -11,7 +11,7 @@ from pathlib import Path
 
 from caching import frozen
 from deferral import sync
-from scenario import expect, main, outcome, wait_until
+from scenario import Actor, expect, main, outcome, wait_until
 
 
 def zabfs(command, *arguments):
@@ -131,6 +131,26 @@ def syncfs_commits(a, b, mount):
     expect(ctypes.CDLL(None).syncfs(directory), 0, "the result of syncfs")
     with frozen(mount):
         expect([(b / str(number)).stat().st_size for number in range(10)], [60_000] * 10, "sizes without the mount")
+
+
+def a_snapshot_spares_a_silent_writer(a, b, mount, command):
+    def write(path):
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT)
+        os.write(fd, b"x" * 100_000)
+        os.fsync(fd)
+        yield os.pwrite(fd, b"late", 0)
+        os.pwrite(fd, b"last", 99_998)
+        yield os.fsync(fd)
+
+    writer = Actor(write, a / "log")
+    writer.step()
+    with frozen(mount):
+        taken = zabfs(command, "snapshot", "create", f"/{b.name}", "paused")
+        expect(taken.returncode, 0, taken.stderr)
+    writer.step()
+    writer.stop()
+    expect((b / "log").read_bytes().replace(b"x", b""), b"latelast", "the live file")
+    expect((b / ".snap/paused/log").read_bytes()[4:], b"x" * 99_996, "the snapshot")
 
 
 if __name__ == "__main__":

@@ -24,11 +24,12 @@ const NEED_LOSSES: [&str; 6] = [
     "LossesAreReported",
 ];
 
-const NEED_SNAPSHOTS: [&str; 6] = [
+const NEED_SNAPSHOTS: [&str; 7] = [
     "SnapshotsShowOneInstant",
     "SnapshotsNeverChange",
     "CoverageIsReachability",
     "MirrorsEqualSnapshots",
+    "RestoresEqualSnapshots",
     "DeletedSnapshotsAreRightOrStale",
     "SnapshotsLeaveNothing",
 ];

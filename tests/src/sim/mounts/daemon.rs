@@ -108,6 +108,8 @@ pub(super) struct Daemon {
     woken: Arc<Woken>,
     front_end: FrontEnd,
     meta: Rc<MetaClient>,
+    /// What a command starts its own session with.
+    commands: (Rc<dyn simulation::Network>, MetaConfig),
     tasks: LocalSet,
     runtime: Runtime,
 }
@@ -116,7 +118,7 @@ impl Daemon {
     /// Without a `kernel` it is a client of the library.
     pub(super) fn start(
         clock: Rc<Clock>,
-        network: Rc<dyn simulation::Network>,
+        [network, commands]: [Rc<dyn simulation::Network>; 2],
         kernel: Option<Rc<dyn simulation::Kernel>>,
         meta: MetaConfig,
         cache: &CacheOptions,
@@ -125,6 +127,8 @@ impl Daemon {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         let (runtime, tasks) = (runtime.expect("a runtime without I/O needs no resources"), LocalSet::new());
         let (host, mountpoint) = (meta.info.host.clone(), meta.info.mountpoint.clone());
+        let mut commands = (commands, meta.clone());
+        commands.1.info.mountpoint = "(command)".into();
         let config = FsConfig { root: InodeId::ROOT, read_only: false, host, mountpoint };
         let (front_end, meta) = simulation::run_on(clock.clone(), || {
             let _contexts = (runtime.enter(), tasks.enter());
@@ -144,6 +148,7 @@ impl Daemon {
             woken: Arc::new(Woken(true.into())),
             front_end,
             meta,
+            commands,
             tasks,
             runtime,
         }
@@ -182,11 +187,17 @@ impl Daemon {
 
     /// Reads a message of the kernel.
     pub(super) fn receive(&self, message: Message) {
+        if let Message::Program(program) = message {
+            let (network, config) = self.commands.clone();
+            self.tasks.spawn_local(async move { program(simulation::start_command(network, config)).await });
+            return;
+        }
         let FrontEnd::Mount(fs) = self.front_end.clone() else { return };
         self.tasks.spawn_local(async move {
             match message {
                 Message::Forget { node, lookups } => fs.forget(node, lookups),
                 Message::Command(command) => command(simulation::snapshot_reader(&fs)).await,
+                Message::Program(_) => unreachable!("it was started above"),
                 Message::Request { header, operation, opcode, reply } => {
                     let _ = reply.send(simulation::serve(fs, header, operation, opcode).await);
                 }

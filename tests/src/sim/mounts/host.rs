@@ -87,13 +87,18 @@ impl Host {
     fn mount(&mut self) {
         let (mount, clock) = (self.id, self.clock.clone());
         let kernel = Kernel::new(self.env.clone(), mount, self.status.is_full, clock.clone());
-        let endpoint = Rc::new(Endpoint {
-            mount,
-            clock: clock.clone(),
-            servers: self.servers.clone(),
-            outbox: RefCell::default(),
-            grants: RefCell::default(),
-        });
+        let endpoint = |commands| {
+            Rc::new(Endpoint {
+                mount,
+                clock: clock.clone(),
+                servers: self.servers.clone(),
+                outbox: RefCell::default(),
+                grants: RefCell::default(),
+                commands,
+            })
+        };
+        let commands = endpoint(None);
+        let endpoint = endpoint(Some(commands.clone()));
         let config = MetaConfig {
             addresses: self.servers.borrow().clone(),
             session_timeout: Duration::from_millis(self.session_timeout_ms),
@@ -107,7 +112,7 @@ impl Host {
         cache.mode = Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict });
         cache.errors = if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo };
         let notifier = (!self.is_library).then(|| Rc::new(Notifier(kernel.clone())) as _);
-        let daemon = Daemon::start(clock, endpoint.clone(), notifier, config, &cache);
+        let daemon = Daemon::start(clock, [endpoint.clone(), commands], notifier, config, &cache);
         daemon.client().into_iter().for_each(|client| _ = kernel.library.set(Library::new(client)));
         self.mounted = Some(Mounted { kernel, daemon, endpoint });
         for _ in 0..2 {
@@ -134,6 +139,7 @@ impl Host {
         }
         if let Some(album) = self.env.album.get() {
             self.spawn(|process| snapshots::write(process, album.clone()));
+            self.spawn(|process| snapshots::restore(process, album.clone()));
             self.spawn(|process| snapshots::read(process, album.clone()));
             if !self.is_library {
                 self.spawn(|process| snapshots::keep(process, album.clone()));

@@ -74,6 +74,8 @@ pub(super) enum Invariant {
     CoverageIsReachability,
     /// A directory that receives the changes between snapshots equals the last one, also after interruptions.
     MirrorsEqualSnapshots,
+    /// A restored tree equals its snapshot, also after interruptions, and the files outside it keep their contents.
+    RestoresEqualSnapshots,
     /// A read that races a snapshot's deletion gives the right bytes, or fails.
     DeletedSnapshotsAreRightOrStale,
     /// Files that no snapshot covers save nothing, and nothing that was saved outlives the last snapshot.

@@ -44,6 +44,8 @@ pub(super) enum Message {
     },
     /// A command that runs in the daemon's session.
     Command(Box<dyn FnOnce(SnapshotReader) -> LocalFuture<()>>),
+    /// A command with a session of its own.
+    Program(Box<dyn FnOnce(SnapshotReader) -> LocalFuture<()>>),
 }
 
 /// A reader keeps a page that is dropped.

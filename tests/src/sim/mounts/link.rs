@@ -39,6 +39,8 @@ pub(super) struct Endpoint {
     pub(super) servers: Rc<RefCell<Vec<SocketAddr>>>,
     pub(super) outbox: RefCell<Vec<Outbound>>,
     pub(super) grants: RefCell<Grants>,
+    /// That of the machine's commands with sessions of their own; `None` if this is it.
+    pub(super) commands: Option<Rc<Endpoint>>,
 }
 
 impl simulation::Network for Endpoint {

@@ -99,7 +99,7 @@ impl World {
                 }
             }
         }
-        Ok(())
+        endpoint.commands.iter().try_for_each(|commands| self.send_outbound(commands))
     }
 
     pub(super) fn forget_link(&mut self, id: u64) {
@@ -203,7 +203,7 @@ impl World {
 
     pub(crate) fn deliver_to_mount(&mut self, id: u64, inbound: Inbound) -> Result<(), String> {
         let Some(link) = self.mounts.routes.links.get(&id).cloned() else { return Ok(()) };
-        let mount = link.endpoint.mount;
+        let (mount, is_mount) = (link.endpoint.mount, link.endpoint.commands.is_some());
         match inbound {
             Inbound::Answer { call, header, payload, renews_leases } => {
                 if link.peer == Peer::Metadata
@@ -212,12 +212,13 @@ impl World {
                 {
                     link.endpoint.grants.borrow_mut().answered(&response);
                 }
-                if link.peer != Peer::Metadata
+                if is_mount
+                    && link.peer != Peer::Metadata
                     && matches!(decode_header::<DataResponse>(&header), Ok(Err(DataError::Full)))
                 {
                     self.host(mount).status.has_unread_refusal.set(true);
                 }
-                if let Some(sent) = link.answer(call, header, payload).filter(|_| renews_leases) {
+                if let Some(sent) = link.answer(call, header, payload).filter(|_| renews_leases && is_mount) {
                     self.host(mount).extend_horizon(sent + Duration::from_millis(HORIZON_MS));
                 }
             }

@@ -47,9 +47,12 @@ pub(super) fn protection(scene: &Scene) -> anyhow::Result<()> {
         fails denied as 1001 cat project/.snap/good/env; fails denied as 1001 .snap/good/id
         cd ../..
 
-        chattr +i mnt/p/project; fails 'not permitted' zabfs snapshot restore /p good; chattr -i mnt/p/project
+        chattr +i mnt/p/project; fails immutable zabfs snapshot restore /p good; chattr -i mnt/p/project
+        # It fails when it names its safety snapshot.
+        fails 'No space' sh -c '"$0" snapshot restore /p good > /dev/full' "$bin"
         fails 'unfinished restore' zabfs snapshot delete /p good
         zabfs snapshot hold /p good; zabfs snapshot restore /p good
+        is "$(zabfs snapshot list | grep -c before-restore) $(zabfs snapshot list | grep -c held)" '1 1'
         fails release zabfs snapshot delete /p good
         zabfs snapshot release /p good; zabfs snapshot delete /p good
 

@@ -3,7 +3,9 @@
 mod accidents;
 mod commands;
 mod crashes;
+mod interruptions;
 mod mirrors;
+mod restores;
 
 use std::time::Duration;
 
@@ -28,6 +30,12 @@ pub(crate) const TESTS: &[Row] = &[
     ("snapshots::bad_streams_are_refused_with_their_cause", (60, 60), mirrors::bad_streams),
     ("snapshots::a_mirror_survives_a_full_an_edited_and_an_unmounted_disk", (120, 120), accidents::targets),
     ("snapshots::holds_schedules_and_privacy_outlast_accidents", (120, 120), accidents::protection),
+    ("snapshots::a_restore_checks_first_and_keeps_identities", (120, 120), restores::checks),
+    ("snapshots::removed_files_come_back_on_a_full_cluster", (120, 120), restores::full),
+    ("snapshots::restores_and_imports_bring_back_all_state", (120, 120), restores::state),
+    ("snapshots::a_paused_writer_loses_nothing_and_changes_no_snapshot", (120, 120), restores::paused),
+    ("snapshots::a_snapshot_is_mounted_with_its_inode_numbers", (60, 60), restores::mounted),
+    ("snapshots::a_restore_is_exact_after_an_interruption_at_any_step", (240, 1800), interruptions::run),
 ];
 
 const LIMIT: Duration = Duration::from_secs(120);

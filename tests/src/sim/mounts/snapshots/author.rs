@@ -25,7 +25,9 @@ pub(in crate::sim::mounts) async fn write(process: Process, album: Rc<Album>) {
     let env = &process.env;
     loop {
         let (_, _active) = process.start_work().await;
-        let Some(_turn) = album.is_open.get().then(|| Turn::take(&album.is_written)).flatten() else {
+        let Some(_turn) =
+            (album.is_open.get() && !album.is_restoring()).then(|| Turn::take(&album.is_written)).flatten()
+        else {
             continue;
         };
         let (_doubt, losses) = (Doubt(&album), process.status.losses());

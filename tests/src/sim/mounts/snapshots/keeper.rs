@@ -50,7 +50,7 @@ pub(in crate::sim::mounts) async fn keep(process: Process, album: Rc<Album>) {
         let (_, _active) = process.start_work().await;
         if album.shots.borrow().len() < SHOTS_MAX && env.chance(800) {
             take(&process, &album).await;
-        } else if let Some(shot) = album.pick(env, |_| album.is_open.get()) {
+        } else if let Some(shot) = album.pick(env, |_| album.is_open.get() && !album.is_restoring()) {
             shot.is_doomed.set(true);
             if ask(&process, Request::Delete { snapshot: shot.snapshot.id, force: true }).await.is_some() {
                 album.shots.borrow_mut().retain(|other| !Rc::ptr_eq(other, &shot));
@@ -68,6 +68,7 @@ async fn take(process: &Process, album: &Album) -> Option<()> {
         false => InodeId(process.kernel.stat(process.caller, &Path::new(top)).await.ok()?.inode),
     };
     let (number, run) = (env.fresh_value(), album.run.borrow().clone());
+    let restores = album.restores.get();
     let first = run.as_ref().map_or(0, |run| {
         run.states.borrow().len() - 1 - usize::from(run.is_changing.get() && !run.has_returned.get())
     });
@@ -94,7 +95,9 @@ async fn take(process: &Process, album: &Album) -> Option<()> {
         // The directory may be one whose creation a full mount has deferred and lost.
         let is_shown = is_everything || snapshot.path == format!("/{top}").as_bytes();
         let id = snapshot.id;
-        if is_shown && (run.is_some() || !is_everything) && album.is_open.get() {
+        // The model does not know the spare names of an unfinished restore.
+        let is_tidy = !album.is_restoring() && album.restores.get() == restores;
+        if is_shown && is_tidy && (run.is_some() || !is_everything) && album.is_open.get() {
             album.shots.borrow_mut().push(Rc::new(Shot {
                 snapshot,
                 directory: top,

@@ -6,12 +6,14 @@
 //! | `author` | the processes that change the real tree and the model, one at a time |
 //! | `keeper` | those that take, mirror and delete snapshots |
 //! | `reader` | those that read them below `.snap` |
+//! | `restorer` | those that restore them |
 //! | `rounds` | what is demanded when the world has healed |
 
 mod author;
 mod keeper;
 mod model;
 mod reader;
+mod restorer;
 mod rounds;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -27,6 +29,7 @@ pub(super) use author::write;
 pub(super) use keeper::{keep, mirror};
 use model::{Model, View};
 pub(super) use reader::read;
+pub(super) use restorer::restore;
 
 /// What is known of the tree and its snapshots. It outlives the processes.
 #[derive(Default)]
@@ -46,6 +49,9 @@ pub(super) struct Album {
     /// The directory that receives snapshots.
     target: RefCell<Option<tempfile::TempDir>>,
     is_mirrored: Rc<Cell<bool>>,
+    /// The snapshot of a restore that is unfinished, and the run before it. No author writes meanwhile.
+    restoring: RefCell<Option<(Rc<Shot>, Rc<Run>)>>,
+    restores: Cell<u64>,
 }
 
 /// A time in which every change had a result, and none can have been lost.
@@ -94,6 +100,10 @@ impl Drop for Turn {
 impl Album {
     pub(super) fn new(covers_everything: bool) -> Self {
         Self { covers_everything, ..Self::default() }
+    }
+
+    fn is_restoring(&self) -> bool {
+        self.restoring.borrow().is_some()
     }
 
     fn pick(&self, env: &Env, is_wanted: impl Fn(&Shot) -> bool) -> Option<Rc<Shot>> {

@@ -6,7 +6,7 @@ use metadata_server::state::layers::View;
 use protocol::snapshot::{self, State};
 use protocol::{InodeId, call};
 
-use super::{keeper, reader};
+use super::{keeper, reader, restorer};
 use crate::sim::contents::Losses;
 use crate::sim::mounts::invariant::Invariant;
 use crate::sim::rounds::HEALING_MS;
@@ -54,6 +54,8 @@ impl World {
     /// Every snapshot is read once more. Then all go, and nothing of them stays.
     pub(crate) fn demand_reclaimed_snapshots(&mut self) -> Result<(), String> {
         let Some(album) = self.mounts.env.album.get().cloned() else { return Ok(()) };
+        let (mount, restored) = (self.rng.pick(&self.mount_ids()), album.clone());
+        self.run_program(mount, async move |process| restorer::complete(process, &restored).await)?;
         let shots = album.shots.borrow().clone();
         for shot in shots.into_iter().filter(|shot| !shot.is_doomed.get()) {
             let mount = self.rng.pick(&self.mount_ids());
