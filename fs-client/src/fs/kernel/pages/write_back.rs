@@ -244,7 +244,10 @@ impl ZabFs {
     /// Has the kernel write back every dirty page.
     pub(crate) async fn flush_mappings(self: &Rc<Self>) {
         let mut mapped = self.pages.all();
-        mapped.retain(|node| node.mappers.get() > 0 && node.cached_pages.are_there());
+        mapped.retain(|node| {
+            node.mappers.get() > 0
+                && (node.cached_pages.are_there() || node.cached_pages.are_being_invalidated())
+        });
         self.invalidate_all(self.meta.generation(), &mapped).await;
         for node in &mapped {
             self.settle_invalidated(node).await;
@@ -253,7 +256,11 @@ impl ZabFs {
 
     /// The same, for as long as servers take pages. Returns whether they have all.
     pub(crate) async fn flush_mappings_while_served(self: &Rc<Self>) -> bool {
-        let (nodes, mut flushing) = (self.pages.all(), Box::pin(self.flush_mappings()));
+        let flush = async {
+            self.flush_mappings().await;
+            self.settle_pages().await;
+        };
+        let (nodes, mut flushing) = (self.pages.all(), Box::pin(flush));
         let finished = || nodes.iter().map(|node| node.write_backs.finished()).sum::<u64>();
         loop {
             let before = finished();
