@@ -89,9 +89,7 @@ impl<'a, 'r> Copier<'a, 'r> {
             .pop_if(|(path, _, last)| path.0.is_empty() && matches!(last[..], [Property::Flags(_)]));
         self.waiting = std::mem::take(&mut self.restrictions);
         self.flush().await?;
-        if self.reporter.omissions == 0 {
-            top.remove_xattr(".", MARK).await?;
-        }
+        top.remove_xattr(".", MARK).await?;
         self.waiting.extend(last);
         self.flush().await
     }
@@ -185,7 +183,7 @@ impl<'a, 'r> Copier<'a, 'r> {
         }
         let found = file::create(parent, entry).await?;
         self.prepare(entry, InodeId(found.ino())).await?;
-        if entry.size() > 0 && found.permissions() == 0 {
+        if entry.size() > 0 && (found.permissions() == 0 || !file::is_whole(parent, entry).await?) {
             file::write(parent, entry).await?;
         }
         ensure!(

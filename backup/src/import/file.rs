@@ -69,6 +69,11 @@ pub(super) async fn create(parent: &Dir, entry: &Entry) -> Result<Metadata> {
     Ok(parent.symlink_metadata(name).await?)
 }
 
+/// Of a file that an earlier run has finished. A small one was not synced, and may have met a power failure.
+pub(super) async fn is_whole(parent: &Dir, entry: &Entry) -> Result<bool> {
+    Ok(entry.size() > PIECE_BYTES || parent.read(entry.name()).await? == std::fs::read(entry.handle.path())?)
+}
+
 /// Holes stay holes.
 pub(super) async fn write(parent: &Dir, entry: &Entry) -> Result<()> {
     let (source, mut end) = (Arc::new(entry.handle.open(OFlags::RDONLY)?), 0);

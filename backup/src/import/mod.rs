@@ -1,6 +1,6 @@
 //! Bringing a mirror into a cluster, with the properties that it keeps. The mirror is only read.
 //!
-//! The new directory has a mark until all of it is there, so the same command can go on, and no other directory is written to.
+//! The new directory has a mark until the walk has ended, so the same command can go on, and no other directory is written to.
 //!
 //! | module | job |
 //! |---|---|
@@ -15,8 +15,9 @@ mod copy;
 mod entry;
 mod file;
 
-use crate::local::{MARK_FILE, Tree};
+use crate::local::Tree;
 use crate::receive::state;
+use crate::source::WRONG_KIND;
 use crate::step::{Node, TreePath};
 use crate::{Holding, Work};
 use abilities::Abilities;
@@ -28,7 +29,7 @@ use fs_client::client::{Client, SetXattr};
 use fs_client::meta::znodes::Znodes;
 use fs_client::status_text::bytes;
 use futures_util::future::LocalBoxFuture;
-use protocol::meta::PoolStatus;
+use protocol::meta::{MetaReply, PoolStatus, ReadOp};
 use protocol::text::{escape, escape_path};
 use protocol::znode::export::Step;
 use rustix::fs::{FlockOperation, flock};
@@ -120,6 +121,10 @@ fn identify(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
         _ => reporter
             .omit(&top, "the mirror's last run has failed, so some of its files are old, partial or missing"),
     }
+    if state::read_fidelity(&tree.top)?.has_losses {
+        reporter
+            .omit(&top, "the mirror could not store some owners, devices, ACLs or other extended attributes");
+    }
     Ok(format!("{} {}", snapshot.cluster, snapshot.id))
 }
 
@@ -139,7 +144,10 @@ async fn is_begun(client: &Client, place: &Path, mark: &str) -> Result<bool> {
 
 async fn export_of(znodes: &Znodes) -> Result<Option<Vec<u8>>> {
     let Some(export) = znodes.export(Step::Show).await? else { return Ok(None) };
-    Ok(znodes.session().totals(export.directory).await?.path)
+    let MetaReply::Bytes(path) = znodes.session().read(ReadOp::Path(export.directory)).await? else {
+        bail!(WRONG_KIND)
+    };
+    Ok(Some(path))
 }
 
 /// One walk of the mirror before the first change. It names what the cluster cannot take.
@@ -153,7 +161,7 @@ struct Survey {
 impl Survey {
     async fn of(tree: &mut Tree, abilities: &Abilities, reporter: &mut Reporter<'_>) -> Result<Self> {
         let (mut survey, mut has_properties) =
-            (Self::default(), state::has_properties(&tree.top)? && tree.top.find(MARK_FILE)?.is_none());
+            (Self::default(), state::read_fidelity(&tree.top)?.has_properties);
         let (mut pending, mut linked, mut named) =
             (vec![TreePath::default()], BTreeSet::new(), BTreeSet::new());
         while let Some(path) = pending.pop() {
@@ -182,7 +190,7 @@ impl Survey {
             pending.extend(entry.children().unwrap_or_default());
         }
         if !has_properties {
-            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; an older release or its file system may have dropped them";
+            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; an older release may have dropped them";
             (reporter.report)(Event::Notice(TreePath::default(), notice));
         }
         Ok(survey)

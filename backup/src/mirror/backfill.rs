@@ -34,6 +34,6 @@ pub(super) async fn run(Run { receiver, source, goal, .. }: &mut Run<'_>) -> Res
         .await?
         .pop()
         .context("the snapshot lacks its directory")?;
-    receiver.has_properties = true;
+    receiver.fidelity.has_properties = true;
     receiver.seal(snapshot.clone(), source.attributes(snapshot.id, &top).await?)
 }

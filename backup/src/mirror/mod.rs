@@ -146,8 +146,9 @@ impl Run<'_> {
         }
         let (_, is_sure) = self.source.properties(goal.snapshot.id, goal.snapshot.directory).await?;
         let lacks_none = *self.receiver.holding() == Holding::Nothing
-            || state::has_properties(&self.receiver.applier.tree.top)?;
-        self.receiver.has_properties = is_sure && lacks_none;
+            || state::read_fidelity(&self.receiver.applier.tree.top)?.has_properties;
+        self.receiver.fidelity.has_losses &= !goal.repair;
+        self.receiver.fidelity.has_properties = is_sure && lacks_none;
         self.copy().await?;
         if is_sure && !lacks_none { backfill::run(&mut self).await } else { Ok(()) }
     }

@@ -26,7 +26,7 @@ pub(super) struct Edits<'a> {
     commit: Option<Stat>,
     from: Position,
     item: (Position, TreePath),
-    /// A full disk may have no space for it.
+    /// Only a whole log has one.
     note: Option<File>,
     furthest: u64,
     /// The second of the last write before the interruption.
@@ -41,6 +41,12 @@ fn boot_time() -> Option<i64> {
         .find_map(|line| line.strip_prefix("btime ")?.parse().ok())
 }
 
+/// Gives the note its space, before the log is committed.
+pub(super) fn create_note(staging: &Handle) -> Result<()> {
+    staging.remove(NOTE)?;
+    Ok(staging.create(NOTE)?.write_all_at(&[0; 8], 0)?)
+}
+
 impl<'a> Edits<'a> {
     pub(super) fn new(top: &Handle, log: &'a Checkpoint, from: Position, are_kept: bool) -> Result<Self> {
         let (scratch, mut furthest) = (top.child(INCOMPLETE)?, [0; 8]);
@@ -49,7 +55,7 @@ impl<'a> Edits<'a> {
             stat(COMMIT).filter(|_| are_kept),
             stat(NOTE).or(stat(COMMIT)).map_or(0, |found| found.st_mtime),
         );
-        let note = scratch.create(NOTE).or_else(|_| scratch.child(NOTE)?.open(OFlags::RDWR)).ok();
+        let note = scratch.find(NOTE)?.map(|note| note.open(OFlags::RDWR)).transpose()?;
         note.iter().for_each(|note| _ = note.read_at(&mut furthest, 0));
         Ok(Self {
             log,

@@ -27,7 +27,7 @@ use protocol::mutant;
 use protocol::text::escape_path;
 use rustix::fs::{self, FileType, FlockOperation};
 use staging::{Checkpoint, Staging};
-use state::Leftover;
+use state::{Fidelity, Leftover};
 pub use state::{Holding, Mixed};
 use std::path::Path;
 
@@ -55,8 +55,8 @@ pub struct Receiver {
     holding: Holding,
     strategy: Strategy,
     running: Option<Running>,
-    /// What the next mark says about properties.
-    pub(crate) has_properties: bool,
+    /// What the next mark says.
+    pub(crate) fidelity: Fidelity,
     overwrites_edits: bool,
 }
 
@@ -103,12 +103,13 @@ impl Receiver {
             // A receiver was killed while it cleaned up. What it had staged would count as hard links.
             tree.top.remove(INCOMPLETE)?;
         }
+        let fidelity = Fidelity { has_properties: false, ..state::read_fidelity(&tree.top)? };
         Ok(Self {
             applier: Applier::new(tree)?,
             holding,
             strategy: Strategy::default(),
             running: None,
-            has_properties: false,
+            fidelity,
             overwrites_edits: false,
         })
     }
@@ -310,7 +311,8 @@ impl Receiver {
     }
 
     pub(crate) fn record(&mut self, holding: Holding) -> Result<()> {
-        state::write(&mut self.applier, &holding, self.has_properties)?;
+        self.fidelity.has_losses |= self.losses() != Losses::default();
+        state::write(&mut self.applier, &holding, self.fidelity)?;
         self.holding = holding;
         Ok(())
     }

@@ -197,6 +197,7 @@ impl Staging {
         log.end()?;
         checkpoint.segments += 1;
         if is_whole {
+            super::edits::create_note(&directory)?;
             state::write_record(disk, &directory, COMMIT, &checkpoint)?;
         }
         state::write_record(disk, &directory, JOURNAL, &(&checkpoint.transfer, start))?;

@@ -176,10 +176,18 @@ pub(crate) fn read_mark(top: &Handle) -> Result<Option<(Label, bool)>> {
         .context("cannot read the mark that says which snapshot it holds")
 }
 
-/// Whether the mark says that every file has its properties. Older releases neither read nor write that field.
-pub(crate) fn has_properties(top: &Handle) -> Result<bool> {
+/// What the mark says about the attributes of the target's files. Older releases neither read nor write it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Fidelity {
+    /// Every file was given its properties.
+    pub(crate) has_properties: bool,
+    /// A run has had [`Losses`](super::Losses).
+    pub(crate) has_losses: bool,
+}
+
+pub(crate) fn read_fidelity(top: &Handle) -> Result<Fidelity> {
     let mark = read_file(top, MARK_FILE)?.or(top.xattr(MARK_XATTR)?).unwrap_or_default();
-    Ok(matches!(decode::<(Label, bool, bool)>(VERSION, &mark), Ok((.., true))))
+    Ok(decode::<(Label, bool, Fidelity)>(VERSION, &mark).map(|(.., fidelity)| fidelity).unwrap_or_default())
 }
 
 pub(super) fn read_record<T: DeserializeOwned>(directory: &Handle, name: &[u8]) -> Result<Option<T>> {
@@ -238,12 +246,12 @@ pub(crate) fn reserve(top: &Handle) {
 pub(super) fn write(
     Applier { tree, disk, .. }: &mut Applier,
     holding: &Holding,
-    has_properties: bool,
+    fidelity: Fidelity,
 ) -> Result<()> {
     let journal = match holding {
         Holding::Nothing => unreachable!("no transfer leads to an unmarked target"),
         Holding::Snapshot(label) => {
-            return write_mark(&tree.top, disk, label, has_properties).context("cannot mark the target");
+            return write_mark(&tree.top, disk, label, fidelity).context("cannot mark the target");
         }
         Holding::Incomplete(transfer, position) => encode(VERSION, &(transfer, position))?,
         Holding::Mixed(mixed) => encode(MIXED_VERSION, mixed)?,
@@ -256,9 +264,9 @@ pub(super) fn write(
     write().context("cannot write the journal")
 }
 
-fn write_mark(top: &Handle, disk: &mut Disk, label: &Label, has_properties: bool) -> Result<()> {
+fn write_mark(top: &Handle, disk: &mut Disk, label: &Label, fidelity: Fidelity) -> Result<()> {
     let (mark, scratch) =
-        (encode(VERSION, &(label, is_empty(top)?, has_properties))?, top.subdirectory(INCOMPLETE)?);
+        (encode(VERSION, &(label, is_empty(top)?, fidelity))?, top.subdirectory(INCOMPLETE)?);
     disk.sync()?;
     if top.find(MARK_FILE)?.is_some()
         || fs::fsetxattr(&top.0, MARK_XATTR, &mark, XattrFlags::empty()).is_err()
