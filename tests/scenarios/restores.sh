@@ -21,6 +21,9 @@ obstacles() {
     (flock 3; restore /p good db --force) 3< a/p/db
     (flock 3; restore /p good) 3>> a/p/other
     same a/p/.snap/good a/p; same a/p/.snap/good b/p
+
+    cp /bin/bash b/p/one/image; chmod +x b/p/one/image
+    b/p/one/image -c "'${bin:?}' snapshot restore /p good --force || exit"; same a/p/.snap/good a/p
 }
 
 identities() {
@@ -62,7 +65,7 @@ state() {
         getfacl home; getfattr -d sparse; getfattr -n zabfs.pool home home/sealed home/fast
     )
     zabfs quota get /p/home
-    zabfs znode stat /app/config | grep -o '\(ip\|world\):[^ ]*'; zabfs znode get /app
+    zabfs znode stat /app/config | grep -o '\(ip\|world\):[^ ]*'; zabfs znode get /app; echo
 }
 
 all_state() {

@@ -30,7 +30,8 @@ pub(super) struct Passes<'a> {
     tasks: BTreeMap<InodeId, Vec<Task>>,
     /// The directories in which the last walk has postponed something.
     postponed: Vec<Directory>,
-    has_obstacles: bool,
+    /// The first one that a walk has met.
+    obstacle: Option<String>,
     /// The files whose chunks could not be written.
     failures: Refusal,
     done: u64,
@@ -40,7 +41,7 @@ pub(super) struct Passes<'a> {
 impl<'a> Passes<'a> {
     pub(super) fn new(leader: &'a Leader, host: &'a mut dyn Host, copies: Copies, total: u64) -> Self {
         let (tasks, postponed, failures) = Default::default();
-        Self { leader, host, copies, tasks, postponed, has_obstacles: false, failures, done: 0, total }
+        Self { leader, host, copies, tasks, postponed, obstacle: None, failures, done: 0, total }
     }
 
     pub(super) async fn run(mut self) -> Result<()> {
@@ -69,16 +70,21 @@ impl<'a> Passes<'a> {
         if !self.failures.is_empty() {
             return Err(std::mem::take(&mut self.failures).into());
         }
-        // The check of the next round names them.
-        if self.has_obstacles { Err(disturbed()) } else { Ok(std::mem::take(&mut self.postponed)) }
+        match self.obstacle.take() {
+            Some(obstacle) => Err(disturbed().context(obstacle)),
+            None => Ok(std::mem::take(&mut self.postponed)),
+        }
     }
 
     async fn take(&mut self, directory: &Directory, visited: Visited) -> Result<()> {
         for (name, finding) in visited.findings {
-            let task = |fill| Task { directory: directory.clone(), name, fill };
+            let task = |fill| Task { directory: directory.clone(), name: name.clone(), fill };
             match finding {
                 Finding::Change(..) => self.done += 1,
-                Finding::Obstacle(_) => self.has_obstacles = true,
+                Finding::Obstacle(obstacle) if self.obstacle.is_none() => {
+                    let path = absolute(&self.leader.job, &directory.path_of(name.as_ref()));
+                    self.obstacle = Some(format!("{}: {obstacle}", escape(&path)));
+                }
                 Finding::Fill(fill) => self.tasks.entry(fill.source).or_default().push(task(Some(fill))),
                 Finding::Linked { source, copy: None } => {
                     self.tasks.entry(source).or_default().push(task(None))

@@ -164,6 +164,7 @@ impl Rights {
             | Request::HoldFor { .. }
             | Request::ChangeMirror { .. }
             | Request::Hold { .. }
+            | Request::Locate { .. }
             | Request::Schedule { .. } => {
                 administrators("only administrators take, schedule and delete snapshots")
             }

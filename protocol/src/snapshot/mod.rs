@@ -170,6 +170,8 @@ pub enum Request {
     Properties { snapshot: u64, inode: InodeId },
     /// Gives a live inode these properties, apart from a quota and the export → [`Reply::Done`]
     SetProperties { inode: InodeId, properties: Vec<Property> },
+    /// Looks a live directory up without ending a stale session that has deferred changes there → [`Reply::Located`]
+    Locate { parent: InodeId, name: EntryName },
 }
 
 impl Request {
@@ -180,6 +182,7 @@ impl Request {
             | Self::Enter { .. }
             | Self::ChangeMirror { .. }
             | Self::Mirrors { .. }
+            | Self::Locate { .. }
             | Self::Restore(_)
             | Self::Properties { .. }
             | Self::SetProperties { .. } => crate::version::SAFE_BACKUPS,
@@ -267,6 +270,7 @@ pub enum Reply {
     Restored(restore::Outcome),
     /// With whether the snapshot is new enough to be sure of them.
     Properties(Vec<Property>, bool),
+    Located(InodeId),
 }
 
 #[cfg(test)]

@@ -232,7 +232,10 @@ impl World {
             self.log(|| format!("{id} proposes {zxid}"));
             self.checker.observe(&Event::Broadcast { node: id, txn: Txn { zxid, value } })?;
             let time = self.time;
-            for session in ended_sessions(&mut proposed, &txn)? {
+            for session in ended_sessions(&mut proposed, &txn, |id| self.mounts.is_closing(id))? {
+                if self.mounts.is_closing(session) {
+                    self.oracle.closing(session);
+                }
                 if running.core.is_condemned(session) {
                     self.counts.late_mounts += 1;
                     self.oracle.closing(session);
@@ -372,7 +375,9 @@ impl World {
                 self.mix(known.value);
                 let time = self.time;
                 self.counts.parts += u64::from(txn.first() == Some(&0));
-                for session in ended_sessions(&mut self.committed_parts, txn)? {
+                for session in
+                    ended_sessions(&mut self.committed_parts, txn, |id| self.mounts.is_closing(id))?
+                {
                     self.mounts.session_ended(session, time);
                     self.oracle.session_ended(session, time)?;
                 }
@@ -475,7 +480,11 @@ impl World {
 }
 
 /// The sessions that an entry of the log ends. `parts` collects a transaction that takes several.
-fn ended_sessions(parts: &mut Vec<u8>, entry: &[u8]) -> Result<Vec<SessionId>, String> {
+fn ended_sessions(
+    parts: &mut Vec<u8>,
+    entry: &[u8],
+    is_closing: impl Fn(SessionId) -> bool,
+) -> Result<Vec<SessionId>, String> {
     let txn = match *entry {
         // A change of the membership.
         [] => return Ok(Vec::new()),
@@ -494,10 +503,10 @@ fn ended_sessions(parts: &mut Vec<u8>, entry: &[u8]) -> Result<Vec<SessionId>, S
     let txn = StateTxn::decode(txn).map_err(|error| format!("a transaction does not decode: {error}"))?;
     let ended = txn.writes.iter().filter(|(k, v)| k.first() == Some(&key::SESSION) && v.is_none());
     let ended: Vec<SessionId> = ended.filter_map(|(k, _)| key::number_at(k, 1)).map(SessionId).collect();
-    // Nobody here leaves in peace: what a client sent is fenced, and a data server is down.
+    // Only commands leave in peace: what another client sent is fenced, and a data server is down.
     let is_down = txn.writes.keys().any(|k| k.starts_with(&[key::MAP, key::MAP_SERVER]));
     let is_fenced = |id: &SessionId| txn.writes.get(&key::map_blocked(*id)).is_some_and(Option::is_some);
-    match ended.iter().find(|id| !is_fenced(id) && !is_down) {
+    match ended.iter().find(|id| !is_fenced(id) && !is_down && !is_closing(**id)) {
         Some(id) => Err(format!("session {id} ends without a fence")),
         None => Ok(ended),
     }

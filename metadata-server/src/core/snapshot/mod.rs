@@ -24,10 +24,13 @@ use super::flow::{Flow, Next, Step};
 use super::purge::{Calls, TrimFailed};
 use super::{ClientId, Core, Turn};
 use crate::state::layers::Disk;
+use crate::state::prep::batch::holder;
 use crate::state::prep::snapshot::Wanted;
+use crate::state::prep::stale::grace;
 use crate::state::snapshot::Ledger;
 use protocol::data::{DataReply, DataRequest};
 use protocol::data_call::{DataCall, Versioning};
+use protocol::meta::MetaError;
 use protocol::snapshot::{Reply, Request};
 use protocol::split::Extent;
 use protocol::{call, channel_kind, version};
@@ -95,6 +98,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Restore(step) => self.restore_step(session, &step.0, &step.1),
             Request::SetProperties { inode, properties } => {
                 self.change(|prep| prep.set_properties(inode, properties), done)
+            }
+            Request::Locate { parent, .. } => {
+                let found = holder(&self.core.machine.committed(), parent);
+                if let Some(deferring) = self.core.stored(found)? {
+                    let found = grace(&self.core.machine.proposed(), deferring);
+                    if self.core.stored(found)?.flatten().is_none() {
+                        self.demand_write_behind(deferring, Some(parent));
+                        return Err(MetaError::Busy);
+                    }
+                }
+                self.confirm_read(client, Step::ReadSnapshot(request))
             }
             read => self.confirm_read(client, Step::ReadSnapshot(read)),
         }

@@ -5,8 +5,11 @@ use crate::core::scope::Basis;
 use crate::core::{ClientId, Turn};
 use crate::state::description::properties;
 use crate::state::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
+use crate::state::key;
 use crate::state::layers::{Disk, View};
+use crate::state::prep::load;
 use crate::state::read::{ReadError, directory, inode};
+use crate::state::record::Dentry;
 use crate::state::snapshot::read::{self, Shown};
 use crate::state::snapshot::{At, compare, gates, mirrors};
 use protocol::meta::{DirEntry, MetaError};
@@ -52,6 +55,13 @@ fn reply(
             let mut page = read::schedules(state, *after, now)?;
             page.items.retain(|schedule| is_inside(schedule.directory));
             Reply::Schedules(page)
+        }
+        Request::Locate { parent, name } => {
+            let entry: Dentry = load(state, &key::dentry(*parent, name))?.ok_or(Errno::ENOENT)?;
+            if entry.kind != protocol::FileKind::Directory {
+                return Err(Errno::ENOTDIR.into());
+            }
+            Reply::Located(entry.inode)
         }
         Request::Covering { directory, after } => {
             let (shown, mut items) = (Shown::new(state, *directory)?, Vec::new());

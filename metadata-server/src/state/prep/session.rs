@@ -4,6 +4,7 @@ use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Session, SessionKind, encode};
+use crate::state::restore::Origin;
 use protocol::data_call::STAMP_FLOORS;
 use protocol::map::BLOCKED_MAX;
 use protocol::meta::{ClientInfo, MetaError, MetaReply, Push};
@@ -17,6 +18,8 @@ const RELEASE_BYTES_MAX: usize = 256 << 10;
 const RELEASE_EVENT_BYTES_MAX: usize = 256 << 10;
 /// Most things that one transaction looks at to release them.
 const RELEASE_ROWS_MAX: usize = 2048;
+/// A restore has fewer write leases than this.
+const FILLS_MAX: usize = 64;
 
 /// A session to open.
 pub struct NewSession {
@@ -55,6 +58,13 @@ impl Prep<'_> {
     /// it owned and does not fit into this transaction is released by [`Self::go_on_ending`].
     pub fn end_session(&mut self, id: SessionId, fenced: bool) -> Result<()> {
         let session: Session = self.load(&key::session(id))?.ok_or(MetaError::SessionExpired)?;
+        // An interrupted restore may have writes under way.
+        let leases = [0, u64::MAX].map(|inode| key::owned_hold(id, InodeId(inode)));
+        let is_filling = |(row, _): &(key::Key, _)| {
+            let file = InodeId(key::number_at(row, row.len() - 8).unwrap_or_default());
+            matches!(Origin::load(&self.draft, file), Ok(Some(Origin::Filling { .. })))
+        };
+        let fenced = fenced || self.draft.scan(&leases[0], &leases[1], FILLS_MAX)?.iter().any(is_filling);
         // First of all, so that whoever is granted a lock by this carries the map epoch that fences the session.
         match session.kind {
             SessionKind::Data(server) => self.mark_down(server, id)?,

@@ -2,7 +2,6 @@
 
 use super::{Displacement, Naming, Plan, Planner, Result, Slot};
 use crate::state::key;
-use crate::state::open::OpenTable;
 use crate::state::prep::batch::holder;
 use crate::state::prep::lease::writers;
 use crate::state::prep::load;
@@ -21,7 +20,6 @@ use protocol::{FileKind, InodeId, SessionId};
 /// Collects the obstacles of one name.
 pub(crate) struct Inspection<'a> {
     planner: Planner<'a>,
-    open: &'a OpenTable,
     pub(crate) obstacles: Vec<Obstacle>,
     /// Of delegated locks. The result counts only if there are none.
     pub(crate) recalls: Vec<(SessionId, Push)>,
@@ -30,8 +28,8 @@ pub(crate) struct Inspection<'a> {
 }
 
 impl<'a> Inspection<'a> {
-    pub(crate) fn new(planner: Planner<'a>, open: &'a OpenTable) -> Self {
-        Self { planner, open, obstacles: Vec::new(), recalls: Vec::new(), maybe_open: Vec::new() }
+    pub(crate) fn new(planner: Planner<'a>) -> Self {
+        Self { planner, obstacles: Vec::new(), recalls: Vec::new(), maybe_open: Vec::new() }
     }
 
     fn note(&mut self, obstacle: Option<Obstacle>) {
@@ -49,9 +47,18 @@ impl<'a> Inspection<'a> {
                 self.inode(target, !plan.has_contents)?;
             }
             if !plan.has_contents {
-                let runner = self.open.user(target.attr.inode, Purpose::Execution);
+                let runner = self.planner.open.user(target.attr.inode, Purpose::Execution);
                 self.note(runner.map(|session| self.describe(session)).transpose()?.map(Obstacle::Running));
             }
+        }
+        if let Some((_, present)) = plan.target.as_ref().filter(|_| slot.is_exported && !plan.is_copy()) {
+            // Without history, the snapshot shows the live ACL.
+            let is_hidden = present.counters.aversion != plan.wanted.counters.aversion
+                && present.settings.znode.access == plan.wanted.settings.znode.access;
+            self.note(
+                (is_hidden && !self.planner.knows_acl(plan.source.attr.inode)?)
+                    .then_some(Obstacle::UnknownAcl),
+            );
         }
         if plan.naming != Naming::InPlace {
             self.directory(slot.directory, true)?;
@@ -71,7 +78,7 @@ impl<'a> Inspection<'a> {
             let scope = self.planner.scope;
             let is_unknown = plan.wanted.settings.znode.access == Access::Inherited
                 && scope.is_exported(plan.source.parent)?
-                && !scope.at.has_all_tables()?;
+                && !self.planner.knows_acl(plan.source.attr.inode)?;
             self.note(is_unknown.then_some(Obstacle::UnknownAcl));
             self.note(
                 (!std::str::from_utf8(slot.name.as_bytes()).is_ok_and(is_legal_name))
@@ -113,7 +120,7 @@ impl<'a> Inspection<'a> {
         }
         self.maybe_open.push(id);
         let locker = self.locker(LockResource::Flock(id))?.or(self.locker(LockResource::Posix(id))?);
-        let writer = self.open.user(id, Purpose::Writing).or(writers(live, inode)?.pop());
+        let writer = self.planner.open.user(id, Purpose::Writing).or(writers(live, inode)?.pop());
         let writer = writer.map(|session| self.describe(session)).transpose()?;
         self.note(locker.map(Obstacle::Locked).or(writer.map(Obstacle::Written)));
         Ok(())

@@ -43,7 +43,7 @@ impl Origin {
     }
 
     /// The file that a restore wrote into this one, unless somebody else has written since.
-    pub(super) fn source_of(state: &dyn View, file: &Inode) -> Result<Option<InodeId>> {
+    pub(crate) fn source_of(state: &dyn View, file: &Inode) -> Result<Option<InodeId>> {
         Ok(match Self::load(state, file.attr.inode)? {
             Some(Self::Filling { source, data_version }) if file.data_version <= data_version + 1 => {
                 Some(source)
@@ -77,8 +77,8 @@ impl Planner<'_> {
 
     /// Whether a snapshot has the present contents, or the job does without one.
     pub(crate) fn is_saved(&self, inode: &Inode) -> Result<bool> {
-        let Planner { scope, live } = *self;
-        if scope.job.safety.is_none() || inode.is_directory() || Origin::source_of(live, inode)?.is_some() {
+        let Planner { scope, live, .. } = *self;
+        if scope.job.safety.is_none() || inode.is_directory() || self.is_restored(inode)? {
             return Ok(true);
         }
         for at in scope.safety.iter().chain([&scope.at]) {
@@ -89,6 +89,16 @@ impl Planner<'_> {
             }
         }
         Ok(false)
+    }
+
+    /// Whether a file's contents are an unfinished fill, or a copy of what this job's snapshot has.
+    fn is_restored(&self, file: &Inode) -> Result<bool> {
+        let Some(source) = Origin::source_of(self.live, file)? else { return Ok(false) };
+        let Some(Origin::Filled { source_modified, .. }) = Origin::load(self.live, file.attr.inode)? else {
+            return Ok(true);
+        };
+        Ok(row::<Inode>(&self.scope.at, &key::inode(source))?
+            .is_some_and(|saved| saved.modified == source_modified))
     }
 
     /// What the caller needs to know to write the snapshot's bytes.

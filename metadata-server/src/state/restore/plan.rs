@@ -5,12 +5,14 @@ use super::{Origin, Result, Scope, Slot};
 use crate::state::description::Description;
 use crate::state::key;
 use crate::state::layers::View;
+use crate::state::open::OpenTable;
 use crate::state::prep::lease::writers;
 use crate::state::prep::{DEFAULT_POOL, load};
 use crate::state::record::{Dentry, Inode};
-use crate::state::snapshot::rows_below;
+use crate::state::snapshot::{history, rows_below};
 use crate::state::usage::Ancestors;
 use crate::state::znode::{Access, constant_name};
+use protocol::handle::Purpose;
 use protocol::znode::path::DATA_NAME;
 use protocol::{EntryName, Errno, InodeId};
 
@@ -71,6 +73,7 @@ impl Plan {
 pub(crate) struct Planner<'a> {
     pub(crate) scope: &'a Scope<'a>,
     pub(crate) live: &'a dyn View,
+    pub(crate) open: &'a OpenTable,
 }
 
 type Choice = Option<(Inode, Naming)>;
@@ -105,8 +108,21 @@ impl Planner<'_> {
         let has_contents = target.as_ref().map_or(Ok(false), |target| self.has_contents(&source, target))?;
         let present = target.as_ref().map(|target| Description::of(self.live, target)).transpose()?;
         let target = target.zip(present);
-        let wanted = self.wanted(slot, &source, target.as_ref())?;
+        let mut wanted = self.wanted(slot, &source, target.as_ref())?;
+        if let Some(present) = displaced.as_ref().or(target.as_ref().map(|(inode, _)| inode))
+            && slot.is_exported
+            && wanted.settings.znode.access == Access::Inherited
+            && !self.knows_acl(source.attr.inode)?
+        {
+            wanted.settings.znode.access = Description::of(self.live, present)?.settings.znode.access;
+        }
         Ok(Plan { source, wanted, target, naming, has_contents, displaced: displaced.zip(displacement) })
+    }
+
+    /// A leader of protocol 24 saves no history of a znode's ACL.
+    pub(crate) fn knows_acl(&self, id: InodeId) -> Result<bool> {
+        Ok(self.scope.at.has_all_tables()?
+            || !history::from(self.live, &key::znode(id), self.scope.at.id, 1)?.is_empty())
     }
 
     /// The snapshot's description, as far as it applies to this name.
@@ -235,6 +251,13 @@ impl Planner<'_> {
             let is_free =
                 !is_newer && !self.is_pinned(own)? && self.scope.is_exported(own.parent)? == slot.is_exported;
             return Ok(is_free.then_some(Naming::Link));
+        }
+        // No lease is granted on a running program.
+        if self.scope.job.force
+            && self.open.user(id, Purpose::Execution).is_some()
+            && !self.has_contents(source, own)?
+        {
+            return Ok(None);
         }
         if is_in_place {
             return Ok(

@@ -47,10 +47,14 @@ struct Site {
     snapshots: Cell<u64>,
     /// After so many steps the disks are full for good.
     steps_left: Cell<u64>,
+    /// A path that is renamed as soon as the restore has brought it back.
+    rotated: Option<PathBuf>,
 }
 
 impl Host for Site {
-    fn report(&mut self, _: Event) {}
+    fn report(&mut self, _: Event) {
+        self.rotated.take_if(|path| fs::rename(&*path, path.with_extension("1")).is_ok());
+    }
 
     fn prepare(&mut self, needs_safety: bool) -> Pin<Box<dyn Future<Output = Result<Option<u64>>> + '_>> {
         Box::pin(async move { if needs_safety { self.snapshot().await.map(Some) } else { Ok(None) } })
@@ -136,7 +140,7 @@ impl Site {
                 .await?
             }
             25 if any.is_dir() => self.set(any, Property::Pool(["data", "fast"][below(2)].into())).await?,
-            26 => _ = self.znodes.delete(znode, protocol::znode::ANY_VERSION).await?,
+            26 => self.znodes.delete(znode, protocol::znode::ANY_VERSION).await?,
             _ => {
                 _ = self.znodes.create(znode, Some(vec![value].into()), CreateOptions::default()).await;
                 let acl = Some(
@@ -174,7 +178,7 @@ impl Site {
                     [..bytes.len()]
                     .copy_from_slice(&bytes),
                 Step::Attributes(mut attributes) => {
-                    let mut properties = attributes.take_properties().unwrap();
+                    let mut properties = attributes.take_properties().expect("they decode");
                     properties.retain(|property| !matches!(property, Property::ZnodeStat { .. }));
                     attributes.atime = Default::default();
                     all.entry(path.clone()).or_default().2 += &format!(" {attributes:?} {properties:?}");
@@ -199,6 +203,17 @@ impl Site {
         (options.job.snapshot, options.job.place) = (snapshot, vec![EntryName::new("t")?]);
         self.steps_left.set(steps);
         backup::restore::run(self.reader.clone(), &options, self).await
+    }
+
+    async fn rename_meanwhile(&mut self) -> Result<()> {
+        let log = self.mount.join("t/log");
+        fs::write(&log, "text")?;
+        let good = self.snapshot().await?;
+        fs::remove_file(&log)?;
+        self.rotated = Some(log.clone());
+        self.restore(good, u64::MAX).await?;
+        ensure!(self.rotated.is_none() && log.exists(), "a renamed file is gone");
+        Ok(())
     }
 
     async fn interrupt_everywhere(&mut self, seed: u64) -> Result<()> {
@@ -274,8 +289,9 @@ pub(super) fn run(scene: &Scene) -> Result<()> {
                 reader,
                 snapshots: Cell::default(),
                 steps_left: Cell::default(),
+                rotated: None,
             };
-            let result = site.interrupt_everywhere(seed).await;
+            let result = site.rename_meanwhile().await.and(site.interrupt_everywhere(seed).await);
             site.znodes.close().await;
             result
         })?;

@@ -52,6 +52,8 @@ pub(super) struct Album {
     /// The snapshot of a restore that is unfinished, and the run before it. No author writes meanwhile.
     restoring: RefCell<Option<(Rc<Shot>, Rc<Run>)>>,
     restores: Cell<u64>,
+    /// The sessions that their commands have begun to close.
+    closing: RefCell<Vec<SessionId>>,
 }
 
 /// A time in which every change had a result, and none can have been lost.
@@ -109,6 +111,12 @@ impl Album {
     fn pick(&self, env: &Env, is_wanted: impl Fn(&Shot) -> bool) -> Option<Rc<Shot>> {
         let shots: Vec<_> = self.shots.borrow().iter().filter(|shot| is_wanted(shot)).cloned().collect();
         shots.get(env.below(shots.len().max(1) as u64) as usize).cloned()
+    }
+}
+
+impl super::Mounts {
+    pub(crate) fn is_closing(&self, session: SessionId) -> bool {
+        self.env.album.get().is_some_and(|album| album.closing.borrow().contains(&session))
     }
 }
 

@@ -120,6 +120,8 @@ async fn attempt(process: &Process, shot: &Shot, steps: u64, insists: bool) -> a
         let mut command = Command { env, reader: reader.clone(), directory, steps_left: steps.into() };
         let restored = backup::restore::run(reader.clone(), &options, &mut command).await;
         command.env.log(|| format!("the restore ends with {restored:?}"));
+        let album = command.env.album.get().expect("the world has snapshots");
+        album.closing.borrow_mut().extend(reader.meta().session().map(|session| session.id));
         reader.meta().close(PATIENCE).await;
         _ = done.send(restored);
     };

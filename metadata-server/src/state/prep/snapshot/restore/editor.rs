@@ -23,7 +23,7 @@ pub(super) struct Editor<'e, 'a> {
 
 impl Editor<'_, '_> {
     pub(super) fn planner(&self) -> Planner<'_> {
-        Planner { scope: self.scope, live: &self.prep.draft }
+        Planner { scope: self.scope, live: &self.prep.draft, open: self.prep.open }
     }
 
     /// Gives the name its inode, unless the caller has to write that first.
@@ -245,7 +245,11 @@ impl Editor<'_, '_> {
         (target.attr.size, target.attr.blocks, target.allocated) =
             (source.attr.size, source.attr.blocks, source.allocated);
         self.prep.put_inode(&target);
-        self.mark(id, Origin::filled(source, &target));
+        if id == source.attr.inode {
+            self.prep.draft.delete(Origin::key(id));
+        } else {
+            self.mark(id, Origin::filled(source, &target));
+        }
         Ok(())
     }
 

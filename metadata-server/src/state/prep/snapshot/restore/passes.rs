@@ -5,12 +5,13 @@ use crate::state::description::Description;
 use crate::state::key;
 use crate::state::prep::Result;
 use crate::state::record::Inode;
-use crate::state::restore::{Displacement, Inspection, Naming, Plan, Slot};
+use crate::state::restore::{Displacement, Inspection, Naming, Origin, Plan, Slot};
 use crate::state::snapshot::{history, rows_below};
-use crate::state::usage::{Usage, oldest_link};
+use crate::state::usage::{LINKS_MAX, Usage, oldest_link};
 use protocol::object::key::UPLOADS_NAME;
 use protocol::snapshot::restore::{Change, Cursor, Finding, Obstacle, Pass, Visited};
 use protocol::terms::Amount;
+use protocol::znode::Lifetime;
 use protocol::znode::path::DATA_NAME;
 use protocol::{Errno, InodeId};
 
@@ -26,6 +27,12 @@ pub(super) struct Visit<'v, 'a> {
 
 fn has_other_names(inode: &Inode) -> bool {
     !inode.is_directory() && inode.attr.nlink > 1
+}
+
+/// An unchanged file needs one if a directory with another of its names has left the tree. Finding that out reads all of its
+/// links for each name, so a file with very many is left as it is.
+fn may_need_copy(inode: &Inode) -> bool {
+    has_other_names(inode) && inode.attr.nlink as usize <= LINKS_MAX
 }
 
 fn change_of(plan: &Plan) -> Change {
@@ -67,7 +74,7 @@ impl Visit<'_, '_> {
         let (occupant, scope) = (self.occupant()?, self.editor.scope);
         let mut is_untouched = false;
         if let Some(own) =
-            occupant.as_ref().filter(|own| Some(own.attr.inode) == source && !has_other_names(own))
+            occupant.as_ref().filter(|own| Some(own.attr.inode) == source && !may_need_copy(own))
         {
             let row = key::inode(own.attr.inode);
             is_untouched = history::from(&self.editor.prep.draft, &row, scope.at.id, 1)?.is_empty()
@@ -84,6 +91,9 @@ impl Visit<'_, '_> {
                 match self.pass {
                     Pass::Check if !is_untouched => return self.check(source, occupant),
                     Pass::Place if !is_untouched => return self.place(source, occupant),
+                    _ if !is_untouched && self.is_displaced(&source, occupant.as_ref())? => {
+                        self.note(Finding::Obstacle(Obstacle::Unsaved))
+                    }
                     Pass::Finish if !is_untouched => self.finish(&source, occupant.as_ref())?,
                     _ => {}
                 }
@@ -93,6 +103,17 @@ impl Visit<'_, '_> {
                 Ok(())
             }
         }
+    }
+
+    /// Whether somebody has taken a name's inode away since it was placed. It may be pruned under its new name.
+    fn is_displaced(&self, source: &Inode, occupant: Option<&Inode>) -> Result<bool> {
+        let (scope, id) = (self.editor.scope, source.attr.inode);
+        Ok(match occupant {
+            _ if scope.job.is_copy => false,
+            None => Description::of(&scope.at, source)?.settings.znode.lifetime == Lifetime::Persistent,
+            Some(other) if other.attr.inode == id || other.is_directory() || scope.job.force => false,
+            Some(other) => Origin::source_of(&self.editor.prep.draft, other)? != Some(id),
+        })
     }
 
     /// A file with several names counts under one of them.
@@ -124,7 +145,7 @@ impl Visit<'_, '_> {
 
     /// Notes the obstacles that `ask` finds. Returns whether there are none.
     fn is_allowed(&mut self, ask: impl FnOnce(&mut Inspection<'_>, &Slot) -> Result<()>) -> Result<bool> {
-        let mut inspection = Inspection::new(self.editor.planner(), self.editor.prep.open);
+        let mut inspection = Inspection::new(self.editor.planner());
         ask(&mut inspection, &self.slot)?;
         let Inspection { mut obstacles, recalls, maybe_open, .. } = inspection;
         self.editor.prep.pushes.extend(recalls);
@@ -144,7 +165,11 @@ impl Visit<'_, '_> {
         let plan = self.editor.planner().plan(&self.slot, source, occupant, None)?;
         let (source, id) = (&plan.source, plan.source.attr.inode);
         let is_finished = plan.target.as_ref().is_some_and(|(_, present)| is_finished(present, &plan.wanted));
-        if plan.naming != Naming::InPlace || plan.alters() || !is_finished || plan.wanted.quota.is_some() {
+        let has_new_acl = self.slot.is_exported
+            && plan.target().is_some_and(|target| target.acl_version != source.acl_version);
+        let may_differ =
+            plan.wanted.quota.is_some() || (has_new_acl && !self.editor.planner().knows_acl(id)?);
+        if plan.naming != Naming::InPlace || plan.alters() || !is_finished || may_differ {
             self.is_allowed(|inspection, slot| inspection.placement(slot, &plan))?;
             self.note(Finding::Change(change_of(&plan), source.attr.kind));
         }
@@ -246,6 +271,7 @@ impl Visit<'_, '_> {
         self.count(None, Some(extra))?;
         let is_check = self.pass == Pass::Check;
         if is_check && self.editor.planner().will_move(&self.slot, extra)? {
+            self.is_allowed(|inspection, slot| inspection.removal(slot, extra))?;
             self.note(Finding::Change(Change::MovedOut, extra.attr.kind));
         } else if self.is_allowed(|inspection, slot| inspection.removal(slot, extra))? || is_check {
             self.note(Finding::Change(Change::Removed, extra.attr.kind));
