@@ -183,7 +183,7 @@ impl<'a, 'r> Copier<'a, 'r> {
         }
         let found = file::create(parent, entry).await?;
         self.prepare(entry, InodeId(found.ino())).await?;
-        if entry.size() > 0 && (found.permissions() == 0 || !file::is_whole(parent, entry).await?) {
+        if entry.node == Node::File && !file::is_whole(parent, entry, &found).await? {
             file::write(parent, entry).await?;
         }
         ensure!(

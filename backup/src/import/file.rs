@@ -69,13 +69,30 @@ pub(super) async fn create(parent: &Dir, entry: &Entry) -> Result<Metadata> {
     Ok(parent.symlink_metadata(name).await?)
 }
 
-/// Of a file that an earlier run has finished. A small one was not synced, and may have met a power failure.
-pub(super) async fn is_whole(parent: &Dir, entry: &Entry) -> Result<bool> {
-    Ok(entry.size() > PIECE_BYTES || parent.read(entry.name()).await? == std::fs::read(entry.handle.path())?)
+/// Whether an earlier run has written all of a file. Fails if it has bytes that are not the mirror's.
+pub(super) async fn is_whole(parent: &Dir, entry: &Entry, found: &Metadata) -> Result<bool> {
+    ensure!(found.size() <= entry.size(), CHANGED);
+    let (mut is_whole, mut offset) = (found.size() == entry.size(), 0);
+    // A small file was not synced, and may have met a power failure.
+    if found.size() == 0 || (found.permissions() != 0 && entry.size() > PIECE_BYTES) {
+        return Ok(is_whole);
+    }
+    let (source, file) =
+        (entry.handle.open(OFlags::RDONLY)?, parent.open(entry.name(), OpenOptions::new().read(true)).await?);
+    while let Some(start) = file.seek_data(offset).await? {
+        let bytes = file.read_at(start, PIECE_BYTES as usize).await?;
+        let mut wanted = vec![0; bytes.len()];
+        source.read_exact_at(&mut wanted, start)?;
+        ensure!(bytes.iter().zip(&wanted).all(|(found, wanted)| found == wanted || *found == 0), CHANGED);
+        is_whole &= start == offset && bytes == wanted;
+        offset = start + PIECE_BYTES;
+    }
+    Ok(is_whole && offset >= entry.size() && found.permissions() != 0)
 }
 
 /// Holes stay holes.
 pub(super) async fn write(parent: &Dir, entry: &Entry) -> Result<()> {
+    parent.set_symlink_attributes(entry.name(), SetAttributes::new().permissions(0)).await?;
     let (source, mut end) = (Arc::new(entry.handle.open(OFlags::RDONLY)?), 0);
     let file = parent
         .open(entry.name(), OpenOptions::new().write(true).truncate(true).follow_symlink(false))
