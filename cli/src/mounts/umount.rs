@@ -74,6 +74,12 @@ fn sync(mount: &Mounted) -> anyhow::Result<bool> {
     }
     match mount.read("sync", SYNC_PATIENCE) {
         Ok(_) => Ok(true),
+        Err(error)
+            if error.raw_os_error() == Some(libc::ESTALE)
+                && crate::tree_command::path::is_in_snapshot(&mount.path) =>
+        {
+            Ok(false)
+        }
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => Ok(false),
         Err(error) => {
             let stop = mount.read("errors", LOCAL_PATIENCE).ok().filter(|stop| !stop.is_empty());

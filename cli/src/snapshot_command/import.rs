@@ -31,7 +31,7 @@ impl Import {
     pub(super) async fn run(&self, catalog: &Catalog, arguments: &ClientArguments) -> Result<()> {
         ensure!(catalog.is_administrator, "only administrators import mirrors");
         let (place, mirror) =
-            (path::in_tree(&catalog.meta, &self.directory).await?, escape_path(&self.mirror));
+            (path::new_in_tree(&catalog.meta, &self.directory).await?, escape_path(&self.mirror));
         let inside = path::on_this_cluster(&catalog.meta, &self.mirror).await;
         ensure!(
             inside.is_none_or(|inside| !is_within(&place, &inside)),

@@ -18,6 +18,10 @@ use std::time::UNIX_EPOCH;
 pub(crate) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<Vec<u8>> {
     let path = match on_mount(given) {
         Some((directory, rest)) => {
+            // The mount of a snapshot shows the inode numbers of live directories.
+            if std::path::absolute(given)?.ancestors().nth(rest.iter().count()).is_some_and(is_in_snapshot) {
+                bail!("{} is in a snapshot; name the live directory", escape_path(given));
+            }
             let above = mounted_path(meta, &directory).await;
             let context = || format!("{} is on a zabfs mount, but not in this cluster", escape_path(given));
             join(&above.with_context(context)?, rest.as_os_str().as_bytes())
@@ -37,6 +41,25 @@ pub(crate) async fn in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<V
 pub(crate) async fn on_this_cluster(meta: &MetaClient, local: &Path) -> Option<Vec<u8>> {
     on_mount(local)?;
     in_tree(meta, local).await.ok()
+}
+
+pub(crate) fn is_in_snapshot(local: &Path) -> bool {
+    rustix::fs::getxattr(local, fs_client::snapshot::MARK_XATTR, &mut [0u8; 0]).is_ok()
+}
+
+/// As [`in_tree`], for a path whose missing directories will be made. It warns if the user may mean a local one.
+pub(crate) async fn new_in_tree(meta: &MetaClient, given: &Path) -> anyhow::Result<Vec<u8>> {
+    let path = in_tree(meta, given).await?;
+    if let Some((above, _)) =
+        split(&path).filter(|_| !is_on_mount(given) && given.parent().is_some_and(Path::is_dir))
+        && directory_at(meta, above).await.is_err()
+    {
+        eprintln!(
+            "zabfs: warning: {} is on no zabfs mount, so it is made inside the cluster, not on this machine",
+            escape(&path)
+        );
+    }
+    Ok(path)
 }
 
 pub(crate) fn is_on_mount(local: &Path) -> bool {

@@ -116,6 +116,9 @@ impl ZabFs {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
+            Operation::GetXattr { name, size } if name == crate::snapshot::MARK_XATTR.as_bytes() => {
+                super::xattrs::sized(Vec::new(), size)
+            }
             Operation::GetXattr { name, size } => {
                 super::xattrs::sized(namespace.xattr(inode, name).await?, size)
             }

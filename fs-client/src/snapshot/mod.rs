@@ -20,6 +20,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use tokio::task::JoinSet;
 
+/// An empty, unlisted extended attribute that a mount shows on all files of snapshots, also of deleted ones.
+pub const MARK_XATTR: &str = "system.zabfs.snapshot";
+
 /// A read fails after so many splits and lost sessions in a row.
 const ROUNDS_MAX: u32 = 100;
 

@@ -69,7 +69,7 @@ impl Restore {
         }
         let (source, inode) = self.source(catalog, &snapshot).await?;
         let place = match &self.to {
-            Some(to) => path::in_tree(&catalog.meta, to).await?,
+            Some(to) => path::new_in_tree(&catalog.meta, to).await?,
             None => source.clone(),
         };
         let mut host = Host::new(catalog, (&snapshot, inode), &place, self.to.is_some()).await?;
