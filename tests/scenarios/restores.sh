@@ -44,6 +44,20 @@ identities() {
     zabfs fsck
 }
 
+accounts() {
+    mkdir -p a/r/x/d a/r/y; head -c 200000 /dev/urandom > a/r/x/d/f; ln a/r/x/d/f a/r/y/link
+    echo end | dd of=a/r/x/d/f bs=400000 seek=1; truncate -s 300000 a/r/x/d/f
+    zabfs quota set /r/y --bytes 100K; zabfs snapshot create /r good
+    rm -r a/r/x a/r/y; restore /r good; is "$(getfattr --only-values -n zabfs.rbytes b/r/y)" 0
+    echo new > a/r/y/link; restore /r good x/d/f; restore /r good; [ b/r/x/d/f -ef b/r/y/link ]
+    restore /r good --to /r.copy; zabfs fsck
+
+    zabfs snapshot schedule /r/x --keep daily=2; until ls b/r/x/.snap/daily-*; do sleep 0.1; done
+    rm -r a/r/x; mkdir a/r/x; restore /r good; until ls b/r/x/.snap/daily-*; do sleep 0.1; done
+    rm -r a/r/x; restore /r good
+    [[ $(zabfs snapshot schedule --json) == *"\"inode\": $(stat -c %i b/r/x),"* ]]
+}
+
 without_room() {
     zabfs data set-nearfull-ratio 0.1; zabfs data set-full-ratio 0.2
     mkdir a/p; head -c 16M /dev/urandom | tee a/p/removed > a/p/changed
@@ -84,6 +98,7 @@ all_state() {
     kill "$owner"; wait "$owner" || true
 
     chattr -i -a a/p a/p/home/sealed; rm -r a/p/home a/p/*link; zabfs znode rm /app --recursive
+    restore /p good zk/app/config; is "$(zabfs znode get /app)" data; zabfs znode rm /app --recursive
     zabfs znode create /app/config open --parents
     restore /p good
     state b | diff wanted -; is "$(zabfs znode create /app/job- --sequential)" /app/job-0000000003
@@ -99,6 +114,10 @@ imported() {
     [ "$(stat -c %b c/p/sparse)" -lt 1000 ]
     fails 'not empty' zabfs snapshot import mirror /p
     fails "outside the cluster's export" zabfs snapshot import mirror /second; same c/p/home c/second/home
+
+    mkdir c/third; zabfs quota set /third --bytes 1M; fails 'repeat the command' zabfs snapshot import mirror /third
+    echo mine > c/third/link; zabfs quota remove /third
+    fails 'link: it was changed' zabfs snapshot import mirror /third; is "$(cat c/third/link)" mine
     zabfs fsck
 }
 
@@ -110,7 +129,8 @@ as_subtree() {
         zabfs snapshot create /p $name; zabfs mount m -o subtree=/p/.snap/$name
         is "$(stat -c '%i %z' m m/d/f; ls -i m/d; cat m/d/f)" "$(stat -c '%i %z' a/p a/p/d/f; ls -i a/p/d; echo text)"
         fails Read-only touch m/new
-        zabfs snapshot delete /p $name; zabfs umount m
+        fails 'is in a snapshot' zabfs snapshot mirror m/d mirror
+        zabfs snapshot delete /p $name; while stat m; do sleep 0.1; done; zabfs umount m
     done
     fails 'No such file' zabfs mount m -o subtree=/p/.snap/one
     zabfs snapshot create /p three; zabfs mount m -o nosnapdir

@@ -53,6 +53,7 @@ impl Assessment {
                 Finding::Fill(fill) => _ = self.fills.insert(fill.source, *fill),
                 Finding::Linked { source, copy } => {
                     let known = self.copies.entry(*source).or_default();
+                    self.changes += u64::from(known.zip(*copy).is_some_and(|(one, other)| one != other));
                     *known = known.or(*copy);
                 }
                 Finding::Pinned => self.has_pinned = true,

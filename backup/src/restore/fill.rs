@@ -18,11 +18,14 @@ use std::rc::Rc;
 
 /// The writes of one file that are under way at once.
 const WRITES_MAX: usize = 8;
+const BLOCK_BYTES: u64 = 4096;
 
 struct Difference {
     view: Rc<FileView>,
     data: RangeSet<u64>,
     holes: RangeSet<u64>,
+    /// The bytes in all blocks with data. After a truncation, the inode has only an estimate.
+    allocated: u64,
 }
 
 impl Difference {
@@ -30,13 +33,16 @@ impl Difference {
         let view = source.view(job.snapshot, fill.source).await?;
         let size = if view.layout == Layout::Chunks { view.attr.size } else { 0 };
         let stored = source.survey(job.snapshot, &view, 0..size, Question::Data).await?;
+        let blocks: RangeSet<_> =
+            stored.iter().map(|bytes| bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)).collect();
+        let allocated = BLOCK_BYTES * length(&blocks);
         if fill.target != Some(fill.source) {
-            return Ok(Self { view, data: stored, holes: RangeSet::new() });
+            return Ok(Self { view, data: stored, holes: RangeSet::new(), allocated });
         }
         let mut changed = source.survey(job.snapshot, &view, 0..size, Question::Differences(LIVE)).await?;
         let holes = changed.iter().flat_map(|bytes| stored.gaps(bytes)).collect();
         changed.extend(Some(fill.common..size).filter(|tail| !tail.is_empty()));
-        Ok(Self { view, data: &changed & &stored, holes })
+        Ok(Self { view, data: &changed & &stored, holes, allocated })
     }
 }
 
@@ -51,15 +57,19 @@ pub(super) async fn space(leader: &Leader, fill: &Fill, takes_safety: bool) -> R
             source.survey(fill.stamp, &newest, 0..fill.common, Question::Differences(LIVE)).await?;
         unshared.into_iter().for_each(|bytes| data.remove(bytes));
     }
-    Ok(data.iter().map(|bytes| bytes.end - bytes.start).sum())
+    Ok(length(&data))
 }
 
-/// Writes `target`, and then sends `end`, its [`Op::EndFill`].
+fn length(ranges: &RangeSet<u64>) -> u64 {
+    ranges.iter().map(|range| range.end - range.start).sum()
+}
+
+/// Writes `target`, and then sends the [`Op::EndFill`] that `end` makes of its allocated bytes.
 pub(super) async fn run(
     leader: &Leader,
     host: &dyn Host,
     [source, target]: [InodeId; 2],
-    end: Op,
+    end: impl FnOnce(u64) -> Op,
 ) -> Result<Vec<Visited>> {
     let writer = match ChunkWriter::open(&leader.reader, target).await {
         Err(MetaFailure::Errno(Errno::ENOENT | Errno::ESTALE)) => return Err(disturbed()),
@@ -69,10 +79,10 @@ pub(super) async fn run(
         let Outcome::Filling(fill) = leader.ask(Op::BeginFill { source, target }).await? else {
             bail!(WRONG_KIND)
         };
-        write(leader, host, &writer, &fill).await?;
+        let allocated = write(leader, host, &writer, &fill).await?;
         host.before_change()?;
         // It fails if the snapshot was deleted meanwhile, which confirms the reverts.
-        leader.visit(end).await
+        leader.visit(end(allocated)).await
     };
     let result = fill.await;
     if result.is_err() {
@@ -82,8 +92,8 @@ pub(super) async fn run(
     result
 }
 
-async fn write(leader: &Leader, host: &dyn Host, writer: &ChunkWriter, fill: &Fill) -> Result<()> {
-    let (Difference { view, data, holes }, snapshot) =
+async fn write(leader: &Leader, host: &dyn Host, writer: &ChunkWriter, fill: &Fill) -> Result<u64> {
+    let (Difference { view, data, holes, allocated }, snapshot) =
         (Difference::survey(leader, fill).await?, leader.job.snapshot);
     let write = async |piece: Range<u64>| -> Result<()> {
         host.before_change()?;
@@ -102,7 +112,7 @@ async fn write(leader: &Leader, host: &dyn Host, writer: &ChunkWriter, fill: &Fi
     stream::iter(all).for_each_concurrent(WRITES_MAX, attempt).await;
     match failure.into_inner() {
         Some(error) => Err(error),
-        None if data.is_empty() && holes.is_empty() => Ok(()),
-        None => Ok(writer.sync(view.attr.size).await?),
+        None if data.is_empty() && holes.is_empty() => Ok(allocated),
+        None => Ok(writer.sync(view.attr.size).await.map(|()| allocated)?),
     }
 }

@@ -134,11 +134,11 @@ impl<'a> Passes<'a> {
     async fn place(&self, source: InodeId, task: &Task) -> Result<Visited> {
         self.host.before_change()?;
         let (directory, name) = (task.directory.cursor.clone(), task.name.clone());
-        let Some(Fill { target: Some(target), allocated, .. }) = task.fill else {
+        let Some(Fill { target: Some(target), .. }) = task.fill else {
             let copy = self.copies.get(&source).copied().flatten();
             return Ok(self.leader.visit(Op::PlaceFile { directory, name, copy }).await?.remove(0));
         };
-        let end = Op::EndFill { directory, name, target, allocated };
+        let end = |allocated| Op::EndFill { directory, name, target, allocated };
         let visited = fill::run(self.leader, self.host, [source, target], end).await?.remove(0);
         let is_unfilled = visited.findings.iter().any(|(_, finding)| matches!(finding, Finding::Fill(_)));
         if is_unfilled { Err(disturbed()) } else { Ok(visited) }

@@ -199,7 +199,13 @@ impl Planner<'_> {
         copy: Option<InodeId>,
     ) -> Result<Choice> {
         let copy = copy.filter(|_| !slot.is_exported).map(|copy| self.inode(copy)).transpose()?.flatten();
-        for candidate in copy.iter().chain(occupant).filter(|candidate| candidate.attr.nlink > 0) {
+        // An earlier restore of one name has left a copy there. It joins the other names again.
+        let named =
+            own.as_ref().filter(|own| own.attr.nlink > 0 && source.attr.nlink > 1 && occupant != Some(own));
+        let rejoins =
+            named.map(|own| self.naming_of_own(slot, source, own, false)).transpose()?.flatten().is_some();
+        for candidate in copy.iter().chain(occupant).filter(|candidate| candidate.attr.nlink > 0 && !rejoins)
+        {
             if self.is_copy_of(source, candidate)?
                 && self.has_contents(source, candidate)?
                 && self.is_only_inside(slot, candidate)?

@@ -5,12 +5,14 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::prep::load;
 use crate::state::record::{Dentry, Inode};
-use crate::state::snapshot::{At, rows_below};
-use crate::state::usage::{Ancestors, LINKS_MAX};
+use crate::state::snapshot::rows::Scheduled;
+use crate::state::snapshot::{At, read, rows_below};
+use crate::state::usage::{Ancestors, LINKS_MAX, oldest_link};
 use crate::state::znode::{Tree, export};
+use protocol::snapshot::SCHEDULES_MAX;
 use protocol::snapshot::restore::{DEPTH_MAX, Job};
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 
 /// One name that is restored.
@@ -38,6 +40,7 @@ pub(crate) struct Scope<'a> {
     pub(crate) export: Option<InodeId>,
     /// What [`Self::contains`] has found.
     inside: RefCell<BTreeMap<InodeId, bool>>,
+    orphans: OnceCell<BTreeMap<Vec<u8>, InodeId>>,
 }
 
 /// The inodes from `start` down a path, as far as they exist. No symbolic link is followed.
@@ -74,7 +77,18 @@ impl<'a> Scope<'a> {
         }
         let safety = job.safety.map(|id| At::new(base, id)).transpose()?.flatten();
         let export = export(base)?.map(|export| export.directory);
-        Ok(Self { base, job, session, at, safety, sources, way, export, inside: RefCell::default() })
+        Ok(Self {
+            base,
+            job,
+            session,
+            at,
+            safety,
+            sources,
+            way,
+            export,
+            inside: RefCell::default(),
+            orphans: OnceCell::new(),
+        })
     }
 
     /// The inode in the snapshot that is restored.
@@ -124,6 +138,29 @@ impl<'a> Scope<'a> {
             wanted.extend(below.nearest(link.0)?.map(|_| link));
         }
         Ok(wanted)
+    }
+
+    /// The oldest of them, under which a quota counts the inode.
+    pub(crate) fn counted_name(&self, inode: &Inode) -> Result<Option<(InodeId, EntryName)>> {
+        let home = oldest_link(&self.at, inode)?;
+        Ok(self
+            .wanted_names(inode.attr.inode)?
+            .into_iter()
+            .min_by_key(|(directory, _)| Some(*directory) != home))
+    }
+
+    /// The removed directories that still have a schedule, by their last paths.
+    pub(crate) fn orphaned_schedules(&self) -> Result<&BTreeMap<Vec<u8>, InodeId>> {
+        if let Some(known) = self.orphans.get() {
+            return Ok(known);
+        }
+        let mut all = BTreeMap::new();
+        for (id, _) in Scheduled::list(self.base, InodeId(0), SCHEDULES_MAX as usize)? {
+            if load::<Inode>(self.base, &key::inode(id))?.is_none_or(|directory| directory.attr.nlink == 0) {
+                all.extend(read::last_path(self.base, id).ok().map(|path| (path, id)));
+            }
+        }
+        Ok(self.orphans.get_or_init(|| all))
     }
 
     /// Whether the restore needs this very inode under some name.

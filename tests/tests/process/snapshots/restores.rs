@@ -14,7 +14,7 @@ fn play(scene: &Scene, cluster: &Cluster, call: &str) -> anyhow::Result<()> {
 }
 
 pub(super) fn checks(scene: &Scene) -> anyhow::Result<()> {
-    play(scene, &stage(scene, "session_timeout=10")?.cluster, "obstacles; identities")
+    play(scene, &stage(scene, "session_timeout=10")?.cluster, "obstacles; identities; accounts")
 }
 
 pub(super) fn full(scene: &Scene) -> anyhow::Result<()> {

@@ -5,10 +5,11 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::prep::data::chunk_size;
 use crate::state::prep::lease::writers;
-use crate::state::prep::{Prep, Result};
-use crate::state::record::{Inode, encode};
+use crate::state::prep::{Prep, Result, load};
+use crate::state::record::{Dentry, Inode, encode};
 use crate::state::restore::{Displacement, Naming, Origin, Plan, Planner, Scope, Slot};
-use crate::state::snapshot::gates;
+use crate::state::snapshot::rows::Scheduled;
+use crate::state::snapshot::{gates, read};
 use crate::state::znode::{Tree, constant_name};
 use protocol::meta::{MetaError, MetaReply};
 use protocol::snapshot::restore::Fill;
@@ -56,6 +57,7 @@ impl Editor<'_, '_> {
                 wanted.counters =
                     Description::of(&self.prep.draft, &self.prep.inode(occupant.attr.inode)?)?.counters;
                 wanted.counters.version += 1;
+                wanted.counters.aversion += 1;
             }
             cookie = self.prep.dentry(directory?, &slot.name)?.map(|entry| entry.cookie);
             self.displace(slot, occupant, *displacement)?;
@@ -80,8 +82,15 @@ impl Editor<'_, '_> {
         Ok(None)
     }
 
-    /// Another directory stands for a removed one from now on. Mirrors know it by its birth time.
+    /// A directory gets the schedule of a removed one in its place. If that is `source`, it also gets the birth time, by which
+    /// mirrors know it.
     pub(super) fn succeed(&mut self, source: &Inode, id: InodeId) -> Result<()> {
+        let orphans = self.scope.orphaned_schedules()?;
+        if !orphans.is_empty()
+            && let Some(old) = read::last_path(&self.prep.draft, id).ok().and_then(|path| orphans.get(&path))
+        {
+            self.take_schedule(*old, id)?;
+        }
         if self.scope.job.is_copy || self.prep.inode(source.attr.inode)?.attr.nlink > 0 {
             return Ok(());
         }
@@ -89,7 +98,18 @@ impl Editor<'_, '_> {
         if std::mem::replace(&mut successor.attr.btime, source.attr.btime) != source.attr.btime {
             self.prep.put_inode(&successor);
         }
-        self.prep.pass_schedule(source.attr.inode, id)
+        self.take_schedule(source.attr.inode, id)
+    }
+
+    /// The schedule starts over: that of a removed directory lasts only as long as its snapshots, so it needs one soon.
+    fn take_schedule(&mut self, old: InodeId, new: InodeId) -> Result<()> {
+        if let Some(Scheduled { keep, .. }) = self.prep.load(&Scheduled::key(old))?
+            && self.prep.draft.get(&Scheduled::key(new))?.is_none()
+        {
+            self.prep.schedule_snapshots(old, &Default::default())?;
+            self.prep.schedule_snapshots(new, &keep)?;
+        }
+        Ok(())
     }
 
     /// Brings back the missing directories above the job's place, without their other entries. Returns the last.
@@ -103,6 +123,9 @@ impl Editor<'_, '_> {
                 let slot = Slot { directory: Some(parent), name: name.clone(), is_top: true, is_exported };
                 let plan = self.planner().plan(&slot, self.scope.inode(sources[index])?, None, None)?;
                 self.place(&slot, &plan)?;
+                if is_exported {
+                    self.place_data(sources[index], (parent, name))?;
+                }
             } else {
                 let mut made = self.create(&self.prep.directory(parent)?, parent)?;
                 let is_last = !job.is_copy && depth + job.source.len() + 1 == job.place.len();
@@ -115,6 +138,17 @@ impl Editor<'_, '_> {
             parent = self.prep.dentry(parent, name)?.ok_or(Errno::EIO)?.inode;
         }
         Ok(parent)
+    }
+
+    /// Gives a znode that has come back only as a parent its own data.
+    fn place_data(&mut self, source: InodeId, (parent, name): (InodeId, &EntryName)) -> Result<()> {
+        let directory = self.prep.dentry(parent, name)?.map(|entry| entry.inode);
+        let slot = Slot { directory, name: constant_name(DATA_NAME), is_top: true, is_exported: true };
+        let Some(entry) = load::<Dentry>(&self.scope.at, &key::dentry(source, &slot.name))? else {
+            return Ok(());
+        };
+        let plan = self.planner().plan(&slot, self.scope.inode(entry.inode)?, None, None)?;
+        if plan.source.chunked && !plan.has_contents { Ok(()) } else { self.place(&slot, &plan).map(drop) }
     }
 
     /// An empty inode of the same kind and pool, without a name and closed to users.

@@ -3,6 +3,7 @@
 use super::editor::Editor;
 use crate::state::description::Description;
 use crate::state::key;
+use crate::state::layers::View;
 use crate::state::prep::Result;
 use crate::state::record::Inode;
 use crate::state::restore::{Displacement, Inspection, Naming, Origin, Plan, Slot};
@@ -126,7 +127,7 @@ impl Visit<'_, '_> {
         let is_here = |link: &(InodeId, _)| (Some(link.0), &link.1) == (self.cursor.source, name);
         if let Some(source) = source
             && (!has_other_names(source)
-                || self.editor.scope.wanted_names(source.attr.inode)?.first().is_none_or(is_here))
+                || self.editor.scope.counted_name(source)?.as_ref().is_none_or(is_here))
         {
             self.visited.wanted = self.visited.wanted.plus(amount(source));
         }
@@ -240,6 +241,8 @@ impl Visit<'_, '_> {
             self.note(finding);
             if !is_placed {
                 return Ok(());
+            } else if has_other_names(source) {
+                self.restore_link_age(source)?;
             }
         }
         if source.is_directory() {
@@ -251,6 +254,18 @@ impl Visit<'_, '_> {
                 source: source.attr.inode,
                 copy: self.occupant()?.map(|copy| copy.attr.inode),
             });
+        }
+        Ok(())
+    }
+
+    /// The oldest name of a file decides which quota counts it.
+    fn restore_link_age(&mut self, source: &Inode) -> Result<()> {
+        if let (Some(from), Some(to), Some(placed)) =
+            (self.cursor.source, self.slot.directory, self.occupant()?)
+            && let Some(age) =
+                self.editor.scope.at.get(&key::link(source.attr.inode, from, &self.slot.name))?
+        {
+            self.editor.prep.draft.put(key::link(placed.attr.inode, to, &self.slot.name), age);
         }
         Ok(())
     }
