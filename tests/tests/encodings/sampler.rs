@@ -11,7 +11,7 @@ use rand_core::{RngCore, SeedableRng};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 
 /// Attempts without a new sample after which a type counts as explored.
-const FRUITLESS_MAX: usize = 3_000;
+const FRUITLESS_MAX: usize = 10_000;
 /// Strings and bytes are taken from here. Each is also a valid file name and a valid address.
 const WORDS: [&str; 7] = ["a:1", "bb:2", "c:33", "d:4", "e:555", "ff:6", "g:7"];
 
