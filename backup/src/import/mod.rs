@@ -95,7 +95,9 @@ pub fn run<'a>(
             client.create_dir_all(place).await?;
             let top = client.open_dir(place).await?;
             if !is_begun {
-                top.set_xattr(".", MARK, mark, SetXattr::Either).await?;
+                top.set_xattr(".", MARK, mark, SetXattr::Create)
+                    .await
+                    .context("cannot mark the new directory")?;
             }
             let copied = Copier::new((client, znodes), &abilities, survey.work, &mut reporter)
                 .run(&mut tree, top)
@@ -131,15 +133,18 @@ fn identify(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
 /// Fails if the place has other files.
 async fn is_begun(client: &Client, place: &Path, mark: &str) -> Result<bool> {
     let is_empty = match client.read_dir(place).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => true,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         listing => listing?.next_entry().await?.is_none(),
     };
-    ensure!(
-        is_empty || client.xattr(place, MARK).await.is_ok_and(|found| found == mark.as_bytes()),
-        "{} is not empty",
-        escape_path(place)
-    );
-    Ok(!is_empty)
+    match client.xattr(place, MARK).await {
+        Ok(found) if found == mark.as_bytes() => Ok(true),
+        Ok(_) => bail!(
+            "{} has an unfinished import of another snapshot; remove it, or name another directory",
+            escape_path(place)
+        ),
+        Err(_) if is_empty => Ok(false),
+        Err(_) => bail!("{} is not empty", escape_path(place)),
+    }
 }
 
 async fn export_of(znodes: &Znodes) -> Result<Option<Vec<u8>>> {
@@ -190,7 +195,7 @@ impl Survey {
             pending.extend(entry.children().unwrap_or_default());
         }
         if !has_properties {
-            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; an older release may have dropped them";
+            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; if release 0.1.2 wrote it, they were left out";
             (reporter.report)(Event::Notice(TreePath::default(), notice));
         }
         Ok(survey)
