@@ -22,6 +22,9 @@ obstacles() {
     (flock 3; restore /p good) 3>> a/p/other
     same a/p/.snap/good a/p; same a/p/.snap/good b/p
 
+    # Like a writer that has looked the name up just before its removal.
+    echo new > b/p/extra; { restore /p good; fails /dev/fd/3 tee -a /dev/fd/3 <<< late; } 3< b/p/extra
+
     cp /bin/bash b/p/one/image; chmod +x b/p/one/image
     b/p/one/image -c "'${bin:?}' snapshot restore /p good --force || exit"; same a/p/.snap/good a/p
 }
@@ -116,6 +119,7 @@ imported() {
     fails "outside the cluster's export" zabfs snapshot import mirror /second; same c/p/home c/second/home
 
     mkdir c/third; zabfs quota set /third --bytes 1M; fails 'repeat the command' zabfs snapshot import mirror /third
+    zabfs snapshot mirror /p/home other; fails 'another snapshot' zabfs snapshot import other /third
     echo mine > c/third/link; zabfs quota remove /third
     fails 'link: it was changed' zabfs snapshot import mirror /third; is "$(cat c/third/link)" mine
     zabfs fsck

@@ -13,7 +13,9 @@ use crate::state::prep::{data, load};
 use crate::state::protection::flags;
 use crate::state::read::{self, ReadError};
 use crate::state::record::{Dentry, Inode};
+use crate::state::restore::Origin;
 use protocol::call::{QueueTicket, Reply};
+use protocol::handle::Purpose;
 use protocol::lease::{
     Fetch, Fetched, HORIZON_MS, Item, Parts, Recall, Release, Renewed, SESSION_LEASES_MAX, Stamp, Update,
 };
@@ -248,11 +250,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
                 fetched.items.push(item);
             }
-            Fetch::Open { inode: id, .. } => {
+            Fetch::Open { inode: id, handle } => {
                 if !read::may_open(&self.core.machine.committed(), session, *id)? {
                     return Err(Errno::ENOENT.into());
                 }
                 let found = inode(self, *id)?;
+                if Purpose::of(*handle) == Purpose::Writing
+                    && Origin::bars_writers(&self.core.machine.committed(), &found)?
+                {
+                    self.core.machine.open.close(session, *id, *handle);
+                    return Err(Errno::ENOENT.into());
+                }
                 let mut item = self.item(to, &found, Parts::BODY, None)?;
                 item.flags = flags(&self.core.machine.committed(), *id)?;
                 item.is_running = self.core.machine.open.is_running_elsewhere(session, *id);

@@ -2,13 +2,13 @@
 
 use super::{Planner, Result};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
+use crate::state::layers::{StoreError, View};
 use crate::state::prep::lease::writers;
 use crate::state::record::Inode;
 use crate::state::snapshot::Coverage;
 use crate::state::usage::row;
 use protocol::snapshot::restore::Fill;
-use protocol::{FileKind, InodeId};
+use protocol::{FileKind, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// The hidden extended attribute that holds an [`Origin`].
@@ -23,6 +23,8 @@ pub(crate) enum Origin {
     Filled { source: InodeId, source_modified: u64, modified: u64 },
     /// The directory is the top of an unfinished copy of `source` in this snapshot.
     Copying { source: InodeId, snapshot: u64 },
+    /// It took the file's last name at this `ctime`, having found no writer.
+    Removed { ctime: Timestamp },
 }
 
 impl Origin {
@@ -32,6 +34,12 @@ impl Origin {
 
     pub(crate) fn load(state: &dyn View, id: InodeId) -> Result<Option<Self>> {
         Ok(row(state, &Self::key(id))?)
+    }
+
+    /// Whether a writer that has looked the name up before a restore removed it comes too late. Nothing would keep its bytes.
+    pub(crate) fn bars_writers(state: &dyn View, file: &Inode) -> std::result::Result<bool, StoreError> {
+        Ok(file.attr.nlink == 0
+            && row(state, &Self::key(file.attr.inode))? == Some(Self::Removed { ctime: file.attr.ctime }))
     }
 
     pub(crate) fn filled(source: &Inode, target: &Inode) -> Self {

@@ -204,7 +204,13 @@ impl Editor<'_, '_> {
             return Err(Errno::EBUSY.into());
         }
         let remove = if inode.is_directory() { Prep::rmdir } else { Prep::unlink };
-        self.prep.with_departure((directory, name), |prep| remove(prep, directory, name)).map(drop)
+        self.prep.with_departure((directory, name), |prep| remove(prep, directory, name))?;
+        if let Some(left) = self.prep.find_inode(inode.attr.inode)?
+            && self.planner().is_pinned(&left)?
+        {
+            self.mark(left.attr.inode, Origin::Removed { ctime: left.attr.ctime });
+        }
+        Ok(())
     }
 
     /// Returns whether the directory is gone.
