@@ -140,7 +140,7 @@ def a_snapshot_spares_a_silent_writer(a, b, mount, command):
         os.fsync(fd)
         yield os.pwrite(fd, b"late", 0)
         os.pwrite(fd, b"last", 99_998)
-        yield os.fsync(fd)
+        os.fsync(fd)
 
     writer = Actor(write, a / "log")
     writer.step()
