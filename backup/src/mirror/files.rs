@@ -95,7 +95,7 @@ impl<'a> Original<'a> {
         naming.map_or(Ok(()), |step| patch.log.append(step))?;
         self.differences(&file, |step| patch.log.append(step).map(|()| true)).await?;
         patch.log.append(Step::Attributes(self.attributes.clone()))?;
-        patch.commit(applier)
+        patch.commit(applier, old.0)
     }
 
     /// Gives `take` the steps that make `local` equal, for as long as it returns true. Returns whether it took all of them.

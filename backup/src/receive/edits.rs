@@ -1,8 +1,9 @@
 //! Finding the files that were edited in an interrupted target, before its redo log overwrites them.
 //!
-//! An edit is newer than the log. So is a file that the log was patching, and a note tells the two apart: it names the furthest
-//! file that was patched, and has the time of the last write.
+//! An edit is newer than the log. So is a file that the log was patching, and [checksums](super::checksums) tell the two apart.
+//! They lack most of a large file, so a note also names the furthest file that was patched, and has the time of the last write.
 
+use super::checksums::{CHECKSUMS, Checksums, PatchedFile};
 use super::staging::{COMMIT, Checkpoint};
 use crate::local::{Handle, INCOMPLETE, Tree};
 use crate::mirror::verdict::has_time;
@@ -18,6 +19,8 @@ const NOTE: &[u8] = b"patching";
 const WRITE_LAG: i64 = 2;
 /// The note is not synced, so a power failure may lose so many seconds of it.
 const CRASH_LAG: i64 = 60;
+/// So many bytes at the beginning of a patched file have checksums, even where they do not change.
+const COVERED_BYTES: u64 = 4 << 20;
 
 pub(super) struct Edits<'a> {
     log: &'a Checkpoint,
@@ -77,7 +80,10 @@ impl<'a> Edits<'a> {
                 let begins_updates = next.phase == Phase::Update && position.phase < Phase::Update;
                 self.item = (*next, path.clone());
                 // All at once, since the first write changes the note.
-                if begins_updates && self.commit.is_some() { self.check_updates(tree) } else { Ok(()) }
+                if begins_updates && self.commit.is_some() {
+                    self.check_updates(tree)?;
+                }
+                if begins_updates && self.note.is_some() { self.check_contents(tree) } else { Ok(()) }
             }
             _ if *position < self.from => Ok(()),
             Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => {
@@ -101,13 +107,15 @@ impl<'a> Edits<'a> {
         let has_crashed = boot_time().is_some_and(|boot| boot > self.last_write);
         let (furthest, lag) = if has_crashed { (u64::MAX, CRASH_LAG) } else { (self.furthest, WRITE_LAG) };
         let (mut position, mut path) = <(Position, TreePath)>::default();
+        let has_begun = self.scratch.find(CHECKSUMS)?.is_some();
         self.log.steps(&self.scratch, |step| {
             match step {
                 Step::Item(next, next_path) => (position, path) = (next, next_path),
                 Step::Attributes(wanted) if position.phase == Phase::Update && position >= self.from => {
                     let Ok(file) = tree.get(&path) else { return Ok(()) };
                     let found = file.stat()?;
-                    let is_own = position.item <= furthest && found.st_mtime <= self.last_write + lag;
+                    let is_own =
+                        has_begun && position.item <= furthest && found.st_mtime <= self.last_write + lag;
                     if !is_own && !has_time(&found, wanted.mtime) {
                         self.check(&found, &path)?;
                     }
@@ -116,6 +124,38 @@ impl<'a> Edits<'a> {
             }
             Ok(())
         })
+    }
+
+    /// Records the checksums before the first patch, and compares them after an interruption.
+    fn check_contents(&self, tree: &mut Tree) -> Result<()> {
+        let mut sums = Checksums::open(&self.scratch)?;
+        let is_recording = matches!(sums, Checksums::Recording(_));
+        if !is_recording && (self.commit.is_none() || self.from.phase > Phase::Update) {
+            return Ok(());
+        }
+        let (mut position, mut path, mut patched) = <(Position, TreePath, Option<PatchedFile>)>::default();
+        self.log.steps(&self.scratch, |step| {
+            if let Step::Item(next, next_path) = step {
+                (position, path) = (next, next_path);
+                patched.take_if(|file| next.phase != Phase::Update || file.item != next.item);
+                return Ok(());
+            }
+            let is_patch = position.phase == Phase::Update && !matches!(step, Step::Attributes(_));
+            if is_patch
+                && patched.is_none()
+                && let Ok(file) = tree.get(&path)
+            {
+                patched = PatchedFile::open(
+                    if is_recording { file.unlock()? } else { &file },
+                    position.item,
+                    COVERED_BYTES,
+                );
+            }
+            let Some(file) = &mut patched else { return Ok(()) };
+            ensure!(!file.shows_edit(&mut sums, &step)?, edited(&path));
+            Ok(())
+        })?;
+        sums.close(&self.scratch)
     }
 
     fn check_below(&self, entry: &Handle, path: &TreePath) -> Result<()> {
@@ -128,18 +168,20 @@ impl<'a> Edits<'a> {
             .try_for_each(|name| self.check_below(&entry.child(&name)?, &path.join(&EntryName::new(name)?)))
     }
 
-    /// A modification time beyond the change time was set, and is no sign of a write.
     fn check(&self, found: &Stat, path: &TreePath) -> Result<()> {
-        let (written, changed) =
-            ((found.st_mtime, found.st_mtime_nsec), (found.st_ctime, found.st_ctime_nsec));
-        let is_newer = self
-            .commit
-            .is_some_and(|commit| ((commit.st_mtime, commit.st_mtime_nsec)..=changed).contains(&written));
-        let has_data = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile && found.st_size > 0;
-        ensure!(
-            !(is_newer && has_data),
-            "{path} was changed in the target after the interruption; --repair overwrites it"
-        );
-        Ok(())
+        self.commit.as_ref().map_or(Ok(()), |commit| check_time(commit, found, path))
     }
+}
+
+/// Fails if a file was written after a log. A modification time beyond the change time was set, and is no sign of a write.
+pub(super) fn check_time(log: &Stat, found: &Stat, path: &TreePath) -> Result<()> {
+    let (written, changed) = ((found.st_mtime, found.st_mtime_nsec), (found.st_ctime, found.st_ctime_nsec));
+    let is_newer = ((log.st_mtime, log.st_mtime_nsec)..=changed).contains(&written);
+    let has_data = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile && found.st_size > 0;
+    ensure!(!(is_newer && has_data), edited(path));
+    Ok(())
+}
+
+pub(super) fn edited(path: &TreePath) -> String {
+    format!("{path} was changed in the target after the interruption; --repair overwrites it")
 }

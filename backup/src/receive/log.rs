@@ -1,5 +1,6 @@
 //! A redo log: steps in a file of the target, in the format of a stream.
 
+use super::checksums::BYTES_PER_CHECKSUM_BYTE;
 use crate::local::Handle;
 use crate::step::{Step, Transfer};
 use crate::stream::{Reader, Writer};
@@ -45,6 +46,7 @@ impl Log {
                     .and_then(Result::ok)
                     .map_or(0, |hole| hole.saturating_sub(*offset));
                 self.growth += (bytes.len() as u64).saturating_sub(stored).next_multiple_of(BLOCK_BYTES);
+                self.growth += bytes.len() as u64 / BYTES_PER_CHECKSUM_BYTE;
             }
             Step::Make(_) => self.growth += BLOCK_BYTES,
             Step::Unstage(_) | Step::Link(_) | Step::LinkKept(_) => self.growth += BLOCK_BYTES / 16,

@@ -7,6 +7,7 @@
 //! every phase, and now and then within one. An interrupted transfer goes on from there.
 
 pub(crate) mod apply;
+mod checksums;
 mod disk;
 mod edits;
 mod log;
@@ -141,7 +142,7 @@ impl Receiver {
                 Some(log) => self.replay(&log, position, !self.overwrites_edits).and_then(|()| self.finish()),
                 None => Ok(()),
             },
-            Holding::Mixed(_) => Patch::complete(&mut self.applier),
+            Holding::Mixed(_) => Patch::complete(&mut self.applier, !self.overwrites_edits),
             Holding::Nothing | Holding::Snapshot(_) => Ok(()),
         }
     }

@@ -1,10 +1,12 @@
 //! Changing one file of a mixed target in place. A redo log lets the target complete the change after an interruption.
 
 use super::apply::Applier;
+use super::checksums::{Checksums, PatchedFile};
+use super::edits::{check_time, edited};
 use super::log::Log;
 use crate::local::{Handle, INCOMPLETE};
 use crate::step::{Label, Position, Step, Transfer, TreePath};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use rustix::fs;
 use rustix::io::Errno;
 
@@ -31,9 +33,11 @@ impl Patch {
     }
 
     /// Makes the log durable, if there is space to apply it.
-    pub(crate) fn commit(self, applier: &Applier) -> Result<()> {
+    pub(crate) fn commit(self, applier: &Applier, old: &Handle) -> Result<()> {
         let growth = self.log.growth;
         self.log.end()?;
+        Checksums::remove(&self.scratch)?;
+        is_edited(&self.scratch, DRAFT, old)?;
         if applier.disk.free_bytes()? <= growth {
             return Err(Errno::NOSPC.into());
         }
@@ -42,11 +46,13 @@ impl Patch {
     }
 
     /// Applies a committed patch, and drops a draft.
-    pub(crate) fn complete(applier: &mut Applier) -> Result<()> {
+    pub(crate) fn complete(applier: &mut Applier, keeps_edits: bool) -> Result<()> {
         let (scratch, mut path) = (applier.tree.top.child(INCOMPLETE)?, TreePath::default());
         scratch.remove(DRAFT)?;
         if scratch.find(COMMITTED)?.is_none() {
-            return Ok(());
+            return Checksums::remove(&scratch);
+        } else if keeps_edits {
+            check_edits(applier, &scratch)?;
         }
         let applied = Log::read(&scratch, COMMITTED, |step| {
             let Step::Item(_, next) = step else { return applier.apply(&path, step) };
@@ -57,6 +63,33 @@ impl Patch {
         applied.with_context(|| format!("cannot complete the change of {path}"))?;
         applier.disk.sync()?;
         scratch.remove(COMMITTED)?;
-        scratch.sync()
+        scratch.sync().and_then(|()| Checksums::remove(&scratch))
     }
+}
+
+/// Compares the whole file with its checksums. The first call records them.
+fn is_edited(scratch: &Handle, log: &[u8], file: &Handle) -> Result<bool> {
+    let Some(mut file) = PatchedFile::open(file, 0, u64::MAX) else { return Ok(false) };
+    let (mut sums, mut is_edited) = (Checksums::open(scratch)?, false);
+    Log::read(scratch, log, |step| file.shows_edit(&mut sums, &step).map(|found| is_edited = found))?;
+    sums.close(scratch).map(|()| is_edited)
+}
+
+/// Fails if the committed patch would overwrite an edit.
+fn check_edits(applier: &mut Applier, scratch: &Handle) -> Result<()> {
+    let (mut path, mut will_replace) = (TreePath::default(), false);
+    Log::read(scratch, COMMITTED, |step| {
+        match step {
+            Step::Item(_, next) => path = next,
+            Step::Unstage(number) => will_replace = scratch.find(number.to_string().as_bytes())?.is_some(),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    let Ok(file) = applier.tree.get(&path) else { return Ok(()) };
+    if will_replace {
+        return check_time(&scratch.child(COMMITTED)?.stat()?, &file.stat()?, &path);
+    }
+    ensure!(!is_edited(scratch, COMMITTED, &file)?, edited(&path));
+    Ok(())
 }

@@ -403,9 +403,6 @@ fn an_edit_after_an_interruption_stays() {
             if site.run(|_| ()).is_some() {
                 break;
             }
-            if let Ok(note) = fs::File::open(site.path(".zabfs-incomplete/patching")) {
-                note.set_modified(std::time::SystemTime::now() - std::time::Duration::from_secs(10)).unwrap();
-            }
             if fs::write(site.path(path), "edit").is_ok() {
                 refusals += u32::from(site.open().0.complete().is_err());
                 assert!(site.run(|_| ()).unwrap().is_err(), "{path} after {steps} steps");
@@ -415,4 +412,39 @@ fn an_edit_after_an_interruption_stays() {
         }
     }
     assert!(refusals > 0);
+}
+
+#[test]
+fn one_edited_byte_of_a_half_patched_file_stays() {
+    use std::os::unix::fs::FileExt as _;
+    let old = vec![1; 600_000];
+    let new = [&[2; 100][..], &old[..500_000]].concat();
+    // A byte that is overwritten, kept, cut off, and beyond both ends.
+    for offset in [50, 300_000, 550_000, 600_000] {
+        for (free_bytes, log) in [(1 << 30, "commit"), (200_000, "patch")] {
+            let mut refusals = 0;
+            for steps in 0.. {
+                let mut site = Site::new(Model::new());
+                site.live.create("image", File, &old);
+                site.succeed();
+                site.live.write("image", &new);
+                site.leave_free(free_bytes);
+                site.faults.steps_left = Some(steps);
+                if site.run(|_| ()).map(Result::unwrap).is_some() {
+                    break;
+                } else if !site.path(".zabfs-incomplete").join(log).exists() {
+                    continue;
+                }
+                let image = site.path("image");
+                fs::File::options().write(true).open(&image).unwrap().write_all_at(&[9], offset).unwrap();
+                let edited = fs::read(&image).unwrap();
+                refusals += u32::from(site.open().0.complete().is_err());
+                site.faults.capacity = None;
+                assert!(site.run(|_| ()).unwrap().is_err(), "{log}: byte {offset} after {steps} steps");
+                assert!(fs::read(&image).unwrap() == edited, "{log}: byte {offset} after {steps} steps");
+                assert_eq!(site.run(|goal| goal.repair = true), Some(Ok(())));
+            }
+            assert!(refusals > 0, "{log}: byte {offset}");
+        }
+    }
 }
