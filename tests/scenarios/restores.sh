@@ -110,6 +110,10 @@ all_state() {
 imported() {
     fails "no pool 'fast'" zabfs snapshot import mirror /p --dry-run; is "$(ls c)" ''
     zabfs pool create fast --size 1
+    touch -r mirror top-time; echo secret > mirror/closed; chmod 0 mirror/closed
+    (zabfs() { setpriv --bounding-set -dac_override,-dac_read_search "${bin:?}" "$@"; }
+        fails 'closed: Permission denied' zabfs snapshot import mirror /p --dry-run)
+    rm mirror/closed; touch -r top-time mirror
     mkdir c/p; zabfs quota set /p --inodes 5
     fails 'repeat the command' zabfs snapshot import mirror /p
     zabfs quota remove /p; zabfs snapshot import mirror /p

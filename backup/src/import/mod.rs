@@ -32,7 +32,7 @@ use futures_util::future::LocalBoxFuture;
 use protocol::meta::{MetaReply, PoolStatus, ReadOp};
 use protocol::text::{escape, escape_path};
 use protocol::znode::export::Step;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, flock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -87,7 +87,7 @@ pub fn run<'a>(
             .context("no metadata leader answers")?
             .pools;
         let abilities = Abilities::new(place, &pools, export_of(znodes).await?);
-        let survey = Survey::of(&mut tree, &abilities, &mut reporter).await?;
+        let survey = Survey::of(&mut tree, &abilities, &mut reporter, is_dry).await?;
         if !is_begun {
             survey.check_space(&pools)?;
         }
@@ -164,7 +164,12 @@ struct Survey {
 }
 
 impl Survey {
-    async fn of(tree: &mut Tree, abilities: &Abilities, reporter: &mut Reporter<'_>) -> Result<Self> {
+    async fn of(
+        tree: &mut Tree,
+        abilities: &Abilities,
+        reporter: &mut Reporter<'_>,
+        is_dry: bool,
+    ) -> Result<Self> {
         let (mut survey, mut has_properties) =
             (Self::default(), state::read_fidelity(&tree.top)?.has_properties);
         let (mut pending, mut linked, mut named) =
@@ -172,8 +177,15 @@ impl Survey {
         while let Some(path) = pending.pop() {
             // The session runs on this thread.
             tokio::task::yield_now().await;
-            // The copy names an entry that it cannot read.
-            let Ok(mut entry) = Entry::read(tree, &path) else { continue };
+            let read = Entry::read(tree, &path).and_then(|entry| {
+                (entry.size() > 0).then(|| entry.handle.open(OFlags::RDONLY)).transpose()?;
+                Ok((entry.children()?, entry))
+            });
+            // Otherwise the copy names it.
+            if let (Err(cause), true) = (&read, is_dry) {
+                reporter.omit(&path, cause);
+            }
+            let Ok((children, mut entry)) = read else { continue };
             if entry.is_ephemeral() {
                 (reporter.report)(Event::Notice(path, "it was an ephemeral znode, and is left out"));
                 continue;
@@ -192,7 +204,7 @@ impl Survey {
                 *survey.space.entry(entry.pool().map(str::to_owned)).or_default() +=
                     entry.size().min(entry.stat.st_blocks as u64 * 512);
             }
-            pending.extend(entry.children().unwrap_or_default());
+            pending.extend(children);
         }
         if !has_properties {
             let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; if release 0.1.2 wrote it, they were left out";
