@@ -147,6 +147,8 @@ def a_snapshot_spares_a_silent_writer(a, b, mount, command):
     with frozen(mount):
         taken = zabfs(command, "snapshot", "create", f"/{b.name}", "paused")
         expect(taken.returncode, 0, taken.stderr)
+        restored = zabfs(command, "snapshot", "restore", f"/{b.name}", "paused")
+        expect((restored.returncode, "the silent session" in restored.stderr), (1, True), restored.stderr)
     writer.step()
     writer.stop()
     expect((b / "log").read_bytes().replace(b"x", b""), b"latelast", "the live file")

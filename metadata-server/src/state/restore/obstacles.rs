@@ -8,6 +8,7 @@ use crate::state::prep::load;
 use crate::state::prep::stale::grace;
 use crate::state::protection::flags;
 use crate::state::record::{Inode, Session};
+use crate::state::snapshot::leases;
 use crate::state::znode::Access;
 use protocol::handle::Purpose;
 use protocol::locks::LockTable;
@@ -16,6 +17,7 @@ use protocol::snapshot::restore::Obstacle;
 use protocol::text::escape;
 use protocol::znode::path::{DATA_NAME, is_legal_name};
 use protocol::{FileKind, InodeId, SessionId};
+use std::collections::BTreeSet;
 
 /// Collects the obstacles of one name.
 pub(crate) struct Inspection<'a> {
@@ -84,6 +86,24 @@ impl<'a> Inspection<'a> {
                 (!std::str::from_utf8(slot.name.as_bytes()).is_ok_and(is_legal_name))
                     .then_some(Obstacle::IllegalName),
             );
+        }
+        Ok(())
+    }
+
+    /// What a stale session has not sent yet would land after the restore, even in a tree that looks unchanged.
+    pub(crate) fn silent_work(&mut self) -> Result<()> {
+        let (scope, live) = (self.planner.scope, self.planner.live);
+        let Some(top) = scope.top().filter(|_| !scope.job.is_copy) else { return Ok(()) };
+        let mut sessions: BTreeSet<_> = leases::deferring(live, top)?.into_keys().collect();
+        sessions.extend(leases::writing(live, top)?.into_iter().map(|(session, _)| session));
+        sessions.extend(holder(live, top)?);
+        if let Some(inode) = load(live, &key::inode(top))? {
+            sessions.extend(writers(live, &inode)?);
+        }
+        for session in sessions {
+            if self.is_stale(session)? {
+                self.note(Some(Obstacle::Written(self.describe(session)?)));
+            }
         }
         Ok(())
     }

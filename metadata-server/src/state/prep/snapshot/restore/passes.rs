@@ -72,6 +72,9 @@ impl Visit<'_, '_> {
     }
 
     pub(super) fn run(mut self, source: Option<InodeId>) -> Result<()> {
+        if self.slot.is_top && self.pass == Pass::Check {
+            self.is_allowed(|inspection, _| inspection.silent_work())?;
+        }
         let (occupant, scope) = (self.occupant()?, self.editor.scope);
         let mut is_untouched = false;
         if let Some(own) =
