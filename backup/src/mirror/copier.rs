@@ -90,7 +90,7 @@ impl<'a> Copier<'a> {
         }
         if copied.as_ref().is_err_and(is_full) && wanted.attr.kind == FileKind::File {
             copied = self.patch(entry, wanted).await;
-            Patch::complete(self.applier, false)?;
+            Patch::complete(self.applier)?;
             copied = copied.and_then(|()| self.note_current(entry));
         }
         self.check(entry, copied).map(drop)

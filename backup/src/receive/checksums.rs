@@ -58,12 +58,15 @@ impl Checksums {
         match self {
             Self::Recording(draft) => Ok(draft.write_all(sums.as_flattened()).map(|()| true)?),
             Self::Comparing(recorded) => {
-                let mut next = [0; 8];
+                let (mut next, mut skipped) = ([0; 8], 0);
                 while recorded.read_exact(&mut next).is_ok() {
+                    skipped += 8;
                     if next == sums.as_flattened() {
                         return Ok(true);
                     }
                 }
+                // The following files need them.
+                recorded.seek_relative(-skipped)?;
                 Ok(false)
             }
         }
@@ -130,7 +133,7 @@ impl PatchedFile {
     /// A piece that cannot be read has nothing to lose.
     fn examine(&mut self, sums: &mut Checksums, range: Range<u64>, new: Option<&[u8]>) -> Result<()> {
         let (unit, mut start) = (if new.is_some() { PAGE_BYTES } else { PIECE_BYTES }, range.start);
-        while start < range.end.min(self.size) {
+        while start < range.end.min(self.size) && !self.is_edited {
             let data = match fs::seek(&self.file, SeekFrom::Data(start)) {
                 Err(Errno::NXIO) => break,
                 found => found.unwrap_or(start),

@@ -11,6 +11,7 @@ use crate::step::{Phase, Position, Step, TreePath};
 use anyhow::{Result, ensure};
 use protocol::EntryName;
 use rustix::fs::{FileType, OFlags, Stat};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
@@ -22,11 +23,36 @@ const CRASH_LAG: i64 = 60;
 /// So many bytes at the beginning of a patched file have checksums, even where they do not change.
 const COVERED_BYTES: u64 = 4 << 20;
 
+/// Most files that an error names.
+const NAMED_MAX: usize = 20;
+
+/// The error of a completion that has left out edited or removed files. A patch gives no right file without its old bytes.
+#[derive(Debug)]
+pub(crate) struct Unpatched(pub(super) Vec<TreePath>);
+
+impl std::fmt::Display for Unpatched {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let named: Vec<_> = self.0.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+        write!(
+            f,
+            "{} paths were changed in the target after the interruption, and only 'mirror --repair' can bring them up to date: {}",
+            self.0.len(),
+            named.join(", ")
+        )
+    }
+}
+
+impl std::error::Error for Unpatched {}
+
 pub(super) struct Edits<'a> {
     log: &'a Checkpoint,
     scratch: Handle,
-    /// The log's commit record. `None` if edits may be overwritten.
+    /// The log's commit record. `None` if there was no interruption.
     commit: Option<Stat>,
+    /// Edited files are not removed or replaced either.
+    are_kept: bool,
+    /// The items that are left out.
+    pub(super) unpatched: BTreeMap<u64, TreePath>,
     from: Position,
     item: (Position, TreePath),
     /// Only a whole log has one.
@@ -51,11 +77,17 @@ pub(super) fn create_note(staging: &Handle) -> Result<()> {
 }
 
 impl<'a> Edits<'a> {
-    pub(super) fn new(top: &Handle, log: &'a Checkpoint, from: Position, are_kept: bool) -> Result<Self> {
+    pub(super) fn new(
+        top: &Handle,
+        log: &'a Checkpoint,
+        from: Position,
+        is_resumed: bool,
+        are_kept: bool,
+    ) -> Result<Self> {
         let (scratch, mut furthest) = (top.child(INCOMPLETE)?, [0; 8]);
         let stat = |name| scratch.child(name).and_then(|file| file.stat()).ok();
         let (commit, last_write) = (
-            stat(COMMIT).filter(|_| are_kept),
+            stat(COMMIT).filter(|_| is_resumed),
             stat(NOTE).or(stat(COMMIT)).map_or(0, |found| found.st_mtime),
         );
         let note = scratch.find(NOTE)?.map(|note| note.open(OFlags::RDWR)).transpose()?;
@@ -64,6 +96,8 @@ impl<'a> Edits<'a> {
             log,
             scratch,
             commit,
+            are_kept,
+            unpatched: BTreeMap::new(),
             from,
             item: Default::default(),
             note,
@@ -91,7 +125,7 @@ impl<'a> Edits<'a> {
                 self.note.iter().for_each(|note| _ = note.write_at(&self.furthest.to_le_bytes(), 0));
                 Ok(())
             }
-            _ if self.commit.is_none() => Ok(()),
+            _ if self.commit.is_none() || !self.are_kept => Ok(()),
             Step::Unstage(number) if self.scratch.find(number.to_string().as_bytes())?.is_none() => Ok(()),
             Step::Make(crate::step::Node::Directory) => {
                 tree.get(path).map_or(Ok(()), |found| self.check(&found.stat()?, path))
@@ -103,7 +137,12 @@ impl<'a> Edits<'a> {
         }
     }
 
-    fn check_updates(&self, tree: &mut Tree) -> Result<()> {
+    /// Whether the current item is left out.
+    pub(super) fn spares_item(&self) -> bool {
+        self.item.0.phase == Phase::Update && self.unpatched.contains_key(&self.item.0.item)
+    }
+
+    fn check_updates(&mut self, tree: &mut Tree) -> Result<()> {
         let has_crashed = boot_time().is_some_and(|boot| boot > self.last_write);
         let (furthest, lag) = if has_crashed { (u64::MAX, CRASH_LAG) } else { (self.furthest, WRITE_LAG) };
         let (mut position, mut path) = <(Position, TreePath)>::default();
@@ -112,12 +151,15 @@ impl<'a> Edits<'a> {
             match step {
                 Step::Item(next, next_path) => (position, path) = (next, next_path),
                 Step::Attributes(wanted) if position.phase == Phase::Update && position >= self.from => {
-                    let Ok(file) = tree.get(&path) else { return Ok(()) };
-                    let found = file.stat()?;
-                    let is_own =
-                        has_begun && position.item <= furthest && found.st_mtime <= self.last_write + lag;
-                    if !is_own && !has_time(&found, wanted.mtime) {
-                        self.check(&found, &path)?;
+                    let is_edited = |found: Stat| {
+                        let is_own =
+                            has_begun && position.item <= furthest && found.st_mtime <= self.last_write + lag;
+                        !is_own
+                            && !has_time(&found, wanted.mtime)
+                            && self.commit.is_some_and(|log| is_written_since(&log, &found))
+                    };
+                    if tree.get(&path).ok().and_then(|file| file.stat().ok()).is_none_or(is_edited) {
+                        self.unpatched.insert(position.item, path.clone());
                     }
                 }
                 _ => {}
@@ -127,10 +169,10 @@ impl<'a> Edits<'a> {
     }
 
     /// Records the checksums before the first patch, and compares them after an interruption.
-    fn check_contents(&self, tree: &mut Tree) -> Result<()> {
+    fn check_contents(&mut self, tree: &mut Tree) -> Result<()> {
         let mut sums = Checksums::open(&self.scratch)?;
         let is_recording = matches!(sums, Checksums::Recording(_));
-        if !is_recording && (self.commit.is_none() || self.from.phase > Phase::Update) {
+        if !is_recording && self.commit.is_none() {
             return Ok(());
         }
         let (mut position, mut path, mut patched) = <(Position, TreePath, Option<PatchedFile>)>::default();
@@ -141,18 +183,27 @@ impl<'a> Edits<'a> {
                 return Ok(());
             }
             let is_patch = position.phase == Phase::Update && !matches!(step, Step::Attributes(_));
-            if is_patch
-                && patched.is_none()
-                && let Ok(file) = tree.get(&path)
-            {
-                patched = PatchedFile::open(
-                    if is_recording { file.unlock()? } else { &file },
-                    position.item,
-                    COVERED_BYTES,
-                );
+            if self.unpatched.contains_key(&position.item) {
+                return Ok(());
             }
-            let Some(file) = &mut patched else { return Ok(()) };
-            ensure!(!file.shows_edit(&mut sums, &step)?, edited(&path));
+            if is_patch && patched.is_none() {
+                match tree.get(&path) {
+                    Ok(file) => {
+                        patched = PatchedFile::open(
+                            if is_recording { file.unlock()? } else { &file },
+                            position.item,
+                            COVERED_BYTES,
+                        )
+                    }
+                    Err(_) if is_recording => {}
+                    Err(_) => _ = self.unpatched.insert(position.item, path.clone()),
+                }
+            }
+            if let Some(file) = &mut patched
+                && file.shows_edit(&mut sums, &step)?
+            {
+                self.unpatched.insert(position.item, path.clone());
+            }
             Ok(())
         })?;
         sums.close(&self.scratch)
@@ -173,15 +224,18 @@ impl<'a> Edits<'a> {
     }
 }
 
-/// Fails if a file was written after a log. A modification time beyond the change time was set, and is no sign of a write.
-pub(super) fn check_time(log: &Stat, found: &Stat, path: &TreePath) -> Result<()> {
+/// A modification time beyond the change time was set, and is no sign of a write.
+fn is_written_since(log: &Stat, found: &Stat) -> bool {
     let (written, changed) = ((found.st_mtime, found.st_mtime_nsec), (found.st_ctime, found.st_ctime_nsec));
-    let is_newer = ((log.st_mtime, log.st_mtime_nsec)..=changed).contains(&written);
-    let has_data = FileType::from_raw_mode(found.st_mode) == FileType::RegularFile && found.st_size > 0;
-    ensure!(!(is_newer && has_data), edited(path));
-    Ok(())
+    FileType::from_raw_mode(found.st_mode) == FileType::RegularFile
+        && ((log.st_mtime, log.st_mtime_nsec)..=changed).contains(&written)
 }
 
-pub(super) fn edited(path: &TreePath) -> String {
-    format!("{path} was changed in the target after the interruption; --repair overwrites it")
+/// Fails if a file has data that was written after a log.
+pub(super) fn check_time(log: &Stat, found: &Stat, path: &TreePath) -> Result<()> {
+    ensure!(
+        found.st_size == 0 || !is_written_since(log, found),
+        "{path} was changed in the target after the interruption; --repair overwrites it"
+    );
+    Ok(())
 }

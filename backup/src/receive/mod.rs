@@ -23,6 +23,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use apply::Applier;
 pub use apply::Losses;
 use edits::Edits;
+pub(crate) use edits::Unpatched;
 use patch::Patch;
 use protocol::mutant;
 use protocol::text::escape_path;
@@ -130,7 +131,8 @@ impl Receiver {
         self.strategy = strategy;
     }
 
-    /// Sets whether [`Self::complete`] overwrites files that were edited after the interruption. Otherwise it fails there.
+    /// Sets whether [`Self::complete`] replaces or removes files that were edited after the interruption. Otherwise it fails
+    /// there. It never patches them.
     pub fn overwrite_edits(&mut self, overwrites: bool) {
         self.overwrites_edits = overwrites;
     }
@@ -139,10 +141,10 @@ impl Receiver {
     pub fn complete(&mut self) -> Result<()> {
         match self.holding {
             Holding::Incomplete(_, position) => match Checkpoint::committed(&self.applier.tree.top)? {
-                Some(log) => self.replay(&log, position, !self.overwrites_edits).and_then(|()| self.finish()),
+                Some(log) => self.replay(&log, position, true).and_then(|()| self.finish()),
                 None => Ok(()),
             },
-            Holding::Mixed(_) => Patch::complete(&mut self.applier, !self.overwrites_edits),
+            Holding::Mixed(_) => Patch::resume(&mut self.applier, !self.overwrites_edits),
             Holding::Nothing | Holding::Snapshot(_) => Ok(()),
         }
     }
@@ -154,7 +156,8 @@ impl Receiver {
         {
             // Its own stream does without the log.
             let is_resumed = *begun == transfer;
-            self.complete().or_else(|error| if is_resumed { Ok(()) } else { Err(error) })?;
+            self.complete()
+                .or_else(|error| if is_resumed && !error.is::<Unpatched>() { Ok(()) } else { Err(error) })?;
         }
         let (mut durable, mut staging) = (self.holding.resume(&transfer)?, None);
         match &self.holding {
@@ -261,8 +264,8 @@ impl Receiver {
         self.replay(&log, start, false)
     }
 
-    fn replay(&mut self, log: &Checkpoint, from: Position, keeps_edits: bool) -> Result<()> {
-        let mut edits = Edits::new(&self.applier.tree.top, log, from, keeps_edits)?;
+    fn replay(&mut self, log: &Checkpoint, from: Position, is_resumed: bool) -> Result<()> {
+        let mut edits = Edits::new(&self.applier.tree.top, log, from, is_resumed, !self.overwrites_edits)?;
         self.running = Some(Running::new(log.transfer.clone(), from, None));
         log.replay(&self.applier.tree.top.clone(), |step, is_replaced| {
             if let Err(edit) = edits.admit(&mut self.applier.tree, &step) {
@@ -272,8 +275,20 @@ impl Receiver {
             }
             // The rename replaces it, so that the name always has a whole file.
             let is_spared = is_replaced && step == Step::Remove && !self.is_at_directory();
-            if is_spared { Ok(()) } else { self.apply(step) }
-        })
+            if is_spared || edits.spares_item() { Ok(()) } else { self.apply(step) }
+        })?;
+        if edits.unpatched.is_empty() {
+            return Ok(());
+        }
+        self.running = None;
+        let (older, newest) = (Vec::from_iter(log.transfer.from.clone()), log.transfer.to.clone());
+        self.record(Holding::Mixed(Mixed {
+            older,
+            newest,
+            is_doubtful: true,
+            leftovers: Default::default(),
+        }))?;
+        Err(Unpatched(edits.unpatched.into_values().collect()).into())
     }
 
     fn is_at_directory(&mut self) -> bool {
@@ -332,7 +347,8 @@ impl Receiver {
     /// Whether a redo log that has failed with this error is the only way to whole files without the cluster.
     pub(crate) fn needs_log(&self, error: &anyhow::Error) -> bool {
         let is_half_done = is_full(error) || self.applier.is_writing() || self.applier.disk.has_failed;
-        matches!(self.holding, Holding::Mixed(_)) || (is_half_done && can_complete(&self.applier.tree.top))
+        (matches!(self.holding, Holding::Mixed(_)) && !error.is::<Unpatched>())
+            || (is_half_done && can_complete(&self.applier.tree.top))
     }
 
     /// Gives up a transfer that has failed. Returns the file that it may have left half changed.

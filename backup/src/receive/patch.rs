@@ -2,11 +2,11 @@
 
 use super::apply::Applier;
 use super::checksums::{Checksums, PatchedFile};
-use super::edits::{check_time, edited};
+use super::edits::{Unpatched, check_time};
 use super::log::Log;
 use crate::local::{Handle, INCOMPLETE};
 use crate::step::{Label, Position, Step, Transfer, TreePath};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use rustix::fs;
 use rustix::io::Errno;
 
@@ -45,14 +45,24 @@ impl Patch {
         self.scratch.sync()
     }
 
+    /// As [`Self::complete`], after an interruption. It drops the patch of a file that was edited or removed since.
+    pub(super) fn resume(applier: &mut Applier, keeps_edits: bool) -> Result<()> {
+        let scratch = applier.tree.top.child(INCOMPLETE)?;
+        if scratch.find(COMMITTED)?.is_some()
+            && let Some(path) = find_edit(applier, &scratch, keeps_edits)?
+        {
+            scratch.remove(COMMITTED)?;
+            return Err(Unpatched(vec![path]).into());
+        }
+        Self::complete(applier)
+    }
+
     /// Applies a committed patch, and drops a draft.
-    pub(crate) fn complete(applier: &mut Applier, keeps_edits: bool) -> Result<()> {
+    pub(crate) fn complete(applier: &mut Applier) -> Result<()> {
         let (scratch, mut path) = (applier.tree.top.child(INCOMPLETE)?, TreePath::default());
         scratch.remove(DRAFT)?;
         if scratch.find(COMMITTED)?.is_none() {
             return Checksums::remove(&scratch);
-        } else if keeps_edits {
-            check_edits(applier, &scratch)?;
         }
         let applied = Log::read(&scratch, COMMITTED, |step| {
             let Step::Item(_, next) = step else { return applier.apply(&path, step) };
@@ -75,8 +85,8 @@ fn is_edited(scratch: &Handle, log: &[u8], file: &Handle) -> Result<bool> {
     sums.close(scratch).map(|()| is_edited)
 }
 
-/// Fails if the committed patch would overwrite an edit.
-fn check_edits(applier: &mut Applier, scratch: &Handle) -> Result<()> {
+/// The path of the committed patch, if that no longer fits. Fails if it would replace a newer file.
+fn find_edit(applier: &mut Applier, scratch: &Handle, keeps_edits: bool) -> Result<Option<TreePath>> {
     let (mut path, mut will_replace) = (TreePath::default(), false);
     Log::read(scratch, COMMITTED, |step| {
         match step {
@@ -86,10 +96,12 @@ fn check_edits(applier: &mut Applier, scratch: &Handle) -> Result<()> {
         }
         Ok(())
     })?;
-    let Ok(file) = applier.tree.get(&path) else { return Ok(()) };
-    if will_replace {
-        return check_time(&scratch.child(COMMITTED)?.stat()?, &file.stat()?, &path);
+    match applier.tree.get(&path) {
+        Ok(file) if will_replace && keeps_edits => {
+            check_time(&scratch.child(COMMITTED)?.stat()?, &file.stat()?, &path).map(|()| None)
+        }
+        _ if will_replace => Ok(None),
+        Ok(file) => Ok(is_edited(scratch, COMMITTED, &file)?.then_some(path)),
+        Err(_) => Ok(Some(path)),
     }
-    ensure!(!is_edited(scratch, COMMITTED, &file)?, edited(&path));
-    Ok(())
 }

@@ -28,7 +28,7 @@ pub(crate) struct Receive {
     /// Read no input, and complete an interrupted target from what it has staged
     #[arg(long, conflicts_with = "check")]
     finish: bool,
-    /// With --finish: overwrite files that were changed in the target after the interruption
+    /// With --finish: replace and remove files although they were changed in the target after the interruption
     #[arg(long, requires = "finish")]
     repair: bool,
     /// Do not stage the changes first; that needs less space, but an interrupted target needs the stream again

@@ -448,3 +448,36 @@ fn one_edited_byte_of_a_half_patched_file_stays() {
         }
     }
 }
+
+#[test]
+fn a_completion_patches_no_damaged_file_and_all_others() {
+    let damages: [fn(PathBuf) -> std::io::Result<()>; 3] =
+        [|path| fs::write(path, "old edit"), |path| fs::write(path, ""), fs::remove_file];
+    for damage in damages {
+        let mut refusals = 0;
+        for steps in 0.. {
+            let mut site = Site::small();
+            ["one", "two"].into_iter().for_each(|path| site.live.write(path, b"old and new"));
+            site.faults.steps_left = Some(steps);
+            if site.run(|_| ()).is_some() {
+                break;
+            }
+            let mut receiver = site.open().0;
+            if !matches!(receiver.holding(), Holding::Incomplete(..)) {
+                continue;
+            }
+            damage(site.path("one")).unwrap();
+            receiver.overwrite_edits(true);
+            match receiver.complete() {
+                Ok(()) => {
+                    assert!(site.text("one") == "old and new" || site.text("one").is_empty(), "{steps} steps")
+                }
+                Err(error) => refusals += u32::from(error.to_string().ends_with("date: one")),
+            }
+            assert_eq!(site.text("two"), "old and new", "{steps} steps");
+            drop(receiver);
+            assert_eq!(site.run(|goal| goal.repair = true), Some(Ok(())));
+        }
+        assert!(refusals > 0);
+    }
+}
