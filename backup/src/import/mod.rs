@@ -170,8 +170,7 @@ impl Survey {
         reporter: &mut Reporter<'_>,
         is_dry: bool,
     ) -> Result<Self> {
-        let (mut survey, mut has_properties) =
-            (Self::default(), state::read_fidelity(&tree.top)?.has_properties);
+        let (mut survey, has_properties) = (Self::default(), state::read_fidelity(&tree.top)?.has_properties);
         let (mut pending, mut linked, mut named) =
             (vec![TreePath::default()], BTreeSet::new(), BTreeSet::new());
         while let Some(path) = pending.pop() {
@@ -192,7 +191,6 @@ impl Survey {
             } else if entry.has_bad_properties {
                 reporter.omit(&path, "its properties are damaged, or of a newer release");
             }
-            has_properties |= !entry.properties.is_empty();
             for cause in abilities.filter(&path, &mut entry.properties) {
                 if named.insert(cause.clone()) {
                     reporter.omit(&path, cause);
@@ -207,7 +205,7 @@ impl Survey {
             pending.extend(children);
         }
         if !has_properties {
-            let notice = "it has no ACLs of znodes, S3 headers, quotas, pools or flags; if release 0.1.2 wrote it, they were left out";
+            let notice = "if release 0.1.2 wrote it or sent one of its streams, it lacks ACLs of znodes, S3 headers, quotas, pools and flags";
             (reporter.report)(Event::Notice(TreePath::default(), notice));
         }
         Ok(survey)
