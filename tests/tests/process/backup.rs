@@ -86,6 +86,9 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     scene.bash(60, &format!("head -c 3000000 /dev/zero >> '{}'", file(&mnt, 6).display()))?;
     scene.bash(60, &format!("sync -f '{}'", mnt.display()))?;
     read_from_all(&cluster, "/later", 700_000)?;
+    let target = backup.with_file_name("mirror");
+    let mirror = ["snapshot", "mirror", "/tree", target.to_str().context("a name")?, "--repair", "--force"];
+    zabfs(&cluster, &mirror[..4], LIMIT)?.success()?;
     let before = cluster.status()?;
 
     for id in 1..=3 {
@@ -122,6 +125,8 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     let found = fs::read(fresh.join("log"))?;
     ensure!(appended.starts_with(&found), "{} bytes of the open file differ", found.len());
     ensure!(!fresh.join("later").exists(), "a file of after the backup is there");
+    refused(&cluster, &mirror[..5], "may have the only good copy")?;
+    zabfs(&cluster, &mirror, LIMIT)?.success()?;
     // New files get none of the numbers, and thus none of the bytes, of files that are gone.
     fs::write(fresh.join("later"), bytes(100, 900_000))?;
     scene.bash(60, &format!("truncate -s 5000000 '{}'", fresh.join("sparse").display()))?;

@@ -6,17 +6,21 @@ use super::catalog::{Catalog, now};
 use super::transfer::{allow_deep_trees, pipe, show, warn_of};
 use crate::progress::Progress;
 use crate::tree_command::path;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use backup::mirror::{Event, Goal, Mirror as Target};
 use backup::{Diff, Verifier};
 use clap::Args;
 use protocol::crc32c::crc32c;
+use protocol::map::RESTORE_RAISES;
 use protocol::snapshot::{Holder, MirrorChange, Snapshot, State};
 use protocol::text::escape_path;
 pub(super) use records::Mirrors;
 use records::Place;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const STATUS_PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub(crate) struct Mirror {
@@ -31,6 +35,9 @@ pub(crate) struct Mirror {
     /// Compare every byte, and overwrite or delete whatever was changed or added in the target
     #[arg(long)]
     repair: bool,
+    /// With --repair: although the cluster may have lost data since the last run
+    #[arg(long, requires = "repair")]
+    force: bool,
     /// Begin a new mirror although another one was at this path, as with a second disk
     #[arg(long)]
     new: bool,
@@ -63,6 +70,10 @@ impl Mirror {
         let mut snapshots = catalog.all().await?;
         snapshots.retain(|old| old.state == State::Ready && old.path == path);
         let opened = self.open(place.has_succeeded(catalog, &snapshots).await?)?;
+        ensure!(
+            self.force || !predates_loss(catalog, &snapshots, &opened).await?,
+            "the cluster was restored or salvaged since the last run, so {target} may have the only good copy of some files: bring them back with 'zabfs snapshot import' first; --repair --force overwrites them"
+        );
         let prefix = prefix(&self.target)?;
         let available: Vec<_> =
             snapshots.iter().filter(|old| !old.is_suspect).map(|old| catalog.label(old)).collect();
@@ -138,6 +149,19 @@ impl Mirror {
         println!("Verified: it equals the snapshot.");
         Ok(())
     }
+}
+
+/// Whether the target's snapshot is suspect, or from a generation that a restore has replaced.
+async fn predates_loss(catalog: &Catalog, snapshots: &[Snapshot], target: &Target) -> Result<bool> {
+    let Some(newest) = target.snapshots().pop().filter(|has| has.cluster == catalog.cluster) else {
+        return Ok(false);
+    };
+    if let Some(found) = snapshots.iter().find(|old| catalog.label(old) == newest) {
+        return Ok(found.is_suspect);
+    }
+    let status = catalog.meta.cluster_status(STATUS_PATIENCE).await.context("no metadata leader answers")?;
+    // A snapshot's id is its revision.
+    Ok(status.revision.0.abs_diff(newest.id) >= RESTORE_RAISES / 2)
 }
 
 /// Deletes those of the target's `own` snapshots that it no longer needs. One that another holder keeps is left to a later run.
