@@ -211,6 +211,9 @@ pub enum Request {
         /// At most [`PRECONDITIONS_MAX`](crate::precondition::PRECONDITIONS_MAX).
         preconditions: Vec<Precondition>,
     },
+    /// The newest metadata that the sender has seen. It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) →
+    /// [`Reply::History`]
+    History(crate::history::Mark),
 }
 
 /// A successful answer to a [`Call`].
@@ -272,6 +275,8 @@ pub enum Reply {
     AccessKeys(Vec<object::AccessKey>),
     /// The member may lack acknowledged writes, so it stays uncertain.
     NotReinstated(crate::failover::Reinstatement),
+    /// Whether the leader has that metadata.
+    History(crate::history::Standing),
 }
 
 /// What travels back.

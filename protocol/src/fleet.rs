@@ -56,6 +56,82 @@ pub enum Request {
     },
     /// For certificates without limits → [`Reply::Usage`]
     Usage,
+    /// For anyone: the newest metadata that the sender's machine has seen → [`Reply::History`]
+    History(crate::history::Mark),
+    /// For anyone: the cluster's view of a data server's store, whose certificate has this name → [`Reply::Store`]
+    Store(DataServerId, String),
+    /// For administrators and that data server: gives its store to a machine, and reserves a certificate → [`Reply::Done`]
+    Adopt(Adoption),
+    /// For administrators and its own machine: a restored backup knows a data server that was retired since. It is forgotten
+    /// once all of the machine's present ones are up → [`Reply::Done`]
+    Retired {
+        /// The retired one.
+        server: DataServerId,
+        /// At most [`DISKS_MAX`].
+        present: Vec<DataServerId>,
+    },
+    /// For a data server, to any metadata server: connects to the sender from a new port → [`Reply::Reached`]
+    CallBack,
+    /// For servers and administrators: mounts commit their deferred work, and defer no more → [`Reply::Deferring`]
+    Stop(Shutdown),
+}
+
+impl Request {
+    /// The protocol version that a connection needs for it.
+    pub fn since(&self) -> u16 {
+        match self {
+            Self::History(_)
+            | Self::Store(..)
+            | Self::Adopt(_)
+            | Self::Retired { .. }
+            | Self::CallBack
+            | Self::Stop(_) => crate::version::ACCIDENTS,
+            _ => crate::version::FLEET,
+        }
+    }
+}
+
+/// A store that changes its machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Adoption {
+    /// The number of its data server.
+    pub server: u32,
+    /// The name of its present certificate.
+    pub certificate: String,
+    /// The name of any certificate of the new machine.
+    pub owner: String,
+    /// The public key for its new certificate.
+    pub key: Vec<u8>,
+    /// An administrator accepts it although it is [barred](StoreState::Barred).
+    pub takes_back: bool,
+}
+
+/// The cluster's view of a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StoreState {
+    /// Its data server runs on this host.
+    Alive(String),
+    /// Its data server is down, or unknown to a restored cluster.
+    Away,
+    /// It was revoked, removed or declared lost.
+    Barred {
+        /// It may have the only copy of a placement group.
+        is_needed: bool,
+    },
+}
+
+/// What is about to be stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Shutdown {
+    /// The servers of the sender's machine.
+    Machine,
+    /// All machines; for administrators.
+    Cluster,
+    /// Nothing after all; likewise.
+    Cancelled,
 }
 
 /// A successful answer.
@@ -76,6 +152,14 @@ pub enum Reply {
     Events(Vec<Event>),
     /// See there.
     Usage(Usage),
+    /// See there.
+    History(crate::history::Standing),
+    /// See there.
+    Store(StoreState),
+    /// Whether the sender has answered.
+    Reached(bool),
+    /// The first mounts that may still have deferred work, and whether each is stale. Live ones come first.
+    Deferring(Vec<(crate::meta::ClientInfo, bool)>),
 }
 
 /// What a certificate of a joined machine says.

@@ -24,6 +24,7 @@
 //! | [`access`] | join tokens, revocation, and the limits of clients |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
 //! | [`metrics`], [`monitor`] | Prometheus metrics; activity reports, overviews and maintenance |
+//! | [`history`] | marks by which a restored or rolled-back cluster is recognised |
 //! | [`settings`] | the cluster settings, and the values that they take |
 //! | [`split`] | which groups multiply into which |
 //! | [`text`], [`units`] | text that users supply: escaping, line ends, sizes and durations |
@@ -48,6 +49,7 @@ pub mod fleet;
 pub mod frame;
 pub mod handle;
 pub mod health;
+pub mod history;
 pub mod id;
 pub mod identity;
 pub mod inode_flags;

@@ -42,6 +42,11 @@ pub const METRICS_PORT: &str = "metrics_port";
 /// The port on which the metadata server of a joined machine serves ZooKeeper clients.
 pub const ZOOKEEPER_PORT: &str = "zookeeper_port";
 
+/// The share of a disk's time that recovery gets beside busy clients.
+pub const RECOVERY_SHARE: &str = "recovery_share";
+/// The same for scrubs.
+pub const SCRUB_SHARE: &str = "scrub_share";
+
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
@@ -125,6 +130,22 @@ pub const SETTINGS: &[Setting] = &[
         description: "how long a mount that makes no progress may block others before it is evicted",
         since: version::HEALTH,
         parse: |text| one_of(&["off"], text).or_else(|| canonical_timeout(text, 2_000..=3_600_000)),
+    },
+    Setting {
+        name: RECOVERY_SHARE,
+        default: "15%",
+        accepted: "a percentage from 1% to 100%",
+        description: "the share of a disk's time that recovery gets beside busy clients",
+        since: version::ACCIDENTS,
+        parse: |text| percent(text).map(|share| format!("{share}%")),
+    },
+    Setting {
+        name: SCRUB_SHARE,
+        default: "10%",
+        accepted: "a percentage from 1% to 100%",
+        description: "the share of a disk's time that scrubs get beside busy clients",
+        since: version::ACCIDENTS,
+        parse: |text| percent(text).map(|share| format!("{share}%")),
     },
     Setting {
         name: STALE_TIMEOUT,
@@ -297,6 +318,11 @@ fn canonical_timeout(text: &str, range: std::ops::RangeInclusive<u64>) -> Option
     let units = [(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")];
     let (unit, suffix) = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit))?;
     Some(format!("{}{suffix}", ms / unit))
+}
+
+/// A value of [`RECOVERY_SHARE`] or [`SCRUB_SHARE`].
+pub fn percent(value: &str) -> Option<u32> {
+    value.strip_suffix('%').unwrap_or(value).trim_end().parse().ok().filter(|share| (1..=100).contains(share))
 }
 
 /// A value of [`TRASH_LIMIT`] in bytes; `None` if there is no limit.

@@ -68,6 +68,9 @@ pub const FULL_ZOOKEEPER: u16 = 24;
 /// [mirrors](crate::snapshot::Mirror), and [`Request::Enter`](crate::snapshot::Request::Enter). A cluster records holders,
 /// mirrors, and the permissions above a snapshot.
 pub const SAFE_BACKUPS: u16 = 25;
+/// From this version on a connection carries [marks](crate::history), and the requests about moved disks and shutdowns. A cluster
+/// records its leaderships, its last restore and shutdowns, and has settings for the pace of recovery and scrubs.
+pub const ACCIDENTS: u16 = 25;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

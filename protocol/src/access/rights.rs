@@ -98,7 +98,7 @@ impl Rights {
     pub fn of_call(request: &Request) -> Self {
         match request {
             Request::Meta(request) => Self::of_request(request),
-            Request::PreferMapChanges => row(Anyone, Reads, Unrestricted),
+            Request::PreferMapChanges | Request::History(_) => row(Anyone, Reads, Unrestricted),
             Request::Renew { .. } | Request::Release(_) | Request::Announce(_) | Request::Settings => {
                 row(Clients, Reads, Unrestricted)
             }
@@ -145,10 +145,10 @@ impl Rights {
                 data_servers("only data servers have primary leases on placement groups")
             }
             Request::Reinstate(_) => data_servers("only data servers change their placement groups"),
-            Request::Report(Report::SlowSyncs(_)) => {
+            Request::Report(Report::SlowSyncs(_) | Report::OverdueScrubs(_)) => {
                 data_servers("this report is not for this certificate's role")
             }
-            Request::Report(Report::Writing(_)) => row(Clients, Reads, Unrestricted),
+            Request::Report(Report::Writing(_) | Report::Unreachable(_)) => row(Clients, Reads, Unrestricted),
         }
     }
 

@@ -33,6 +33,7 @@ pub struct Identity {
     current: Mutex<Current>,
     /// Where a renewed certificate appears.
     dir: Option<PathBuf>,
+    history: crate::history::Memory,
     /// Derived from the key: the same after a restart, unknown to anyone else.
     reset_secret: [u8; 32],
 }
@@ -68,7 +69,7 @@ impl Identity {
     pub fn load(dir: &Path) -> Result<Identity, IdentityError> {
         let read = |name: &str| read_text(&dir.join(name));
         let mut identity = Identity::from_pem(&read(CA_FILE)?, &read(CERTIFICATE_FILE)?, &read(KEY_FILE)?)?;
-        identity.dir = Some(dir.to_owned());
+        (identity.dir, identity.history) = (Some(dir.to_owned()), crate::history::Memory::open(dir));
         let days = identity.days_left(SystemTime::now());
         if days < WARN_DAYS && identity.renewal_time().is_none() {
             let PeerIdentity { role, name, .. } = identity.me();
@@ -117,8 +118,14 @@ impl Identity {
             roots: Arc::new(roots),
             current: Mutex::new(Current::new(certified)?),
             dir: None,
+            history: Default::default(),
             reset_secret,
         })
+    }
+
+    /// The newest metadata that this certificate's holders have seen.
+    pub fn history(&self) -> &crate::history::Memory {
+        &self.history
     }
 
     /// What the own certificate says.

@@ -175,6 +175,33 @@ impl Endpoint {
         self.inner.refusals.revoked.subscribe()
     }
 
+    /// Sets the generation that revoked peers are told in their [`Rejection`](super::Rejection).
+    pub fn set_generation(&self, number: u64) {
+        self.inner.refusals.rejections().generation = number;
+    }
+
+    /// The gravest rejection of a [`connect`](Self::connect) since the last call.
+    pub fn take_rejection(&self) -> Option<super::Rejection> {
+        self.inner.refusals.rejections().met.take()
+    }
+
+    /// The certificates of the first revoked servers that were refused since the last call.
+    pub fn take_revoked_servers(&self) -> std::collections::BTreeSet<String> {
+        std::mem::take(&mut self.inner.refusals.rejections().servers)
+    }
+
+    /// Binds another endpoint with this certificate, on a free port. No firewall has seen its packets yet.
+    ///
+    /// # Errors
+    /// As [`bind`](Self::bind).
+    pub fn on_new_port(&self) -> Result<Endpoint, TransportError> {
+        Self::bind(
+            SocketAddr::new(self.inner.local.ip(), 0),
+            self.inner.identity.clone(),
+            TransportConfig::default(),
+        )
+    }
+
     /// Accepts machines without a certificate from now on, for [`join`](super::join()) only. `None` after the first call.
     pub fn accept_joins(&self) -> Option<mpsc::Receiver<JoinCall>> {
         self.inner.desk.open()
@@ -259,12 +286,16 @@ impl Inner {
             let connecting = traffic
                 .attach(|| self.quic.connect_with(config, address, "zabfs"))
                 .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
-            let quic = connecting.await.map_err(|error| open_error(address, error, &self.config))?;
+            let failed = |error| {
+                self.refusals.rejections().note_failure(&error);
+                open_error(address, error, &self.config)
+            };
+            let quic = connecting.await.map_err(failed)?;
             let peer = verified_peer(&quic, &self.refusals)
                 .map_err(|why| TransportError::Refused { address, why })?;
             let cluster = self.identity.me().cluster;
             let version = welcome::receive(&quic, cluster).await.map_err(|error| match error {
-                welcome::Failure::Lost(lost) => open_error(address, lost, &self.config),
+                welcome::Failure::Lost(lost) => failed(lost),
                 welcome::Failure::Incompatible(why) => TransportError::Refused { address, why },
             })?;
             let (refusals, probing) =
@@ -410,7 +441,7 @@ fn verified_peer(quic: &quinn::Connection, refusals: &Refusals) -> Result<(PeerI
     });
     let (code, why) = match read {
         Ok((peer, _)) if refusals.revoked.borrow().covers(&peer.name) => {
-            (close_code::REVOKED, refusals.count_revoked(&peer.name))
+            (refusals.rejections().note_revoked(&peer), refusals.count_revoked(&peer.name))
         }
         Ok(verified) => return Ok(verified),
         Err(why) => (close_code::INCOMPATIBLE, why),

@@ -21,11 +21,16 @@ pub(super) struct Refusals {
     foreign_tokens: AtomicU64,
     revoked_certificates: AtomicU64,
     pub(super) revoked: tokio::sync::watch::Sender<Revocations>,
+    rejections: Mutex<super::rejection::Rejections>,
     /// By address, or by name where a certificate gave one.
     told: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Refusals {
+    pub(super) fn rejections(&self) -> std::sync::MutexGuard<'_, super::rejection::Rejections> {
+        self.rejections.lock().expect("nothing panics while the lock is held")
+    }
+
     pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
