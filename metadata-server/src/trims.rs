@@ -45,10 +45,13 @@ pub async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint, mut waiting: mpsc:
 /// The channels of one connection. An older server would close it over the second, so that opens with its first call.
 type Client = Rc<(RpcClient<DataRequest, DataResponse>, OnceCell<RpcClient<DataCall, DataResponse>>)>;
 
+/// One handshake, which all callers await.
+type Attempt = Rc<tokio::sync::OnceCell<Result<Client, String>>>;
+
 /// Connections to data servers, made when needed.
 struct DataServers {
     endpoint: Endpoint,
-    clients: RefCell<BTreeMap<DataServerId, (SocketAddr, Client)>>,
+    clients: RefCell<BTreeMap<DataServerId, (SocketAddr, Attempt)>>,
 }
 
 impl DataServers {
@@ -95,16 +98,23 @@ impl DataServers {
     }
 
     async fn client(&self, server: DataServerId, address: SocketAddr) -> Result<Client, String> {
-        if let Some((known, client)) = self.clients.borrow().get(&server)
-            && *known == address
-            && !client.0.connection().is_closed()
-        {
-            return Ok(client.clone());
-        }
-        let expect = Expect::server(Role::Data, server.0);
-        let connection = self.endpoint.connect(address, expect).await.map_err(|e| e.to_string())?;
-        let client = Rc::new((RpcClient::new(&connection, channel_kind::DATA), OnceCell::new()));
-        self.clients.borrow_mut().insert(server, (address, client.clone()));
-        Ok(client)
+        let is_usable = |attempt: &Attempt| {
+            attempt
+                .get()
+                .is_none_or(|ended| ended.as_ref().is_ok_and(|client| !client.0.connection().is_closed()))
+        };
+        let known = self
+            .clients
+            .borrow_mut()
+            .remove(&server)
+            .filter(|(known, attempt)| *known == address && is_usable(attempt));
+        let attempt = known.map(|(_, attempt)| attempt).unwrap_or_default();
+        self.clients.borrow_mut().insert(server, (address, attempt.clone()));
+        let connect = async || {
+            let expect = Expect::server(Role::Data, server.0);
+            let connection = self.endpoint.connect(address, expect).await.map_err(|e| e.to_string())?;
+            Ok(Rc::new((RpcClient::new(&connection, channel_kind::DATA), OnceCell::new())))
+        };
+        attempt.get_or_init(connect).await.clone()
     }
 }
