@@ -10,16 +10,19 @@ use protocol::access::{
 use protocol::call::{self, Response};
 use protocol::channel_kind;
 use protocol::fleet::{self, Certificate};
-use protocol::identity::{Authority, PeerIdentity, check_public_key};
+use protocol::identity::{Authority, PeerIdentity, Role, check_public_key};
 use protocol::meta::{MetaError, MetadataServers};
 use protocol::transport::rpc::Responder;
-use protocol::transport::{Connection, Endpoint, JoinCall};
+use protocol::transport::{Connection, Endpoint, Expect, JoinCall};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How often the state is checked for revocations.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a data server has to answer a call back, and how many are under way at most.
+const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(4);
+static CALLS_BACK: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(16);
 
 fn refused(error: impl ToString) -> MetaError {
     MetaError::Refused(error.to_string())
@@ -35,6 +38,7 @@ fn authority(state: &dyn View) -> Result<Authority, MetaError> {
 pub(crate) fn refresh(node: &RefCell<Node>, endpoint: &Endpoint) -> bool {
     let node = node.borrow();
     let state = node.committed();
+    endpoint.set_generation(node.generation());
     let known = endpoint.revocations().borrow().version;
     // A damaged state is noticed and replaced elsewhere.
     if let Ok(Some(list)) = access::revocations(&state, known) {
@@ -135,12 +139,32 @@ pub(crate) fn serve(
             return node.borrow_mut().access(client, Request::Fleet(fleet::Request::CheckIn(own)), responder);
         }
         Request::Fleet(fleet::Request::Sign(key)) => sign(&node.borrow().committed(), connection, key),
-        Request::Fleet(fleet::Request::Reserve(_, key)) if check_public_key(key).is_err() => {
-            Err(refused("the public key does not parse"))
+        Request::Fleet(fleet::Request::CallBack) if connection.peer().role == Role::Data => {
+            return drop(tokio::task::spawn_local(call_back(
+                endpoint.clone(),
+                connection.clone(),
+                responder,
+            )));
         }
+        Request::Fleet(
+            fleet::Request::Reserve(_, key) | fleet::Request::Adopt(fleet::Adoption { key, .. }),
+        ) if check_public_key(key).is_err() => Err(refused("the public key does not parse")),
         _ => return node.borrow_mut().access(client, request, responder),
     };
     responder.send(&reply.map(call::Reply::Access), Bytes::new());
+}
+
+/// Connects to the data server at the other end, as a client would.
+async fn call_back(endpoint: Endpoint, connection: Connection, responder: Responder<Response>) {
+    let reply = async {
+        let _permit = CALLS_BACK.try_acquire().map_err(|_| MetaError::Overloaded)?;
+        let caller = endpoint.on_new_port().map_err(refused)?;
+        let connecting =
+            caller.connect(connection.remote_address(), Expect::server(Role::Data, connection.peer().id));
+        let is_reached = matches!(tokio::time::timeout(CALL_BACK_TIMEOUT, connecting).await, Ok(Ok(_)));
+        Ok(call::Reply::Access(Reply::Fleet(fleet::Reply::Reached(is_reached))))
+    };
+    responder.send(&reply.await, Bytes::new());
 }
 
 /// Signs the certificate that the sender's machine has reserved for this key. A server that lags leaves it to the others.

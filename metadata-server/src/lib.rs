@@ -30,6 +30,7 @@ mod paced_file;
 pub mod quorum;
 pub mod server;
 pub mod state;
+mod superseded;
 pub mod trims;
 
 pub use config::MetadataServerConfig;

@@ -296,6 +296,17 @@ impl Node {
         self.carry_out();
     }
 
+    pub(crate) fn generation(&self) -> u64 {
+        self.core.machine().map().generation.number
+    }
+
+    /// Servers with these revoked certificates have tried to connect.
+    pub(crate) fn refused_servers(&mut self, names: &std::collections::BTreeSet<String>) {
+        let now = self.now();
+        self.core.handle_revoked_servers(names, &mut self.quorum, now);
+        self.carry_out();
+    }
+
     pub(crate) fn committed(&self) -> impl View + '_ {
         self.core.machine().committed()
     }

@@ -49,6 +49,7 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 #[doc(hidden)]
 pub use crate::gateway::tls_acceptor;
 pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions};
+pub use crate::superseded::superseded;
 
 /// Pushes that wait for a slow client at most; then it is disconnected.
 const PUSHES_MAX: usize = 4096;
@@ -179,6 +180,7 @@ async fn start_and_serve(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
     let (id, dir) = (config.id, config.dir.clone());
+    superseded(&dir).map_or(Ok(()), |why| Err(ServerError::Config(why.to_owned())))?;
     let ports = options.zookeeper.as_ref().map(Ports::bind).transpose().map_err(ServerError::Config)?;
     let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &options)?;
     let stopped = node.borrow().stopped.clone();
@@ -192,7 +194,7 @@ async fn start_and_serve(
         spawn_local(keep_time(node.clone())),
         spawn_local(check_setup(node.clone())),
         spawn_local(offer_metrics(node.clone())),
-        spawn_local(watch_disk(node.clone(), dir)),
+        spawn_local(watch_disk(node.clone(), dir.clone())),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
     ];
@@ -211,6 +213,7 @@ async fn start_and_serve(
         }
         ended = &mut driver_task => ended.map_err(|e| ServerError::Storage(e.to_string())),
         () = bear_damage(&node, &quorum) => Err(ServerError::StateDamaged("a part of its state is damaged".into())),
+        why = crate::superseded::watch(&node, &endpoint, &dir) => Err(ServerError::Config(why.to_owned())),
         () = stopped.notified() => {
             Err(ServerError::Storage(node.borrow().fatal.clone().unwrap_or_default()))
         }
@@ -303,6 +306,7 @@ impl MetadataServer {
         core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
         core.keep_journal();
+        core.record_terms();
         if let Some(Output::Fatal(why)) = core.poll_output() {
             return Err(ServerError::Storage(why));
         }

@@ -3,6 +3,7 @@
 use super::BackupError;
 use super::format::BackupReader;
 use crate::state::access::{AuthorityRow, authority_key};
+use crate::state::history::History;
 use crate::state::key;
 use bytes::Buf as _;
 use protocol::DataServerId;
@@ -24,6 +25,12 @@ pub struct Inventory {
     pub authority: Option<AuthorityPem>,
     /// The number that the next metadata server would have got.
     pub next_metadata_id: u32,
+    /// The names of all certificates.
+    pub certificates: BTreeSet<String>,
+    /// The addresses of the machines with data servers.
+    pub addresses: BTreeSet<std::net::IpAddr>,
+    /// Newer metadata that the state is known to lack.
+    pub(crate) witnessed: protocol::history::Mark,
 }
 
 impl Inventory {
@@ -32,8 +39,8 @@ impl Inventory {
     /// # Errors
     /// It is none, or damaged.
     pub fn of(file: &Path) -> Result<Self, BackupError> {
-        let (mut reader, mut found, authority) =
-            (BackupReader::open(file)?, Self::default(), authority_key());
+        let (mut reader, mut found, authority, history) =
+            (BackupReader::open(file)?, Self::default(), authority_key(), History::key());
         while let Some(mut block) = reader.next_block()? {
             while let (Ok(key_bytes), Ok(value_bytes)) = (block.try_get_u32_le(), block.try_get_u32_le()) {
                 let mut take = |count: u32| block.split_to(block.len().min(count as usize));
@@ -42,11 +49,16 @@ impl Inventory {
                 if row.starts_with(&[key::MAP, key::MAP_SERVER]) {
                     let info: DataServerInfo = postcard::from_bytes(&value).map_err(undecodable)?;
                     found.machines.insert(info.host.clone());
+                    found.addresses.insert(info.address.ip());
                     found
                         .hosts
                         .insert(DataServerId(key::number_at(&row, 2).unwrap_or_default() as u32), info.host);
                 } else if let [key::CERTIFICATE, name @ ..] = &row[..] {
                     found.machines.extend(machine_of(&String::from_utf8_lossy(name)).map(str::to_owned));
+                    found.certificates.insert(String::from_utf8_lossy(name).into_owned());
+                } else if row == history {
+                    let row: History = postcard::from_bytes(&value).map_err(undecodable)?;
+                    found.witnessed = row.witness.map(|witness| witness.mark).unwrap_or_default();
                 } else if row == authority {
                     let row: AuthorityRow = postcard::from_bytes(&value).map_err(undecodable)?;
                     (found.authority, found.next_metadata_id) =

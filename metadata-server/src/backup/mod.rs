@@ -16,6 +16,7 @@ pub mod inventory;
 pub mod restore;
 pub mod salvage;
 mod serve;
+pub mod succession;
 
 pub use serve::{BackupView, Backups};
 

@@ -13,15 +13,19 @@
 
 use super::BackupError;
 use super::format::{BackupReader, Summary, verify};
+use super::inventory::Inventory;
+use super::succession::Succession;
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
 use crate::quorum::storage::{self, RESTORING};
 use crate::quorum::{CheckpointJob, LogOptions, SnapshotSink, StorageOptions};
+use crate::state::history::{Aftermath, History};
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::machine::Machine;
 use crate::state::prep::{Prep, PrepError};
 use crate::state::record::{Progress, encode};
 use bytes::{BufMut, Bytes, BytesMut};
+use protocol::history::{Mark, Memory};
 use protocol::identity::ClusterId;
 use protocol::map::{Generation, RESTORE_RAISES};
 use protocol::meta::BackupHead;
@@ -114,17 +118,40 @@ impl Restore {
     /// # Errors
     /// As there, or one of them has no data server.
     pub fn run_with_maintenance(&self, hosts: &BTreeSet<String>) -> Result<Restored, BackupError> {
+        self.run_within(Succession::default(), hosts)
+    }
+
+    /// As [`run`](Self::run), as the successor of a known cluster.
+    ///
+    /// # Errors
+    /// As there, or an awaited host has no data server.
+    pub fn run_as(&self, succession: Succession) -> Result<Restored, BackupError> {
+        self.run_within(succession, &BTreeSet::new())
+    }
+
+    /// Whether a restore has begun to replace the state in `dir`, and has not ended.
+    pub fn is_interrupted(dir: &Path) -> bool {
+        dir.join(RESTORING).exists()
+    }
+
+    fn run_within(
+        &self,
+        mut succession: Succession,
+        hosts: &BTreeSet<String>,
+    ) -> Result<Restored, BackupError> {
         let backup = verify(&self.file)?;
         if backup.head.cluster != self.cluster.0 {
             let found = ClusterId(backup.head.cluster).to_string();
             return Err(BackupError::ForeignCluster { found, expected: self.cluster.to_string() });
         }
         let locks = self.lock_homes()?;
+        let marks = self.homes.values().map(|home| Memory::open(&home.dir).get());
+        succession.seen = marks.fold(succession.seen.max(Inventory::of(&self.file)?.witnessed), Mark::max);
         // What an interrupted run left stays until one succeeds: the state may be set aside already, and without that
         // name the server would start as a new one.
         let mut made: Vec<PathBuf> = self.homes.values().map(|home| home.dir.join(RESTORING)).collect();
         made.retain(|dir| !dir.exists());
-        let prepared = self.prepare(&backup, hosts);
+        let prepared = self.prepare(&backup, (&succession, hosts));
         if prepared.is_err() {
             for dir in made {
                 // What is left of it only keeps the servers from starting, which a second attempt ends.
@@ -134,6 +161,8 @@ impl Restore {
         let Built { generation, revision, sessions, files, .. } = prepared?;
         let mut set_aside = Vec::new();
         for home in self.homes.values() {
+            Memory::write(&home.dir, History::default().mark(generation, revision))
+                .map_err(BackupError::io("write in", &home.dir))?;
             set_aside.extend(commit(&home.dir)?);
         }
         drop(locks);
@@ -141,7 +170,11 @@ impl Restore {
     }
 
     /// Makes everything beside what is there.
-    fn prepare(&self, backup: &Summary, hosts: &BTreeSet<String>) -> Result<Built, BackupError> {
+    fn prepare(
+        &self,
+        backup: &Summary,
+        plan: (&Succession, &BTreeSet<String>),
+    ) -> Result<Built, BackupError> {
         let mut uuids = BTreeMap::new();
         for id in self.homes.keys() {
             let uuid = storage::random_bytes().map_err(|e| make(&self.file, &e))?;
@@ -155,7 +188,7 @@ impl Restore {
             fresh_dir(&dir)?;
             let path = storage::state_path(&dir, state);
             let built = match &made {
-                None => build(&self.file, &path, &self.lost, hosts, self.now)?,
+                None => build(&self.file, &path, &self.lost, plan, self.now)?,
                 Some((from, built)) => {
                     fs::copy(from, &path).map_err(BackupError::io("write", &path))?;
                     let copy = File::open(&path).map_err(BackupError::io("open", &path))?;
@@ -233,13 +266,14 @@ fn build(
     file: &Path,
     path: &Path,
     lost: &BTreeSet<DataServerId>,
-    hosts: &BTreeSet<String>,
+    (succession, hosts): (&Succession, &BTreeSet<String>),
     now: Timestamp,
 ) -> Result<Built, BackupError> {
     let failed = |error: &dyn std::fmt::Display| make(path, error);
     let mut reader = BackupReader::open(file)?;
     let head = reader.head().clone();
-    let zxid = Zxid { epoch: raise(head.zxid.0, &head, now), counter: 1 };
+    let raise = |number| succession.raise(number, &head, now);
+    let zxid = Zxid { epoch: raise(head.zxid.0), counter: 1 };
     let mut sink = RowSink::create(path).map_err(|e| failed(&e))?;
     while let Some(block) = reader.next_block()? {
         sink.write(block).map_err(|e| failed(&e))?;
@@ -247,7 +281,7 @@ fn build(
     let progress = Progress {
         zab_epoch: zxid.epoch,
         counter: zxid.counter,
-        revision: raise(head.revision.0, &head, now),
+        revision: raise(head.revision.0),
         time: now,
         digest: 0,
     };
@@ -259,13 +293,17 @@ fn build(
         return Err(failed(&"the backup holds no cluster: it has no pool"));
     }
     let mut builder = Builder { machine, file, zxid, now };
-    let raise = |number| raise(number, &head, now);
-    let generation = builder.transact(|prep| prep.begin_generation(head.generation + 1, lost, raise))?;
+    let history = History::load(&builder.machine.committed())?;
+    let reused_from = history.witness.and(history.unconfirmed_from).unwrap_or(u64::MAX);
+    let generation =
+        builder.transact(|prep| prep.begin_generation(succession.generation(&head), lost, raise))?;
+    let aftermath = Aftermath { awaited: succession.awaited.clone(), revoked: succession.revoked.clone() };
+    builder.transact(|prep| prep.begin_aftermath(&aftermath))?;
     if !hosts.is_empty() {
         builder.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
     }
     let sessions = builder.end_sessions()?;
-    let files = builder.cut_files()?;
+    let files = builder.cut_files(reused_from)?;
     builder.checkpoint()?;
     let revision = builder.machine.progress().revision;
     Ok(Built { zxid: builder.zxid, revision, generation, sessions, files })
@@ -342,7 +380,7 @@ impl Builder {
         Ok(ended)
     }
 
-    fn cut_files(&mut self) -> Result<u64, BackupError> {
+    fn cut_files(&mut self, reused_from: u64) -> Result<u64, BackupError> {
         let (mut from, mut files) = (0, 0);
         loop {
             let inodes = self.numbers(key::INODE, from, FILES_AT_ONCE)?;
@@ -353,7 +391,15 @@ impl Builder {
                 continue;
             }
             files += chunked.len() as u64;
-            self.transact(|prep| chunked.iter().try_for_each(|id| prep.cut_at_size(InodeId(*id))))?;
+            self.transact(|prep| {
+                chunked.iter().try_for_each(|id| {
+                    if *id < reused_from {
+                        prep.cut_at_size(InodeId(*id))
+                    } else {
+                        prep.disown_objects(InodeId(*id))
+                    }
+                })
+            })?;
         }
     }
 
@@ -408,7 +454,13 @@ fn own_names(dir: &Path) -> Result<Vec<String>, BackupError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(BackupError::io("list", dir))? {
         let entry = entry.map_err(BackupError::io("list", dir))?;
-        names.extend(entry.file_name().into_string().ok().filter(|name| storage::is_own(name)));
+        names.extend(
+            entry
+                .file_name()
+                .into_string()
+                .ok()
+                .filter(|name| storage::is_own(name) || name == crate::superseded::MARKER),
+        );
     }
     Ok(names)
 }

@@ -128,9 +128,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Err(MetaError::Refused(revoked_message(&peer.name)))
     }
 
-    pub(super) fn read_access(&mut self, request: &Request) -> Flow {
+    pub(super) fn read_access(&mut self, client: ClientId, request: &Request) -> Flow {
         if let Request::Fleet(request) = request {
-            return self.read_fleet(request);
+            return self.read_fleet(client, request);
         }
         let read = || -> Result<Option<Reply>, StoreError> {
             let state = self.core.machine.committed();

@@ -13,8 +13,9 @@ const RELEASES_MAX: usize = 16;
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Goes on with the round of chores, or begins one that is due. Not leading any more is no failure: the next leader does it.
     pub(super) fn do_chores(&mut self) {
-        let chores: [fn(&mut Self); 17] = [
+        let chores: [fn(&mut Self); 21] = [
             |turn| _ = turn.form_cluster(),
+            Self::record_term,
             Self::expire,
             |turn| _ = turn.watch_space(),
             Self::end_stale_sessions,
@@ -29,10 +30,17 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Self::tend_snapshots,
             Self::audit,
             Self::grow,
+            Self::tend_aftermath,
+            Self::tend_shutdown,
+            Self::expire_complaints,
             Self::take_out,
             Self::tend_journal,
         ];
         if self.now.ms < self.core.tick_at {
+            return;
+        }
+        if self.core.leader.lineage.outdated().is_some() {
+            self.core.tick_at = self.now.ms + TICK_MS;
             return;
         }
         while let Some(chore) = chores.get(self.core.leader.next_chore) {
@@ -85,7 +93,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn take_out(&mut self) {
         let core = &mut *self.core;
         let overdue = core.leader.overdue(self.now.ms, core.machine.map(), core.config.down_out_ms);
-        let spared = if overdue.is_empty() { Vec::new() } else { core.servers_in_maintenance() };
+        if overdue.is_empty() || core.is_stop_planned(self.now.wall.seconds) {
+            return;
+        }
+        let spared = core.servers_in_maintenance();
         for server in overdue.into_iter().filter(|server| !spared.contains(server)) {
             tracing::warn!("data server {server} stays away: its groups are copied to others");
             if let (_, Err(error)) = self.propose(|prep| prep.set_in(server, false, true)) {

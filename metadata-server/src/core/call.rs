@@ -114,6 +114,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::AccessKeys(request) => self.access_keys(client, request),
             Request::Reinstate(asked) => self.reinstate(client, asked),
+            Request::History(seen) => self.begin_history(client, seen),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

@@ -26,6 +26,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.admit_data_server(client)?;
         let Some(asking) = self.core.clients.get(&client) else { return Err(MetaError::NotAttached) };
         let (server, name) = (DataServerId(asking.peer.id), asking.peer.name.clone());
+        // A refusal would stop it.
+        self.core.leader.lineage.check().map_err(|_| MetaError::Overloaded)?;
+        self.check_no_clone(server, &said)?;
         // Before the registration: nobody may judge this start by what an earlier one held.
         self.note_positions(server, &said);
         if let Some(session) = self.known_start(server, &said) {
@@ -83,6 +86,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         session: SessionId,
     ) -> Flow {
         let server = self.data_server(client);
+        self.confirm_history()?;
         self.bind(client, session);
         // Again, as groups may have been made meanwhile.
         self.note_positions(server, said);

@@ -170,7 +170,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.change(|prep| prep.set_crush(&text, dry_run), set)
             }
             MetaRequest::Sync => self.confirm(Step::Synced),
-            MetaRequest::Backup => self.confirm(Step::Backup),
+            // Scheduled backups of an outdated state would push the newer ones out.
+            MetaRequest::Backup => self.core.leader.lineage.check().and_then(|()| self.confirm(Step::Backup)),
             MetaRequest::Status
             | MetaRequest::MetadataServers
             | MetaRequest::ChangeMetadataServers(_)

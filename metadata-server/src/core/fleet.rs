@@ -4,9 +4,9 @@ use super::flow::{Flow, Next, Step};
 use super::journal::Kind;
 use super::{ClientId, Core, Turn};
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::settings;
+use crate::state::prep::{adoption, settings};
 use crate::state::{fleet, usage};
-use protocol::fleet::{EVENTS_PAGE_MAX, Hosts, Orders, Reply, Request, Usage};
+use protocol::fleet::{Adoption, DISKS_MAX, EVENTS_PAGE_MAX, Hosts, Orders, Reply, Request, Usage};
 use protocol::identity::{NAME_BYTES_MAX, Role};
 use protocol::meta::MetaError;
 use protocol::settings::{BACKUP_INTERVAL, retention_seconds};
@@ -22,7 +22,7 @@ pub(super) fn is_for_machines(request: &Request) -> bool {
     !matches!(request, Request::Expiries(_) | Request::BackedUp)
 }
 
-fn reply(reply: Reply) -> call::Reply {
+pub(super) fn reply(reply: Reply) -> call::Reply {
     call::Reply::Access(access::Reply::Fleet(reply))
 }
 
@@ -56,7 +56,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin_fleet(&mut self, client: ClientId, request: Request) -> Flow {
         let asking = self.core.clients.get(&client).ok_or(MetaError::NotAttached)?;
         let (name, is_limited) = (asking.peer.name.clone(), asking.scope.is_some());
-        let asker = (asking.peer.role != Role::Admin).then_some(name.as_str());
+        let role = asking.peer.role;
+        let asker = (role != Role::Admin).then_some(name.as_str());
         match request {
             Request::CheckIn(Some(certificate)) if certificate.holder.name == name => {
                 self.change(|prep| prep.check_in(&certificate), done)
@@ -77,7 +78,29 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.change_and_note(|prep| prep.release_machine(&name, &members), event, done)
             }
             Request::BackedUp => self.change(|prep| prep.note_backup(), done),
-            Request::Events { .. } | Request::Usage if is_limited => {
+            Request::Adopt(Adoption { ref certificate, .. }) | Request::Store(_, ref certificate)
+                if certificate.len() > NAME_BYTES_MAX =>
+            {
+                Err(MetaError::Refused("no certificate has so long a name".into()))
+            }
+            Request::Adopt(adoption) => {
+                let machine = access::machine_of(&adoption.owner).unwrap_or_default();
+                let text = format!("{machine} has taken over the disk of data server {}", adoption.server);
+                self.change_and_note(
+                    |prep| prep.adopt_store(&adoption, asker),
+                    |()| (Kind::Machine, text),
+                    done,
+                )
+            }
+            Request::Retired { server, present } => {
+                let is_up = |id| self.core.machine.map().data_servers.get(id).is_some_and(|info| info.up);
+                if !present.iter().take(DISKS_MAX).all(is_up) {
+                    return Err(MetaError::Refused("its data may be on a disk that is not back yet".into()));
+                }
+                self.change(|prep| prep.forget_retired(server, asker), done)
+            }
+            Request::Stop(what) => self.prepare_shutdown(role, what),
+            Request::Events { .. } | Request::Usage | Request::Store(..) if is_limited => {
                 Err(MetaError::Refused("a certificate with limits does not see the whole cluster".into()))
             }
             Request::Expiries(Some(after)) if after.len() > NAME_BYTES_MAX => {
@@ -88,7 +111,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// After a quorum round.
-    pub(super) fn read_fleet(&mut self, request: &Request) -> Flow {
+    pub(super) fn read_fleet(&mut self, client: ClientId, request: &Request) -> Flow {
+        if let Request::History(seen) = request {
+            return self
+                .judge_mark(client, *seen)
+                .map(|standing| Next::Answer(reply(Reply::History(standing))));
+        }
         let trash = if *request == Request::Usage { self.core.trash_size() } else { None };
         let read = || -> Result<Option<Reply>, StoreError> {
             let state = self.core.machine.committed();
@@ -104,6 +132,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     hosts.metadata = fleet::metadata_hosts(&state)?;
                     hosts.data = servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
                     Reply::Hosts(hosts)
+                }
+                Request::Store(server, name) => {
+                    Reply::Store(adoption::store_state(&state, self.core.machine.map(), *server, name)?)
                 }
                 Request::Expiries(after) => Reply::Expiries(fleet::expiry_page(&state, after.as_deref())?),
                 Request::Events { after, limit } => {

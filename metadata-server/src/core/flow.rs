@@ -123,6 +123,7 @@ pub(super) enum Step {
     },
     ReadCoordination(protocol::coordination::Read),
     ReadAccess(Box<protocol::access::Request>),
+    History(protocol::history::Mark),
     Join(Box<protocol::access::JoinRequest>, Vec<protocol::fleet::Certificate>),
     /// The revocation of these certificates is applied.
     Revoked(Vec<String>),
@@ -414,7 +415,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.list_trash(client, &user, &path, (after, is_survey))
             }
             Step::ReadCoordination(read) => self.read_coordination(client, &read),
-            Step::ReadAccess(request) => self.read_access(&request),
+            Step::ReadAccess(request) => self.read_access(client, &request),
+            Step::History(seen) => self.answer_history(client, seen),
             Step::Join(request, certificates) => self.join(&request, &certificates),
             Step::Revoked(names) => self.revoked(names),
             Step::Dispatch(request) => self.dispatch(client, *request),

@@ -113,6 +113,10 @@ pub struct LeaderMemory {
     pub(super) next_chore: usize,
     pub(super) recalls: super::health::Recalls,
     pub(super) disks: super::health::Disks,
+    pub(super) complaints: super::health::Complaints,
+    pub(super) lineage: super::history::Lineage,
+    /// When a [shutdown](super::shutdown) is next looked at.
+    pub(super) shutdown_at: u64,
     last_tick: u64,
 }
 

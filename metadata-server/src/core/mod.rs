@@ -33,6 +33,7 @@
 //! | `turns` | the budget of work, and what waits for the next |
 //! | `background`, `placement` | what a leader does without being asked: its chores, and moving groups |
 //! | `health` | repeated elections, slow disks, late recalls |
+//! | `history`, `shutdown` | rollbacks, restores and clones; servers that are about to stop |
 //! | `balance` | overrides of placement that spread groups more evenly |
 //! | `failover` | data servers' primary leases, and groups that go on without a silent server |
 //! | `autoscale` | more placement groups for more data servers |
@@ -71,6 +72,7 @@ mod flow;
 mod fsck;
 mod growth;
 mod health;
+mod history;
 mod inquiries;
 mod journal;
 pub mod leader;
@@ -92,6 +94,7 @@ mod scope;
 mod session;
 mod settings;
 mod setup;
+mod shutdown;
 mod snapshot;
 mod stale;
 mod status;
@@ -301,6 +304,8 @@ pub struct Core<D, T> {
     evictions: u64,
     /// See [`Self::keep_journal`].
     keeps_journal: bool,
+    /// See [`Self::record_terms`].
+    records_terms: bool,
     outputs: VecDeque<Action<T>>,
 }
 
@@ -347,6 +352,7 @@ impl<D: Disk, T> Core<D, T> {
             leases_max: LEASES_MAX_DEFAULT,
             evictions: 0,
             keeps_journal: false,
+            records_terms: false,
             outputs: VecDeque::new(),
         })
     }

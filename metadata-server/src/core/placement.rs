@@ -173,8 +173,11 @@ impl<D: Disk, T> Core<D, T> {
             outlived: &self.leader.outlived_since(map, silent_since),
             start_small: now.saturating_sub(self.leader.since) > START_SMALL_AFTER_MS,
         };
-        let sick =
-            Sick { unresponsive: &unresponsive.keys().copied().collect(), slow: self.leader.disks.avoided() };
+        let sick = Sick {
+            unresponsive: &unresponsive.keys().copied().collect(),
+            slow: self.leader.disks.avoided(),
+            unreachable: self.leader.complaints.unreachable(),
+        };
         let work = self.machine.work();
         let end = work.total().saturating_add(self.turns.budget);
         let is_over = |rows| {

@@ -31,6 +31,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         decide: impl FnOnce(&mut Prep<'_>) -> Result<V, PrepError>,
         then: impl FnOnce(V) -> Step,
     ) -> Flow {
+        self.core.leader.lineage.check()?;
         let (zxid, result) = self.propose(decide);
         Ok(Next::Applied(zxid, result.map_or_else(|error| Step::Say(Err(error)), then)))
     }
@@ -118,7 +119,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn submit(&mut self, txn: Txn) -> Result<Zxid, MetaError> {
-        if !self.core.turns.precedence.admits(self.now.ms) {
+        if !self.core.turns.precedence.admits(self.now.ms) || self.core.leader.lineage.outdated().is_some() {
             return Err(MetaError::Overloaded);
         }
         let wire = txn.encode();

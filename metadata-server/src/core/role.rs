@@ -41,6 +41,7 @@ impl<D: Disk, T> Core<D, T> {
         self.machine.open = OpenTable::new(clients);
         self.leader = LeaderMemory::new(now.ms, sessions);
         self.load_stale_sessions()?;
+        self.load_lineage()?;
         self.leader.znodes = Znodes::load(&self.machine.committed(), now.ms)?;
         // Changes wait for every session to reassert its leases, also for idle ones.
         let callers = self.clients.iter().filter(|(_, client)| client.makes_calls);

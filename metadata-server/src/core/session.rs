@@ -21,6 +21,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn open_session(&mut self, client: ClientId, opening: Opening) -> Flow {
         let Opening { nonce, timeout_ms, info } = opening;
         self.check_not_revoked(client)?;
+        self.core.leader.lineage.check()?;
         let certificate = self.certificate(client);
         // A session that an earlier leader opened is left to expire: its owner may have learned of it and have files
         // open, which only an attach can tell, and until then everything that loses its name would be pinned for it.
@@ -74,6 +75,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn attach(&mut self, client: ClientId, attaching: &Attaching) -> Flow {
+        self.core.leader.lineage.check()?;
         let Attaching { session, nonce, open } = attaching;
         let certificate = self.certificate(client);
         match self.core.leader.clocks.get(session) {

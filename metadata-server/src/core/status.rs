@@ -85,6 +85,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             refusals: Refusals { requests: core.refused.get(), ..self.quorum.refusals() },
             full_ratios: ratios,
             warnings: [
+                Vec::from_iter(core.leader.lineage.outdated().cloned()),
+                core.leader.complaints.warnings(),
+                self.shutdown_warnings(),
                 self.space_warnings(ratios),
                 self.placement_warnings(&crush),
                 self.group_warnings(),

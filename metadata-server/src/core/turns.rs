@@ -72,7 +72,10 @@ pub(super) fn is_urgent(request: &MetaRequest) -> bool {
 pub(super) fn is_urgent_call(call: &Call) -> bool {
     match &call.request {
         Request::Meta(request) => is_urgent(request),
-        request => matches!(request, Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_)),
+        request => matches!(
+            request,
+            Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_) | Request::History(_)
+        ),
     }
 }
 

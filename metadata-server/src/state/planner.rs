@@ -21,6 +21,7 @@
 //!    gain nothing by that, and wait for its session to end.
 //! 8. A server with a slow disk leaves the groups that have `min_size` other members, and two at least. If it is the primary,
 //!    another takes over first.
+//! 9. A server that clients cannot reach is a primary only where no other member can be.
 
 use super::balance::{OverrideUpdate, Placements, Targets, orphans, weights};
 use super::prep::PgUpdate;
@@ -79,15 +80,16 @@ pub fn plan(input: &PlanInput<'_>) -> Plan {
 
 /// As [`plan`], with the servers of rule 7.
 pub(crate) fn plan_without(input: &PlanInput<'_>, unresponsive: &BTreeSet<DataServerId>) -> Plan {
-    let sick = Sick { unresponsive, slow: &BTreeSet::new() };
+    let sick = Sick { unresponsive, slow: &BTreeSet::new(), unreachable: &BTreeSet::new() };
     plan_slice(input, sick, &mut Placements::default(), None, |_| false).plan
 }
 
-/// The servers of rules 7 and 8.
+/// The servers of rules 7 to 9.
 #[derive(Clone, Copy)]
 pub(crate) struct Sick<'a> {
     pub(crate) unresponsive: &'a BTreeSet<DataServerId>,
     pub(crate) slow: &'a BTreeSet<DataServerId>,
+    pub(crate) unreachable: &'a BTreeSet<DataServerId>,
 }
 
 /// A plan for some groups.
@@ -127,6 +129,7 @@ pub(crate) fn plan_slice(
                 targets: &targets,
                 unresponsive: Some(sick.unresponsive),
                 slow: Some(sick.slow),
+                unreachable: sick.unreachable,
             });
             if is_over(rows) || slice.plan.groups.len() >= UPDATES_MAX {
                 slice.next = Some(PgId { seed: seed + 1, ..pg });
@@ -171,6 +174,7 @@ struct Step<'a> {
     unresponsive: Option<&'a BTreeSet<DataServerId>>,
     /// Servers that the group does without.
     slow: Option<&'a BTreeSet<DataServerId>>,
+    unreachable: &'a BTreeSet<DataServerId>,
 }
 
 impl Step<'_> {
@@ -232,7 +236,10 @@ impl Step<'_> {
     fn appoint(&self, config: &mut PgConfig) {
         let able = |m: &&Member| (!m.uncertain || mutant!("uncertain-member-leads")) && self.alive(m);
         let members = config.in_sync.iter().filter(able).map(|m| m.server);
-        let candidates: Vec<DataServerId> = members.filter(|server| !self.is_slow(*server)).collect();
+        let mut candidates: Vec<DataServerId> = members.filter(|server| !self.is_slow(*server)).collect();
+        if candidates.iter().any(|server| !self.unreachable.contains(server)) {
+            candidates.retain(|server| !self.unreachable.contains(server));
+        }
         let wanted = self.targets.iter().copied().find(|t| candidates.contains(t));
         let current = config.primary.filter(|p| candidates.contains(p));
         config.primary = match (current, wanted) {

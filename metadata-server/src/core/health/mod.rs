@@ -2,9 +2,11 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `complaints` | warnings that hold while other processes repeat them |
 //! | `disks` | data servers whose disks are far slower than the others' |
 //! | `recalls` | mounts that keep what others wait for |
 
+mod complaints;
 mod disks;
 mod recalls;
 
@@ -14,7 +16,10 @@ use protocol::meta::{MetaError, MetaReply};
 use super::flow::{Flow, Next};
 use super::{ClientId, Turn};
 use crate::state::layers::Disk;
+pub(super) use complaints::{Complaints, Subject};
 pub(super) use disks::Disks;
+use protocol::DataServerId;
+use protocol::text::escape;
 pub(super) use recalls::Recalls;
 
 /// A report holds for so many milliseconds.
@@ -34,9 +39,46 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.core.leader.disks.note(now, server, ms);
             }
             Report::Writing(silent_ms) => self.core.leader.recalls.note_writing(now, session, silent_ms),
+            Report::Unreachable(server) => self.note_unreachable(client, server),
+            Report::OverdueScrubs(groups) => {
+                let server = self.data_server(client);
+                let warning = format!(
+                    "the scrubs of {groups} placement groups on data server {server} are overdue: raise 'zabfs config set scrub_share', and see 'zabfs scrub status'"
+                );
+                self.complain(Subject::OverdueScrubs(server), warning);
+            }
             _ => return Err(MetaError::Refused("this server does not know the request".into())),
         }
         Ok(Next::Reply(MetaReply::Done))
+    }
+
+    pub(super) fn complain(&mut self, subject: Subject, warning: String) {
+        if self.core.leader.complaints.note(self.now.ms, subject, warning.clone()) {
+            tracing::warn!("{warning}");
+            self.note(super::journal::Kind::Repair, warning);
+        }
+    }
+
+    /// It counts only while the leader itself hears the server.
+    fn note_unreachable(&mut self, client: ClientId, server: DataServerId) {
+        let info = self.core.machine.map().data_servers.get(&server).filter(|info| info.up);
+        let info = info.filter(|_| !self.core.unresponsive(self.now.ms).contains_key(&server));
+        let Some((info, client)) = info.zip(self.core.clients.get(&client)) else { return };
+        let warning = format!(
+            "data server {server} on host {} runs, but the client at {} cannot reach it: let UDP through to {}",
+            escape(&info.host),
+            client.address.ip(),
+            info.address
+        );
+        self.complain(Subject::Unreachable(server), warning);
+    }
+
+    pub(super) fn expire_complaints(&mut self) {
+        let up = self.core.machine.map().data_servers.iter().filter(|(_, info)| info.up).map(|(id, _)| *id);
+        let complaints = &mut self.core.leader.complaints;
+        if complaints.subjects().next().is_some() && complaints.expire(self.now.ms, &up.collect()) {
+            self.core.planner.wake();
+        }
     }
 
     pub(super) fn quorum_warnings(&self) -> Vec<String> {

@@ -10,6 +10,7 @@ use crate::state::prep::batch::{Granted, Outcome, holder};
 use crate::state::prep::coordination::has_watcher;
 use crate::state::prep::lease::writers;
 use crate::state::prep::load;
+use crate::state::prep::shutdown::Shutdown;
 use crate::state::protection::{default_acl, flags};
 use crate::state::record::{Dentry, Inode};
 use crate::state::snapshot::Coverage;
@@ -95,6 +96,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let may_grant = self.quorum.lease_valid()
             && !self.core.room.is_short()
             && self.now.ms >= leases.write_behind_from
+            && (batch.wanted.is_empty() || Shutdown::load(&self.core.machine.proposed())?.is_none())
             && leases.table.unknown(self.now.ms, Some(session)).is_none();
         let (state, mut granted) = (self.core.machine.proposed(), Vec::<Granted>::new());
         for (id, count) in batch.wanted.iter().take(if may_grant { GRANTS_MAX } else { 0 }) {

@@ -141,7 +141,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let Some(session) = self.core.stored(found)?.filter(|session| *session != asking) else {
             return Ok(());
         };
-        self.core.leader.leases.write_behind_from = self.now.ms + PAUSE_MS;
+        self.core.leader.leases.pause_write_behind_until(self.now.ms + PAUSE_MS);
         self.demand_write_behind(session, None);
         Err(MetaError::Busy)
     }
@@ -196,7 +196,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Recalls every write-behind lease, and grants none for a while. `true` once no mount has deferred anything.
     pub(crate) fn end_write_behind(&mut self) -> Result<bool, MetaError> {
-        self.core.leader.leases.write_behind_from = self.now.ms + PAUSE_MS;
+        self.core.leader.leases.pause_write_behind_until(self.now.ms + PAUSE_MS);
         let machine = &self.core.machine;
         let all =
             holders(&machine.committed()).and_then(|old| Ok([old, holders(&machine.proposed())?].concat()));

@@ -64,6 +64,11 @@ pub struct Leases {
 }
 
 impl Leases {
+    /// No write-behind lease is granted before this time.
+    pub(super) fn pause_write_behind_until(&mut self, time: u64) {
+        self.write_behind_from = self.write_behind_from.max(time);
+    }
+
     /// A new leader's. Each of `sessions` may rely on leases of an earlier leader until its horizon.
     pub(super) fn inheriting(now: u64, sessions: impl IntoIterator<Item = (SessionId, u64)>) -> Self {
         let table = Table::inheriting(sessions);

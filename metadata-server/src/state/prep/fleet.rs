@@ -93,7 +93,7 @@ impl Prep<'_> {
     }
 
     /// The valid certificates of the machine that has the certificate `name`.
-    fn machine_with(&self, name: &str) -> Result<Vec<Holder>> {
+    pub(super) fn machine_with(&self, name: &str) -> Result<Vec<Holder>> {
         let all = fleet::machine_with(&self.draft, name)?;
         if all.is_empty() {
             return refused(format!(
@@ -184,7 +184,7 @@ impl Prep<'_> {
     }
 
     /// The certificates of a data server. `asker` is the certificate of a request that no administrator has sent.
-    fn certificates_of(&self, server: DataServerId, asker: Option<&str>) -> Result<Vec<Holder>> {
+    pub(super) fn certificates_of(&self, server: DataServerId, asker: Option<&str>) -> Result<Vec<Holder>> {
         let own = asker.map(|name| self.load::<Holder>(&holder_key(name))).transpose()?.flatten();
         let info: Option<DataServerInfo> = self.load(&key::map_server(server))?;
         let machine = own.as_ref().and_then(|own| own.machine.clone()).or(info.map(|info| info.host));

@@ -227,6 +227,10 @@ impl Prep<'_> {
         if info.up {
             self.end_session(info.session, true)?;
         }
+        self.forget_server(server, &info)
+    }
+
+    pub(super) fn forget_server(&mut self, server: DataServerId, info: &DataServerInfo) -> Result<()> {
         self.draft.delete(key::map_server(server));
         self.draft.delete(key::map_auto_out(server));
         self.draft.delete(key::map_class(server));

@@ -292,7 +292,7 @@ fn check_map(own: &CrushMap, servers: &Servers) -> Result<()> {
 
 /// The same map, in which devices weigh nothing that are out, or no servers of this cluster. Where that cannot be done they
 /// are chosen and rejected.
-fn without_absent(own: &CrushMap, servers: &Servers) -> CrushMap {
+pub(in crate::state) fn without_absent(own: &CrushMap, servers: &Servers) -> CrushMap {
     let mut absent = own.placed_devices();
     for (id, _) in servers.iter().filter(|(_, info)| info.reweight > 0) {
         absent.remove(&(id.0 as i32));

@@ -32,7 +32,12 @@ impl Prep<'_> {
         self.put_counters(&counters);
         let last_pool = self.pools()?.into_iter().map(|(id, _)| id.0).max().unwrap_or(0);
         let last_pool = last_pool.max(self.load(&key::system("last_pool"))?.unwrap_or(0));
-        self.draft.put(key::system("last_pool"), encode(&last_pool.saturating_add(POOLS_SINCE_BACKUP)));
+        let before: Generation = self.load(&key::system("generation"))?.unwrap_or_default();
+        // Each generation since the backup has made pools of its own.
+        let skipped = POOLS_SINCE_BACKUP.saturating_mul(number.saturating_sub(before.number).max(1) as u32);
+        self.draft.put(key::system("last_pool"), encode(&last_pool.saturating_add(skipped)));
+        self.draft.delete(crate::state::history::History::key());
+        self.end_shutdown();
         let epoch = MapEpoch(raise(self.map_epoch()?.0));
         self.draft.put(key::system("map_epoch"), encode(&epoch));
         let sessions_from = SessionId(counters.next_session);
@@ -98,6 +103,25 @@ impl Prep<'_> {
         self.cut_uncommitted(&mut inode, size);
         self.put_inode(&inode);
         Ok(())
+    }
+
+    /// Empties the objects of a file whose number a rolled-back leader gave out again. They are another file's.
+    pub(crate) fn disown_objects(&mut self, id: InodeId) -> Result<()> {
+        let Some(mut inode) = self.find_inode(id)? else { return Ok(()) };
+        self.cut_uncommitted(&mut inode, 0);
+        self.put_inode(&inode);
+        Ok(())
+    }
+
+    /// Forgets a data server of the backup that has not registered since. Its groups look for their data elsewhere.
+    pub(crate) fn forget_retired(&mut self, server: DataServerId, asker: Option<&str>) -> Result<()> {
+        let generation: Generation = self.load(&key::system("generation"))?.unwrap_or_default();
+        let info = self.load::<DataServerInfo>(&key::map_server(server))?;
+        let Some(info) = info.filter(|info| info.session < generation.sessions_from) else { return Ok(()) };
+        for holder in self.certificates_of(server, asker)? {
+            self.set_revoked(&holder.name, true)?;
+        }
+        self.forget_server(server, &info)
     }
 
     /// Cuts what lies past `size` and was never counted.

@@ -1,0 +1,221 @@
+//! The leader's part in [histories](protocol::history): it records its term, judges marks, and completes a restore.
+//!
+//! Invariant: once a known store has shown metadata that the leader lacks, or an administrator a newer generation,
+//! the leader is *outdated*. It then
+//! has no sessions and proposes nothing. A client's mark keeps only that client away, so that no client can stop a cluster.
+
+mod clones;
+
+use super::flow::{Flow, Next, Step};
+use super::health::Subject;
+use super::{Broadcast, ClientId, Core, Now, Turn};
+use crate::state::history::{Aftermath, History, Witness};
+use crate::state::layers::{Disk, StoreError};
+use clones::{Claim, Claims};
+use protocol::history::{Mark, Standing};
+use protocol::identity::Role;
+use protocol::meta::{DataServerRegistration, MetaError};
+use protocol::text::escape;
+use protocol::version::ACCIDENTS;
+use protocol::{DataServerId, access, call};
+use std::collections::BTreeSet;
+
+/// Leader memory.
+#[derive(Debug, Default)]
+pub(super) struct Lineage {
+    has_term: bool,
+    /// A store has accepted this leader.
+    is_confirmed: bool,
+    /// Why this leader is outdated.
+    outdated: Option<String>,
+    /// The newest mark of a server or an administrator.
+    newest: Mark,
+    claims: Claims,
+}
+
+impl Lineage {
+    pub(super) fn outdated(&self) -> Option<&String> {
+        self.outdated.as_ref()
+    }
+
+    pub(super) fn check(&self) -> Result<(), MetaError> {
+        self.outdated.clone().map_or(Ok(()), |why| Err(MetaError::Refused(why)))
+    }
+}
+
+impl<D: Disk, T> Core<D, T> {
+    /// Has each leadership of this server recorded, which takes two transactions. Without that, a rollback shows only while the
+    /// revision is lower.
+    pub fn record_terms(&mut self) {
+        self.records_terms = true;
+    }
+
+    /// Servers with these revoked certificates have tried to connect.
+    pub(crate) fn handle_revoked_servers(
+        &mut self,
+        names: &BTreeSet<String>,
+        quorum: &mut impl Broadcast,
+        now: Now,
+    ) {
+        let lost = Aftermath::load(&self.machine.committed()).unwrap_or_default().revoked;
+        if !self.is_leader() {
+            return;
+        }
+        for machine in names.intersection(&lost).filter_map(|name| access::machine_of(name)) {
+            let warning = format!(
+                "the machine {machine} was given up at a restore, and runs again: run 'zabfs leave --force' there, and join it anew"
+            );
+            self.turn(quorum, now).complain(Subject::LostMachine(machine.to_owned()), warning);
+        }
+    }
+
+    fn history(&self) -> Result<(History, Mark), StoreError> {
+        let history = History::load(&self.machine.committed())?;
+        let own = history.mark(self.machine.map().generation, self.machine.progress().revision);
+        Ok((history, own))
+    }
+
+    pub(super) fn load_lineage(&mut self) -> Result<(), StoreError> {
+        let (history, own) = self.history()?;
+        if let Some(witness) = history.witness {
+            tracing::error!("{}", witness.describe(own));
+            (self.leader.lineage.outdated, self.leader.lineage.newest) =
+                (Some(witness.describe(own)), witness.mark);
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk, T> Turn<'_, D, T> {
+    pub(super) fn record_term(&mut self) {
+        if self.core.records_terms
+            && !self.core.leader.lineage.has_term
+            && self.core.machine.cluster_version() >= ACCIDENTS
+        {
+            let term = self.now.wall.seconds.cast_unsigned() << 30 | u64::from(self.now.wall.nanoseconds);
+            let is_confirmed = self.core.leader.lineage.is_confirmed;
+            let (_, proposed) = self.propose(|prep| {
+                prep.begin_term(term)
+                    .and_then(|()| if is_confirmed { prep.confirm_history() } else { Ok(()) })
+            });
+            self.core.leader.lineage.has_term = proposed.is_ok();
+        }
+    }
+
+    /// A deposed leader lacks newer metadata too, so only a mark that it has is answered without a quorum round.
+    pub(super) fn begin_history(&mut self, client: ClientId, seen: Mark) -> Flow {
+        let found = self.core.history();
+        let (history, own) = self.core.stored(found)?;
+        if history.covers(own, seen) {
+            self.answer_history(client, seen)
+        } else {
+            self.confirm(Step::History(seen))
+        }
+    }
+
+    pub(super) fn answer_history(&mut self, client: ClientId, seen: Mark) -> Flow {
+        self.judge_mark(client, seen).map(|standing| Next::Answer(call::Reply::History(standing)))
+    }
+
+    pub(super) fn judge_mark(&mut self, client: ClientId, seen: Mark) -> Result<Standing, MetaError> {
+        let found = self.core.history();
+        let ((history, own), mut standing) = (self.core.stored(found)?, Standing::default());
+        let peer = self.core.clients.get(&client).ok_or(MetaError::NotAttached)?.peer.clone();
+        let witness = Witness { certificate: peer.name.clone(), mark: seen };
+        let is_member = self.core.machine.map().data_servers.contains_key(&DataServerId(peer.id));
+        match peer.role {
+            _ if history.covers(own, seen) => {}
+            // Its registration is refused if it has data: these servers may have started with empty directories.
+            Role::Data if !is_member && own.generation == 0 => {}
+            Role::Data if is_member => self.become_outdated(witness, own)?,
+            Role::Admin
+                if !self.core.machine.map().data_servers.is_empty() && seen.restored_at > own.restored_at =>
+            {
+                self.become_outdated(witness, own)?
+            }
+            _ => {
+                standing.objection = Some(witness.describe(own));
+                self.complain(Subject::NewerHistory(peer.name.clone()), witness.describe(own));
+            }
+        }
+        let (lineage, mut subjects) = (&mut self.core.leader.lineage, self.core.leader.complaints.subjects());
+        if peer.role != Role::Client {
+            lineage.newest = lineage.newest.max(seen);
+        }
+        standing.objection = lineage.outdated.clone().or(standing.objection);
+        standing.is_disputed = standing.objection.is_some()
+            || subjects.any(|subject| matches!(subject, Subject::NewerHistory(_)));
+        (standing.mark, standing.newest) = (own, own.max(lineage.newest));
+        Ok(standing)
+    }
+
+    /// A store registers, so it has accepted this leader.
+    pub(super) fn confirm_history(&mut self) -> Result<(), MetaError> {
+        let lineage = &self.core.leader.lineage;
+        if lineage.has_term && !lineage.is_confirmed && lineage.outdated.is_none() {
+            self.propose(|prep| prep.confirm_history()).1?;
+        }
+        self.core.leader.lineage.is_confirmed = true;
+        Ok(())
+    }
+
+    fn become_outdated(&mut self, witness: Witness, own: Mark) -> Result<(), MetaError> {
+        if self.core.leader.lineage.outdated.is_none() {
+            let why = witness.describe(own);
+            self.propose(|prep| prep.record_witness(witness)).1?;
+            tracing::error!("{why}");
+            self.core.leader.lineage.outdated = Some(why);
+            self.core.attached.clear();
+        }
+        Ok(())
+    }
+
+    /// Refuses a data server that runs at another address already.
+    pub(super) fn check_no_clone(
+        &mut self,
+        server: DataServerId,
+        said: &DataServerRegistration,
+    ) -> Result<(), MetaError> {
+        let first = self
+            .core
+            .machine
+            .map()
+            .data_servers
+            .get(&server)
+            .filter(|info| info.up && info.address != said.address);
+        let Some((first, clock)) =
+            first.and_then(|info| Some((info, self.core.leader.clocks.get(&info.session)?)))
+        else {
+            return Ok(());
+        };
+        let start = said.starts.last().copied().unwrap_or(said.incarnation);
+        match self.core.leader.lineage.claims.judge(self.now.ms, (server, start), clock.heard) {
+            Claim::Granted => Ok(()),
+            Claim::Undecided => Err(MetaError::Overloaded),
+            Claim::Refused => {
+                let why = format!(
+                    "data server {server} runs at {} on host {}, and a clone of it at {}: run 'zabfs leave --force' on the clone",
+                    first.address,
+                    escape(&first.host),
+                    said.address
+                );
+                self.complain(Subject::Clone(server), why.clone());
+                Err(MetaError::Refused(why))
+            }
+        }
+    }
+
+    /// Ends the maintenance of a host that a restore has awaited.
+    pub(super) fn tend_aftermath(&mut self) {
+        let map = self.core.machine.map();
+        if map.generation.number == 0 {
+            return;
+        }
+        let down = map.data_servers.values().filter(|info| !info.up && info.reweight > 0);
+        let absent: BTreeSet<_> = down.map(|info| info.host.clone()).collect();
+        let found = Aftermath::load(&self.core.machine.proposed());
+        if let Some(host) = self.core.stored(found).unwrap_or_default().awaited.difference(&absent).next() {
+            _ = self.propose(|prep| prep.end_awaiting(host));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The leaderships of this generation and its restore, and whether the state includes a [mark](protocol::history).
+//!
+//! A rolled-back state reaches the same revisions again, but under other leaderships.
+
+use super::key::{self, Key};
+use super::layers::{StoreError, View};
+use super::prep::load;
+use protocol::history::Mark;
+use protocol::map::Generation;
+use protocol::text::escape;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A mark from before so many elections is taken on trust.
+const TERMS_MAX: usize = 256;
+
+/// A process that has seen metadata which this state lacks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Witness {
+    pub(crate) certificate: String,
+    pub(crate) mark: Mark,
+}
+
+impl Witness {
+    /// The accident and its cure, for a leader at `own`.
+    pub(crate) fn describe(&self, own: Mark) -> String {
+        let (name, seen) = (escape(&self.certificate), self.mark);
+        if seen.restored_at > own.restored_at {
+            format!(
+                "these metadata servers are from before a restore: {name} has seen generation {}. If the restored cluster \
+                 runs, give their machines 'zabfs machine restore --follow' or 'zabfs leave --force'; if it is gone, see \
+                 'zabfs machine restore'",
+                seen.generation
+            )
+        } else {
+            format!(
+                "the metadata was rolled back: {name} has seen revision {}, which the metadata servers lack. Put their newer \
+                 disks back, or restore a newer backup; 'zabfs machine restore --survivor' goes on with what they have",
+                seen.revision
+            )
+        }
+    }
+}
+
+/// One row of the system table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct History {
+    /// The first revision and the identity of each leadership, oldest first.
+    terms: Vec<(u64, u64)>,
+    /// The first inode number since a store has last accepted a leader. After a rollback, those from here on are reused.
+    pub(crate) unconfirmed_from: Option<u64>,
+    /// With one, no leader serves until a restore.
+    pub(crate) witness: Option<Witness>,
+}
+
+impl History {
+    pub(crate) fn key() -> Key {
+        key::system("history")
+    }
+
+    pub(crate) fn load(state: &dyn View) -> Result<Self, StoreError> {
+        Ok(load(state, &Self::key())?.unwrap_or_default())
+    }
+
+    pub(crate) fn add_term(&mut self, revision: u64, term: u64) {
+        assert!(self.terms.last().is_none_or(|(last, _)| *last < revision), "revisions rise");
+        self.terms.push((revision, term));
+        self.terms.drain(..self.terms.len().saturating_sub(TERMS_MAX));
+    }
+
+    /// `None` if it is forgotten.
+    fn term_at(&self, revision: u64) -> Option<u64> {
+        let found = self.terms.iter().rfind(|(first, _)| *first <= revision);
+        found.map(|(_, term)| *term).or((self.terms.len() < TERMS_MAX).then_some(0))
+    }
+
+    /// The mark of the state that has this row.
+    pub(crate) fn mark(&self, generation: Generation, revision: u64) -> Mark {
+        let mut mark = Mark::default();
+        (mark.generation, mark.revision, mark.term) =
+            (generation.number, revision, self.term_at(revision).unwrap_or(0));
+        mark.restored_at = if generation.number == 0 { 0 } else { generation.revision };
+        mark
+    }
+
+    /// Whether the state at `own` has come through `seen`, or has replaced it by a restore that reuses no number.
+    pub(crate) fn covers(&self, own: Mark, seen: Mark) -> bool {
+        if seen.restored_at != own.restored_at {
+            return seen.revision < own.restored_at;
+        }
+        seen.revision <= own.revision && self.term_at(seen.revision).is_none_or(|term| term == seen.term)
+    }
+}
+
+/// What the last restore has left to the leader. One row of the system table.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Aftermath {
+    /// Hosts whose maintenance ends when their data servers are back.
+    pub(crate) awaited: BTreeSet<String>,
+    /// The certificates of the machines that were called lost.
+    pub(crate) revoked: BTreeSet<String>,
+}
+
+impl Aftermath {
+    pub(crate) fn key() -> Key {
+        key::system("last_restore")
+    }
+
+    pub(crate) fn load(state: &dyn View) -> Result<Self, StoreError> {
+        Ok(load(state, &Self::key())?.unwrap_or_default())
+    }
+}

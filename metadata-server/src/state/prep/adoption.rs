@@ -1,0 +1,93 @@
+//! A store that moves to another machine, or outlives its machine's operating system.
+
+use super::pool::refused;
+use super::{Prep, Result, load};
+use crate::state::access::{self, authority_key, holder_key};
+use crate::state::key::{self, Key};
+use crate::state::layers::{StoreError, View};
+use crate::state::record::encode;
+use protocol::DataServerId;
+use protocol::access::{Holder, TokenTerms};
+use protocol::fleet::{Adoption, DISKS_MAX, StoreState, key_digest};
+use protocol::identity::Role;
+use protocol::map::{ClusterMap, DataServerInfo};
+
+/// Most removed stores of one data server that are looked at.
+const STORES_MAX: usize = 64;
+
+/// The rows that keep the server's last store from registering.
+fn removals(state: &dyn View, server: DataServerId) -> std::result::Result<Vec<Key>, StoreError> {
+    let prefix = match load::<DataServerInfo>(state, &key::map_server(server))? {
+        Some(info) => key::map_removed(server, info.store),
+        None => [&[key::MAP, key::MAP_REMOVED], &u64::from(server.0).to_be_bytes()[..]].concat(),
+    };
+    Ok(state.scan(&prefix, &key::prefix_end(&prefix), STORES_MAX)?.into_iter().map(|(row, _)| row).collect())
+}
+
+/// `certificate` is the name of the one on its disk.
+pub(crate) fn store_state(
+    state: &dyn View,
+    map: &ClusterMap,
+    server: DataServerId,
+    certificate: &str,
+) -> std::result::Result<StoreState, StoreError> {
+    if let Some(info) = map.data_servers.get(&server).filter(|info| info.up) {
+        return Ok(StoreState::Alive(info.host.clone()));
+    }
+    if removals(state, server)?.is_empty() && !access::is_revoked(state, certificate)? {
+        return Ok(StoreState::Away);
+    }
+    let is_needed =
+        map.pgs.values().any(|config| config.in_sync.iter().all(|member| member.server == server));
+    Ok(StoreState::Barred { is_needed })
+}
+
+impl Prep<'_> {
+    /// `asker` is the certificate of a request that no administrator has sent. The store keeps only the places that it still has
+    /// in groups, so it overrides nothing newer.
+    pub(crate) fn adopt_store(&mut self, adoption: &Adoption, asker: Option<&str>) -> Result<()> {
+        self.require_fleet()?;
+        let (server, certificate) = (DataServerId(adoption.server), &adoption.certificate);
+        if !certificate.ends_with(&format!(".data-{server}")) {
+            return refused(format!("that is no certificate of data server {server} on a joined machine"));
+        } else if asker.is_some_and(|asker| asker != certificate || adoption.takes_back) {
+            return refused(format!("only administrators take back the store of data server {server}"));
+        } else if self.load::<DataServerInfo>(&key::map_server(server))?.is_some_and(|info| info.up) {
+            return refused(format!("data server {server} is running"));
+        }
+        let removals = removals(&self.draft, server)?;
+        if !adoption.takes_back && (!removals.is_empty() || access::is_revoked(&self.draft, certificate)?) {
+            return refused(format!("data server {server} was revoked, removed or declared lost"));
+        }
+        let holder = self.new_holder(adoption)?;
+        removals.into_iter().for_each(|row| self.draft.delete(row));
+        if holder.name != *certificate {
+            // It is no certificate of its former machine any more.
+            let mut former = Holder::default();
+            former.name.clone_from(certificate);
+            self.draft.put(holder_key(certificate), encode(&former));
+            self.set_revoked(certificate, true)?;
+        }
+        self.set_revoked(&holder.name, false)?;
+        let mut authority = self.authority()?;
+        let next = &mut authority.next_ids[Role::Data as usize];
+        *next = server.0.saturating_add(1).max(*next);
+        self.draft.put(authority_key(), encode(&authority));
+        self.record_issued(&holder, Some(key_digest(&adoption.key)))
+    }
+
+    fn new_holder(&self, adoption: &Adoption) -> Result<Holder> {
+        let all = self.machine_with(&adoption.owner)?;
+        let Some(model) = all.iter().find(|holder| holder.role.is_some_and(Role::is_server)) else {
+            return refused("this machine has no server; 'zabfs leave', and join with the role data".into());
+        };
+        if all.iter().filter(|holder| holder.role == Some(Role::Data)).count() > DISKS_MAX {
+            return refused(format!("a machine has at most {DISKS_MAX} disks"));
+        }
+        let mut holder =
+            Holder::of_machine(model.machine.as_deref().unwrap_or_default(), Role::Data, adoption.server);
+        holder.joined = model.joined;
+        holder.lifetime_s = model.lifetime_s.min(TokenTerms::default().lifetime_of(Role::Data));
+        Ok(holder)
+    }
+}
