@@ -39,6 +39,14 @@ impl Network {
         }
     }
 
+    /// The newest metadata that this process's certificate has seen.
+    pub(crate) fn history(&self) -> Option<&protocol::history::Memory> {
+        match self {
+            Self::Quic(endpoint) => Some(endpoint.identity().history()),
+            Self::Simulated(_) => None,
+        }
+    }
+
     /// What this process's certificate is confined to.
     pub(crate) fn scope(&self) -> Option<&Scope> {
         match self {

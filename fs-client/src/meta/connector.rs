@@ -55,6 +55,9 @@ type Search = Pin<Box<dyn Future<Output = Found>>>;
 /// The connector task; ends when the client closes its session.
 pub(super) async fn run(client: Rc<MetaClient>) {
     tokio::task::spawn_local(keep_warm(client.clone()));
+    if matches!(client.network, crate::net::Network::Quic(_)) {
+        tokio::task::spawn_local(super::reachability::watch(client.clone()));
+    }
     let mut successor = None;
     let mut silent: Option<Rc<SessionLink>> = None;
     loop {
@@ -242,10 +245,16 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
     loop {
         let mut shortest = PROBE_PAUSE_MIN;
         if let Some(link) = link_to(&client, address).await {
+            let compared = super::history::compare(&client, &link).await;
             let (request, opening) = request(&client);
             let named = named_in(&request);
             let sent = os::boottime();
-            let why = match link.call(&request.into()).await {
+            let answer = match compared {
+                Ok(Ok(())) => link.call(&request.into()).await.map_err(|error| error.to_string()),
+                Ok(Err(error)) => Ok(Err(error)),
+                Err(lost) => Err(lost),
+            };
+            let why = match answer {
                 Ok(Ok(Reply::Meta(MetaReply::Session { session, timeout_ms, fence, now }))) => {
                     link.mend();
                     let session = session_of(session, timeout_ms, sent, now);
@@ -265,7 +274,7 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
                 }
                 Err(error) => {
                     client.state.borrow_mut().links.remove(&address);
-                    error.to_string()
+                    error
                 }
             };
             client.state.borrow_mut().problems.insert(address, why);
@@ -358,6 +367,8 @@ async fn learn_servers(client: &MetaClient) {
             state.addresses = addresses;
         }
     }
+    // A leader that has become outdated detaches its sessions itself.
+    _ = tokio::time::timeout(WARM_EVERY, super::history::compare(client, &link)).await;
 }
 
 /// Keeps every server connected.

@@ -32,6 +32,7 @@ pub mod coordination;
 mod counts;
 mod error;
 mod fetching;
+mod history;
 pub mod leader;
 mod link;
 mod locks;
@@ -45,6 +46,7 @@ mod protection;
 mod qualified;
 mod queued;
 mod quota;
+mod reachability;
 pub mod reader;
 mod references;
 #[doc(hidden)]

@@ -43,6 +43,11 @@ impl Progress {
         self.recalled.set(Some(Instant::now()));
     }
 
+    pub(super) fn silent_servers(&self) -> Vec<DataServerId> {
+        let is_long = |since: &Instant| since.elapsed().as_millis() >= REPORTED_SILENCE_MS.into();
+        self.waits.borrow().iter().filter(|(_, (_, since))| is_long(since)).map(|(way, _)| way.0).collect()
+    }
+
     /// What to send with a heartbeat.
     pub(super) fn report(&self) -> Option<Report> {
         let oldest = self.waits.borrow().values().map(|(_, since)| *since).min();
