@@ -15,7 +15,7 @@ const POLL_TIME: Duration = Duration::from_micros(300);
 /// It does not poll while more reads than this wait on threads.
 const POLLED_BESIDE_MAX: usize = 4;
 /// After so long the group reads by itself. A disk that answers no read then stops the server, and others take over.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Driver {
     /// Returns when the bytes that a request reads are in memory.

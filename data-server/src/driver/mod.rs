@@ -15,11 +15,14 @@ mod access;
 mod admission;
 mod cold;
 mod disk_watch;
+mod history;
 mod leader_search;
 mod maps;
 mod outage;
+mod pace;
 pub mod peers;
 mod ranges;
+mod read_ahead;
 mod recovery;
 mod reinstatements;
 pub mod requests;
@@ -121,8 +124,8 @@ pub struct Driver {
     admission: Admission,
     /// Objects and bytes copied to other members since the start.
     copied: Cell<(u64, u64)>,
-    /// When a client asked for something last, here or through another primary.
-    last_request: Cell<Tick>,
+    pace: RefCell<pace::Pace>,
+    started: Tick,
     /// How often groups are scrubbed.
     pub scrub_every: Cell<ScrubIntervals>,
     /// As the metadata cluster said last.
@@ -188,7 +191,8 @@ impl Driver {
             corrupt_blocks: Cell::new(0),
             admission: Admission::default(),
             copied: Cell::new((0, 0)),
-            last_request: Cell::default(),
+            pace: RefCell::default(),
+            started: now(),
             scrub_every: Cell::default(),
             ratios: Cell::default(),
             write_room: WriteRoom::default(),
@@ -303,7 +307,6 @@ impl Driver {
         self.next_token.set(token.0 + 1);
         let (answer, answered) = oneshot::channel();
         self.waiting.borrow_mut().insert(token, answer);
-        self.last_request.set(now());
         if self.owes_map.get() {
             self.show_group(pg);
         }
@@ -322,7 +325,7 @@ impl Driver {
             return;
         }
         if let PeerMessage::Stream { body: StreamBody::Append { .. }, .. } = message {
-            self.last_request.set(now());
+            self.pace.borrow_mut().note_request(now().0, payload.len(), Duration::ZERO);
         }
         self.ensure(pg);
         if !payload.is_empty() && !self.has_room_for(pg) {
@@ -535,6 +538,10 @@ impl Driver {
 
     /// Lets time pass.
     pub async fn tick(self: Rc<Self>) {
+        tokio::join!(self.clone().scrub(), self.keep_time());
+    }
+
+    async fn keep_time(self: Rc<Self>) {
         let mut interval = tokio::time::interval(TICK);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -546,7 +553,6 @@ impl Driver {
             for pg in self.group_ids() {
                 self.step(pg, |replica, cx| replica.handle_tick(cx));
             }
-            self.scrub_on(self.is_busy());
             self.watch_disk();
             self.probe_disk();
             self.longest_turn.borrow_mut().note(began);

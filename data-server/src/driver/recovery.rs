@@ -1,10 +1,11 @@
 //! Which groups are filled now, and how fast: those with the fewest complete copies first, a few at a time.
 //!
-//! A client's request waits for the piece that is being copied when it arrives, here and on the receiver. So beside clients the
-//! pieces are small, and between two of them the server rests several times as long as the last one took. A group that is
+//! Each round reads one piece of each group on another thread, sends it, and rests by its [pace](super::pace). A group that is
 //! down to its last copy does not wait for clients.
 
+use super::pace::Job;
 use super::{Driver, TICK, now};
+use crate::pg::Replica;
 use protocol::PgId;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -12,59 +13,48 @@ use tokio::time::sleep;
 
 /// Groups that this server fills at once: more would only share the same credit, and end later.
 const FILLED_AT_ONCE: usize = 4;
-/// Bytes per [`TICK`] while clients are quiet: 200 MiB/s.
-const QUIET_BYTES: i64 = 10 << 20;
-/// They are when none has asked for anything for so many milliseconds.
-const QUIET_MS: u64 = 250;
-/// Bytes at a time while they are not.
-const BUSY_BYTES: i64 = 64 << 10;
-/// The rest after that, in multiples of the time it took …
-const RESTS: u32 = 24;
-/// … but so that it comes to 16 MiB/s at most, and to about one at least.
-const REST_MIN: Duration = Duration::from_millis(4);
-const REST_MAX: Duration = TICK;
+pub(super) const PIECE_BYTES: u32 = 1 << 20;
+/// A receiver that takes longer keeps no other group waiting.
+const ACK_TIMEOUT: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Driver {
-    /// Gives recovery what foreground work leaves, as long as the server lives.
+    /// Gives recovery its share, as long as the server lives.
     pub async fn recover(self: Rc<Self>) {
         loop {
-            let filled = self.filled_next();
-            if filled.is_empty() {
+            let mut filled = self.filled_next();
+            let Some((copies, _)) = filled.first() else {
                 sleep(TICK).await;
+                continue;
+            };
+            let load = if *copies > 1 { self.pace.borrow_mut().load(now().0) } else { 0.0 };
+            // Beside clients one piece is under way, so that its time includes the receiver's.
+            let (groups, window) =
+                if load > 0.0 { (1, PIECE_BYTES / 8) } else { (FILLED_AT_ONCE, PIECE_BYTES * 3 / 2) };
+            filled.truncate(groups);
+            let began = Instant::now();
+            for (_, pg) in &filled {
+                self.read_ahead(*pg, Replica::upcoming_fills).await;
+                self.step(*pg, |replica, cx| replica.handle_credit(cx, PIECE_BYTES.into()));
             }
-            for (copies, pg) in &filled {
-                let (is_busy, began) = (*copies > 1 && self.has_clients(), Instant::now());
-                let credit = if is_busy { BUSY_BYTES } else { QUIET_BYTES / filled.len() as i64 };
-                self.step(*pg, |replica, cx| replica.handle_credit(cx, credit));
-                // Sending it, and whatever waits to be served, is part of what it takes.
-                tokio::task::yield_now().await;
-                sleep(rest(is_busy, began.elapsed(), filled.len())).await;
+            let (sent, is_full) = (Instant::now(), |pg| {
+                self.groups
+                    .borrow()
+                    .get(pg)
+                    .is_some_and(|replica| replica.fill_bytes_in_flight() > window as usize)
+            });
+            while filled.iter().any(|(_, pg)| is_full(pg)) && sent.elapsed() < ACK_TIMEOUT {
+                sleep(POLL_INTERVAL).await;
             }
+            let rest = self.pace.borrow().rest(Job::Recovery, load, began.elapsed());
+            if rest.is_zero() { tokio::task::yield_now().await } else { sleep(rest).await }
         }
     }
 
-    /// Whether there is something more urgent than scrubs.
-    pub(super) fn is_busy(&self) -> bool {
-        self.has_clients() || !self.filled_next().is_empty()
-    }
-
-    fn has_clients(&self) -> bool {
-        now().since(self.last_request.get()) < QUIET_MS
-    }
-
-    fn filled_next(&self) -> Vec<(usize, PgId)> {
+    pub(super) fn filled_next(&self) -> Vec<(usize, PgId)> {
         most_endangered(
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((r.fill_urgency()?, *pg))).collect(),
         )
-    }
-}
-
-/// How long to wait after the turn of one of so many groups.
-fn rest(is_busy: bool, took: Duration, groups: usize) -> Duration {
-    if is_busy {
-        (took * RESTS).clamp(REST_MIN, REST_MAX)
-    } else {
-        (TICK / groups as u32).saturating_sub(took)
     }
 }
 
@@ -79,13 +69,6 @@ fn most_endangered(mut wishes: Vec<(usize, PgId)>) -> Vec<(usize, PgId)> {
 mod tests {
     use super::*;
     use protocol::PoolId;
-
-    #[test]
-    fn the_busier_the_server_the_longer_recovery_rests_but_it_never_ends() {
-        let rests = [0, 1, 2, 1000].map(|took| rest(true, Duration::from_millis(took), 2).as_millis());
-        assert_eq!(rests, [4, 24, 48, 50]);
-        assert_eq!(rest(false, Duration::from_millis(20), 2), Duration::from_millis(5));
-    }
 
     #[test]
     fn groups_with_the_fewest_complete_copies_come_first() {

@@ -111,6 +111,8 @@ impl Driver {
             Ok(pg) => pg,
             Err(error) => return (Err(error), Bytes::new()),
         };
+        let began = std::time::Instant::now();
+        let read = if let DataRequest::Read { length, .. } = request { length as usize } else { 0 };
         match &request {
             // A reader that is near takes the bytes from the disk itself.
             DataRequest::Read { context, offset, length, near: false, .. } => {
@@ -127,6 +129,7 @@ impl Driver {
         }
         let answer = self.submit_refined(pg, request, payload, refinements).await;
         self.write_room.give_back(pg, bytes);
+        self.pace.borrow_mut().note_request(super::now().0, bytes + read, began.elapsed());
         answer.unwrap_or_else(|_| (Err(self.not_primary(pg)), Bytes::new()))
     }
 

@@ -2,19 +2,20 @@
 
 use super::leader_search::successor;
 use super::outage::Outage;
-use super::{Driver, Ending, Proposal, now, reinstatements};
+use super::{Driver, Ending, Proposal, history, now, reinstatements};
 use crate::config::DataServerConfig;
 use crate::pg::Tick;
 use crate::store::{Op, Store, StoreError};
 use bytes::Bytes;
 use protocol::call::{self, Call, Response};
 use protocol::failover::RENEW_INTERVAL_MS;
+use protocol::history::Mark;
 use protocol::identity::Role;
 use protocol::map::RESTORE_RAISES;
 use protocol::meta::{DataServerRegistration, MetaError, MetaReply, MetaRequest, MetaResponse, Push};
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Channel, Connection, Endpoint, Expect, FrameReceiver, TransportError};
-use protocol::{MapEpoch, channel_kind, version};
+use protocol::{MapEpoch, access, channel_kind, fleet, version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cell::RefCell;
@@ -32,6 +33,8 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const PUSH_WAIT: Duration = Duration::from_millis(50);
 /// How often the leader is asked who the metadata servers are.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How often the store records how far the metadata has come.
+const MARK_EVERY: Duration = Duration::from_secs(1);
 /// Share of the session timeout that is not relied on, against drifting clocks.
 const MARGIN_PER_CENT: u64 = 10;
 /// Changes of groups in flight at once: a failover changes many, and they share the leader's commits.
@@ -180,6 +183,8 @@ impl Session {
                 Err(ended) = self.send_heartbeats(driver, &rpc, &confirmed) => ended,
                 Err(ended) = self.follow_map(driver, &connection, &rpc) => ended,
                 Err(ended) = follow_servers(&rpc, servers) => ended,
+                Err(ended) = self.follow_history(driver, &connection) => ended,
+                Err(ended) = follow_settings(driver, &connection) => ended,
                 Err(ended) = send_proposals(&rpc, proposals) => ended,
                 Err(why) = reinstatements::request(driver, &connection) => why.into(),
             };
@@ -205,6 +210,11 @@ impl Session {
             .map_err(|_| TransportError::Unanswered { address, waited: CALL_TIMEOUT }.to_string())?
             .map_err(|e| e.to_string())?;
         let rpc = Rpc::new(&connection, channel_kind::META);
+        let calls = (connection.version() >= version::ACCIDENTS)
+            .then(|| RpcClient::new(&connection, channel_kind::CALLS));
+        if let Some(calls) = &calls {
+            compare_history(calls, history::read(&driver.store).map_err(|error| error.to_string())?).await?;
+        }
         let request = MetaRequest::RegisterDataServer(DataServerRegistration {
             store: driver.me.store,
             incarnation: driver.me.incarnation,
@@ -318,9 +328,31 @@ impl Session {
                     if let Some((calls, ms)) = newer(version::HEALTH).zip(slow) {
                         call(calls, &call::Request::Report(Report::SlowSyncs(ms)).into()).await??;
                     }
+                    if let (Some(calls), groups @ 1..) = (newer(version::ACCIDENTS), driver.overdue_scrubs())
+                    {
+                        call(calls, &call::Request::Report(Report::OverdueScrubs(groups)).into()).await??;
+                    }
                 }
             }
             confirmed.notify_one();
+        }
+    }
+
+    /// Records the marks of the leader that has registered this server.
+    async fn follow_history(&self, driver: &Driver, connection: &Connection) -> Result<(), Ended> {
+        if connection.version() < version::ACCIDENTS {
+            return Ok(());
+        }
+        let (calls, mut kept) = (RpcClient::new(connection, channel_kind::CALLS), Mark::default());
+        loop {
+            let mark = compare_history(&calls, kept).await?;
+            // A busy store takes the next one.
+            if mark != kept && driver.ending.borrow().is_none() && history::write(&driver.store, mark).is_ok()
+            {
+                self.endpoint.identity().history().note(mark);
+                kept = mark;
+            }
+            tokio::time::sleep(MARK_EVERY).await;
         }
     }
 
@@ -362,6 +394,31 @@ impl Session {
             Push::SessionExpired => Err(refused(driver, MetaError::SessionExpired)),
             Push::LockGranted { .. } | Push::RecallHold(_) | Push::Settle(_) | Push::ReturnLocks(_) => Ok(()),
         }
+    }
+}
+
+/// Returns the mark of a leader that has the metadata which this store has `seen`.
+async fn compare_history(calls: &RpcClient<Call, Response>, seen: Mark) -> Result<Mark, Ended> {
+    match call(calls, &call::Request::History(seen).into()).await?? {
+        call::Reply::History(standing) => standing.objection.map_or(Ok(standing.mark), |why| Err(why.into())),
+        _ => Err("it answered something else than was asked".to_owned().into()),
+    }
+}
+
+/// Heartbeats, not these calls, decide whether the leader is lost.
+async fn follow_settings(driver: &Driver, connection: &Connection) -> Result<(), Ended> {
+    if connection.version() < version::ACCIDENTS {
+        return Ok(());
+    }
+    let rpc = RpcClient::<access::Request, Response>::new(connection, channel_kind::ACCESS);
+    loop {
+        let answer = rpc.call(&access::Request::Fleet(fleet::Request::Orders), Bytes::new()).await;
+        if let Ok(call::Reply::Access(access::Reply::Fleet(fleet::Reply::Orders(orders)))) =
+            answer.map_err(|error| error.to_string())?.0
+        {
+            driver.pace.borrow_mut().configure(&orders.settings);
+        }
+        tokio::time::sleep(2 * LOOK_EVERY).await;
     }
 }
 

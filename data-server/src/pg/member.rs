@@ -475,6 +475,10 @@ impl MemberRole {
         self.reading.is_some()
     }
 
+    pub(super) fn upcoming_scrub(&self) -> Option<super::Upcoming> {
+        self.reading.as_ref().map(|reading| reading.verify.upcoming())
+    }
+
     /// Reads on for a deep scrub.
     pub(super) fn verify(&mut self, g: &mut Group, cx: &mut Context<'_>, credit: i64) {
         self.scrub_credit = (self.scrub_credit + credit).min(credit);

@@ -44,6 +44,7 @@ mod survey;
 mod table;
 mod truncation;
 mod types;
+mod upcoming;
 mod verify;
 mod versions;
 
@@ -61,6 +62,7 @@ pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
 pub use fences::Fences;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};
+pub(crate) use upcoming::Upcoming;
 
 pub(crate) use versions::is_hidden;
 

@@ -48,6 +48,18 @@ impl Verify {
         Verify { cursor: upto, upto, at: Some((object, 0)), found: Vec::new() }
     }
 
+    pub(super) fn upcoming(&self) -> super::Upcoming {
+        match self.at {
+            Some((object, offset)) => super::Upcoming {
+                objects: vec![object],
+                offset,
+                after: Cursor::At(object),
+                needs_blocks: true,
+            },
+            None => super::Upcoming::after(self.cursor, true),
+        }
+    }
+
     /// Reads on as far as the credit goes. True once everything is read.
     pub(super) fn step(
         &mut self,

@@ -14,7 +14,7 @@ use super::rollback::Doubt;
 use super::{Phase, Primary};
 use crate::pg::group::Group;
 use crate::pg::types::{Context, Output};
-use crate::pg::{lost, piece};
+use crate::pg::{Upcoming, lost, piece};
 use crate::store::{BLOCK_BYTES, LostBlock, ObjectKey, StoreError};
 
 /// Pieces are as long as the credit, in these units: with little of it no client waits behind a long one.
@@ -108,6 +108,31 @@ impl Primary {
                 self.fill_later(g, server, object);
             }
         }
+    }
+
+    pub(in crate::pg) fn upcoming_fills(&self) -> Vec<Upcoming> {
+        let upcoming = |fill: &FillProgress| {
+            let missing = fill.missing.iter().take(Upcoming::OBJECTS_MAX);
+            let missing =
+                missing.filter_map(|unit| if let Unit::Object(object) = unit { Some(*object) } else { None });
+            let passing = fill.current.filter(|current| current.advances_cursor);
+            Upcoming {
+                objects: fill.current.map(|current| current.object).into_iter().chain(missing).collect(),
+                offset: fill.current.map_or(0, |current| current.offset),
+                after: passing.map_or(fill.cursor, |current| Cursor::At(current.object)),
+                needs_blocks: true,
+            }
+        };
+        self.peers.values().filter_map(|peer| peer.fill.as_ref().map(upcoming)).collect()
+    }
+
+    pub(in crate::pg) fn fill_bytes_in_flight(&self) -> usize {
+        self.peers
+            .values()
+            .filter(|peer| peer.fill.is_some())
+            .map(|peer| peer.in_flight_bytes)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Nobody can read the object: whatever else there is is copied first.

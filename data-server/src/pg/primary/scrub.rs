@@ -139,6 +139,18 @@ impl Primary {
         self.is_scrubbing(g) && self.scrub.credit <= 0
     }
 
+    pub(in crate::pg) fn upcoming_scrub(&self, g: &Group) -> Option<crate::pg::Upcoming> {
+        match &self.scrub.range {
+            Some(range) => (!range.is_verified).then(|| range.verify.upcoming()),
+            None => g
+                .copy
+                .scrub
+                .run
+                .filter(|_| self.nothing_to_repair())
+                .map(|run| crate::pg::Upcoming::after(run.cursor, run.deep)),
+        }
+    }
+
     /// The object has no lost blocks here any more. Certain members may, and get it anew.
     pub(super) fn replace_lost(&mut self, object: GroupObject) {
         let certain = self.peers.values().filter(|peer| peer.role == PeerRole::Certain);
