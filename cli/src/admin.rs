@@ -5,9 +5,9 @@ use anyhow::{Context as _, anyhow};
 use fs_client::meta::backup::BackupRows;
 use fs_client::meta::status::{ask_cluster, ask_leader};
 use fs_client::mount;
-use protocol::identity::Identity;
+use protocol::identity::{Identity, Role};
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest, MetadataServers};
-use protocol::transport::Endpoint;
+use protocol::transport::{Endpoint, Expect, Rejection};
 use protocol::{access, fleet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,7 +23,32 @@ pub(crate) const WRONG_KIND: &str =
 const PATIENCE: Duration = Duration::from_secs(30);
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const GLANCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The error of a request whose certificate was refused. Waiting does not cure it.
+#[derive(Debug)]
+pub(crate) struct Rejected(Rejection, String);
+
+impl std::fmt::Display for Rejected {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.1)
+    }
+}
+
+impl std::error::Error for Rejected {}
+
+/// The error of a request through this endpoint.
+pub(crate) fn failure(endpoint: &Endpoint, why: String) -> anyhow::Error {
+    match endpoint.take_rejection() {
+        Some(rejection) => Rejected(rejection, why).into(),
+        None => anyhow!(why),
+    }
+}
+
+pub(crate) fn is_revoked(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Rejected(Rejection::Revoked { .. }, _)))
+}
 
 /// A way to the metadata servers with an administrator's certificate. Lives within a `LocalSet`.
 pub(crate) struct Admin {
@@ -58,9 +83,21 @@ impl Admin {
 
     /// The leader's answer to a request of access control.
     pub(crate) async fn access(&self, request: &access::Request) -> anyhow::Result<access::Reply> {
-        fs_client::meta::access::ask(&self.endpoint, &self.metadata, request, PATIENCE)
-            .await
-            .map_err(|why| anyhow!(why))
+        self.typed(fs_client::meta::access::ask(&self.endpoint, &self.metadata, request, PATIENCE)).await
+    }
+
+    /// Gives the error of one request its type.
+    async fn typed<T>(&self, request: impl Future<Output = Result<T, String>>) -> anyhow::Result<T> {
+        self.endpoint.take_rejection();
+        let why = match request.await {
+            Ok(answer) => return Ok(answer),
+            Err(why) => why,
+        };
+        // A revocation may have ended a connection that was accepted before.
+        let probes =
+            self.metadata.iter().map(|server| self.endpoint.connect(*server, Expect::role(Role::Metadata)));
+        _ = tokio::time::timeout(PROBE_TIMEOUT, futures_util::future::join_all(probes)).await;
+        Err(failure(&self.endpoint, why))
     }
 
     /// The leader's answer to a request about machines.
@@ -141,7 +178,7 @@ impl Admin {
 
     /// The state as the leader sees it.
     pub(crate) async fn status(&self) -> anyhow::Result<ClusterStatus> {
-        ask_cluster(&self.endpoint, &self.candidates(), PATIENCE).await.map_err(|why| anyhow!(why))
+        self.typed(ask_cluster(&self.endpoint, &self.candidates(), PATIENCE)).await
     }
 }
 

@@ -61,7 +61,9 @@ impl ClientArguments {
                 (file.metadata_addresses(), file.data, warnings)
             }
             (None, []) => {
-                bail!("say which cluster: --dir CLUSTERDIR, or --metadata HOST:PORT[,…] --identity DIR")
+                bail!(
+                    "say which cluster: --dir CLUSTERDIR, or --metadata HOST:PORT[,…] --identity DIR. This machine is in none yet: 'zabfs bootstrap' makes one, and 'zabfs join TOKEN' joins one"
+                )
             }
             (_, names) => {
                 (names.iter().map(|name| name.parse()).collect::<Result<_, _>>()?, Vec::new(), Vec::new())

@@ -227,7 +227,7 @@ pub(crate) async fn wait_until_empty(
         let status = match admin.leader_status().await {
             Ok(status) => status,
             // Waiting does not cure a certificate.
-            Err(error) if is_late() || error.to_string().contains("certificate") => return Err(error),
+            Err(error) if is_late() || error.is::<crate::admin::Rejected>() => return Err(error),
             Err(error) => {
                 progress.show(0, &error.to_string());
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -245,6 +245,18 @@ pub(crate) async fn wait_until_empty(
         let now = status.recovering + u64::from(server.groups);
         if now != moved.0 {
             moved = (now, Instant::now());
+        }
+        let is_full = |other: &&DataServerStatus| {
+            other.up
+                && other.in_cluster
+                && other.used >= status.full_ratios.backfill_until(other.capacity).max(1)
+        };
+        if let Some(full) = status.data.iter().find(is_full).filter(|_| moved.1.elapsed() >= STUCK_AFTER) {
+            bail!(
+                "{} groups stay on data server {id}, as data server {} has no room for more. Free space or add a disk and the drain goes on, or take this one back with 'zabfs data in {id}'",
+                server.groups,
+                full.id
+            );
         }
         if status.recovering == 0 && moved.1.elapsed() >= STUCK_AFTER {
             anyhow::ensure!(

@@ -22,6 +22,7 @@ mod flag_values;
 mod fs_command;
 mod fsck_command;
 mod gateway_command;
+mod health;
 mod help;
 mod http;
 mod init_command;
@@ -118,9 +119,12 @@ enum Command {
     /// This machine's disks: list, add, replace, remove
     #[command(subcommand)]
     Disk(machine::DiskCommand),
-    /// Machines: list, remove, set-address, restore
+    /// Machines: list, remove, set-address, rebuild, restore
     #[command(subcommand)]
     Machine(machine::MachineCommand),
+    /// The cluster as a whole: stop
+    #[command(subcommand)]
+    Cluster(machine::ClusterCommand),
     /// Show what has happened, and when: elections, failures, evictions, repairs and changed settings
     Events(events_command::EventsCommand),
     /// Run the servers of a machine that has joined, and renew its certificates, until SIGTERM or SIGINT
@@ -134,7 +138,7 @@ enum Command {
     /// Placement maps: test and change them offline, get and set a cluster's
     #[command(subcommand)]
     Crush(CrushCommand),
-    /// Make a new cluster's certificate authority and certificates
+    /// For a setup by hand, instead of 'bootstrap': make a cluster's authority and certificates
     Init(InitCommand),
     /// Certificates: issue, list, revoke
     #[command(subcommand)]
@@ -301,6 +305,7 @@ fn main() -> ExitCode {
         Command::Leave(command) => command.run(),
         Command::Disk(command) => command.run(),
         Command::Machine(command) => command.run(),
+        Command::Cluster(command) => command.run(),
         Command::Events(command) => command.run(),
         Command::Serve(command) => command.run(),
         Command::Token(command) => command.run(),

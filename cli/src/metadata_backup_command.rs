@@ -10,6 +10,8 @@ use metadata_server::backup::BackupError;
 use metadata_server::backup::format::{BackupWriter, Summary, verify};
 use metadata_server::backup::restore::{Home, Restore};
 use metadata_server::backup::salvage::salvage;
+use metadata_server::backup::succession::Succession;
+use protocol::history::Memory;
 use protocol::identity::Identity;
 use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId, Timestamp};
@@ -152,7 +154,10 @@ impl RestoreCommand {
         let cluster = of.context("the cluster file names no metadata server")?;
         let lost = self.lost_data.into_iter().map(DataServerId).collect();
         let restore = Restore { file: self.file, cluster, homes, lost, replace: self.replace, now: now() };
-        let made = restore.run().map_err(|error| match error {
+        let (mut succession, others) = (Succession::default(), fs::read_dir(&self.dir)?.flatten());
+        succession.seen =
+            others.map(|entry| Memory::open(&entry.path().join("tls")).get()).max().unwrap_or_default();
+        let made = restore.run_as(succession).map_err(|error| match error {
             BackupError::NotEmpty { .. } => anyhow!("{error}"),
             error => anyhow!("{error}; nothing was restored"),
         })?;

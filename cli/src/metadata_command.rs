@@ -256,6 +256,12 @@ pub(crate) async fn ensure_member(
         .await
 }
 
+/// Lets the vote of a member count again, which runs with an empty directory.
+pub(crate) async fn replace_directory(client: &ClientArguments, id: MetadataServerId) -> anyhow::Result<()> {
+    let server = ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S };
+    ReplaceCommand { server, address: None }.run().await
+}
+
 /// Gives a member its new address, unless it has it.
 pub(crate) async fn ensure_address(
     client: &ClientArguments,

@@ -46,7 +46,7 @@ impl RecoveryCommand {
                 let status = match admin.status().await {
                     Ok(status) => status,
                     // Waiting does not cure a certificate.
-                    Err(error) if is_late() || error.to_string().contains("certificate") => {
+                    Err(error) if is_late() || error.is::<crate::admin::Rejected>() => {
                         return Err(error);
                     }
                     Err(error) => {

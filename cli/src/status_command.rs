@@ -1,7 +1,7 @@
 //! `zabfs status`.
 
 use crate::client_arguments::ClientArguments;
-use crate::{runtime, status_probe, upgrade_command};
+use crate::{health, runtime, status_probe, upgrade_command};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use fs_client::meta::monitor::Monitor;
@@ -10,7 +10,6 @@ use fs_client::rescue::Saved;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
 use protocol::meta::ClusterStatus;
-use protocol::text::escape_message;
 use protocol::transport::Endpoint;
 use protocol::units;
 use protocol::version::Versions;
@@ -76,7 +75,7 @@ impl StatusCommand {
                 _ => None,
             };
             let hosts = match &asked {
-                Ok(status) if !self.check && !self.json => crate::admin::hosts(&endpoint, status).await,
+                Ok(status) if !self.json => crate::admin::hosts(&endpoint, status).await,
                 _ => Default::default(),
             };
             endpoint.close("the answer is there");
@@ -89,10 +88,11 @@ impl StatusCommand {
         if self.check {
             // Notes are about this host's files, and do not change the exit code.
             log(&notes);
-            let problems = status.problems();
-            problems.iter().for_each(|problem| println!("{}", escape_message(problem)));
+            let problems = health::problems(&status, &hosts);
+            problems.iter().for_each(|problem| println!("{problem}"));
             return Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
+        let verdict = health::verdict(&status, &hosts);
         status.warnings.extend(notes);
         if self.json {
             let stale = status.leader != Some(status.answered_by);
@@ -101,7 +101,7 @@ impl StatusCommand {
                 serde_json::to_string_pretty(&Json { status: &status, stale, versions: versions.as_ref() })?
             );
         } else {
-            print!("{}", status_text::render_with_hosts(&status, &hosts));
+            print!("{verdict}\n{}", status_text::render_with_hosts(&status, &hosts));
             versions.iter().for_each(|versions| print!("\n{}", upgrade_command::render(versions)));
         }
         Ok(ExitCode::SUCCESS)

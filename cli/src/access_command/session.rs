@@ -76,7 +76,12 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
             word(&one.certificate),
             word(&info.host),
             info.pid.to_string(),
-            word(&info.mountpoint),
+            // A command is one word too, without an escape.
+            word(&info.mountpoint.replacen(
+                "(zabfs ",
+                "(zabfs-",
+                usize::from(info.mountpoint.starts_with('(')),
+            )),
             if *stale { "stale" } else { "live" }.to_owned(),
         ]
     })

@@ -1,7 +1,6 @@
 //! `zabfs dashboard`: a read-only web page. It samples the cluster every second, however many browsers watch.
 
 mod fleet;
-mod health;
 mod history;
 mod placement;
 mod state;

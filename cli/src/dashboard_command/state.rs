@@ -1,8 +1,8 @@
 //! `state.json`: everything that the page shows. It is no stable interface.
 
-use super::health::{self, Problem};
 use super::history::History;
 use super::placement;
+use crate::health::{self, Problem};
 use crate::sampler::Sample;
 use protocol::Timestamp;
 use protocol::coordination::Contender;
@@ -37,7 +37,7 @@ fn cluster(Sample { status, overview }: &Sample, map: &ClusterMap) -> Value {
     json!({
         "status": status,
         "stale": is_stale,
-        "problems": health::problems(status, map, &overview.maintenance),
+        "problems": health::problems(status, &health::hosts_in(map)),
         "tree": placement::tree(map, &overview.maintenance),
         "pools": placement::groups(map, is_stale),
         "loads": clients.collect::<serde_json::Map<_, _>>(),

@@ -20,7 +20,7 @@ const SERVER_ROOT: &str = "/var/lib/zabfs";
 pub(crate) struct DoctorCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// A server's directory to check, present or planned; may be repeated [default: those in /var/lib/zabfs and
+    /// A server's directory to check, present or planned; may be repeated [default: this machine's, and those in /var/lib/zabfs and
     /// CLUSTERDIR]
     #[arg(long, value_name = "DIR")]
     disk: Vec<PathBuf>,
@@ -65,7 +65,7 @@ impl Finding {
 impl DoctorCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let homes: Vec<PathBuf> = self
+        let mut homes: Vec<PathBuf> = self
             .client
             .directory()
             .as_deref()
@@ -73,6 +73,19 @@ impl DoctorCommand {
             .chain([Path::new(SERVER_ROOT)])
             .flat_map(homes_in)
             .collect();
+        let mut missing = Vec::new();
+        for dir in self.client.directory().iter().flat_map(|dir| crate::machine::server_dirs(dir)) {
+            if !dir.join("tls").is_dir() {
+                let message = format!("{} is missing", protocol::text::escape_path(&dir));
+                missing.push(Finding::error(
+                    "file system",
+                    message,
+                    "Mount its disk, or see 'zabfs disk list'.",
+                ));
+            } else if !homes.contains(&dir) {
+                homes.push(dir);
+            }
+        }
         let disks = match &self.disk[..] {
             [] => homes.iter().filter(|home| certificates::is_server(&home.join("tls"))).cloned().collect(),
             given => given.to_vec(),
@@ -81,6 +94,7 @@ impl DoctorCommand {
             homes.iter().chain(&self.disk).map(|home| home.join("tls")).filter(|tls| tls.exists());
         let identities = identities.chain(self.client.identity.clone()).collect();
         let mut findings = host::check(&disks);
+        findings.extend(missing);
         findings.extend(certificates::check(&identities));
         let identity = self
             .client

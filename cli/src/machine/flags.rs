@@ -1,7 +1,7 @@
 //! What `bootstrap` and `join` share: where things go, the machine's name and address, and its keys.
 
 use super::commands::{self, check_disk};
-use super::{CLUSTER_FILE, DEFAULT_DIR, Machine, Server};
+use super::{CLUSTER_FILE, DEFAULT_DIR, Machine, Server, clones};
 use crate::cluster_file::ClusterFile;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
@@ -47,6 +47,15 @@ impl MachineFlags {
     pub(super) fn begin(&self) -> anyhow::Result<Option<Machine>> {
         let (shown, machine) = (escape_path(&self.dir), Machine::load(&self.dir)?);
         if !self.pending_dir().exists() {
+            if let Some(machine) = &machine {
+                crate::runtime::block_on_local(clones::check_original(machine))?;
+                ensure!(
+                    !clones::is_copied(machine),
+                    "{shown} was copied from the machine {}; {}",
+                    machine.name,
+                    clones::CURE
+                );
+            }
             ensure!(
                 machine.is_none(),
                 "this machine has joined a cluster already, see {shown}; 'zabfs disk add' adds a disk, and 'zabfs leave' \
@@ -136,6 +145,7 @@ impl MachineFlags {
             name: name.to_owned(),
             metadata: server(Role::Metadata, &self.state)?,
             data: server(Role::Data, self.disk.first().unwrap_or(&self.state))?,
+            system_id: clones::system_id(),
             ..Machine::default()
         };
         let mut places = Vec::new();
@@ -157,9 +167,14 @@ impl MachineFlags {
     pub(super) fn add_further_disks(&self) -> anyhow::Result<Machine> {
         let mut machine = Machine::open(&self.dir)?;
         for disk in self.disk.iter().skip(1).filter(|_| machine.data.is_some()).collect::<Vec<_>>() {
-            commands::add_disk(&mut machine, disk, None)?;
+            commands::add_disk(&mut machine, disk, None, false)?;
         }
         Ok(machine)
+    }
+
+    /// Where data servers' directories go.
+    pub(super) fn disks(&self) -> &[PathBuf] {
+        if self.disk.is_empty() { std::slice::from_ref(&self.state) } else { &self.disk }
     }
 
     pub(super) fn port(&self, role: Role) -> u16 {
@@ -176,7 +191,8 @@ pub(super) fn check_unused(tls: &Path, cluster: &str, holder: &Holder) -> anyhow
     });
     if has_more || is_anothers {
         bail!(
-            "{} is in use; move it away, or choose another directory, and run this again",
+            "{} is in use; move it away, or choose another directory, and run this again. To go on with its cluster, see \
+             'zabfs join' and 'zabfs machine restore'",
             escape_path(home)
         );
     }

@@ -2,17 +2,19 @@
 
 use super::flags::MachineFlags;
 use super::serve::{self, wait_until_serving};
-use super::{Machine, cluster_file, hosts, install, listed, rejoin, replace};
+use super::stores::{self, Store};
+use super::{Machine, Server, cluster_file, hosts, install, listed, reachability, rejoin, replace};
 use crate::access_command::parse_token_role;
+use crate::admin::Admin;
 use crate::{metadata_command, runtime};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use fs_client::meta::search::Search;
-use protocol::MetadataServerId;
 use protocol::access::{JoinRequest, Joined, Token};
 use protocol::identity::{Identity, PeerIdentity, Role};
 use protocol::meta::MetaError;
 use protocol::transport::{JoinError, join};
+use protocol::{DataServerId, MetadataServerId, fleet};
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -34,6 +36,9 @@ pub(crate) struct JoinCommand {
     /// The name of a machine that is lost for good: its servers are removed and its certificates revoked
     #[arg(long, value_name = "MACHINE")]
     replace: Option<String>,
+    /// Use the stores on the disks although the cluster has revoked them, or given them up
+    #[arg(long)]
+    take_back: bool,
     #[command(flatten)]
     flags: MachineFlags,
 }
@@ -61,7 +66,7 @@ impl JoinCommand {
             !self.flags.pending_dir().join("ca").exists(),
             "this machine has begun a cluster of its own; run 'zabfs bootstrap' again, or choose another --dir"
         );
-        let machine = begun.map_or_else(|| self.enroll(&token), Ok)?;
+        let mut machine = begun.map_or_else(|| self.enroll(&token), Ok)?;
         let identity =
             Identity::load(machine.identity_dirs().first().context("this machine has no certificate")?)?;
         ensure!(identity.authority() == token.authority, "this machine has begun to join another cluster");
@@ -78,6 +83,7 @@ impl JoinCommand {
             return Ok(ExitCode::SUCCESS);
         }
         let again = "this machine has its certificates, but has not finished joining; run this command again";
+        runtime::block_on_local(self.prepare_disks(&mut machine)).context(again)?;
         runtime::block_on_local(self.enter_quorum(&machine)).context(again)?;
         serve::start(&machine, self.flags.foreground, || {
             let status = wait_until_serving(&machine).context(again)?;
@@ -128,6 +134,29 @@ impl JoinCommand {
         // A repeated request keeps the name of the first.
         let name = first.machine.as_deref().unwrap_or(&request.machine);
         self.flags.install((name, ip), &ca, &joined.certificates, &cluster)
+    }
+
+    /// Takes over the stores that the disks have. One on the first disk takes the place of the new data server.
+    async fn prepare_disks(&self, machine: &mut Machine) -> anyhow::Result<()> {
+        let (Some(first), cluster) = (machine.data.clone(), machine.cluster_file()?.cluster) else {
+            return Ok(());
+        };
+        reachability::check(machine, &first).await?;
+        let mut unused = Some(first).filter(|first| Store::at(&first.dir, &cluster).is_none());
+        for disk in self.flags.disks() {
+            let taken = stores::take_all(machine, disk, self.take_back).await?;
+            let Some((unused, kept)) = unused.take().zip(taken.into_iter().next()) else { continue };
+            // An administrator's request does not say whose certificate that is.
+            let own = Admin::new(&machine.client_as(kept.identity_dir()))?;
+            own.fleet(fleet::Request::Retire(DataServerId(unused.id))).await?;
+            machine.update(|machine| {
+                machine.change_disks(|disks| disks.retain(|disk| disk.id != unused.id));
+                machine.put_disk(Server { listen: unused.listen, ..kept });
+            })?;
+            // It has nothing but a certificate.
+            std::fs::remove_dir_all(unused.identity_dir()).and_then(|()| std::fs::remove_dir(&unused.dir))?;
+        }
+        Ok(())
     }
 
     async fn enter_quorum(&self, machine: &Machine) -> anyhow::Result<()> {

@@ -13,14 +13,19 @@
 
 mod backups;
 mod bootstrap;
+mod clones;
 mod commands;
 mod flags;
+mod history;
 pub(crate) mod hosts;
 mod install;
 mod join;
+mod reachability;
 mod rejoin;
 mod replace;
 mod serve;
+mod shutdown;
+mod stores;
 pub(crate) mod systemd;
 pub(crate) mod upkeep;
 
@@ -28,6 +33,7 @@ pub(crate) use bootstrap::BootstrapCommand;
 pub(crate) use commands::{DiskCommand, LeaveCommand, MachineCommand};
 pub(crate) use join::JoinCommand;
 pub(crate) use serve::ServeCommand;
+pub(crate) use shutdown::ClusterCommand;
 pub(crate) use systemd::has_systemd;
 
 use crate::client_arguments::ClientArguments;
@@ -62,6 +68,10 @@ struct Server {
 impl Server {
     fn identity_dir(&self) -> PathBuf {
         self.dir.join("tls")
+    }
+
+    fn mountpoint(&self) -> &Path {
+        self.dir.parent().unwrap_or(&self.dir)
     }
 
     /// False while its disk is not mounted, or dead.
@@ -99,6 +109,17 @@ struct Machine {
     /// Raising it restarts the servers.
     #[serde(default)]
     restarts: u32,
+    /// The `/etc/machine-id` of the system that it was set up on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    system_id: Option<String>,
+    /// The last data servers that it has emptied. They do not run, and a restored cluster is told of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    retired: Vec<u32>,
+    /// The metadata servers that a restore on this machine has replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    superseded: Vec<SocketAddr>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restoring: Option<commands::Restoring>,
 }
 
 impl Machine {
@@ -152,6 +173,15 @@ impl Machine {
         (self.data, self.further_disks) = (disks.next(), disks.collect());
     }
 
+    /// Adds a disk, or replaces the entry of its data server.
+    fn put_disk(&mut self, disk: Server) {
+        self.retired.retain(|id| *id != disk.id);
+        self.change_disks(|disks| match disks.iter_mut().find(|old| old.id == disk.id) {
+            Some(old) => *old = disk,
+            None => disks.push(disk),
+        });
+    }
+
     fn servers(&self) -> impl Iterator<Item = &Server> {
         self.metadata.iter().chain(self.disks())
     }
@@ -191,6 +221,11 @@ impl Machine {
         ClientArguments { dir: Some(self.dir.clone()), metadata: Vec::new(), identity }
     }
 
+    /// Its cluster, with the certificate in this directory.
+    fn client_as(&self, identity: PathBuf) -> ClientArguments {
+        ClientArguments { identity: Some(identity), ..self.client() }
+    }
+
     fn cluster_file(&self) -> anyhow::Result<ClusterFile<HostPort>> {
         Ok(ClusterFile::read_with_warnings(&self.dir.join(CLUSTER_FILE))?.0)
     }
@@ -205,6 +240,17 @@ impl Machine {
         change(&mut file.metadata);
         file.save(&self.dir.join(CLUSTER_FILE))
     }
+}
+
+/// The directories of the servers of the machine in `dir`, if it has joined.
+pub(crate) fn server_dirs(dir: &Path) -> Vec<PathBuf> {
+    Machine::load(dir)
+        .ok()
+        .flatten()
+        .iter()
+        .flat_map(Machine::servers)
+        .map(|server| server.dir.clone())
+        .collect()
 }
 
 /// The cluster's settings as the machine in `dir` has last heard them; the defaults if it has not.

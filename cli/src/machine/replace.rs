@@ -1,10 +1,11 @@
 //! `zabfs join --replace`: retires a machine that is lost for good.
 
 use super::Machine;
+use super::commands::{can_do_without, forecast};
 use crate::access_command::certificates;
 use crate::admin::{Admin, LOOK_EVERY};
 use crate::metadata_command;
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use protocol::access::{Holder, Request};
 use protocol::identity::Role;
 use protocol::meta::{ClusterStatus, MetaRequest};
@@ -21,6 +22,8 @@ pub(super) async fn retire(machine: &Machine, lost: &str) -> anyhow::Result<()> 
     let holders = of_machine(certificates(&admin).await?, lost, &admin.endpoint.me().name)?;
     let (metadata, data) = server_ids(&holders);
     let status = wait_until_down(&admin, lost, metadata, &data).await?;
+    can_do_without(&forecast(&admin, &data).await?, &data)
+        .map_err(|why| anyhow!("{lost} is not replaced: {why}"))?;
     if let Some(id) = metadata {
         metadata_command::ensure_member(&machine.client(), id, None).await?;
     }

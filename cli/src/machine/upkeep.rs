@@ -1,9 +1,9 @@
 //! A background thread that renews a machine's certificates, and keeps its files and the cluster's records of it up to date.
 
 use super::commands::{enroll, follow};
-use super::{CLUSTER_FILE, Machine, SETTINGS_FILE, hosts, known_settings, listed};
+use super::{CLUSTER_FILE, Machine, SETTINGS_FILE, history, hosts, known_settings, listed};
 use crate::address::Seeds;
-use crate::admin::WRONG_KIND;
+use crate::admin::{self, Admin, WRONG_KIND};
 use crate::cluster_file::save_json;
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
@@ -11,10 +11,10 @@ use fs_client::meta::access;
 use fs_client::meta::status::ask_leader;
 use fs_client::mount;
 use protocol::access::{Reply, Request};
-use protocol::fleet;
 use protocol::identity::{Identity, Role};
 use protocol::meta::{MetaReply, MetaRequest, MetadataServers};
 use protocol::text::escape_path;
+use protocol::{DataServerId, fleet};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,8 +29,7 @@ pub(crate) const MOUNT_INTERVAL: Duration = Duration::from_secs(60);
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// For one request.
 const TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const REMOVED: &str =
-    "the metadata server is no member of its cluster; see 'zabfs machine restore --follow' and 'zabfs leave'";
+pub(super) const REMOVED: &str = "this machine is revoked, or its metadata server is no member of its cluster; see 'zabfs machine restore --follow' and 'zabfs leave'";
 
 /// Does nothing unless `dir` is that of a machine that has joined.
 pub(crate) fn start(dir: &Path, interval: Duration) {
@@ -59,6 +58,8 @@ struct Upkeep {
     retries: BTreeMap<PathBuf, Duration>,
     /// The certificate that the cluster has a record of, and the restore since which it has.
     checked_in: BTreeMap<PathBuf, (Vec<u8>, u64)>,
+    /// The restore since which the cluster knows of each retired data server.
+    told_retired: BTreeMap<u32, u64>,
 }
 
 impl Upkeep {
@@ -76,6 +77,13 @@ impl Upkeep {
         loop {
             machine = Machine::load(&machine.dir).ok().flatten().unwrap_or(machine);
             let found = find_leader(&machine).await;
+            if let Some(is_removed) = &self.is_removed {
+                let is_revoked = found.as_ref().is_err_and(admin::is_revoked);
+                if is_revoked || machine.metadata.is_none() {
+                    is_removed.store(is_revoked, Ordering::Relaxed);
+                }
+                tokio::task::spawn_local(tell_superseded(machine.clone()));
+            }
             let mut pause =
                 self.renew(&machine, found.as_ref().ok().map(|(leader, _)| *leader), interval).await;
             let tended = async {
@@ -166,6 +174,9 @@ impl Upkeep {
                 self.checked_in.insert(dir, state);
             }
         }
+        if orders.restored_at > 0 && self.is_removed.is_some() {
+            self.tell_retired(machine, leader, orders.restored_at).await;
+        }
         // A token for the role data alone has given none before protocol version 24.
         let client = machine.identity_dir(Role::Client).filter(|dir| !dir.join("cert.pem").exists());
         if let Some(dir) = client.filter(|_| self.is_removed.is_some() && machine.has_servers()) {
@@ -173,6 +184,35 @@ impl Upkeep {
         }
         Ok(())
     }
+
+    /// A restored backup may know disks that this machine has emptied since. The client's certificate speaks for no other machine's.
+    async fn tell_retired(&mut self, machine: &Machine, leader: SocketAddr, restored_at: u64) {
+        let present: Vec<_> =
+            machine.disks().filter(|disk| disk.is_present()).map(|disk| DataServerId(disk.id)).collect();
+        for id in &machine.retired {
+            let request = fleet::Request::Retired { server: DataServerId(*id), present: present.clone() };
+            if self.told_retired.get(id) != Some(&restored_at)
+                && let Some(Ok(identity)) = machine.identity_dir(Role::Client).map(|dir| Identity::load(&dir))
+                && ask(identity, leader, request).await.is_ok()
+            {
+                self.told_retired.insert(*id, restored_at);
+            }
+        }
+    }
+}
+
+/// Shows the new generation to the servers that a restore has replaced. A leader among them stops serving.
+async fn tell_superseded(mut machine: Machine) -> anyhow::Result<()> {
+    let members = machine.cluster_file()?.metadata;
+    machine.superseded.retain(|old| members.iter().all(|member| member.address.literal() != Some(*old)));
+    if !machine.superseded.is_empty() {
+        let (endpoint, seen) = (Admin::new(&machine.client())?.endpoint, history::seen(&machine));
+        futures_util::future::join_all(
+            machine.superseded.iter().map(|old| history::compare(&endpoint, *old, seen)),
+        )
+        .await;
+    }
+    Ok(())
 }
 
 async fn ask(
@@ -226,11 +266,16 @@ async fn find_leader(machine: &Machine) -> anyhow::Result<(SocketAddr, MetadataS
         let reply = ask_leader(&endpoint, &[address], &MetaRequest::MetadataServers, INTERVAL_MIN).await;
         let Ok(MetaReply::MetadataServers(servers)) = reply else { continue };
         if servers.settled {
+            match history::compare(&endpoint, address, history::seen(machine)).await {
+                Some(standing) if standing.objection.is_some() => continue,
+                Some(standing) => history::remember(machine, standing.mark),
+                None => {}
+            }
             return Ok((address, servers));
         }
         let known = servers.members.iter().filter_map(|member| member.address);
         let new: Vec<SocketAddr> = known.filter(|address| !addresses.contains(address)).collect();
         addresses.extend(new);
     }
-    bail!("no leader has answered")
+    Err(admin::failure(&endpoint, "no leader has answered".to_owned()))
 }

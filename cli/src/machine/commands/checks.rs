@@ -1,13 +1,14 @@
 //! Whether a cluster can do without some servers. Pure.
 
 use fs_client::status_text::bytes;
+use metadata_server::state::forecast::Forecast;
 use protocol::fleet::Hosts;
 use protocol::meta::{ClusterStatus, DataServerStatus, SERVER_DOMAIN};
 use protocol::text::escape;
 use protocol::{DataServerId, MetadataServerId};
 use std::collections::BTreeSet;
 
-/// Refuses if the other data servers have too few places or too little room for what these hold.
+/// Refuses if the other data servers have too few places for what these hold.
 pub(super) fn can_spare_disks(
     status: &ClusterStatus,
     hosts: &Hosts,
@@ -33,19 +34,41 @@ pub(super) fn can_spare_disks(
             ));
         }
     }
-    let needed: u64 = going.iter().map(|server| server.used).sum();
-    let room: u64 = staying
-        .iter()
-        .map(|server| status.full_ratios.backfill_until(server.capacity).saturating_sub(server.used))
-        .sum();
-    if needed > room {
-        return Err(format!(
-            "{} have to move, and the other disks have room for {}; add a disk first",
-            bytes(needed),
-            bytes(room)
-        ));
+    Ok(())
+}
+
+/// Refuses if one of the servers that would take over has too little room.
+pub(super) fn has_room(status: &ClusterStatus, forecast: &Forecast) -> Result<(), String> {
+    for server in status.data.iter().filter(|server| server.capacity > 0) {
+        let needed = forecast.growth.get(&server.id).map_or(0, |growth| u64::try_from(*growth).unwrap_or(0));
+        let room = status.full_ratios.backfill_until(server.capacity).saturating_sub(server.used);
+        if needed > room {
+            return Err(format!(
+                "{} have to move to data server {}, which has room for {}; add a disk first",
+                bytes(needed),
+                server.id,
+                bytes(room)
+            ));
+        }
     }
     Ok(())
+}
+
+/// Refuses if those of the servers that are down have the only current copy of a group.
+pub(in crate::machine) fn can_do_without(
+    forecast: &Forecast,
+    leaving: &[DataServerId],
+) -> Result<(), String> {
+    if forecast.stranded == 0 {
+        return Ok(());
+    }
+    let ids: Vec<_> = leaving.iter().map(ToString::to_string).collect();
+    Err(format!(
+        "{} placement groups may have their only current copy on data server {}. Bring that disk back, on any machine ('zabfs disk \
+         add', 'zabfs join --disk'), or give it up with 'zabfs data lost' and 'zabfs data salvage'",
+        forecast.stranded,
+        ids.join(" or ")
+    ))
 }
 
 /// Refuses if the other voters that run would be no majority.

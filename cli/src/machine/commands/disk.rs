@@ -1,38 +1,44 @@
 //! `zabfs disk`: the disks of this machine. Each has a data server of its own.
 
-use super::Here;
-use super::enrollment::enroll;
-use super::removal::{connect, remove_servers};
+use super::checks::can_do_without;
+use super::new_disk::{add_disk, check_disk, check_replacement, wait_for_disk};
+use super::removal::{Removal, connect, forecast};
+use super::{DryRun, Here};
 use crate::access_command::Listing;
-use crate::machine::flags::check_unused;
-use crate::machine::serve::{ensure_running, wait_until_serving};
+use crate::admin::LOOK_EVERY;
+use crate::machine::serve::ensure_running;
 use crate::machine::{DEFAULT_DIR, Machine, Server};
 use crate::runtime;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Subcommand;
 use fs_client::status_text::bytes;
 use protocol::DataServerId;
-use protocol::fleet::DISKS_MAX;
-use protocol::identity::Role;
 use protocol::text::{escape, escape_path};
 use serde::Serialize;
 use std::net::{SocketAddr, UdpSocket};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How many emptied disks a machine remembers.
+const RETIRED_MAX: usize = 256;
+/// How long an emptied disk's server may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DiskCommand {
     /// Show this machine's disks
     List(Listing),
-    /// Store data on further disks
+    /// Store data on further disks, or take over those that have data of this cluster
     Add {
         #[command(flatten)]
         here: Here,
         /// Where each is mounted
         #[arg(required = true, value_name = "MOUNTPOINT")]
         disks: Vec<PathBuf>,
+        /// Use their stores although the cluster has revoked them, or given them up; for administrators
+        #[arg(long)]
+        take_back: bool,
     },
     /// Put a new disk in the place of a dead or working one
     Replace {
@@ -42,6 +48,8 @@ pub(crate) enum DiskCommand {
         old: String,
         /// Where the new one is mounted [default: where the old one was]
         new: Option<PathBuf>,
+        #[command(flatten)]
+        dry: DryRun,
     },
     /// Move a disk's data to others, and stop using it
     ///
@@ -51,6 +59,8 @@ pub(crate) enum DiskCommand {
         here: Here,
         /// Its number in 'zabfs disk list', or its mountpoint
         disk: String,
+        #[command(flatten)]
+        dry: DryRun,
     },
 }
 
@@ -58,46 +68,32 @@ impl DiskCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::List(listing) => runtime::block_on_local(list(&listing))?,
-            Self::Add { here, disks } => {
+            Self::Add { here, disks, take_back } => {
                 disks.iter().try_for_each(|disk| check_disk(disk).map(drop))?;
                 let mut machine = running(&here)?;
                 for disk in disks {
-                    let id = add_disk(&mut machine, &disk, None)?;
+                    let id = add_disk(&mut machine, &disk, None, take_back)?;
                     println!(
                         "{} is data server {id}. 'zabfs recovery wait' waits until it has its share.",
                         escape_path(&disk)
                     );
                 }
             }
-            Self::Replace { here, old, new } => {
-                let mut machine = running(&here)?;
-                let old = find(&machine, &old)?;
-                ensure!(
-                    new.is_some() || fs_client::fuse::mountinfo::top_at(mountpoint(&old))?.is_some(),
-                    "nothing is mounted on {}; mount the new disk there, or name the directory that is to take its place",
-                    escape_path(mountpoint(&old))
-                );
-                let id =
-                    add_disk(&mut machine, &new.unwrap_or_else(|| mountpoint(&old).to_owned()), Some(&old))?;
-                remove(&mut machine, &old)?;
-                println!(
-                    "Data server {id} has replaced {}. 'zabfs recovery wait' waits until all replicas are back.",
-                    old.id
-                );
-            }
-            Self::Remove { here, disk } => {
+            Self::Replace { here, old, new, dry } => replace(&mut running(&here)?, &old, new, dry)?,
+            Self::Remove { here, disk, dry } => {
                 let mut machine = running(&here)?;
                 let disk = find(&machine, &disk)?;
                 ensure!(
                     machine.servers().count() > 1,
                     "it has this machine's last server; see 'zabfs disk replace' and 'zabfs leave'"
                 );
-                remove(&mut machine, &disk)?;
-                println!(
-                    "Data server {} is removed, and {} can be unmounted.",
-                    disk.id,
-                    escape_path(mountpoint(&disk))
-                );
+                if runtime::block_on_local(remove(&mut machine, &disk, dry))? {
+                    println!(
+                        "Data server {} is removed, and {} can be unmounted.",
+                        disk.id,
+                        escape_path(disk.mountpoint())
+                    );
+                }
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -117,13 +113,9 @@ fn running(here: &Here) -> anyhow::Result<Machine> {
     Ok(machine)
 }
 
-fn mountpoint(disk: &Server) -> &Path {
-    disk.dir.parent().unwrap_or(&disk.dir)
-}
-
-fn is_at(disk: &Server, place: &Path) -> bool {
+pub(super) fn is_at(disk: &Server, place: &Path) -> bool {
     let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
-    [mountpoint(disk), &disk.dir].into_iter().any(|path| resolve(path) == resolve(place))
+    [disk.mountpoint(), &disk.dir].into_iter().any(|path| resolve(path) == resolve(place))
 }
 
 /// Of several at one mountpoint, the oldest: a replacement was interrupted.
@@ -135,100 +127,73 @@ fn find(machine: &Machine, named: &str) -> anyhow::Result<Server> {
         .with_context(|| format!("this machine has no disk '{}'; see 'zabfs disk list'", escape(named)))
 }
 
-/// The resolved path of a directory that can take a data server.
-pub(in crate::machine) fn check_disk(disk: &Path) -> anyhow::Result<PathBuf> {
-    let shown = escape_path(disk);
-    let path = disk.canonicalize().ok().filter(|path| path.is_dir());
-    let path = path.with_context(|| format!("{shown} is not a directory; mount the disk there first"))?;
-    ensure!(!crate::tree_command::path::is_on_mount(&path), "{shown} is on a zabfs mount");
-    let fstab = protocol::text::read(Path::new("/etc/fstab")).unwrap_or_default();
-    let targets = fstab
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'))
-        .filter_map(|line| line.split_whitespace().nth(1));
-    let is_listed = targets.into_iter().any(|target| Path::new(&target.replace("\\040", " ")) == path);
+fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) -> anyhow::Result<()> {
+    let old = find(machine, old)?;
     ensure!(
-        !is_listed || fs_client::fuse::mountinfo::top_at(&path)?.is_some(),
-        "{shown} is in /etc/fstab and not mounted; mount it first"
+        new.is_some() || fs_client::fuse::mountinfo::top_at(old.mountpoint())?.is_some(),
+        "nothing is mounted on {}; mount the new disk there, or name the directory that is to take its place",
+        escape_path(old.mountpoint())
     );
-    Ok(path)
-}
-
-/// Returns the number of its data server, once that has registered. A disk that was added before stays as it is.
-pub(in crate::machine) fn add_disk(
-    machine: &mut Machine,
-    disk: &Path,
-    replaced: Option<&Server>,
-) -> anyhow::Result<u32> {
-    let path = check_disk(disk)?;
-    let others = || machine.disks().filter(|one| Some(*one) != replaced);
-    if let Some(same) = others().find(|one| is_at(one, &path)) {
-        let (id, shown) = (same.id, escape_path(disk));
-        ensure!(
-            same.is_present(),
-            "{shown} had data server {id}, which is missing; mount its disk, or run 'zabfs disk replace {id}'"
-        );
-        let is_in =
-            wait_until_serving(machine)?.data.iter().any(|server| server.id.0 == id && server.in_cluster);
-        ensure!(is_in, "{shown} is data server {id}, which is out; 'zabfs data in {id}' takes it back");
-        return Ok(id);
+    let new = new.unwrap_or_else(|| old.mountpoint().to_owned());
+    // Without --dry-run the new disk is added in any case: a salvage needs it.
+    if dry.dry_run {
+        check_replacement(&check_disk(&new)?, Some(&old))?;
+        let leaving = [DataServerId(old.id)];
+        let found = runtime::block_on_local(async {
+            forecast(&connect(&machine.client()).await?.0, &leaving).await
+        })?;
+        can_do_without(&found, &leaving).map_err(|why| anyhow!(why))?;
     }
-    ensure!(
-        replaced.is_none_or(|old| !is_at(old, &path) || !old.is_present()),
-        "the old disk is still mounted on {}; mount the new one there instead, or name its mountpoint",
-        escape_path(disk)
+    if dry.ends(format_args!("{} would replace data server {}", escape_path(&new), old.id)) {
+        return Ok(());
+    }
+    let id = add_disk(machine, &new, Some(&old), false)?;
+    if id == old.id {
+        println!(
+            "{} has the store of data server {id}, which is back. Nothing is replaced.",
+            escape_path(&new)
+        );
+        return Ok(());
+    }
+    let (old, mut new) = (find(machine, &old.id.to_string())?, find(machine, &id.to_string())?);
+    runtime::block_on_local(remove(machine, &old, dry))
+        .with_context(|| format!("data server {id} is added, and the removal of {} has failed", old.id))?;
+    // Firewalls open a machine's first ports.
+    new.listen = new.listen.min(old.listen);
+    machine.update(|machine| machine.put_disk(new.clone()))?;
+    wait_for_disk(machine, new)?;
+    println!(
+        "Data server {id} has replaced {}. 'zabfs recovery wait' waits until all replicas are back.",
+        old.id
     );
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    if let Some(sharing) = others().find(|one| device(&one.dir) == device(&path)) {
-        eprintln!(
-            "zabfs: warning: {} is on the same file system as data server {}",
-            escape_path(disk),
-            sharing.id
-        );
-    }
-    let (listen, cluster) = (free_address(machine)?, machine.cluster_file()?.cluster);
-    let dir_of = |id| path.join(format!("data-{id}"));
-    let enrollment = runtime::block_on_local(enroll(machine, Role::Data, |holder| {
-        let tls = dir_of(holder.id).join("tls");
-        let is_added = machine.disks().any(|one| one.id == holder.id);
-        if is_added {
-            std::fs::remove_file(machine.dir.join("new-data.key"))?;
-            bail!("an earlier attempt was interrupted; run this command again");
-        }
-        check_unused(&tls, &cluster, holder).map(|()| tls)
-    }))?;
-    let server = Server { id: enrollment.holder.id, dir: dir_of(enrollment.holder.id), listen };
-    for dir in [&server.dir, &path] {
-        std::fs::File::open(dir)
-            .and_then(|dir| dir.sync_all())
-            .with_context(|| format!("cannot sync {}", escape_path(dir)))?;
-    }
-    machine.update(|machine| machine.change_disks(|disks| disks.push(server.clone())))?;
-    enrollment.finish()?;
-    // The other disks may be dead.
-    let alone =
-        Machine { metadata: None, data: Some(server.clone()), further_disks: Vec::new(), ..machine.clone() };
-    wait_until_serving(&alone)
-        .context("the disk is added, but does not serve; the log of 'zabfs serve' says why")?;
-    Ok(server.id)
-}
-
-fn free_address(machine: &Machine) -> anyhow::Result<SocketAddr> {
-    let ip = machine.servers().next().context("this machine has no server")?.listen.ip();
-    let addresses =
-        (machine.first_data_port()..=u16::MAX).take(DISKS_MAX).map(|port| SocketAddr::new(ip, port));
-    let mut unused = addresses.filter(|address| machine.servers().all(|server| server.listen != *address));
-    let found = unused.find(|address| UdpSocket::bind(address).is_ok());
-    found.with_context(|| {
-        format!("none of the {DISKS_MAX} UDP ports from {ip}:{} on is free", machine.first_data_port())
-    })
-}
-
-fn remove(machine: &mut Machine, disk: &Server) -> anyhow::Result<()> {
-    runtime::block_on_local(remove_servers(&machine.client(), None, &[DataServerId(disk.id)]))?;
-    machine.update(|machine| machine.change_disks(|disks| disks.retain(|one| one.id != disk.id)))?;
-    delete(disk);
     Ok(())
+}
+
+/// Returns whether the cluster has removed its server. A disk that has moved to another machine is only forgotten here.
+async fn remove(machine: &mut Machine, disk: &Server, dry: DryRun) -> anyhow::Result<bool> {
+    let removal =
+        Removal::check(&machine.client(), Some(&machine.name), None, &[DataServerId(disk.id)]).await?;
+    let is_own = removal.has_disks();
+    if dry.ends(format_args!("this machine would do without data server {}", disk.id)) {
+        return Ok(false);
+    } else if is_own {
+        removal.drain().await?;
+        machine.update(|machine| {
+            machine.retired.push(disk.id);
+            machine.retired.drain(..machine.retired.len().saturating_sub(RETIRED_MAX));
+        })?;
+        let began = Instant::now();
+        while UdpSocket::bind(disk.listen).is_err() && began.elapsed() < STOP_TIMEOUT {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        removal.finish().await?;
+        delete(disk);
+    } else {
+        println!("Data server {} has moved to another machine, and stays there.", disk.id);
+    }
+    machine
+        .update(|machine| machine.change_disks(|disks| disks.retain(|one| one.id != disk.id)))
+        .map(|()| is_own)
 }
 
 /// Deletes the directory of a server that the cluster has removed. It may still be writing.
@@ -270,7 +235,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
         let (used, capacity) = known.map(|server| (server.used, server.capacity)).unzip();
         Disk {
             id: disk.id,
-            mountpoint: mountpoint(disk).to_string_lossy().into_owned(),
+            mountpoint: disk.mountpoint().to_string_lossy().into_owned(),
             address: disk.listen,
             state,
             used,

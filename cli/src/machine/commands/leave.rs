@@ -1,15 +1,14 @@
 //! `zabfs leave`: this machine hands its data over, and forgets its cluster.
 
-use super::Here;
 use super::disk::delete;
-use super::removal::{connect, end_maintenance, remove_servers};
-use crate::client_arguments::ClientArguments;
+use super::removal::{Removal, connect, end_maintenance};
+use super::{DryRun, Here};
+use crate::admin::is_revoked;
 use crate::machine::serve::locks;
-use crate::machine::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, install};
+use crate::machine::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, clones, install};
 use crate::runtime;
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use protocol::access::is_revoked_message;
 use protocol::identity::PeerIdentity;
 use protocol::text::{escape, escape_path};
 use protocol::{DataServerId, MetadataServerId, fleet};
@@ -23,21 +22,32 @@ pub(crate) struct LeaveCommand {
     /// Do not ask the cluster, which is gone or out of reach. The servers' directories are kept
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    dry: DryRun,
 }
 
 impl LeaveCommand {
     /// It may be run again after a failure.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let mut machine = self.here.open()?;
+        let mut machine = if self.force { Machine::open(&self.here.dir) } else { self.here.open() }?;
+        ensure!(
+            self.force || !clones::is_copied(&machine),
+            "{} has joined on another system, and 'zabfs machine remove' retires it; {}",
+            machine.name,
+            clones::CURE
+        );
         let is_emptied = !self.force
-            && match runtime::block_on_local(hand_over(&machine)) {
+            && match runtime::block_on_local(hand_over(&machine, self.dry)) {
                 Ok(()) => true,
-                Err(error) if is_revoked_message(&format!("{error:#}")) && is_locked_out(&machine) => false,
+                Err(error) if is_revoked(&error) && is_locked_out(&machine) => false,
                 Err(error) => {
                     return Err(error
                         .context("this machine has not left (--force leaves without asking the cluster)"));
                 }
             };
+        if self.dry.ends(format_args!("{} would leave its cluster", machine.name)) {
+            return Ok(ExitCode::SUCCESS);
+        }
         let servers: Vec<_> = machine.servers().cloned().collect();
         install::remove(&machine)?;
         // A copy lets an operator undo this.
@@ -89,12 +99,11 @@ impl LeaveCommand {
 /// Whether all its certificates are revoked. While one of a server is not, the cluster may count on that.
 fn is_locked_out(machine: &Machine) -> bool {
     machine.identity_dirs().into_iter().all(|dir| {
-        let client = ClientArguments { identity: Some(dir), ..machine.client() };
-        runtime::block_on_local(connect(&client)).is_err_and(|error| is_revoked_message(&error.to_string()))
+        runtime::block_on_local(connect(&machine.client_as(dir))).is_err_and(|error| is_revoked(&error))
     })
 }
 
-async fn hand_over(machine: &Machine) -> anyhow::Result<()> {
+async fn hand_over(machine: &Machine, dry: DryRun) -> anyhow::Result<()> {
     let client = machine.client();
     let (_, status) = connect(&client).await?;
     let names: Vec<String> = machine
@@ -109,14 +118,31 @@ async fn hand_over(machine: &Machine) -> anyhow::Result<()> {
     if let Some(mount) = status.sessions.iter().find(is_own_mount) {
         bail!("{} is mounted; unmount it first", escape(&mount.info.mountpoint));
     }
+    let is_own_gateway = |one: &&protocol::meta::SessionStatus| {
+        names.contains(&one.certificate)
+            && ["(zabfs s3)", "(zabfs nbd)"].contains(&one.info.mountpoint.as_str())
+            && std::path::Path::new(&format!("/proc/{}", one.info.pid)).exists()
+    };
+    if let Some(gateway) = status.sessions.iter().find(is_own_gateway) {
+        bail!(
+            "process {} {} serves here; stop and disable it first",
+            gateway.info.pid,
+            gateway.info.mountpoint
+        );
+    }
     let data: Vec<DataServerId> = machine.disks().map(|disk| DataServerId(disk.id)).collect();
-    remove_servers(&client, machine.metadata.as_ref().map(|server| MetadataServerId(server.id)), &data)
-        .await?;
+    let metadata = machine.metadata.as_ref().map(|server| MetadataServerId(server.id));
+    let removal = Removal::check(&client, Some(&machine.name), metadata, &data).await?;
+    if dry.dry_run {
+        return Ok(());
+    }
+    removal.drain().await?;
+    removal.finish().await?;
     let (admin, status) = connect(&client).await?;
     end_maintenance(&admin, &status, &machine.name).await;
     match admin.fleet(fleet::Request::Leave).await {
         // The revocation may close the connection before it is answered.
-        Err(error) if !is_revoked_message(&error.to_string()) => Err(error),
+        Err(error) if !is_revoked(&error) => Err(error),
         _ => Ok(()),
     }
 }

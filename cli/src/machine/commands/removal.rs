@@ -1,14 +1,21 @@
 //! Taking servers out of a cluster, for `zabfs disk`, `zabfs machine remove` and `zabfs leave`.
 
-use super::checks::{can_spare_disks, can_spare_metadata};
+use super::DryRun;
+use super::checks::{can_do_without, can_spare_disks, can_spare_metadata, has_room};
 use crate::access_command::certificates;
-use crate::admin::Admin;
+use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::machine::replace::{of_machine, server_ids};
 use crate::{data_command, metadata_command};
-use anyhow::anyhow;
-use protocol::meta::ClusterStatus;
-use protocol::{DataServerId, MetadataServerId, access, fleet};
+use anyhow::{anyhow, bail};
+use metadata_server::state::forecast::Forecast;
+use protocol::fleet::Reply;
+use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
+use protocol::{DataServerId, MapEpoch, MetadataServerId, access, fleet};
+use std::time::{Duration, Instant};
+
+/// How long new primaries may take to report the sizes of their groups.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The way to a leader, and its status.
 pub(super) async fn connect(client: &ClientArguments) -> anyhow::Result<(Admin, ClusterStatus)> {
@@ -18,34 +25,89 @@ pub(super) async fn connect(client: &ClientArguments) -> anyhow::Result<(Admin, 
     Ok((admin, status))
 }
 
-/// Moves the data of these servers away and removes them. Nothing changes unless the cluster can do without all of them.
-pub(super) async fn remove_servers(
-    client: &ClientArguments,
-    metadata: Option<MetadataServerId>,
-    data: &[DataServerId],
-) -> anyhow::Result<()> {
-    let (admin, status) = connect(client).await?;
-    let spared = can_spare_disks(&status, &admin.hosts(&status).await, data);
-    spared
-        .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
-        .map_err(|why| anyhow!("{why}. Nothing was changed"))?;
-    let registered = data.iter().filter(|id| status.data.iter().any(|server| server.id == **id));
-    for id in registered.clone() {
-        admin.fleet(fleet::Request::TakeOut(*id)).await?;
-    }
-    for id in registered {
-        data_command::wait_until_empty(&admin, *id, None).await?;
-    }
-    for id in data {
-        admin.fleet(fleet::Request::Retire(*id)).await?;
-    }
-    match metadata {
-        Some(id) => metadata_command::ensure_member(client, id, None).await,
-        None => Ok(()),
+/// Where the data of these servers would go.
+pub(in crate::machine) async fn forecast(
+    admin: &Admin,
+    leaving: &[DataServerId],
+) -> anyhow::Result<Forecast> {
+    let began = Instant::now();
+    loop {
+        let map = admin.ask(&MetaRequest::SubscribeMap { known: MapEpoch(0) }).await?;
+        let (MetaReply::Map(map), MetaReply::Scrubs(groups)) =
+            (map, admin.ask(&MetaRequest::ScrubStatus).await?)
+        else {
+            bail!(WRONG_KIND)
+        };
+        if groups.len() >= map.pgs.values().filter(|config| config.primary.is_some()).count()
+            || began.elapsed() >= REPORT_TIMEOUT
+        {
+            let sizes = groups.into_iter().map(|(pg, _, report)| (pg, report.bytes)).collect();
+            return Ok(Forecast::new(map, &sizes, leaving));
+        }
+        tokio::time::sleep(LOOK_EVERY * 3).await;
     }
 }
 
-pub(super) async fn remove_machine(client: &ClientArguments, name: &str) -> anyhow::Result<()> {
+/// Servers that the cluster can do without. Each step may be repeated.
+pub(super) struct Removal {
+    client: ClientArguments,
+    admin: Admin,
+    metadata: Option<MetadataServerId>,
+    /// Each, and whether it has registered.
+    data: Vec<(DataServerId, bool)>,
+}
+
+impl Removal {
+    /// Changes nothing. Disks that have moved from `host` to another machine are left out.
+    pub(super) async fn check(
+        client: &ClientArguments,
+        host: Option<&str>,
+        metadata: Option<MetadataServerId>,
+        data: &[DataServerId],
+    ) -> anyhow::Result<Self> {
+        let (admin, status) = connect(client).await?;
+        let Reply::Hosts(hosts) = admin.fleet(fleet::Request::Hosts).await? else { bail!(WRONG_KIND) };
+        let is_here = |id: &DataServerId| host.zip(hosts.data.get(id)).is_none_or(|(own, now)| own == now);
+        let data: Vec<_> = data.iter().copied().filter(is_here).collect();
+        let forecast = if data.is_empty() { Forecast::default() } else { forecast(&admin, &data).await? };
+        can_spare_disks(&status, &hosts, &data)
+            .and(can_do_without(&forecast, &data))
+            .and(has_room(&status, &forecast))
+            .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
+            .map_err(|why| anyhow!("{why}. Nothing was changed"))?;
+        let data = data.into_iter().map(|id| (id, hosts.data.contains_key(&id))).collect();
+        Ok(Self { client: client.clone(), admin, metadata, data })
+    }
+
+    pub(super) fn has_disks(&self) -> bool {
+        !self.data.is_empty()
+    }
+
+    /// Moves their data away.
+    pub(super) async fn drain(&self) -> anyhow::Result<()> {
+        let registered = self.data.iter().filter(|(_, is_registered)| *is_registered);
+        for (id, _) in registered.clone() {
+            self.admin.fleet(fleet::Request::TakeOut(*id)).await?;
+        }
+        for (id, _) in registered {
+            data_command::wait_until_empty(&self.admin, *id, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes them, once they are drained.
+    pub(super) async fn finish(self) -> anyhow::Result<()> {
+        for (id, _) in self.data {
+            self.admin.fleet(fleet::Request::Retire(id)).await?;
+        }
+        match self.metadata {
+            Some(id) => metadata_command::ensure_member(&self.client, id, None).await,
+            None => Ok(()),
+        }
+    }
+}
+
+pub(super) async fn remove_machine(client: &ClientArguments, name: &str, dry: DryRun) -> anyhow::Result<()> {
     let (admin, _) = connect(client).await?;
     let (all, own) = (certificates(&admin).await?, admin.endpoint.me().name.clone());
     let holders = of_machine(all, name, &own).map_err(|error| match access::machine_of(&own) {
@@ -53,7 +115,12 @@ pub(super) async fn remove_machine(client: &ClientArguments, name: &str) -> anyh
         _ => error,
     })?;
     let (metadata, data) = server_ids(&holders);
-    remove_servers(client, metadata, &data).await?;
+    let removal = Removal::check(client, None, metadata, &data).await?;
+    if dry.ends(format_args!("{name} would be emptied, removed and revoked")) {
+        return Ok(());
+    }
+    removal.drain().await?;
+    removal.finish().await?;
     let (admin, status) = connect(client).await?;
     for holder in holders {
         admin.access(&access::Request::Revoke { name: holder.name, unlisted: false }).await?;

@@ -73,7 +73,7 @@ pub(super) fn processes(machine: &Machine, settings: &Values, options: &Options)
             .collect();
         Process { role, server: server.clone(), arguments, ports, restarts: machine.restarts }
     };
-    let data = machine.disks().map(|disk| {
+    let data = machine.disks().filter(|disk| !machine.retired.contains(&disk.id)).map(|disk| {
         // By its UDP port, which a disk keeps when others come and go.
         let index = usize::from(disk.listen.port().saturating_sub(machine.first_data_port()));
         let flags = [vec![format!("--host={}", machine.name)], shifted(options.data.clone(), index)].concat();

@@ -2,7 +2,7 @@
 
 use super::locks;
 use super::plan::{self, Options, Process};
-use crate::machine::{Machine, backups, known_settings, systemd, upkeep};
+use crate::machine::{Machine, backups, known_settings, shutdown, stores, systemd, upkeep};
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail, ensure};
 use protocol::identity::Role;
@@ -95,6 +95,13 @@ impl Supervisor {
             // A file that is being edited stops nothing.
             Ok(None) | Err(_) => {}
         }
+        // A disk that hangs must not stop the loop, so disks are looked at only before a start.
+        let is_due = |service: &Service| service.child.is_none() && service.start_at <= Instant::now();
+        if (self.services.is_empty() || self.services.iter().any(is_due))
+            && let Err(error) = stores::follow_moves(&mut self.machine)
+        {
+            tracing::warn!("cannot look for disks that have moved: {error:#}");
+        }
         self.follow_settings();
         let mut wanted = plan::processes(&self.machine, &self.settings, &self.options);
         if locks::is_paused(&self.machine) {
@@ -159,7 +166,14 @@ impl Supervisor {
     }
 
     async fn stop_all(&mut self) {
+        let mut has_leader = true;
         for role in [Role::Data, Role::Metadata] {
+            // The data servers may take longer to stop than the announcement holds.
+            if has_leader
+                && self.services.iter().any(|service| service.process.role == role && service.child.is_some())
+            {
+                has_leader = shutdown::announce(&self.machine).await;
+            }
             loop {
                 self.services.retain_mut(|service| service.process.role != role || !service.stop());
                 if self.services.iter().all(|service| service.process.role != role) {
@@ -210,12 +224,15 @@ impl Service {
     fn start(&mut self, program: &Path, machine: &Machine) -> anyhow::Result<()> {
         let Process { role, server, arguments, ports, .. } = &self.process;
         let cure = match role {
-            Role::Data => format!("zabfs disk replace {}", server.id),
-            _ => "zabfs machine restore".to_owned(),
+            Role::Data => format!(
+                "'zabfs disk add' if it has moved, and 'zabfs disk replace {}' if it is dead",
+                server.id
+            ),
+            _ => "'zabfs machine rebuild'".to_owned(),
         };
         ensure!(
             server.is_present(),
-            "{} is missing; mount its disk, or see '{cure}'",
+            "{} is missing; mount its disk, or see {cure}",
             escape_path(&server.identity_dir())
         );
         ensure!(
@@ -223,6 +240,7 @@ impl Service {
             "{} is not an address of this machine; see 'zabfs machine set-address'",
             server.listen.ip()
         );
+        metadata_server::server::superseded(&server.dir).map_or(Ok(()), |why| Err(anyhow::anyhow!(why)))?;
         let lock = (*role == Role::Metadata).then(|| locks::metadata(machine)).transpose()?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).env_remove(systemd::SOCKET_VARIABLE);

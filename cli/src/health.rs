@@ -1,21 +1,23 @@
 //! The problems of `zabfs status --check`, each with its severity and its cause or consequence.
 
+use protocol::fleet::Hosts;
 use protocol::map::ClusterMap;
 use protocol::meta::{ClusterStatus, DataServerStatus};
-use protocol::monitor::Maintenance;
+use protocol::monitor::maintenance_warning;
+use protocol::text::escape_message;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Severity {
+pub(crate) enum Severity {
     /// Some calls wait or fail.
     Error,
     Warning,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     severity: Severity,
     text: String,
     detail: String,
@@ -25,7 +27,7 @@ pub(super) struct Problem {
 
 impl Problem {
     /// Nothing is known of the cluster.
-    pub(super) fn unreachable(why: &str) -> Self {
+    pub(crate) fn unreachable(why: &str) -> Self {
         Self {
             severity: Severity::Error,
             text: "no metadata server answers".to_owned(),
@@ -35,13 +37,53 @@ impl Problem {
     }
 }
 
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let advice = format!("{} {}", self.detail, self.cure.unwrap_or_default());
+        let stop = if advice.trim().is_empty() { "" } else { ". " };
+        write!(f, "{}{stop}{}", escape_message(&self.text), escape_message(advice.trim()))
+    }
+}
+
+/// The first lines of `zabfs status`.
+pub(crate) fn verdict(status: &ClusterStatus, hosts: &Hosts) -> String {
+    let problems = problems(status, hosts);
+    let mut text = match problems.first().map(|worst| worst.severity) {
+        None => "The cluster is healthy.\n",
+        Some(Severity::Warning) => "The cluster works, but needs attention.\n",
+        Some(Severity::Error) => "The cluster is in trouble: some calls wait or fail.\n",
+    }
+    .to_owned();
+    // Warnings follow in the status itself.
+    text.extend(
+        problems
+            .iter()
+            .filter(|problem| !status.warnings.contains(&problem.text))
+            .map(|problem| format!("* {problem}\n")),
+    );
+    text
+}
+
+pub(crate) fn hosts_in(map: &ClusterMap) -> Hosts {
+    let mut hosts = Hosts::default();
+    hosts.data = map.data_servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
+    hosts
+}
+
 /// Errors first.
-pub(super) fn problems(status: &ClusterStatus, map: &ClusterMap, maintenance: &Maintenance) -> Vec<Problem> {
-    let mut known = explanations(status, map, maintenance);
+pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
+    let mut known = explanations(status, hosts);
     let explain = |text: String| {
         let (severity, detail) = known.remove(&text).unwrap_or((Severity::Warning, String::new()));
         Problem {
-            severity: if text.contains(" is full (") { Severity::Error } else { severity },
+            severity: if [" is full (", "was rolled back", "from before a restore"]
+                .iter()
+                .any(|grave| text.contains(grave))
+            {
+                Severity::Error
+            } else {
+                severity
+            },
             cure: cure(&text),
             text,
             detail,
@@ -65,7 +107,10 @@ fn cure(problem: &str) -> Option<&'static str> {
             "Start its machine. If that is lost, run 'zabfs join TOKEN --replace NAME' on a new one."
         }
         () if problem.contains("placement groups are")
-            && (problem.contains("undersized") || problem.contains("are down")) =>
+            && (problem.contains("undersized")
+                || problem.contains("are down")
+                || problem.contains("are uncertain")
+                || problem.ends_with("active+degraded")) =>
         {
             "Start the data servers that are down, or join another machine."
         }
@@ -74,11 +119,7 @@ fn cure(problem: &str) -> Option<&'static str> {
 }
 
 /// By the text of [`ClusterStatus::problems`].
-fn explanations(
-    status: &ClusterStatus,
-    map: &ClusterMap,
-    maintenance: &Maintenance,
-) -> BTreeMap<String, (Severity, String)> {
+fn explanations(status: &ClusterStatus, hosts: &Hosts) -> BTreeMap<String, (Severity, String)> {
     let voters = status.metadata.iter().filter(|server| server.votes);
     let (present, all) =
         (voters.clone().filter(|server| server.role != "unreachable").count(), voters.count());
@@ -89,9 +130,18 @@ fn explanations(
         Some(leader) => format!("metadata server {leader} leads and does not answer"),
     };
     known.insert(no_leader, (Severity::Error, format!("Calls wait until there is a leader. {quorum}")));
-    known.extend(status.away(|_| false).into_iter().map(|text| (text, (Severity::Warning, quorum.clone()))));
+    for server in &status.metadata {
+        let place = hosts
+            .metadata
+            .get(&server.id)
+            .map_or(String::new(), |host| format!("It belongs on host {host}. "));
+        known.insert(
+            format!("metadata server {} is {}", server.id, server.role),
+            (Severity::Warning, place + &quorum),
+        );
+    }
     for server in status.data.iter().filter(|server| !server.up) {
-        let detail = absence(server, map, maintenance);
+        let detail = absence(server, status, hosts);
         known.insert(format!("data server {} is down", server.id), (Severity::Warning, detail));
     }
     for (state, count) in &status.groups {
@@ -104,15 +154,17 @@ fn explanations(
     known
 }
 
-fn absence(server: &DataServerStatus, map: &ClusterMap, maintenance: &Maintenance) -> String {
-    let host = map.data_servers.get(&server.id).map_or("unknown", |info| &info.host);
+fn absence(server: &DataServerStatus, status: &ClusterStatus, hosts: &Hosts) -> String {
+    let host = hosts.data.get(&server.id).map_or("unknown", String::as_str);
     let cause = match &server.failure {
         Some(failure) => format!("It failed on host {host}: {failure}."),
         None => format!("It was stopped on host {host}, or fell silent."),
     };
     let outlook = match server.in_cluster {
         false => "It is out, so other servers take its data.",
-        true if maintenance.contains_key(host) => "The host is in maintenance, so its data stays.",
+        true if status.warnings.contains(&maintenance_warning(host)) => {
+            "The host is in maintenance, so its data stays."
+        }
         true => "Unless it returns soon, it is marked out and its data is copied.",
     };
     format!("{cause} {outlook}")

@@ -1,0 +1,102 @@
+//! Whether a restore may begin, and where an interrupted one goes on. Pure.
+
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// After so many seconds the same command means another restore. The leader has completed the first by then.
+const RESUMES_FOR_S: i64 = 3600;
+
+/// A restore that has begun. It is part of `machine.json` until the command has ended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::machine) struct Restoring {
+    /// Stands for the command's arguments.
+    pub(super) order: String,
+    pub(super) file: PathBuf,
+    /// The generation that the server's directory had recorded before, by its first revision.
+    pub(super) before: u64,
+    /// Seconds since 1970.
+    pub(super) began: i64,
+}
+
+/// The metadata server's directory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Directory {
+    /// As [`Restoring::before`].
+    pub(super) restored_at: u64,
+    pub(super) is_half_replaced: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Begin,
+    /// The survivor's state may be set aside already, so its backup is used again.
+    Install(PathBuf),
+    /// The state is in place, and may have taken changes.
+    Gather(PathBuf),
+}
+
+pub(super) fn next_step(begun: Option<&Restoring>, order: &str, directory: Directory, now: i64) -> Step {
+    match begun.filter(|begun| begun.order == order) {
+        Some(begun) if directory.is_half_replaced => Step::Install(begun.file.clone()),
+        Some(begun) if directory.restored_at > begun.before && (now - begun.began).abs() < RESUMES_FOR_S => {
+            Step::Gather(begun.file.clone())
+        }
+        _ => Step::Begin,
+    }
+}
+
+/// The metadata servers that answer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Running {
+    /// Each server with its revision.
+    pub(super) servers: Vec<(u32, u64)>,
+    /// One leads, and no process has seen newer metadata.
+    pub(super) works: bool,
+    /// One refuses this machine as revoked.
+    pub(super) has_revoked: bool,
+}
+
+impl Running {
+    /// Two quorums of one cluster must never run at once.
+    pub(super) fn admit(&self, own: Option<u32>, is_survivor: bool, is_forced: bool) -> Result<(), String> {
+        let positions: Vec<_> = self
+            .servers
+            .iter()
+            .map(|(id, revision)| format!("server {id} has revision {revision}"))
+            .collect();
+        Err(match () {
+            () if self.has_revoked => "the cluster runs without this machine, and has revoked it; run 'zabfs leave --force', and join anew".into(),
+            () if self.works && is_survivor => "the cluster has a leader, so nothing needs to be restored; see 'zabfs machine remove' and 'zabfs machine rebuild'".into(),
+            () if self.works && !is_forced => {
+                "the cluster works, and a restore discards every change since the backup; --force does it anyway. For one \
+                 machine, see 'zabfs machine rebuild' and 'zabfs join --replace'".into()
+            }
+            () if self.servers.iter().any(|(id, _)| Some(*id) != own) => format!(
+                "other metadata servers run ({}). Restore on one machine, with --survivor on that with the highest revision, after \
+                 'zabfs machine restore --follow' on each of the others",
+                positions.join(", ")
+            ),
+            () => return Ok(()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_same_command_goes_on_after_each_step_and_never_restores_twice() {
+        let begun = Restoring { order: "a".into(), file: "f".into(), before: 5, began: 100 };
+        let next = |order, restored_at, is_half_replaced, now| {
+            next_step(Some(&begun), order, Directory { restored_at, is_half_replaced }, now)
+        };
+        let steps =
+            [(5, false), (5, true), (9, true), (9, false)].map(|(at, is_half)| next("a", at, is_half, 200));
+        assert_eq!(
+            steps,
+            [Step::Begin, Step::Install("f".into()), Step::Install("f".into()), Step::Gather("f".into())]
+        );
+        assert_eq!([next("b", 9, false, 200), next("a", 9, false, 9_000)], [Step::Begin, Step::Begin]);
+    }
+}

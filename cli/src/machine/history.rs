@@ -1,0 +1,36 @@
+//! The newest metadata that a machine has seen ([`protocol::history`]).
+
+use super::Machine;
+use fs_client::meta::access::ask_server;
+use protocol::history::{Mark, Memory, Standing};
+use protocol::identity::Role;
+use protocol::transport::Endpoint;
+use protocol::{access, fleet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// For a server that may be gone.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// With any of its certificates, or in a restore.
+pub(super) fn seen(machine: &Machine) -> Mark {
+    let dirs =
+        machine.identity_dirs().into_iter().chain(machine.metadata.iter().map(|server| server.dir.clone()));
+    dirs.map(|dir| Memory::open(&dir).get()).max().unwrap_or_default()
+}
+
+/// Gives an accepted leader's mark to the machine's commands and mounts.
+pub(super) fn remember(machine: &Machine, mark: Mark) {
+    for dir in [Role::Admin, Role::Client].into_iter().filter_map(|role| machine.identity_dir(role)) {
+        Memory::open(&dir).note(mark);
+    }
+}
+
+/// Shows a server the mark. `None` unless it leads, and knows of marks.
+pub(super) async fn compare(endpoint: &Endpoint, server: SocketAddr, seen: Mark) -> Option<Standing> {
+    let request = access::Request::Fleet(fleet::Request::History(seen));
+    match tokio::time::timeout(TIMEOUT, ask_server(endpoint, server, &request)).await {
+        Ok(Ok(Ok(access::Reply::Fleet(fleet::Reply::History(standing))))) => Some(standing),
+        _ => None,
+    }
+}
