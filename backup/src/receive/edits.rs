@@ -11,9 +11,11 @@ use crate::step::{Phase, Position, Step, TreePath};
 use anyhow::{Result, ensure};
 use protocol::EntryName;
 use rustix::fs::{FileType, OFlags, Stat};
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 
 const NOTE: &[u8] = b"patching";
 /// A write follows its note within so many seconds.
@@ -146,19 +148,29 @@ impl<'a> Edits<'a> {
         let has_crashed = boot_time().is_some_and(|boot| boot > self.last_write);
         let (furthest, lag) = if has_crashed { (u64::MAX, CRASH_LAG) } else { (self.furthest, WRITE_LAG) };
         let (mut position, mut path) = <(Position, TreePath)>::default();
-        let has_begun = self.scratch.find(CHECKSUMS)?.is_some();
+        let (has_begun, mut patched) = (self.scratch.find(CHECKSUMS)?.is_some(), None);
         self.log.steps(&self.scratch, |step| {
             match step {
                 Step::Item(next, next_path) => (position, path) = (next, next_path),
+                Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => patched = Some(position.item),
                 Step::Attributes(wanted) if position.phase == Phase::Update && position >= self.from => {
                     let is_edited = |found: Stat| {
-                        let is_own =
-                            has_begun && position.item <= furthest && found.st_mtime <= self.last_write + lag;
+                        let has_checksums =
+                            patched == Some(position.item) && found.st_size as u64 <= COVERED_BYTES;
+                        let is_own = has_begun
+                            && (has_checksums
+                                || (position.item <= furthest && found.st_mtime <= self.last_write + lag));
                         !is_own
                             && !has_time(&found, wanted.mtime)
                             && self.commit.is_some_and(|log| is_written_since(&log, &found))
                     };
-                    if tree.get(&path).ok().and_then(|file| file.stat().ok()).is_none_or(is_edited) {
+                    let marker = format!("unpatched-{}", position.item);
+                    if self.scratch.find(marker.as_bytes())?.is_some() {
+                        self.unpatched.insert(position.item, path.clone());
+                    } else if find(tree, &path)?.map(|file| file.stat()).transpose()?.is_none_or(is_edited) {
+                        // The note moves on, so a later run could not tell.
+                        self.scratch.create(marker.as_bytes())?;
+                        self.scratch.sync()?;
                         self.unpatched.insert(position.item, path.clone());
                     }
                 }
@@ -187,16 +199,16 @@ impl<'a> Edits<'a> {
                 return Ok(());
             }
             if is_patch && patched.is_none() {
-                match tree.get(&path) {
-                    Ok(file) => {
+                match find(tree, &path)? {
+                    Some(file) => {
                         patched = PatchedFile::open(
                             if is_recording { file.unlock()? } else { &file },
                             position.item,
                             COVERED_BYTES,
                         )
                     }
-                    Err(_) if is_recording => {}
-                    Err(_) => _ = self.unpatched.insert(position.item, path.clone()),
+                    None if is_recording => {}
+                    None => _ = self.unpatched.insert(position.item, path.clone()),
                 }
             }
             if let Some(file) = &mut patched
@@ -221,6 +233,14 @@ impl<'a> Edits<'a> {
 
     fn check(&self, found: &Stat, path: &TreePath) -> Result<()> {
         self.commit.as_ref().map_or(Ok(()), |commit| check_time(commit, found, path))
+    }
+}
+
+/// Any other error than a missing path may pass, and must not make the log count as unfit.
+pub(super) fn find(tree: &mut Tree, path: &TreePath) -> Result<Option<Arc<Handle>>> {
+    match tree.get(path) {
+        Err(error) if matches!(error.downcast_ref(), Some(&Errno::NOENT | &Errno::NOTDIR)) => Ok(None),
+        found => found.map(Some),
     }
 }
 

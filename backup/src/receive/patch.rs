@@ -2,7 +2,7 @@
 
 use super::apply::Applier;
 use super::checksums::{Checksums, PatchedFile};
-use super::edits::{Unpatched, check_time};
+use super::edits::{Unpatched, check_time, find};
 use super::log::Log;
 use crate::local::{Handle, INCOMPLETE};
 use crate::step::{Label, Position, Step, Transfer, TreePath};
@@ -96,12 +96,12 @@ fn find_edit(applier: &mut Applier, scratch: &Handle, keeps_edits: bool) -> Resu
         }
         Ok(())
     })?;
-    match applier.tree.get(&path) {
-        Ok(file) if will_replace && keeps_edits => {
+    match find(&mut applier.tree, &path)? {
+        Some(file) if will_replace && keeps_edits => {
             check_time(&scratch.child(COMMITTED)?.stat()?, &file.stat()?, &path).map(|()| None)
         }
         _ if will_replace => Ok(None),
-        Ok(file) => Ok(is_edited(scratch, COMMITTED, &file)?.then_some(path)),
-        Err(_) => Ok(Some(path)),
+        Some(file) => Ok(is_edited(scratch, COMMITTED, &file)?.then_some(path)),
+        None => Ok(Some(path)),
     }
 }
