@@ -213,7 +213,12 @@ impl Driver {
 
     /// Where every group stands, for the registration.
     pub fn positions(&self) -> Vec<(PgId, Holding)> {
-        self.groups.borrow().iter().map(|(pg, replica)| (*pg, replica.holding())).collect()
+        let groups = self.groups.borrow();
+        groups
+            .iter()
+            .filter(|(_, replica)| !replica.is_blank_learner())
+            .map(|(pg, replica)| (*pg, replica.holding()))
+            .collect()
     }
 
     /// For the heartbeat.

@@ -23,7 +23,7 @@ impl Driver {
     pub async fn recover(self: Rc<Self>) {
         loop {
             let mut filled = self.filled_next();
-            let Some((copies, _)) = filled.first() else {
+            let Some((copies, _)) = filled.first().filter(|_| self.ending.borrow().is_none()) else {
                 sleep(TICK).await;
                 continue;
             };

@@ -36,6 +36,10 @@ impl Driver {
     /// Gives scrubs their share, as long as the server lives.
     pub(super) async fn scrub(self: Rc<Self>) {
         loop {
+            if self.lease_until.get() <= now() {
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
             let (groups, began, mut has_read) = (self.scrubbed_next(), Instant::now(), false);
             for pg in &groups {
                 has_read |= self.read_ahead(*pg, Replica::upcoming_scrub).await;

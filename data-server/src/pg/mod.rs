@@ -213,6 +213,12 @@ impl Replica {
         Holding { at: self.position(), is_complete: self.group.copy.fill.is_none() }
     }
 
+    /// Whether it is to become a member and has nothing yet. That says nothing of the group's contents.
+    pub(crate) fn is_blank_learner(&self) -> bool {
+        self.position() == Default::default()
+            && self.group.config().learners.iter().any(|member| self.group.me.is(member))
+    }
+
     /// What could be salvaged here, unless this server is an in-sync member. A copy from before a split cannot lead.
     pub fn holding_outside(&self) -> Option<Holding> {
         let (config, Holding { at, is_complete }) = (self.group.config(), self.holding());

@@ -283,15 +283,25 @@ async fn serve(connection: Connection, state: Rc<RefCell<State>>) {
         let (state, connection) = (state.clone(), connection.clone());
         if kind == channel_kind::CALLS {
             let handler = move |_, call: Call, _| {
+                let needs_session = !matches!(call.request, Request::History(_));
                 let reply = match call.request {
+                    Request::History(_) => Reply::History(Default::default()),
                     Request::RenewPrimaryLease => {
                         Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST))
                     }
                     Request::PreferMapChanges | Request::Report(_) => Reply::Meta(MetaReply::Done),
                     other => panic!("a data server asks for {other:?}"),
                 };
-                let response = state.borrow().session(server).map(|_| reply);
+                let response =
+                    if needs_session { state.borrow().session(server).map(|_| reply) } else { Ok(reply) };
                 async move { (response, Bytes::new()) }
+            };
+            spawn_local(serve_rpc(channel, ServeLimits::default(), handler));
+            continue;
+        }
+        if kind == channel_kind::ACCESS {
+            let handler = |_, _: protocol::access::Request, _| async {
+                (protocol::call::Response::Ok(Reply::Meta(MetaReply::Done)), Bytes::new())
             };
             spawn_local(serve_rpc(channel, ServeLimits::default(), handler));
             continue;

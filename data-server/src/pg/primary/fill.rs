@@ -127,12 +127,7 @@ impl Primary {
     }
 
     pub(in crate::pg) fn fill_bytes_in_flight(&self) -> usize {
-        self.peers
-            .values()
-            .filter(|peer| peer.fill.is_some())
-            .map(|peer| peer.in_flight_bytes)
-            .max()
-            .unwrap_or(0)
+        self.peers.values().map(Peer::fill_bytes_in_flight).max().unwrap_or(0)
     }
 
     /// Nobody can read the object: whatever else there is is copied first.

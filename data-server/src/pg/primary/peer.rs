@@ -158,6 +158,8 @@ pub(super) struct Peer {
     pub(super) link: u64,
     /// Index of the last message sent on the link.
     sent: u64,
+    /// The index of the last piece of a fill.
+    fill_sent: u64,
     /// Messages on their way: index and bytes.
     in_flight: VecDeque<(u64, usize)>,
     pub(super) in_flight_bytes: usize,
@@ -205,6 +207,7 @@ impl Peer {
             stage: Stage::Idle,
             link: 0,
             sent: 0,
+            fill_sent: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             status: None,
@@ -247,7 +250,7 @@ impl Peer {
         self.link = link;
         self.link_since = now;
         self.greeted_head = group.copy.head().sequence;
-        self.sent = 0;
+        (self.sent, self.fill_sent) = (0, 0);
         self.barrier = 0;
         self.confirmation.restart();
         self.told = (None, Tick(0));
@@ -273,6 +276,9 @@ impl Peer {
     /// Sends the next message of the link, and returns its index.
     pub(super) fn stream(&mut self, group: &mut Group, body: StreamBody, payload: Bytes) -> u64 {
         self.sent += 1;
+        if let StreamBody::Push(_) = body {
+            self.fill_sent = self.sent;
+        }
         self.in_flight.push_back((self.sent, payload.len() + 256));
         self.in_flight_bytes += payload.len() + 256;
         let (version, link, index, committed) = (group.version(), self.link, self.sent, self.committed);
@@ -282,6 +288,11 @@ impl Peer {
         let message = PeerMessage::Stream { version, link, index, committed, body };
         group.send(self.member.server, message, payload);
         index
+    }
+
+    /// The unacknowledged bytes up to the last piece of a fill.
+    pub(super) fn fill_bytes_in_flight(&self) -> usize {
+        self.in_flight.iter().take_while(|(index, _)| *index <= self.fill_sent).map(|(_, bytes)| bytes).sum()
     }
 
     /// Tells how far operations are written everywhere, if nothing else did and not too often.

@@ -141,6 +141,7 @@ impl Primary {
 
     pub(in crate::pg) fn upcoming_scrub(&self, g: &Group) -> Option<crate::pg::Upcoming> {
         match &self.scrub.range {
+            _ if g.stalled => None,
             Some(range) => (!range.is_verified).then(|| range.verify.upcoming()),
             None => g
                 .copy
