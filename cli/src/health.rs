@@ -58,7 +58,7 @@ pub(crate) fn verdict(status: &ClusterStatus, hosts: &Hosts) -> String {
     text.extend(
         problems
             .iter()
-            .filter(|problem| !status.warnings.contains(&problem.text))
+            .filter(|problem| problem.severity == Severity::Error || !status.warnings.contains(&problem.text))
             .map(|problem| format!("* {problem}\n")),
     );
     text
@@ -70,7 +70,7 @@ pub(crate) fn hosts_in(map: &ClusterMap) -> Hosts {
     hosts
 }
 
-/// Errors first.
+/// Errors first, and of those the causes before their consequences.
 pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
     let mut known = explanations(status, hosts);
     let explain = |text: String| {
@@ -90,7 +90,9 @@ pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
         }
     };
     let mut problems: Vec<Problem> = status.problems().into_iter().map(explain).collect();
-    problems.sort_by_key(|problem| problem.severity);
+    problems.sort_by_key(|problem| {
+        (problem.severity, problem.severity == Severity::Error && !status.warnings.contains(&problem.text))
+    });
     problems
 }
 

@@ -155,8 +155,10 @@ impl RestoreCommand {
         let lost = self.lost_data.into_iter().map(DataServerId).collect();
         let restore = Restore { file: self.file, cluster, homes, lost, replace: self.replace, now: now() };
         let (mut succession, others) = (Succession::default(), fs::read_dir(&self.dir)?.flatten());
-        succession.seen =
-            others.map(|entry| Memory::open(&entry.path().join("tls")).get()).max().unwrap_or_default();
+        succession.seen = others
+            .map(|entry| Memory::open(&entry.path().join("tls"), cluster).get())
+            .max()
+            .unwrap_or_default();
         let made = restore.run_as(succession).map_err(|error| match error {
             BackupError::NotEmpty { .. } => anyhow!("{error}"),
             error => anyhow!("{error}; nothing was restored"),

@@ -9,8 +9,7 @@ use protocol::transport::{Expect, is_own_address};
 use std::time::Duration;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const CURE: &str =
-    "'zabfs leave --force' lets a clone join anew, and changes nothing in the cluster";
+const CURE: &str = "'zabfs leave --force' lets a clone join anew, and changes nothing in the cluster";
 
 pub(super) fn system_id() -> Option<String> {
     let text = std::fs::read_to_string("/etc/machine-id").ok()?;
@@ -18,11 +17,11 @@ pub(super) fn system_id() -> Option<String> {
 }
 
 /// Whether the machine was set up on another system.
-pub(super) fn is_copied(machine: &Machine) -> bool {
+fn is_copied(machine: &Machine) -> bool {
     machine.system_id.as_ref().zip(system_id()).is_some_and(|(then, now)| *then != now)
 }
 
-/// Fails if one of the machine's servers answers at an address that this system does not have.
+/// Fails if one of the machine's servers answers at an address that this system does not have, or if the system is another.
 pub(super) async fn check_original(machine: &Machine) -> anyhow::Result<()> {
     let servers = machine.metadata.iter().map(|server| (Role::Metadata, server));
     let servers = servers.chain(machine.disks().map(|disk| (Role::Data, disk)));
@@ -34,6 +33,10 @@ pub(super) async fn check_original(machine: &Machine) -> anyhow::Result<()> {
         });
     match join_all(probes).await.into_iter().flatten().next() {
         Some(ip) => bail!("this is a clone of {}, which runs at {ip}; {CURE}", machine.name),
+        None if is_copied(machine) => bail!(
+            "this may be a clone: {} has joined on a system with another /etc/machine-id; {CURE}. If it is the only one, delete \"system_id\" in machine.json",
+            machine.name
+        ),
         None => Ok(()),
     }
 }

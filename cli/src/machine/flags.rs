@@ -49,12 +49,6 @@ impl MachineFlags {
         if !self.pending_dir().exists() {
             if let Some(machine) = &machine {
                 crate::runtime::block_on_local(clones::check_original(machine))?;
-                ensure!(
-                    !clones::is_copied(machine),
-                    "{shown} was copied from the machine {}; {}",
-                    machine.name,
-                    clones::CURE
-                );
             }
             ensure!(
                 machine.is_none(),

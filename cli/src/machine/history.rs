@@ -1,9 +1,9 @@
 //! The newest metadata that a machine has seen ([`protocol::history`]).
 
-use super::Machine;
+use super::{Machine, Server};
 use fs_client::meta::access::ask_server;
 use protocol::history::{Mark, Memory, Standing};
-use protocol::identity::Role;
+use protocol::identity::{PeerIdentity, Role};
 use protocol::transport::Endpoint;
 use protocol::{access, fleet};
 use std::net::SocketAddr;
@@ -14,15 +14,20 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// With any of its certificates, or in a restore.
 pub(super) fn seen(machine: &Machine) -> Mark {
-    let dirs =
-        machine.identity_dirs().into_iter().chain(machine.metadata.iter().map(|server| server.dir.clone()));
-    dirs.map(|dir| Memory::open(&dir).get()).max().unwrap_or_default()
+    let marks = machine.identity_dirs().into_iter().map(|dir| Memory::beside_certificate(&dir).get());
+    marks.chain(machine.metadata.iter().map(last_restore)).max().unwrap_or_default()
+}
+
+/// The beginning of the last generation that was restored into this server's directory.
+pub(super) fn last_restore(server: &Server) -> Mark {
+    let found = PeerIdentity::of_directory(&server.identity_dir()).ok().flatten();
+    found.map(|identity| Memory::open(&server.dir, identity.cluster).get()).unwrap_or_default()
 }
 
 /// Gives an accepted leader's mark to the machine's commands and mounts.
 pub(super) fn remember(machine: &Machine, mark: Mark) {
     for dir in [Role::Admin, Role::Client].into_iter().filter_map(|role| machine.identity_dir(role)) {
-        Memory::open(&dir).note(mark);
+        Memory::beside_certificate(&dir).note(mark);
     }
 }
 

@@ -144,7 +144,9 @@ impl JoinCommand {
         reachability::check(machine, &first).await?;
         let mut unused = Some(first).filter(|first| Store::at(&first.dir, &cluster).is_none());
         for disk in self.flags.disks() {
-            let taken = stores::take_all(machine, disk, self.take_back).await?;
+            let taken =
+                stores::take_all(machine, disk, self.take_back, unused.as_ref().map(|unused| unused.listen))
+                    .await?;
             let Some((unused, kept)) = unused.take().zip(taken.into_iter().next()) else { continue };
             // An administrator's request does not say whose certificate that is.
             let own = Admin::new(&machine.client_as(kept.identity_dir()))?;

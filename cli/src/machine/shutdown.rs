@@ -4,7 +4,7 @@ use super::{Machine, Server};
 use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Subcommand;
 use fs_client::meta::access::ask;
 use futures_util::future::select_ok;
@@ -45,8 +45,9 @@ impl ClusterCommand {
             if cancel {
                 admin.fleet(Request::Stop(Shutdown::Cancelled)).await?;
                 println!("No shutdown is prepared.");
+            } else if let Some(left) = drain(&admin, Shutdown::Cluster, Duration::from_secs(timeout)).await? {
+                bail!("the stop is prepared, but {left}");
             } else {
-                drain(&admin, Shutdown::Cluster, Duration::from_secs(timeout)).await?;
                 println!("All work is committed. Power the machines off within an hour, in any order.");
             }
             Ok(ExitCode::SUCCESS)
@@ -54,7 +55,7 @@ impl ClusterCommand {
     }
 }
 
-/// Comes before a machine's servers stop. Returns whether all deferred work is committed.
+/// Comes before a machine's servers stop. Returns whether a leader has answered.
 pub(super) async fn announce(machine: &Machine) -> bool {
     let Some(identity) = machine.servers().find(|server| server.is_present()).map(Server::identity_dir)
     else {
@@ -62,13 +63,16 @@ pub(super) async fn announce(machine: &Machine) -> bool {
     };
     let drained =
         async { drain(&Admin::new(&machine.client_as(identity))?, Shutdown::Machine, MACHINE_TIMEOUT).await };
-    drained
-        .await
-        .inspect_err(|why| tracing::info!("the servers stop without waiting for mounts: {why:#}"))
-        .is_ok()
+    let drained = drained.await;
+    match &drained {
+        Ok(left) => left.iter().for_each(|left| tracing::warn!("the servers stop, although {left}")),
+        Err(why) => tracing::info!("the servers stop without waiting for mounts: {why:#}"),
+    }
+    drained.is_ok()
 }
 
-async fn drain(admin: &Admin, what: Shutdown, timeout: Duration) -> anyhow::Result<()> {
+/// Returns a sentence about the mounts that have not finished.
+async fn drain(admin: &Admin, what: Shutdown, timeout: Duration) -> anyhow::Result<Option<String>> {
     let (began, request) = (Instant::now(), access::Request::Fleet(Request::Stop(what)));
     loop {
         // All at once: some machines may be off.
@@ -83,15 +87,16 @@ async fn drain(admin: &Admin, what: Shutdown, timeout: Duration) -> anyhow::Resu
         let access::Reply::Fleet(Reply::Deferring(mounts)) = answer.map_err(|why| anyhow!(why))?.0 else {
             bail!(WRONG_KIND)
         };
-        let Some((_, is_stale)) = mounts.first() else { return Ok(()) };
+        let Some((_, is_stale)) = mounts.first() else { return Ok(None) };
         let named = mounts
             .iter()
             .map(|(mount, _)| format!("{} on {}", escape(&mount.mountpoint), escape(&mount.host)));
-        ensure!(
-            !is_stale && began.elapsed() < timeout,
-            "these mounts may still have deferred work: {}; see 'zabfs session list'",
-            named.collect::<Vec<_>>().join(", ")
-        );
+        if *is_stale || began.elapsed() >= timeout {
+            return Ok(Some(format!(
+                "these mounts may still have deferred work: {}; see 'zabfs session list'",
+                named.collect::<Vec<_>>().join(", ")
+            )));
+        }
         tokio::time::sleep(ASK_EVERY).await;
     }
 }

@@ -1,13 +1,16 @@
 //! A disk is known by what it holds: finding the stores on it, and making them this machine's.
 
 use super::commands::free_address;
-use super::{Machine, Server};
-use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
+use super::{Machine, Server, reachability};
+use crate::admin::{self, Admin, LOOK_EVERY, WRONG_KIND};
 use anyhow::{Context as _, bail};
 use protocol::DataServerId;
+use protocol::access::machine_of;
 use protocol::fleet::{Adoption, Reply, Request, StoreState};
 use protocol::identity::{PeerIdentity, PendingKey, Role};
 use protocol::text::{escape, escape_path};
+use std::fs::{File, TryLockError};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -41,12 +44,21 @@ impl Store {
         all
     }
 
-    /// Asks the leader, and waits for the end of a session.
-    async fn state(&self, admin: &Admin) -> anyhow::Result<StoreState> {
+    /// Whether a process of this system runs it.
+    fn is_open(&self) -> bool {
+        File::open(self.dir.join("store/lock"))
+            .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+
+    /// Asks the leader, and waits so long for the end of a session.
+    async fn state(&self, admin: &Admin, patience: Duration) -> anyhow::Result<StoreState> {
         let began = Instant::now();
         loop {
-            match admin.fleet(Request::Store(DataServerId(self.id), self.certificate.clone())).await? {
-                Reply::Store(StoreState::Alive(_)) if began.elapsed() < DOWN_TIMEOUT => {
+            let reply = admin.fleet(Request::Store(DataServerId(self.id), self.certificate.clone())).await;
+            match reply.with_context(|| {
+                format!("cannot ask about {}; rename it to do without it", escape_path(&self.dir))
+            })? {
+                Reply::Store(StoreState::Alive(_)) if began.elapsed() < patience => {
                     tokio::time::sleep(LOOK_EVERY * 5).await
                 }
                 Reply::Store(state) => return Ok(state),
@@ -58,38 +70,37 @@ impl Store {
     /// Gives it a certificate of this machine, for the key that it has. Returns false if the cluster has no use for it.
     async fn adopt(&self, machine: &Machine, takes_back: bool) -> anyhow::Result<bool> {
         let (admin, tls) = (Admin::new(&machine.client())?, self.dir.join("tls"));
-        let shown = format!("{} is the store of data server {}", escape_path(&self.dir), self.id);
-        match self.state(&admin).await? {
+        let (key, shown) = (
+            PendingKey::open(&tls.join("key.pem"))?,
+            format!("{} is the store of data server {}", escape_path(&self.dir), self.id),
+        );
+        // An interrupted run has revoked its old certificate.
+        let is_reserved = async || {
+            anyhow::Ok(
+                admin::glance(&admin.endpoint, &admin.leader_status().await?, Request::Sign(key.public()))
+                    .await
+                    .is_some(),
+            )
+        };
+        match self.state(&admin, DOWN_TIMEOUT).await? {
             StoreState::Alive(host) => {
                 bail!("{shown}, which runs on {}; if this is a copy, delete it", escape(&host))
             }
-            StoreState::Barred { is_needed: true } if !takes_back => {
-                bail!(
-                    "{shown}, which was revoked or given up, and may have the only copy of some data; --take-back uses it again"
-                )
-            }
+            StoreState::Barred { .. } if !takes_back && is_reserved().await? => {}
+            StoreState::Barred { is_needed: true } if !takes_back => bail!(
+                "{shown}, which was revoked or given up, and may have the only copy of some data; --take-back uses it again, on \
+                 a machine with a metadata server"
+            ),
             StoreState::Barred { .. } if !takes_back => {
                 eprintln!(
-                    "zabfs: warning: {shown}, which the cluster has given up; delete it to free its space"
+                    "zabfs: warning: {shown}, which the cluster has given up; delete it once the cluster is healthy"
                 );
                 return Ok(false);
             }
-            _ => {}
-        }
-        let (key, mut adoption) = (PendingKey::open(&tls.join("key.pem"))?, Adoption::default());
-        (adoption.server, adoption.certificate, adoption.takes_back) =
-            (self.id, self.certificate.clone(), takes_back);
-        (adoption.owner, adoption.key) = (admin.endpoint.me().name.clone(), key.public());
-        // Without an administrator, the store's own certificate proves that this machine has it.
-        let asker = if admin.endpoint.me().role == Role::Admin || takes_back {
-            machine.client()
-        } else {
-            machine.client_as(tls.clone())
-        };
-        let adopted = Admin::new(&asker)?.fleet(Request::Adopt(adoption)).await;
-        // The revocation of that certificate may come before the answer.
-        if !adopted.as_ref().is_err_and(crate::admin::is_revoked) {
-            adopted.with_context(|| format!("{shown}, and cannot be taken over"))?;
+            _ => self
+                .reserve(machine, admin.endpoint.me(), &key, takes_back)
+                .await
+                .with_context(|| format!("{shown}, and cannot be taken over"))?,
         }
         let Reply::Certified(_, certificate) = admin.fleet(Request::Sign(key.public())).await? else {
             bail!(WRONG_KIND)
@@ -97,13 +108,46 @@ impl Store {
         key.install(&protocol::text::read(&tls.join("ca.pem"))?, &certificate, &tls)?;
         Ok(true)
     }
+
+    async fn reserve(
+        &self,
+        machine: &Machine,
+        owner: &PeerIdentity,
+        key: &PendingKey,
+        takes_back: bool,
+    ) -> anyhow::Result<()> {
+        let mut adoption = Adoption::default();
+        (adoption.server, adoption.certificate, adoption.takes_back) =
+            (self.id, self.certificate.clone(), takes_back);
+        (adoption.owner, adoption.key) = (owner.name.clone(), key.public());
+        // Without an administrator, the store's own certificate proves that this machine has it.
+        let asker = if owner.role == Role::Admin || takes_back {
+            machine.client()
+        } else {
+            machine.client_as(self.dir.join("tls"))
+        };
+        match Admin::new(&asker)?.fleet(Request::Adopt(adoption)).await {
+            // The revocation of that certificate may come before the answer.
+            Err(error) if !admin::is_revoked(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
 }
 
-/// Makes the stores on a disk this machine's, and returns their servers. It may be repeated.
+/// The machine that has taken over a disk which this one still lists.
+pub(super) fn other_owner(machine: &Machine, server: &Server) -> Option<String> {
+    let owner = |dir: PathBuf| machine_of(&PeerIdentity::of_directory(&dir).ok()??.name).map(str::to_owned);
+    let own = machine.identity_dir(Role::Client).and_then(owner)?;
+    owner(server.identity_dir()).filter(|other| *other != own && *other != machine.name)
+}
+
+/// Makes the stores on a disk this machine's, and returns their servers. The first gets `address`, which is known to be reachable.
+/// It may be repeated.
 pub(super) async fn take_all(
     machine: &mut Machine,
     disk: &Path,
     takes_back: bool,
+    mut address: Option<SocketAddr>,
 ) -> anyhow::Result<Vec<Server>> {
     let mut taken = Vec::new();
     for store in Store::all_on(disk, &machine.cluster_file()?.cluster) {
@@ -112,23 +156,31 @@ pub(super) async fn take_all(
             own.as_ref().is_some_and(|own| own.dir.canonicalize().is_ok_and(|dir| dir == store.dir));
         if let Some(own) = own.as_ref().filter(|own| !is_in_place && own.is_present()) {
             bail!("{} is a copy of {}, which is in use", escape_path(&store.dir), escape_path(&own.dir));
+        } else if own.is_none() && store.is_open() {
+            // Several machines' directories on one system may share a disk.
+            continue;
         }
-        let listen = own.as_ref().map_or_else(|| free_address(machine), |own| Ok(own.listen))?;
-        let is_certified =
-            own.is_some() && protocol::access::machine_of(&store.certificate) == Some(&machine.name);
-        let is_barred = async || {
-            anyhow::Ok(matches!(
-                Admin::new(&machine.client())?
-                    .fleet(Request::Store(DataServerId(store.id), store.certificate.clone()))
-                    .await?,
-                Reply::Store(StoreState::Barred { .. })
-            ))
-        };
-        if (is_certified && !(takes_back && is_barred().await?)) || store.adopt(machine, takes_back).await? {
-            let server =
-                own.filter(|_| is_in_place).unwrap_or(Server { id: store.id, dir: store.dir, listen });
+        let known = own.as_ref().map(|own| own.listen).or(address);
+        let listen = known.map_or_else(|| free_address(machine), Ok)?;
+        let server = own.clone().filter(|_| is_in_place).unwrap_or(Server {
+            id: store.id,
+            dir: store.dir.clone(),
+            listen,
+        });
+        let mut is_accepted = own.is_some() && other_owner(machine, &server).is_none();
+        if is_accepted && takes_back {
+            is_accepted = !matches!(
+                store.state(&Admin::new(&machine.client())?, Duration::ZERO).await?,
+                StoreState::Barred { .. }
+            );
+        }
+        if is_accepted || store.adopt(machine, takes_back).await? {
+            if known.is_none() {
+                reachability::check(machine, &server).await?;
+            }
             machine.update(|machine| machine.put_disk(server.clone()))?;
             taken.push(server);
+            address = None;
         }
     }
     Ok(taken)

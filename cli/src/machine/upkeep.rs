@@ -89,6 +89,12 @@ impl Upkeep {
             let tended = async {
                 let (leader, servers) = found?;
                 self.tend_membership(&mut machine, &servers).await?;
+                if machine.system_id.is_none()
+                    && let Some(id) = super::clones::system_id()
+                {
+                    // A mount may lack the right.
+                    _ = machine.update(|machine| machine.system_id = Some(id));
+                }
                 self.tend_records(&machine, leader).await
             };
             if let Err(error) = tended.await {
@@ -187,8 +193,11 @@ impl Upkeep {
 
     /// A restored backup may know disks that this machine has emptied since. The client's certificate speaks for no other machine's.
     async fn tell_retired(&mut self, machine: &Machine, leader: SocketAddr, restored_at: u64) {
-        let present: Vec<_> =
-            machine.disks().filter(|disk| disk.is_present()).map(|disk| DataServerId(disk.id)).collect();
+        let present: Vec<_> = machine
+            .disks()
+            .filter(|disk| !machine.retired.contains(&disk.id))
+            .map(|disk| DataServerId(disk.id))
+            .collect();
         for id in &machine.retired {
             let request = fleet::Request::Retired { server: DataServerId(*id), present: present.clone() };
             if self.told_retired.get(id) != Some(&restored_at)

@@ -145,7 +145,7 @@ impl Restore {
             return Err(BackupError::ForeignCluster { found, expected: self.cluster.to_string() });
         }
         let locks = self.lock_homes()?;
-        let marks = self.homes.values().map(|home| Memory::open(&home.dir).get());
+        let marks = self.homes.values().map(|home| Memory::open(&home.dir, self.cluster).get());
         succession.seen = marks.fold(succession.seen.max(Inventory::of(&self.file)?.witnessed), Mark::max);
         // What an interrupted run left stays until one succeeds: the state may be set aside already, and without that
         // name the server would start as a new one.
@@ -161,7 +161,7 @@ impl Restore {
         let Built { generation, revision, sessions, files, .. } = prepared?;
         let mut set_aside = Vec::new();
         for home in self.homes.values() {
-            Memory::write(&home.dir, History::default().mark(generation, revision))
+            Memory::write(&home.dir, self.cluster, History::default().mark(generation, revision))
                 .map_err(BackupError::io("write in", &home.dir))?;
             set_aside.extend(commit(&home.dir)?);
         }

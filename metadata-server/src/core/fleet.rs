@@ -114,7 +114,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn read_fleet(&mut self, client: ClientId, request: &Request) -> Flow {
         if let Request::History(seen) = request {
             return self
-                .judge_mark(client, *seen)
+                .judge_mark(client, *seen, true)
                 .map(|standing| Next::Answer(reply(Reply::History(standing))));
         }
         let trash = if *request == Request::Usage { self.core.trash_size() } else { None };

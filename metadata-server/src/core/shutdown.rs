@@ -6,7 +6,7 @@ use super::flow::{Flow, Step};
 use super::{Core, Turn};
 use crate::state::layers::Disk;
 use crate::state::prep::batch::holders;
-use crate::state::prep::shutdown::{MACHINE_S, Shutdown};
+use crate::state::prep::shutdown::{CLUSTER_S, MACHINE_S, Shutdown};
 use protocol::call::Notice;
 use protocol::fleet::{self, Reply};
 use protocol::identity::Role;
@@ -98,7 +98,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let map = self.core.machine.map();
         self.core.charge(map.pgs.len() / 8);
         // A failure is tried again.
-        if shutdown.has_lapsed(self.now.wall.seconds, map) && takes_writes(map) {
+        let now = self.now.wall.seconds;
+        if shutdown.has_lapsed(now, map) && (takes_writes(map) || now - shutdown.asked_at > CLUSTER_S) {
             _ = self.end_shutdown();
         } else {
             _ = self.recall_deferred_work();

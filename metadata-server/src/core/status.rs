@@ -85,8 +85,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             refusals: Refusals { requests: core.refused.get(), ..self.quorum.refusals() },
             full_ratios: ratios,
             warnings: [
-                Vec::from_iter(core.leader.lineage.outdated().cloned()),
-                core.leader.complaints.warnings(),
+                core.leader
+                    .lineage
+                    .outdated()
+                    .map_or_else(|| core.leader.complaints.warnings(), |why| vec![why.clone()]),
                 self.shutdown_warnings(),
                 self.space_warnings(ratios),
                 self.placement_warnings(&crush),

@@ -279,7 +279,9 @@ impl Step<'_> {
         if is_restored && !self.may_all_be_here() {
             return;
         }
-        if let Some(holder) = self.moved_to(&members, most).filter(|_| is_restored) {
+        if let Some(holder) =
+            self.moved_to(&members, most).or_else(|| self.moved_empty(config)).filter(|_| is_restored)
+        {
             config.primary = Some(holder.server);
             config.interrupt(holding(&holder).unwrap_or_default().at);
             members.push(holder);
@@ -319,6 +321,19 @@ impl Step<'_> {
         let best = others.filter_map(|id| self.member(*id)).max_by_key(|m| position(m.server))?;
         let held = position(best.server);
         (held > most && held.version < self.input.map.generation.revision).then_some(best)
+    }
+
+    /// Rule 4: a server that has taken over a group which was never written to, from members that have all been retired since.
+    fn moved_empty(&self, config: &PgConfig) -> Option<Member> {
+        let servers = &self.input.map.data_servers;
+        if config.in_sync.is_empty() || config.in_sync.iter().any(|m| servers.contains_key(&m.server)) {
+            return None;
+        }
+        let empty = Holding::complete(Position::default());
+        servers
+            .keys()
+            .filter(|id| self.input.positions.get(&(**id, self.pg)) == Some(&empty))
+            .find_map(|id| self.member(*id))
     }
 
     fn add_learners(&self, config: &mut PgConfig) {

@@ -33,7 +33,11 @@ impl Rig {
         self.access_by((role, "admin"), request)
     }
 
-    fn access_by(&mut self, (role, name): (Certificate, &str), request: Request) -> Result<Reply, String> {
+    pub(super) fn access_by(
+        &mut self,
+        (role, name): (Certificate, &str),
+        request: Request,
+    ) -> Result<Reply, String> {
         self.asked += 2;
         let (connection, token, now) = (self.asked - 1, self.asked, self.now());
         let (cluster, fingerprint) = (ClusterId([7; 16]), Fingerprint([0; 32]));

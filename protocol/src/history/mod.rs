@@ -22,6 +22,13 @@ pub struct Mark {
     pub term: u64,
 }
 
+impl Mark {
+    /// Whether a cluster can have had it. No restore could outrank any other.
+    pub fn is_plausible(self) -> bool {
+        self.restored_at <= self.revision && self.revision < 1 << 62 && self.generation < 1 << 15
+    }
+}
+
 /// A leader's answer to a mark.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -69,7 +69,8 @@ impl Identity {
     pub fn load(dir: &Path) -> Result<Identity, IdentityError> {
         let read = |name: &str| read_text(&dir.join(name));
         let mut identity = Identity::from_pem(&read(CA_FILE)?, &read(CERTIFICATE_FILE)?, &read(KEY_FILE)?)?;
-        (identity.dir, identity.history) = (Some(dir.to_owned()), crate::history::Memory::open(dir));
+        (identity.dir, identity.history) =
+            (Some(dir.to_owned()), crate::history::Memory::open(dir, identity.me.cluster));
         let days = identity.days_left(SystemTime::now());
         if days < WARN_DAYS && identity.renewal_time().is_none() {
             let PeerIdentity { role, name, .. } = identity.me();

@@ -5,9 +5,9 @@ use super::removal::{Removal, connect, end_maintenance};
 use super::{DryRun, Here};
 use crate::admin::is_revoked;
 use crate::machine::serve::locks;
-use crate::machine::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, clones, install};
+use crate::machine::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, clones, install, stores};
 use crate::runtime;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use clap::Args;
 use protocol::identity::PeerIdentity;
 use protocol::text::{escape, escape_path};
@@ -30,12 +30,7 @@ impl LeaveCommand {
     /// It may be run again after a failure.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let mut machine = if self.force { Machine::open(&self.here.dir) } else { self.here.open() }?;
-        ensure!(
-            self.force || !clones::is_copied(&machine),
-            "{} has joined on another system, and 'zabfs machine remove' retires it; {}",
-            machine.name,
-            clones::CURE
-        );
+        let is_clone = self.force && runtime::block_on_local(clones::check_original(&machine)).is_err();
         let is_emptied = !self.force
             && match runtime::block_on_local(hand_over(&machine, self.dry)) {
                 Ok(()) => true,
@@ -48,7 +43,12 @@ impl LeaveCommand {
         if self.dry.ends(format_args!("{} would leave its cluster", machine.name)) {
             return Ok(ExitCode::SUCCESS);
         }
-        let servers: Vec<_> = machine.servers().cloned().collect();
+        // A disk that another machine has taken over was not emptied.
+        let mut servers: Vec<_> = machine
+            .servers()
+            .filter(|server| stores::other_owner(&machine, server).is_none())
+            .cloned()
+            .collect();
         install::remove(&machine)?;
         // A copy lets an operator undo this.
         let kept = machine.dir.join(format!("left-{}", crate::metadata_backup_command::now().seconds));
@@ -63,6 +63,13 @@ impl LeaveCommand {
         // 'zabfs serve' has to see that no server is left, before the file goes.
         if locks::is_served(&machine) {
             std::thread::sleep(Duration::from_secs(1));
+        }
+        // Otherwise a join would take them over while their originals are down.
+        for server in servers.iter_mut().filter(|server| is_clone && server.dir.exists()) {
+            let renamed = server.dir.with_extension("clone");
+            std::fs::rename(&server.dir, &renamed)
+                .with_context(|| format!("cannot rename {}", escape_path(&server.dir)))?;
+            server.dir = renamed;
         }
         for name in [
             "admin",
@@ -120,7 +127,7 @@ async fn hand_over(machine: &Machine, dry: DryRun) -> anyhow::Result<()> {
     }
     let is_own_gateway = |one: &&protocol::meta::SessionStatus| {
         names.contains(&one.certificate)
-            && ["(zabfs s3)", "(zabfs nbd)"].contains(&one.info.mountpoint.as_str())
+            && ["(zabfs-s3)", "(zabfs-nbd)"].contains(&one.info.mountpoint.as_str())
             && std::path::Path::new(&format!("/proc/{}", one.info.pid)).exists()
     };
     if let Some(gateway) = status.sessions.iter().find(is_own_gateway) {

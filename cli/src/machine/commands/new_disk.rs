@@ -4,7 +4,7 @@ use super::disk::is_at;
 use super::enrollment::enroll;
 use super::removal::connect;
 use crate::machine::flags::check_unused;
-use crate::machine::serve::wait_until_serving;
+use crate::machine::serve::{locks, wait_until_serving};
 use crate::machine::{Machine, Server, reachability, stores};
 use crate::runtime;
 use anyhow::{Context as _, bail, ensure};
@@ -43,8 +43,10 @@ pub(in crate::machine) fn add_disk(
     takes_back: bool,
 ) -> anyhow::Result<u32> {
     let (path, shown) = (check_disk(disk)?, escape_path(disk));
+    let _lock = locks::add_disk(machine)?;
+    *machine = Machine::open(&machine.dir)?;
     check_replacement(&path, replaced)?;
-    let taken = runtime::block_on_local(stores::take_all(machine, &path, takes_back))?;
+    let taken = runtime::block_on_local(stores::take_all(machine, &path, takes_back, None))?;
     let same = machine.disks().find(|one| Some(*one) != replaced && is_at(one, &path));
     let server = match taken.first().or(same) {
         Some(same) => same.clone(),

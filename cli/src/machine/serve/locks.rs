@@ -19,6 +19,8 @@ const SERVE: &str = "serve";
 const METADATA: &str = "metadata";
 /// Held by a command that wants that.
 const PAUSE: &str = "pause";
+/// Held by a command that adds a disk.
+const DISKS: &str = "disks";
 
 /// `None` if another process has it for all of `timeout`.
 fn take(machine: &Machine, name: &str, timeout: Duration) -> anyhow::Result<Option<File>> {
@@ -64,4 +66,9 @@ pub(super) fn metadata(machine: &Machine) -> anyhow::Result<File> {
 pub(in crate::machine) fn pause(machine: &Machine) -> anyhow::Result<[File; 2]> {
     let pause = take(machine, PAUSE, TEST_TIMEOUT)?.context("another command is restoring this machine")?;
     Ok([take(machine, METADATA, STOP_TIMEOUT)?.context("the metadata server does not stop")?, pause])
+}
+
+/// Two commands at once would get the same number and port.
+pub(in crate::machine) fn add_disk(machine: &Machine) -> anyhow::Result<File> {
+    take(machine, DISKS, STOP_TIMEOUT)?.context("another command is adding a disk")
 }

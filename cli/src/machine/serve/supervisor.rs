@@ -240,6 +240,12 @@ impl Service {
             "{} is not an address of this machine; see 'zabfs machine set-address'",
             server.listen.ip()
         );
+        if let Some(owner) = stores::other_owner(machine, server) {
+            bail!(
+                "{owner} has taken its disk over; 'zabfs disk add {}' takes it back",
+                escape_path(server.mountpoint())
+            );
+        }
         metadata_server::server::superseded(&server.dir).map_or(Ok(()), |why| Err(anyhow::anyhow!(why)))?;
         let lock = (*role == Role::Metadata).then(|| locks::metadata(machine)).transpose()?;
         let mut command = Command::new(program);

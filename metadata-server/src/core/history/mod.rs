@@ -114,10 +114,19 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     pub(super) fn answer_history(&mut self, client: ClientId, seen: Mark) -> Flow {
-        self.judge_mark(client, seen).map(|standing| Next::Answer(call::Reply::History(standing)))
+        self.judge_mark(client, seen, false).map(|standing| Next::Answer(call::Reply::History(standing)))
     }
 
-    pub(super) fn judge_mark(&mut self, client: ClientId, seen: Mark) -> Result<Standing, MetaError> {
+    /// `is_machine`: the sender speaks for a joined machine, and not for one session.
+    pub(super) fn judge_mark(
+        &mut self,
+        client: ClientId,
+        seen: Mark,
+        is_machine: bool,
+    ) -> Result<Standing, MetaError> {
+        if !seen.is_plausible() {
+            return Err(MetaError::Refused("no cluster can have had that history".into()));
+        }
         let found = self.core.history();
         let ((history, own), mut standing) = (self.core.stored(found)?, Standing::default());
         let peer = self.core.clients.get(&client).ok_or(MetaError::NotAttached)?.peer.clone();
@@ -129,7 +138,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Role::Data if !is_member && own.generation == 0 => {}
             Role::Data if is_member => self.become_outdated(witness, own)?,
             Role::Admin
-                if !self.core.machine.map().data_servers.is_empty() && seen.restored_at > own.restored_at =>
+                if is_machine
+                    && !self.core.machine.map().data_servers.is_empty()
+                    && seen.restored_at > own.restored_at =>
             {
                 self.become_outdated(witness, own)?
             }
@@ -194,7 +205,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Claim::Undecided => Err(MetaError::Overloaded),
             Claim::Refused => {
                 let why = format!(
-                    "data server {server} runs at {} on host {}, and a clone of it at {}: run 'zabfs leave --force' on the clone",
+                    "data server {server} runs at {} on host {}, and at {} too: one machine is a clone, and needs 'zabfs leave --force'",
                     first.address,
                     escape(&first.host),
                     said.address

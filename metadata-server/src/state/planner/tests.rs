@@ -265,6 +265,10 @@ fn after_a_restored_backup_the_server_that_holds_most_leads_wherever_the_group_w
     assert_eq!(look(&world, true), Some(members[2]), "those two never come back");
     replace(&mut world, members[2]);
     assert_eq!(look(&world, true), Some(other), "nobody else has it");
+    world.positions.insert((other, pg), Holding::complete(Position::default()));
+    assert_eq!(look(&world, true), None, "the lost stores may have had data");
+    world.map.data_servers.retain(|id, _| *id == other);
+    assert_eq!(look(&world, true), Some(other), "it has taken the empty group over from retired servers");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use protocol::DataServerId;
 use protocol::access::{Holder, TokenTerms};
 use protocol::fleet::{Adoption, DISKS_MAX, StoreState, key_digest};
 use protocol::identity::Role;
-use protocol::map::{ClusterMap, DataServerInfo};
+use protocol::map::{ClusterMap, DataServerInfo, Member};
 
 /// Most removed stores of one data server that are looked at.
 const STORES_MAX: usize = 64;
@@ -37,8 +37,10 @@ pub(crate) fn store_state(
     if removals(state, server)?.is_empty() && !access::is_revoked(state, certificate)? {
         return Ok(StoreState::Away);
     }
+    let is_up = |member: &Member| map.data_servers.get(&member.server).is_some_and(|info| info.up);
+    let mut waiting = map.pgs.values().filter(|config| !config.certain().any(is_up));
     let is_needed =
-        map.pgs.values().any(|config| config.in_sync.iter().all(|member| member.server == server));
+        waiting.any(|config| config.in_sync.is_empty() || config.in_sync_member(server).is_some());
     Ok(StoreState::Barred { is_needed })
 }
 
@@ -60,6 +62,16 @@ impl Prep<'_> {
             return refused(format!("data server {server} was revoked, removed or declared lost"));
         }
         let holder = self.new_holder(adoption)?;
+        if asker.is_some() && access::is_revoked(&self.draft, &holder.name)? {
+            return refused(format!(
+                "{0} is revoked; an administrator has to run 'zabfs cert unrevoke {0}' first",
+                holder.name
+            ));
+        }
+        if self.draft.get(&key::map_server(server))?.is_none() && !removals.is_empty() {
+            // With a start on record it is no stranger.
+            self.draft.put(key::map_start(server), encode(&0_u64));
+        }
         removals.into_iter().for_each(|row| self.draft.delete(row));
         if holder.name != *certificate {
             // It is no certificate of its former machine any more.

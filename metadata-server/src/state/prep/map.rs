@@ -64,7 +64,7 @@ impl Prep<'_> {
             .into());
         }
         let old: Option<DataServerInfo> = self.load(&key::map_server(server))?;
-        if old.is_none() {
+        if old.is_none() && self.draft.get(&key::map_start(server))?.is_none() {
             self.check_lineage(said)?;
         }
         if let Some(old) = &old

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// A machine that says so has stopped within so many seconds.
 pub(crate) const MACHINE_S: i64 = 10;
 /// The time that an administrator has to stop the cluster, in seconds.
-const CLUSTER_S: i64 = 3600;
+pub(crate) const CLUSTER_S: i64 = 3600;
 
 /// Times are seconds since 1970.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -1,7 +1,9 @@
 //! A leader with data servers that do at once what their configurations ask for.
 
+mod accidents;
 mod autoscale;
 mod failover;
+mod histories;
 mod illness;
 mod snapshots;
 mod upgrade;

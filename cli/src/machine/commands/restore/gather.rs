@@ -1,8 +1,8 @@
 //! The end of a restore: waiting until the data servers are back and their groups serve.
 
 use crate::admin::{Admin, LOOK_EVERY};
-use crate::machine::Machine;
 use crate::machine::commands::removal::connect;
+use crate::machine::{Machine, history};
 use protocol::meta::ClusterStatus;
 use protocol::text::escape;
 use std::collections::BTreeSet;
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) async fn leader(machine: &Machine) -> anyhow::Result<Admin> {
+pub(super) async fn leader(machine: &Machine) -> anyhow::Result<(Admin, ClusterStatus)> {
     let began = Instant::now();
     loop {
         match connect(&machine.client()).await {
-            Ok((admin, _)) => return Ok(admin),
+            Ok(found) => return Ok(found),
             Err(error) if began.elapsed() >= START_TIMEOUT => return Err(error),
             Err(_) => tokio::time::sleep(LOOK_EVERY * 5).await,
         }
@@ -29,11 +29,17 @@ fn waiting(status: &ClusterStatus) -> u32 {
     status.groups.iter().filter(|(state, _)| waits(state)).map(|(_, count)| count).sum()
 }
 
-/// Fails if all `absent` hosts are back, and files still cannot be read.
-pub(super) async fn run(machine: &Machine, mut absent: BTreeSet<String>) -> anyhow::Result<()> {
-    let (admin, began) = (leader(machine).await?, Instant::now());
+/// Fails if all `absent` hosts are back, and files still cannot be read. Returns the objection of a store that has seen
+/// a newer generation.
+pub(super) async fn run(machine: &Machine, mut absent: BTreeSet<String>) -> anyhow::Result<Option<String>> {
+    let began = leader(machine).await.map(|_| Instant::now())?;
     let (status, down) = loop {
-        let status = admin.leader_status().await?;
+        let (admin, status) = leader(machine).await?;
+        let standing =
+            history::compare(&admin.endpoint, admin.metadata_addresses()[0], Default::default()).await;
+        if let objection @ Some(_) = standing.and_then(|standing| standing.objection) {
+            return Ok(objection);
+        }
         let hosts = admin.hosts(&status).await.data;
         let down = status.data.iter().filter(|server| !server.up && server.in_cluster);
         let down: Vec<_> = down.map(|server| (server.id, hosts.get(&server.id).cloned())).collect();
@@ -47,12 +53,6 @@ pub(super) async fn run(machine: &Machine, mut absent: BTreeSet<String>) -> anyh
         }
         tokio::time::sleep(LOOK_EVERY * 5).await;
     };
-    if let Some(standing) =
-        crate::machine::history::compare(&admin.endpoint, admin.metadata_addresses()[0], Default::default())
-            .await
-    {
-        standing.objection.map_or(Ok(()), |why| Err(anyhow::anyhow!(why)))?;
-    }
     println!(
         "{} leads the restored cluster. Mounts come back by themselves; programs must open their files again.",
         machine.name
@@ -74,5 +74,5 @@ pub(super) async fn run(machine: &Machine, mut absent: BTreeSet<String>) -> anyh
         "{} placement groups have no copy on the disks that run; see 'zabfs disk add --take-back' and 'zabfs data salvage'",
         waiting(&status)
     );
-    Ok(())
+    Ok(None)
 }

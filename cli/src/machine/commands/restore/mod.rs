@@ -27,7 +27,7 @@ use futures_util::future::join_all;
 use metadata_server::backup::restore::Restore;
 pub(in crate::machine) use plan::Restoring;
 use plan::{Directory, Running, Step};
-use protocol::history::{Mark, Memory};
+use protocol::history::Mark;
 use protocol::identity::Role;
 use protocol::meta::{MetaReply, MetaRequest};
 use protocol::text::escape_path;
@@ -119,6 +119,13 @@ impl RestoreCommand {
             Step::Begin => self.file.clone(),
         };
         let (given, is_installed) = (given.map(open).transpose()?, matches!(step, Step::Gather(_)));
+        ensure!(
+            given.is_some() || machine.metadata.is_some(),
+            "this machine has no metadata server; run this on one that has"
+        );
+        if self.dry.dry_run && given.is_none() && !self.lost.is_empty() {
+            eprintln!("zabfs: warning: only the restore itself checks the names of --lost");
+        }
         let mut seen = history::seen(machine);
         if !is_installed {
             seen = seen.max(runtime::block_on_local(
@@ -181,7 +188,8 @@ impl RestoreCommand {
         let (mut running, mut newest) = (Running::default(), Mark::default());
         for (status, standing) in join_all(addresses.into_iter().map(ask)).await.into_iter().flatten() {
             running.servers.push((status.answered_by.0, status.revision.0));
-            running.works |= status.leader == Some(status.answered_by) && !standing.is_disputed;
+            running.works |= status.leader == Some(status.answered_by) && standing.objection.is_none();
+            running.is_disputed |= standing.is_disputed;
             newest = newest.max(standing.newest);
         }
         running.has_revoked = matches!(admin.endpoint.take_rejection(), Some(Rejection::Revoked { .. }));
@@ -204,11 +212,19 @@ impl RestoreCommand {
         let former = Seeds::resolve(&machine.cluster_file()?.metadata_addresses()).addresses;
         if let Step::Gather(_) = step {
             println!("The metadata is restored already; going on with the interrupted run.");
+            if machine.restoring.as_ref().is_some_and(|begun| begun.is_configured) {
+                return Ok(());
+            }
         } else {
             let (file, before) = (std::path::absolute(&backup.file)?, examine(&server).restored_at);
             machine.update(|machine| {
-                machine.restoring =
-                    Some(Restoring { order: self.order(), file, before, began: now().seconds });
+                machine.restoring = Some(Restoring {
+                    order: self.order(),
+                    file,
+                    before,
+                    began: now().seconds,
+                    is_configured: false,
+                });
             })?;
             certify(machine, &backup.authority, Role::Metadata, server.id, &server.identity_dir())?;
             certify(machine, &backup.authority, Role::Admin, server.id, &machine.dir.join("admin/tls"))?;
@@ -222,19 +238,21 @@ impl RestoreCommand {
             (machine.metadata, machine.following) = (Some(server), None);
         })?;
         machine.change_cluster_file(|entries| *entries = vec![entry.clone()])?;
-        point_to(machine, entry)
+        point_to(machine, entry)?;
+        machine.update(|machine| machine.restoring.iter_mut().for_each(|begun| begun.is_configured = true))
     }
 
     fn gather(&self, machine: &mut Machine, backup: &Backup) -> anyhow::Result<()> {
-        runtime::block_on_local(gather::run(machine, backup.succession.awaited.clone()))
-            .context("the metadata is restored, but the cluster is not whole")?;
-        machine.update(|machine| machine.restoring = None)
+        let gathered = runtime::block_on_local(gather::run(machine, backup.succession.awaited.clone()));
+        let objection = gathered.context("the metadata is restored, but the cluster is not whole")?;
+        machine.update(|machine| machine.restoring = None)?;
+        objection.map_or(Ok(()), |why| Err(anyhow!("{why}. Running this command again outranks that")))
     }
 }
 
 fn examine(server: &Server) -> Directory {
     Directory {
-        restored_at: Memory::open(&server.dir).get().restored_at,
+        restored_at: history::last_restore(server).restored_at,
         is_half_replaced: Restore::is_interrupted(&server.dir),
     }
 }

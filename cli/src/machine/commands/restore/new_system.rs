@@ -1,12 +1,13 @@
 //! A restore on a machine that has lost its operating system, or never had zabfs. The backup has the authority for new certificates.
 
 use super::follower::certify;
+use super::plan::Step;
 use super::{Backup, IDS_SINCE_BACKUP, RestoreCommand, gather};
 use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ServerEntry;
 use crate::machine::stores::{self, Store};
-use crate::machine::{Machine, cluster_file, commands, serve};
+use crate::machine::{Machine, cluster_file, commands, history, serve};
 use crate::runtime;
 use anyhow::{Context as _, ensure};
 use protocol::access::{Holder, TokenTerms, machine_of};
@@ -20,7 +21,8 @@ use std::net::SocketAddr;
 const PROBE: &str = "restore";
 
 pub(super) fn is_meant(command: &RestoreCommand) -> anyhow::Result<bool> {
-    Ok(Machine::load(&command.flags.dir)?.is_none() || command.flags.pending_dir().join(PROBE).exists())
+    Ok(Machine::load(&command.flags.dir)?.is_none()
+        || (command.file.is_some() && command.flags.pending_dir().join(PROBE).exists()))
 }
 
 /// It may be run again after a failure.
@@ -36,14 +38,23 @@ pub(super) fn run(command: &RestoreCommand) -> anyhow::Result<()> {
         !stores.is_empty() || command.force,
         "no data of the backup's cluster is on this machine; give --disk for each of its disks, or --force if it has none"
     );
-    backup.succession.seen =
-        stores.iter().map(|store| Memory::open(&store.dir.join("tls")).get()).max().unwrap_or_default();
+    backup.succession.seen = stores
+        .iter()
+        .map(|store| Memory::beside_certificate(&store.dir.join("tls")).get())
+        .max()
+        .unwrap_or_default();
     let Some(mut machine) =
         flags.begin()?.map_or_else(|| set_up(command, &backup), |begun| Ok(Some(begun)))?
     else {
         return Ok(());
     };
     ensure!(machine.cluster_file()?.cluster == cluster, "this machine has begun to restore another cluster");
+    let step = command.next_step(&machine);
+    if history::seen(&machine).generation > 0 && !matches!(step, Step::Gather(_)) {
+        let known =
+            runtime::block_on_local(command.check_alone(&machine.client(), machine.metadata.as_ref()))?;
+        backup.succession.seen = backup.succession.seen.max(known);
+    }
     if command.dry.ends(format_args!("the interrupted restore would go on")) {
         return Ok(());
     }
@@ -52,7 +63,6 @@ pub(super) fn run(command: &RestoreCommand) -> anyhow::Result<()> {
     };
     backup.succession.revoked.extend(backup.inventory.certificates.iter().filter(is_former).cloned());
     let paused = serve::locks::pause(&machine)?;
-    let step = command.next_step(&machine);
     command.install(&mut machine, &backup, &step)?;
     drop(paused);
     serve::start(&machine.clone(), flags.foreground, || {
@@ -123,7 +133,7 @@ async fn take_disks(command: &RestoreCommand, machine: &mut Machine) -> anyhow::
         Admin::new(&machine.client_as(dir))?.fleet(Request::CheckIn(None)).await?;
     }
     for disk in command.flags.disks() {
-        stores::take_all(machine, disk, true).await?;
+        stores::take_all(machine, disk, true, None).await?;
     }
     Ok(())
 }

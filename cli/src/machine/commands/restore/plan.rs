@@ -16,6 +16,8 @@ pub(in crate::machine) struct Restoring {
     pub(super) before: u64,
     /// Seconds since 1970.
     pub(super) began: i64,
+    /// The machine's own files name the restored server.
+    pub(super) is_configured: bool,
 }
 
 /// The metadata server's directory.
@@ -50,8 +52,10 @@ pub(super) fn next_step(begun: Option<&Restoring>, order: &str, directory: Direc
 pub(super) struct Running {
     /// Each server with its revision.
     pub(super) servers: Vec<(u32, u64)>,
-    /// One leads, and no process has seen newer metadata.
+    /// One leads, and neither a store nor this machine has seen newer metadata.
     pub(super) works: bool,
+    /// Any process has. That allows only a restore which discards nothing.
+    pub(super) is_disputed: bool,
     /// One refuses this machine as revoked.
     pub(super) has_revoked: bool,
 }
@@ -66,8 +70,8 @@ impl Running {
             .collect();
         Err(match () {
             () if self.has_revoked => "the cluster runs without this machine, and has revoked it; run 'zabfs leave --force', and join anew".into(),
-            () if self.works && is_survivor => "the cluster has a leader, so nothing needs to be restored; see 'zabfs machine remove' and 'zabfs machine rebuild'".into(),
-            () if self.works && !is_forced => {
+            () if self.works && is_survivor && !self.is_disputed => "the cluster has a leader, so nothing needs to be restored; see 'zabfs machine remove' and 'zabfs machine rebuild'".into(),
+            () if self.works && !is_survivor && !is_forced => {
                 "the cluster works, and a restore discards every change since the backup; --force does it anyway. For one \
                  machine, see 'zabfs machine rebuild' and 'zabfs join --replace'".into()
             }
@@ -87,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_same_command_goes_on_after_each_step_and_never_restores_twice() {
-        let begun = Restoring { order: "a".into(), file: "f".into(), before: 5, began: 100 };
+        let begun =
+            Restoring { order: "a".into(), file: "f".into(), before: 5, began: 100, is_configured: false };
         let next = |order, restored_at, is_half_replaced, now| {
             next_step(Some(&begun), order, Directory { restored_at, is_half_replaced }, now)
         };
