@@ -3,6 +3,7 @@
 //! `scripts/test process` runs them with nextest. `.config/nextest.toml` says which of them share the machine, [`plan`]
 //! reads the sizes, seed and cache mode from the environment, and [`supervisor`] isolates a test and cleans up after it.
 
+mod accidents;
 mod appends;
 mod backup;
 mod balance;
@@ -130,6 +131,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         install::TESTS,
         joining::TESTS,
         second_day::TESTS,
+        accidents::TESTS,
         mount_command::TESTS,
         first_day::TESTS,
         coherence::TESTS,

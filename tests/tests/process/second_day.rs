@@ -18,13 +18,13 @@ pub(crate) const TESTS: &[Row] = &[
     }),
 ];
 
-fn at(scene: &Scene, story: fn(&Site<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub(crate) fn at(scene: &Scene, story: fn(&Site<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let site = Site::new(scene, &["node1", "node2", "node3", "node4", "client"])?;
     site.explain(story(&site))
 }
 
 /// Files of all kinds, in `/mnt/NAME` and in the local `data/NAME`.
-fn write(host: &Host, name: &str) -> anyhow::Result<()> {
+pub(crate) fn write(host: &Host, name: &str) -> anyhow::Result<()> {
     let sizes = "1 9000 300000 5000000";
     let script = format!(
         "mkdir -p data/{name}; for size in {sizes}; do head -c $size /dev/urandom >data/{name}/$size; done"
@@ -33,7 +33,7 @@ fn write(host: &Host, name: &str) -> anyhow::Result<()> {
 }
 
 /// Through a new mount, which has nothing cached.
-fn verify(host: &Host) -> anyhow::Result<()> {
+pub(crate) fn verify(host: &Host) -> anyhow::Result<()> {
     host.run("mkdir -p fresh; zabfs mount fresh; diff -r data fresh; zabfs umount fresh").map(drop)
 }
 

@@ -7,6 +7,7 @@ use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("shutdown::a_writing_service_loses_nothing", (900, 900), poweroffs),
+    ("shutdown::all_servers_at_once_lose_nothing", (1200, 1200), all_at_once),
     ("shutdown::the_second_day_under_systemd", (1200, 1200), second_day),
 ];
 
@@ -29,6 +30,19 @@ fn poweroffs(scene: &Scene) -> anyhow::Result<()> {
         "{}",
         scene
             .bash(850, &format!("unshare -m '{}' '{}' '{system}' 10", script.display(), binary.display()))?
+    );
+    Ok(())
+}
+
+fn all_at_once(scene: &Scene) -> anyhow::Result<()> {
+    let (script, binary) = (workspace().join("tests/scenarios/poweroff.sh"), zabfs_binary()?);
+    let system = concat!(env!("CARGO_TARGET_TMPDIR"), "/bookworm");
+    print!(
+        "{}",
+        scene.bash(
+            1150,
+            &format!("unshare -m -n '{}' '{}' '{system}' 10", script.display(), binary.display())
+        )?
     );
     Ok(())
 }
