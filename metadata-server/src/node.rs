@@ -261,6 +261,7 @@ impl Node {
                 .set(stopped as u64);
             metrics::add_snapshots(&mut all, self.core.snapshot_counts());
             metrics::add_fleet(&mut all, self.core.fleet_figures(now.wall.seconds));
+            metrics::add_quotas(&mut all, &self.core.quotas());
             let trash = self.core.trash_size().unwrap_or_default();
             all.gauge("zabfs_cluster_trash_entries", "Names in the trash.").set(trash.entries);
             all.gauge("zabfs_cluster_trash_bytes", "Space of the files in the trash.").set(trash.bytes);

@@ -11,6 +11,7 @@
 //! A backup is of exactly one revision: the rows of one immutable view of the state, which is at least as new as
 //! everything that was answered before the backup was asked for. `docs/internals/FORMATS.md` draws the file.
 
+mod builder;
 pub mod format;
 pub mod inventory;
 pub mod restore;

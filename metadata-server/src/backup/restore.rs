@@ -12,34 +12,30 @@
 //! name exists no server starts on the directory.
 
 use super::BackupError;
+use super::builder::{Builder, Built};
 use super::format::{BackupReader, Summary, verify};
 use super::inventory::Inventory;
 use super::succession::Succession;
-use crate::disk_layer::{DiskLayer, RowSink, StateFile};
+use crate::disk_layer::{RowSink, StateFile};
 use crate::quorum::storage::{self, RESTORING};
-use crate::quorum::{CheckpointJob, LogOptions, SnapshotSink, StorageOptions};
-use crate::state::history::{Aftermath, History};
+use crate::quorum::{LogOptions, SnapshotSink, StorageOptions};
+use crate::state::history::History;
 use crate::state::key;
-use crate::state::layers::{StoreError, View};
+use crate::state::layers::StoreError;
 use crate::state::machine::Machine;
-use crate::state::prep::{Prep, PrepError};
-use crate::state::record::{Progress, encode};
+use crate::state::record::encode;
 use bytes::{BufMut, Bytes, BytesMut};
 use protocol::history::{Mark, Memory};
 use protocol::identity::ClusterId;
 use protocol::map::{Generation, RESTORE_RAISES};
 use protocol::meta::BackupHead;
-use protocol::{DataServerId, InodeId, MetadataServerId, SessionId, Timestamp};
+use protocol::{DataServerId, MetadataServerId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use zab::{DataUuid, Membership, PeerId, Record, SnapshotRef, Zxid};
+use zab::{DataUuid, Membership, PeerId, Record, SnapshotRef};
 
-/// Files cut by one transaction.
-const FILES_AT_ONCE: usize = 256;
-/// Changes are written to the state file when they reach this many bytes.
-const CHECKPOINT_BYTES: usize = 8 << 20;
 /// Directories that a membership remembers as removed.
 const REMOVED_MAX: usize = 64;
 /// 2026-01-01 in seconds since 1970, from where on numbers are handed out to restores by the clock.
@@ -251,16 +247,6 @@ fn make(path: &Path, why: &dyn std::fmt::Display) -> BackupError {
     BackupError::Make { path: path.to_owned(), why: why.to_string() }
 }
 
-/// A state file that was made.
-#[derive(Clone, Debug)]
-struct Built {
-    zxid: Zxid,
-    revision: u64,
-    generation: Generation,
-    sessions: u64,
-    files: u64,
-}
-
 /// Makes the state file at `path`, durable.
 fn build(
     file: &Path,
@@ -272,19 +258,11 @@ fn build(
     let failed = |error: &dyn std::fmt::Display| make(path, error);
     let mut reader = BackupReader::open(file)?;
     let head = reader.head().clone();
-    let raise = |number| succession.raise(number, &head, now);
-    let zxid = Zxid { epoch: raise(head.zxid.0), counter: 1 };
+    let (zxid, progress) = succession.first_progress(&head, now);
     let mut sink = RowSink::create(path).map_err(|e| failed(&e))?;
     while let Some(block) = reader.next_block()? {
         sink.write(block).map_err(|e| failed(&e))?;
     }
-    let progress = Progress {
-        zab_epoch: zxid.epoch,
-        counter: zxid.counter,
-        revision: raise(head.revision.0),
-        time: now,
-        digest: 0,
-    };
     sink.write(row(&key::system("progress"), &encode(&progress))).map_err(|e| failed(&e))?;
     Box::new(sink).finish(zxid).map_err(|e| failed(&e))?;
     let file = StateFile::open(path).map_err(StoreError::from)?;
@@ -292,21 +270,7 @@ fn build(
     if !machine.is_formed() {
         return Err(failed(&"the backup holds no cluster: it has no pool"));
     }
-    let mut builder = Builder { machine, file, zxid, now };
-    let history = History::load(&builder.machine.committed())?;
-    let reused_from = history.witness.and(history.unconfirmed_from).unwrap_or(u64::MAX);
-    let generation =
-        builder.transact(|prep| prep.begin_generation(succession.generation(&head), lost, raise))?;
-    let aftermath = Aftermath { awaited: succession.awaited.clone(), revoked: succession.revoked.clone() };
-    builder.transact(|prep| prep.begin_aftermath(&aftermath))?;
-    if !hosts.is_empty() {
-        builder.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
-    }
-    let sessions = builder.end_sessions()?;
-    let files = builder.cut_files(reused_from)?;
-    builder.checkpoint()?;
-    let revision = builder.machine.progress().revision;
-    Ok(Built { zxid: builder.zxid, revision, generation, sessions, files })
+    Builder { machine, file, zxid, now }.begin_generation((succession, &head), lost, hosts)
 }
 
 fn row(key: &[u8], value: &[u8]) -> Bytes {
@@ -316,99 +280,6 @@ fn row(key: &[u8], value: &[u8]) -> Bytes {
     row.put_slice(key);
     row.put_slice(value);
     row.freeze()
-}
-
-/// Adds transactions to the state as a leader would.
-pub(super) struct Builder {
-    pub(super) machine: Machine<DiskLayer>,
-    pub(super) file: StateFile,
-    pub(super) zxid: Zxid,
-    pub(super) now: Timestamp,
-}
-
-impl Builder {
-    fn transact<T>(
-        &mut self,
-        decide: impl FnOnce(&mut Prep<'_>) -> Result<T, PrepError>,
-    ) -> Result<T, BackupError> {
-        let refused = |(error, _): (PrepError, _)| StoreError(error.to_string());
-        let (txn, value) = self.machine.prepare(self.now, decide).map_err(refused)?;
-        let next = Zxid { counter: self.zxid.counter + 1, ..self.zxid };
-        self.apply(next, &txn.encode())?;
-        Ok(value)
-    }
-
-    pub(super) fn apply(&mut self, zxid: Zxid, txn: &[u8]) -> Result<(), BackupError> {
-        self.machine.apply(zxid, txn).map_err(|error| StoreError(error.to_string()))?;
-        self.zxid = zxid;
-        if self.machine.checkpoint_bytes() > CHECKPOINT_BYTES { self.checkpoint() } else { Ok(()) }
-    }
-
-    pub(super) fn checkpoint(&mut self) -> Result<(), BackupError> {
-        let (writes, _) = self.machine.freeze();
-        let job = self.file.checkpoint(writes, self.zxid);
-        Box::new(job).run().map_err(|error| StoreError(error.to_string()))?;
-        self.machine.thaw(self.file.view()?);
-        Ok(())
-    }
-
-    /// The numbers in a table's keys, from `from` on, at most `limit`.
-    fn numbers(&self, table: u8, from: u64, limit: usize) -> Result<Vec<u64>, StoreError> {
-        let mut start = vec![table];
-        start.extend_from_slice(&from.to_be_bytes());
-        let rows = self.machine.committed().scan(&start, &[table + 1], limit)?;
-        Ok(rows.iter().filter_map(|(row, _)| key::number_at(row, 1)).collect())
-    }
-
-    /// Every session ends as if it had been silent. What it owned goes, however much that is.
-    fn end_sessions(&mut self) -> Result<u64, BackupError> {
-        let mut ended = 0;
-        while let Some(session) = self.numbers(key::SESSION, 0, 1)?.first().copied() {
-            self.transact(|prep| prep.end_session(SessionId(session), true))?;
-            ended += 1;
-        }
-        while let Some(session) = self.numbers(key::ENDING, 0, 1)?.first().copied() {
-            self.transact(|prep| prep.go_on_ending(SessionId(session)))?;
-        }
-        for table in [key::ZNODE_SESSION, key::ORPHANING] {
-            while let Some(session) = self.numbers(table, 0, 1)?.first().copied() {
-                self.transact(|prep| prep.end_ephemerals(SessionId(session)))?;
-            }
-        }
-        // Watchers have seen events that the backup lacks, and are told of a gap.
-        while !self.transact(|prep| prep.trim_events(0))? {}
-        Ok(ended)
-    }
-
-    fn cut_files(&mut self, reused_from: u64) -> Result<u64, BackupError> {
-        let (mut from, mut files) = (0, 0);
-        loop {
-            let inodes = self.numbers(key::INODE, from, FILES_AT_ONCE)?;
-            let Some(last) = inodes.last() else { return Ok(files) };
-            from = last + 1;
-            let chunked: Vec<u64> = inodes.into_iter().filter(|id| self.is_chunked(*id)).collect();
-            if chunked.is_empty() {
-                continue;
-            }
-            files += chunked.len() as u64;
-            self.transact(|prep| {
-                chunked.iter().try_for_each(|id| {
-                    if *id < reused_from {
-                        prep.cut_at_size(InodeId(*id))
-                    } else {
-                        prep.disown_objects(InodeId(*id))
-                    }
-                })
-            })?;
-        }
-    }
-
-    fn is_chunked(&self, id: u64) -> bool {
-        let row = self.machine.committed().get(&key::inode(InodeId(id))).ok().flatten();
-        let inode = row.and_then(|row| postcard::from_bytes::<crate::state::record::Inode>(&row).ok());
-        // What does not decode is met, and said, by whoever prepares the transaction.
-        inode.is_none_or(|inode| inode.chunked)
-    }
 }
 
 /// Makes the directory, or empties it: its name never vanishes.

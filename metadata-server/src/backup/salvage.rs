@@ -4,8 +4,8 @@
 //! But each has on its disk all that it acknowledged itself. So this takes its state and all of its log, also what may not
 //! have been committed: nobody was told that it was refused. Nothing in the directory changes.
 
+use super::builder::Builder;
 use super::format::{BackupWriter, Summary};
-use super::restore::Builder;
 use super::serve::head;
 use super::{BackupError, BackupView};
 use crate::disk_layer::StateFile;

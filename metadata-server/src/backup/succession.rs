@@ -1,11 +1,18 @@
 //! The numbers with which a restored generation begins. Pure.
 
+use super::BackupError;
+use super::builder::Builder;
 use super::restore::raise;
-use protocol::Timestamp;
+use crate::state::key::{self, Key};
+use crate::state::machine::Machine;
+use crate::state::record::{Progress, encode};
+use bytes::Bytes;
 use protocol::history::Mark;
 use protocol::map::RESTORE_RAISES;
 use protocol::meta::BackupHead;
-use std::collections::BTreeSet;
+use protocol::{Revision, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
+use zab::Zxid;
 
 /// What a restore knows of the cluster that it replaces.
 #[derive(Clone, Debug, Default)]
@@ -34,5 +41,39 @@ impl Succession {
             .revision
             .saturating_add(2 * RESTORE_RAISES + (now.seconds.unsigned_abs() << 28) % RESTORE_RAISES);
         raise(number, backup, now).max(beyond).saturating_add((now.nanoseconds / 4).into())
+    }
+
+    /// Where the state stands before the transactions of the restore.
+    pub(super) fn first_progress(&self, backup: &BackupHead, now: Timestamp) -> (Zxid, Progress) {
+        let [zab_epoch, revision] =
+            [backup.zxid.0, backup.revision.0].map(|number| self.raise(number, backup, now));
+        (Zxid::new(zab_epoch, 1), Progress { zab_epoch, counter: 1, revision, time: now, digest: 0 })
+    }
+
+    /// Restores the rows of a checkpoint in memory, for simulations.
+    ///
+    /// # Errors
+    /// They do not decode.
+    pub fn restore_rows(
+        &self,
+        mut rows: BTreeMap<Key, Bytes>,
+        now: Timestamp,
+    ) -> Result<BTreeMap<Key, Bytes>, BackupError> {
+        let old = Machine::open(rows.clone())?;
+        let Progress { zab_epoch, counter, revision, time, .. } = old.progress();
+        let backup = BackupHead {
+            cluster: [0; 16],
+            generation: old.map().generation.number,
+            revision: Revision(revision),
+            zxid: (zab_epoch, counter),
+            state_format: 0,
+            taken: time,
+            directories: Vec::new(),
+        };
+        let (zxid, progress) = self.first_progress(&backup, now);
+        rows.insert(key::system("progress"), encode(&progress));
+        let mut builder = Builder { machine: Machine::open(rows.clone())?, file: rows, zxid, now };
+        builder.begin_generation((self, &backup), &BTreeSet::new(), &BTreeSet::new())?;
+        Ok(builder.file)
     }
 }

@@ -97,7 +97,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn note_positions(&mut self, server: DataServerId, said: &DataServerRegistration) {
         self.core.charge(self.core.machine.map().pgs.len() / 8);
-        self.core.leader.note_positions(server, &said.positions, self.core.machine.map());
+        let positions = self.core.positions_in_this_history(said);
+        self.core.leader.note_positions(server, &positions, self.core.machine.map());
     }
 
     /// The session and the map epoch that its lease presupposes: a server counts the lease only once its map is

@@ -40,6 +40,11 @@ fn is_backup_late(state: &dyn View, now: i64) -> Result<bool, StoreError> {
 }
 
 impl<D: Disk, T> Core<D, T> {
+    /// The first page of quotas.
+    pub(crate) fn quotas(&self) -> Vec<protocol::quota::Report> {
+        usage::read::list(&self.machine.committed(), InodeId(0)).unwrap_or_default().0
+    }
+
     /// When the last backup was made, whether the next is late, and how many certificates expire soon.
     pub(crate) fn fleet_figures(&self, now: i64) -> (Option<i64>, bool, usize) {
         let state = self.machine.committed();

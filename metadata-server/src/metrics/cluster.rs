@@ -84,6 +84,21 @@ pub(crate) fn add_fleet(metrics: &mut Metrics, (last_backup, is_late, expiring):
         .set(expiring as u64);
 }
 
+/// The port is open to all, so directories go by their numbers.
+pub(crate) fn add_quotas(metrics: &mut Metrics, quotas: &[protocol::quota::Report]) {
+    let mut ratios = metrics.gauge("zabfs_cluster_quota_used_ratio", "The used part of a directory's quota.");
+    for quota in quotas {
+        let (inode, limits, used) = (quota.directory.0.to_string(), quota.limits, &quota.totals);
+        for (kind, used, limit) in
+            [("bytes", used.bytes, limits.bytes), ("inodes", used.inodes(), limits.inodes)]
+        {
+            if let Some(limit) = limit {
+                ratios.add_float(&[("inode", &inode), ("limit", kind)], used as f64 / limit.max(1) as f64);
+            }
+        }
+    }
+}
+
 fn add_data_server(metrics: &mut Metrics, server: &DataServerStatus, in_maintenance: bool) {
     let id = server.id.to_string();
     let mut gauge =

@@ -3,7 +3,7 @@
 mod cluster;
 pub(crate) mod names;
 
-pub(crate) use cluster::{add_cluster, add_fleet, add_snapshots};
+pub(crate) use cluster::{add_cluster, add_fleet, add_quotas, add_snapshots};
 
 use crate::quorum::QuorumStatus;
 use protocol::call::Notice;

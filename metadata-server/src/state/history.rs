@@ -5,8 +5,9 @@
 use super::key::{self, Key};
 use super::layers::{StoreError, View};
 use super::prep::load;
+use protocol::StoreUuid;
 use protocol::history::Mark;
-use protocol::map::Generation;
+use protocol::map::{Generation, PgConfig};
 use protocol::text::escape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -42,13 +43,23 @@ impl Witness {
     }
 }
 
+/// One leadership, and the first numbers that it gave out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Term {
+    pub(crate) revision: u64,
+    /// From the leader's clock, and greater than that of the term before.
+    pub(crate) id: u64,
+    pub(crate) inode: u64,
+    pub(crate) session: u64,
+}
+
 /// One row of the system table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The first revision and the identity of each leadership, oldest first.
-    terms: Vec<(u64, u64)>,
-    /// The first inode number since a store has last accepted a leader. After a rollback, those from here on are reused.
-    pub(crate) unconfirmed_from: Option<u64>,
+    /// Oldest first.
+    terms: Vec<Term>,
+    /// The first term since a store has last accepted a leader.
+    pub(crate) unconfirmed: Option<Term>,
     /// With one, no leader serves until a restore.
     pub(crate) witness: Option<Witness>,
 }
@@ -62,16 +73,28 @@ impl History {
         Ok(load(state, &Self::key())?.unwrap_or_default())
     }
 
-    pub(crate) fn add_term(&mut self, revision: u64, term: u64) {
-        assert!(self.terms.last().is_none_or(|(last, _)| *last < revision), "revisions rise");
-        self.terms.push((revision, term));
+    pub(crate) fn add_term(&mut self, mut term: Term) {
+        if let Some(last) = self.terms.last() {
+            assert!(last.revision < term.revision, "revisions rise");
+            term.id = term.id.max(last.id + 1 + term.id % (1 << 30));
+        }
+        self.unconfirmed.get_or_insert(term);
+        self.terms.push(term);
         self.terms.drain(..self.terms.len().saturating_sub(TERMS_MAX));
     }
 
     /// `None` if it is forgotten.
     fn term_at(&self, revision: u64) -> Option<u64> {
-        let found = self.terms.iter().rfind(|(first, _)| *first <= revision);
-        found.map(|(_, term)| *term).or((self.terms.len() < TERMS_MAX).then_some(0))
+        let found = self.terms.iter().rfind(|term| term.revision <= revision);
+        found.map(|term| term.id).or((self.terms.len() < TERMS_MAX).then_some(0))
+    }
+
+    /// The first term that may have reused the numbers of the witness's history. It is never one that the two share and that a
+    /// store has served.
+    pub(crate) fn fork(&self, own: Mark) -> Option<Term> {
+        let seen = self.witness.as_ref()?.mark;
+        let is_later = |term: &&Term| seen.restored_at == own.restored_at && seen.term < term.id;
+        self.terms.iter().find(is_later).copied().into_iter().chain(self.unconfirmed).min()
     }
 
     /// The mark of the state that has this row.
@@ -99,9 +122,17 @@ pub(crate) struct Aftermath {
     pub(crate) awaited: BTreeSet<String>,
     /// The certificates of the machines that were called lost.
     pub(crate) revoked: BTreeSet<String>,
+    /// The stores that were rolled back with the metadata, and have served it since.
+    pub(crate) rolled_back: BTreeSet<StoreUuid>,
 }
 
 impl Aftermath {
+    /// Whether a group has gone on after a rollback, so that other stores' copies belong to the lost history.
+    pub(crate) fn has_gone_on(&self, group: &PgConfig) -> bool {
+        !group.in_sync.is_empty()
+            && group.in_sync.iter().all(|member| self.rolled_back.contains(&member.store))
+    }
+
     pub(crate) fn key() -> Key {
         key::system("last_restore")
     }

@@ -15,9 +15,10 @@ use clones::{Claim, Claims};
 use protocol::history::{Mark, Standing};
 use protocol::identity::Role;
 use protocol::meta::{DataServerRegistration, MetaError};
+use protocol::replication::Holding;
 use protocol::text::escape;
 use protocol::version::ACCIDENTS;
-use protocol::{DataServerId, access, call};
+use protocol::{DataServerId, PgId, access, call};
 use std::collections::BTreeSet;
 
 /// Leader memory.
@@ -67,6 +68,20 @@ impl<D: Disk, T> Core<D, T> {
             );
             self.turn(quorum, now).complain(Subject::LostMachine(machine.to_owned()), warning);
         }
+    }
+
+    /// What a store holds, without its copies of groups that have gone on after a rollback.
+    pub(super) fn positions_in_this_history(
+        &mut self,
+        said: &DataServerRegistration,
+    ) -> Vec<(PgId, Holding)> {
+        let found = Aftermath::load(&self.machine.committed());
+        let (aftermath, groups) = (self.stored(found).unwrap_or_default(), &self.machine.map().pgs);
+        let counts = |pg: &PgId| {
+            aftermath.rolled_back.contains(&said.store)
+                || !groups.get(pg).is_some_and(|group| aftermath.has_gone_on(group))
+        };
+        said.positions.iter().filter(|(pg, _)| counts(pg)).copied().collect()
     }
 
     fn history(&self) -> Result<(History, Mark), StoreError> {

@@ -2,7 +2,7 @@
 
 use super::version::cluster_version;
 use super::{Prep, Result};
-use crate::state::history::{Aftermath, History, Witness};
+use crate::state::history::{Aftermath, History, Term, Witness};
 use crate::state::key::Key;
 use crate::state::record::encode;
 use protocol::version::ACCIDENTS;
@@ -17,17 +17,22 @@ impl Prep<'_> {
         Ok(())
     }
 
-    pub(crate) fn begin_term(&mut self, term: u64) -> Result<()> {
+    pub(crate) fn begin_term(&mut self, id: u64) -> Result<()> {
         let mut history = History::load(&self.draft)?;
-        history.add_term(self.revision, term);
-        history.unconfirmed_from.get_or_insert(self.counters()?.next_inode);
+        let next = self.counters()?;
+        history.add_term(Term {
+            revision: self.revision,
+            id,
+            inode: next.next_inode,
+            session: next.next_session,
+        });
         self.put_if_upgraded(History::key(), &history)
     }
 
     /// A store has accepted this leader.
     pub(crate) fn confirm_history(&mut self) -> Result<()> {
         let mut history = History::load(&self.draft)?;
-        history.unconfirmed_from = None;
+        history.unconfirmed = None;
         self.put_if_upgraded(History::key(), &history)
     }
 

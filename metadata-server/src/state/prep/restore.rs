@@ -105,10 +105,10 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// Empties the objects of a file whose number a rolled-back leader gave out again. They are another file's.
-    pub(crate) fn disown_objects(&mut self, id: InodeId) -> Result<()> {
+    /// A rolled-back leader has given a file's number out again, and its objects from `offset` on may be another file's.
+    pub(crate) fn disown_objects(&mut self, id: InodeId, offset: u64) -> Result<()> {
         let Some(mut inode) = self.find_inode(id)? else { return Ok(()) };
-        self.cut_uncommitted(&mut inode, 0);
+        self.cut_uncommitted(&mut inode, offset);
         self.put_inode(&inode);
         Ok(())
     }

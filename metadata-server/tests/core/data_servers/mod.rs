@@ -3,7 +3,6 @@
 mod accidents;
 mod autoscale;
 mod failover;
-mod histories;
 mod illness;
 mod snapshots;
 mod upgrade;
