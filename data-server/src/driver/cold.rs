@@ -2,9 +2,11 @@
 //! is in memory and sends heartbeats, and the disk has several things to do at once.
 
 use super::Driver;
+use crate::pg::{Footprint, Part};
 use crate::store::ObjectKey;
 use protocol::PgId;
-use protocol::data::ObjectContext;
+use protocol::data::IO_MAX;
+use protocol::replication::GroupObject;
 use std::time::{Duration, Instant};
 
 /// Reads that wait for the disk at once; more wait for these.
@@ -18,13 +20,35 @@ const POLLED_BESIDE_MAX: usize = 4;
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Driver {
-    /// Returns when the bytes that a request reads are in memory.
-    pub(super) async fn warm_up(&self, pg: PgId, context: &ObjectContext, offset: u32, length: u32) {
+    /// Returns when what the group will read is in memory.
+    pub(super) async fn warm_up(&self, pg: PgId, footprint: Option<Footprint>) {
+        let Some(footprint) = footprint else { return };
+        for part in footprint.live() {
+            self.warm_part(pg, part).await;
+        }
+        let Some(manifest) = footprint.manifest() else { return };
+        self.warm_part(pg, (manifest, 0..IO_MAX)).await;
+        let stored = self.store.read(key_of(pg, manifest), 0, IO_MAX as usize).ok().flatten();
+        for part in footprint.versioned(&stored.map(|piece| piece.data).unwrap_or_default()) {
+            self.warm_part(pg, part).await;
+        }
+    }
+
+    /// The same for the index of so many objects.
+    pub(super) async fn warm_index(&self, first: ObjectKey, objects: usize) {
+        if self.store.is_index_slow() {
+            let store = self.store.clone();
+            self.wait_on_thread(move || store.warm_index(first, objects)).await;
+        }
+    }
+
+    async fn warm_part(&self, pg: PgId, (object, bytes): Part) {
+        let (key, length) = (key_of(pg, object), bytes.len() as u32);
+        self.warm_index(key, 1).await;
         if length == 0 {
             return;
         }
-        let key = ObjectKey { pg: pg.to_u64(), inode: context.object.inode.0, chunk: context.object.chunk };
-        let Some(blocks) = self.store.cold_blocks(key, offset.into(), length.into()) else { return };
+        let Some(blocks) = self.store.cold_blocks(key, bytes.start.into(), length.into()) else { return };
         // A fast disk is done before a thread is awake. One that has a queue is not worth the processor.
         if length <= POLLED_BYTES_MAX && self.cold_reads.available_permits() + POLLED_BESIDE_MAX >= READS_MAX
         {
@@ -37,10 +61,14 @@ impl Driver {
                 }
             }
         }
+        self.wait_on_thread(move || blocks.wait()).await;
+    }
+
+    async fn wait_on_thread(&self, read: impl FnOnce() + Send + 'static) {
         let waiting = async {
             let thread = self.cold_reads.clone().acquire_owned().await;
             tokio::task::spawn_blocking(move || {
-                blocks.wait();
+                read();
                 drop(thread);
             })
             .await
@@ -48,4 +76,8 @@ impl Driver {
         // However it ended: the read finds out for itself.
         let _ = tokio::time::timeout(PATIENCE, waiting).await;
     }
+}
+
+fn key_of(pg: PgId, object: GroupObject) -> ObjectKey {
+    ObjectKey { pg: pg.to_u64(), inode: object.inode.0, chunk: object.chunk }
 }

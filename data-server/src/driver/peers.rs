@@ -301,7 +301,10 @@ pub async fn receive(driver: Rc<Driver>, from: DataServerId, mut frames: FrameRe
     }
     loop {
         match frames.recv::<PeerFrame>().await {
-            Ok(Some((PeerFrame { pg, message }, payload))) => driver.message(from, pg, message, payload),
+            Ok(Some((PeerFrame { pg, message }, payload))) => {
+                driver.warm_up(pg, crate::pg::Footprint::of_message(&message)).await;
+                driver.message(from, pg, message, payload);
+            }
             Ok(None) => return,
             Err(error) => {
                 tracing::debug!("the channel from data server {from} ended: {error}");

@@ -34,6 +34,8 @@ fn read(store: &Store, pg: PgId, upcoming: &Upcoming) -> Result<(), StoreError> 
     if upcoming.after != Cursor::End {
         let after =
             if let Cursor::At(object) = upcoming.after { Some((object.inode.0, object.chunk)) } else { None };
+        let (inode, chunk) = after.unwrap_or_default();
+        store.warm_index(ObjectKey { pg, inode, chunk }, Upcoming::OBJECTS_MAX + 1);
         keys.extend(store.list(pg, after, Upcoming::OBJECTS_MAX)?.into_iter().map(|(key, _)| key));
     }
     for key in keys.into_iter().filter(|_| upcoming.needs_blocks) {

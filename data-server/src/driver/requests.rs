@@ -1,6 +1,7 @@
 //! Requests of clients and of the metadata leader: what they presuppose, and to which group they go.
 
 use super::Driver;
+use crate::pg::Footprint;
 use crate::store::{ObjectInfo, ObjectKey};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
@@ -99,6 +100,8 @@ impl Driver {
             return (self.start_scrubs(&pgs, deep), Bytes::new());
         }
         if let (&DataRequest::List { pg, pg_num, after, limit }, None) = (&request, &refinements.versioning) {
+            let (inode, chunk) = after.map_or((0, 0), |(inode, chunk)| (inode.0, chunk));
+            self.warm_index(ObjectKey { pg: pg.to_u64(), inode, chunk }, limit.min(LIST_MAX) as usize).await;
             return match self.list(Extent { pg, pg_num }, after, limit) {
                 Ok((reply, objects)) => (Ok(reply), objects),
                 Err(error) => (Err(error), Bytes::new()),
@@ -113,16 +116,8 @@ impl Driver {
         };
         let began = std::time::Instant::now();
         let read = if let DataRequest::Read { length, .. } = request { length as usize } else { 0 };
-        match &request {
-            // A reader that is near takes the bytes from the disk itself.
-            DataRequest::Read { context, offset, length, near: false, .. } => {
-                self.warm_up(pg, context, *offset, *length).await;
-            }
-            DataRequest::Write { context, offset, .. } if refinements.mask.is_some() => {
-                self.warm_up(pg, context, *offset, payload.len() as u32).await;
-            }
-            _ => {}
-        }
+        let written = (payload.len() as u32, refinements.mask.is_some());
+        self.warm_up(pg, Footprint::of_request(&request, written, refinements.versioning.as_ref())).await;
         let bytes = payload.len();
         if !self.write_room.take(pg, bytes) {
             return (Err(DataError::Overloaded), Bytes::new());

@@ -30,6 +30,7 @@
 mod absence;
 mod copy;
 mod fences;
+mod footprint;
 mod group;
 mod log;
 mod lost;
@@ -64,6 +65,7 @@ pub use fences::Fences;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};
 pub(crate) use upcoming::Upcoming;
 
+pub(crate) use footprint::{Footprint, Part};
 pub(crate) use versions::is_hidden;
 
 use crate::store::{StoreError, Ticket};

@@ -231,6 +231,22 @@ impl Store {
         self.cold_blocks(key, offset, len).map(|blocks| move || blocks.wait())
     }
 
+    /// Whether the index has lately waited for a slow disk. It cannot tell beforehand which lookup will.
+    pub(crate) fn is_index_slow(&self) -> bool {
+        self.core.index.is_slow()
+    }
+
+    /// Reads the index for so many objects of a group from `first` on. Unlike [`list`](Self::list), it keeps no other thread waiting.
+    pub(crate) fn warm_index(&self, first: ObjectKey, objects: usize) {
+        let base = Arc::clone(&self.core.state().base);
+        let end = ObjectKey { inode: u64::MAX, chunk: u32::MAX, ..first };
+        base.objects(std::ops::Bound::Included(first), end)
+            .into_iter()
+            .flatten()
+            .take(objects)
+            .for_each(drop);
+    }
+
     /// The blocks for which [`read`](Self::read) would wait, if any.
     pub(crate) fn cold_blocks(&self, key: ObjectKey, offset: u64, len: u64) -> Option<ColdBlocks> {
         let runs = self.core.cold_runs(key, offset, len).ok().filter(|runs| !runs.is_empty())?;

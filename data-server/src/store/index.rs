@@ -83,6 +83,10 @@ impl Index {
         self.is_damaged.load(Ordering::Acquire)
     }
 
+    pub(super) fn is_slow(&self) -> bool {
+        self.file.is_slow()
+    }
+
     /// Whether it can grow for some checkpoints.
     pub(super) fn has_space(&self) -> bool {
         self.file.has_space()

@@ -7,18 +7,23 @@
 use std::{
     io,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use protocol::mutant;
 use redb::StorageBackend;
 
-use super::disk::DiskFile;
+use super::{disk::DiskFile, extents::locked};
 
 /// Reserved behind the end: enough for several checkpoints.
 const AHEAD_BYTES: u64 = 32 << 20;
+/// A read from the disk that takes longer is worth another thread.
+const SLOW_READ: Duration = Duration::from_millis(2);
+/// For so long after one, more are expected.
+const SLOW_FOR: Duration = Duration::from_secs(30);
 
 /// Clones share the file.
 #[derive(Clone, Debug)]
@@ -26,17 +31,22 @@ pub(super) struct IndexFile {
     file: Arc<dyn DiskFile>,
     /// Not behind a lock that is held while the disk works: everybody asks.
     has_space: Arc<AtomicBool>,
+    last_slow_read: Arc<Mutex<Option<Instant>>>,
 }
 
 impl IndexFile {
     pub(super) fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
-        let this = Self { file, has_space: Arc::new(AtomicBool::new(true)) };
+        let this = Self { file, has_space: Arc::new(AtomicBool::new(true)), last_slow_read: Arc::default() };
         this.reserve(this.file.len()?);
         Ok(this)
     }
 
     pub(super) fn has_space(&self) -> bool {
         self.has_space.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        locked(&self.last_slow_read).is_some_and(|at| at.elapsed() < SLOW_FOR)
     }
 
     /// Tries again, if there was too little.
@@ -69,7 +79,12 @@ impl StorageBackend for IndexFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
-        self.file.read_at(offset, out)
+        let began = self.file.is_cold(offset).then(Instant::now);
+        self.file.read_at(offset, out)?;
+        if began.is_some_and(|began| began.elapsed() >= SLOW_READ) {
+            *locked(&self.last_slow_read) = began;
+        }
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<(), io::Error> {
