@@ -91,6 +91,14 @@ pub(crate) fn render(versions: &Versions) -> String {
     text
 }
 
+/// The same in one line.
+pub(crate) fn summarize(versions: &Versions) -> String {
+    let connected = versions.processes.iter().filter(|process| process.version.is_some());
+    let releases: std::collections::BTreeSet<_> = connected.map(describe).collect();
+    let unfinished = if versions.cluster < versions.target { " The upgrade is not finished." } else { "" };
+    format!("Running {}.{unfinished}", Vec::from_iter(releases).join(", "))
+}
+
 fn describe(process: &Process) -> String {
     match &process.version {
         None => "not connected".to_owned(),

@@ -102,6 +102,8 @@ async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
             if fleet_read.is_none_or(|at| at.elapsed() >= FLEET_INTERVAL) && sample.overview.is_ok() {
                 (fleet, fleet_read) =
                     (fleet::read(&sampler.endpoint, &sample.status).await, Some(Instant::now()));
+                let versions = sampler.monitor.versions(SAMPLE_TIMEOUT).await.ok();
+                fleet["versions"] = versions.as_ref().map(crate::upgrade_command::summarize).into();
             }
             shown["fleet"] = fleet.clone();
         }

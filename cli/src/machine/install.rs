@@ -10,7 +10,7 @@ const NAME: &str = "zabfs.service";
 const UNIT: &str = "/etc/systemd/system/zabfs.service";
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/zabfs.service";
 const PACKAGED_PROGRAM: &str = "/usr/bin/zabfs";
-const TEMPLATE: &str = include_str!("../../../contrib/systemd/zabfs.service");
+pub(super) const TEMPLATE: &str = include_str!("../../../contrib/systemd/zabfs.service");
 /// The keys of the unit that release 0.1.1 wrote, in order. One that has others was edited.
 const RELEASED_KEYS: &str = "Description After Wants Before Wants RequiresMountsFor EnvironmentFile ExecStart KillMode Restart \
                              RestartSec LimitNOFILE WantedBy";

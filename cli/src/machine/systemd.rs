@@ -105,6 +105,10 @@ fn gateway_unit(program: &Path, kind: &str, arguments: &[OsString]) -> anyhow::R
         .into_iter()
         .chain(arguments.iter().map(AsRef::as_ref))
         .map(quote);
+    // That of the servers.
+    let sandbox =
+        super::install::TEMPLATE.lines().skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
+    let sandbox = sandbox.skip(1).take_while(|line| !line.is_empty());
     Ok(format!(
         "[Unit]\n\
          Description=zabfs {kind} gateway\n\
@@ -116,13 +120,13 @@ fn gateway_unit(program: &Path, kind: &str, arguments: &[OsString]) -> anyhow::R
          ExecStart={}\n\
          Restart=always\n\
          RestartSec=5\n\
-         NoNewPrivileges=yes\n\
-         PrivateDevices=yes\n\
-         ProtectKernelTunables=yes\n\
-         ProtectSystem=yes\n\n\
+         ProtectSystem=yes\n\
+         CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_NET_ADMIN CAP_NET_BIND_SERVICE CAP_SYS_NICE\n\
+         {}\n\n\
          [Install]\n\
          WantedBy=multi-user.target\n",
         words.collect::<anyhow::Result<Vec<_>>>()?.join(" "),
+        sandbox.collect::<Vec<_>>().join("\n"),
     ))
 }
 
@@ -137,5 +141,6 @@ mod tests {
             unit("/a b/100%").expect("plain").contains("\nExecStart=\"/bin/z\" \"nbd\" \"/a b/100%%\"\n")
         );
         assert!(unit("/a\nExecStartPre=/bin/evil").is_err() && unit("$HOME").is_err());
+        assert!(unit("a").expect("plain").contains("\nSystemCallFilter=@system-service\n\n[Install]"));
     }
 }

@@ -10,6 +10,7 @@ pub(crate) const TESTS: &[Row] = &[
         at(scene, single)
     }),
     ("accidents::intact_disks_are_taken_back_and_needed_ones_kept", (300, 300), |scene| at(scene, disks)),
+    ("accidents::a_replacement_resumes_after_every_step", (400, 400), |scene| at(scene, interrupted)),
     ("accidents::clones_and_lost_machines_form_no_second_cluster", (300, 300), |scene| at(scene, machines)),
 ];
 
@@ -51,6 +52,7 @@ fn single(site: &Site<'_>) -> anyhow::Result<()> {
     node.wait("{ zabfs status --check || true; } | grep 'rolled back: node1.data-1.*--survivor'")?;
     node.refuses("zabfs metadata backup outdated.bak", "rolled back")?;
     node.run("zabfs machine restore --survivor | grep 'generation 1'")?;
+    // The leader cuts all files through one connection to port 7201.
     node.run("[ $(grep -c ':1C21 01 ' /proc/net/udp || true) -lt 4 ]")?;
     verify(&node)?;
 
@@ -99,6 +101,31 @@ fn disks(site: &Site<'_>) -> anyhow::Result<()> {
     node2.serve(&join)?;
     node2.run("[ $(ls b) = data-2 ]; zabfs recovery wait")?;
     verify(&client)
+}
+
+/// Every durable step of the command is a rename.
+fn interrupted(site: &Site<'_>) -> anyhow::Result<()> {
+    let node = site.boot("node1")?;
+    node.run("mkdir 0")?;
+    node.serve("zabfs bootstrap --disk 0")?;
+    store(&node, "kept")?;
+    for step in 1.. {
+        let (old, calls) = (step - 1, "/^rename");
+        let (replace, killer) = (
+            format!("zabfs disk replace {old}/ {step}"),
+            format!("strace -o /dev/null -e trace={calls} -e inject={calls}:signal=KILL:when={step}"),
+        );
+        let said = node.run(&format!(
+            "mkdir {step}; {killer} {replace} || {{ [ $? = 137 ]; {replace}; echo killed; }}"
+        ))?;
+        node.run(&format!("[ $(find {old} {step} -name 'data-*' | wc -l) = 1 ]; zabfs disk list | grep ' up .*:7201 .*/{step}$'"))?;
+        if !said.contains("killed") {
+            anyhow::ensure!(step > 3, "only {step} steps were found");
+            break;
+        }
+    }
+    verify(&node)?;
+    node.wait("zabfs status --check")
 }
 
 fn machines(site: &Site<'_>) -> anyhow::Result<()> {

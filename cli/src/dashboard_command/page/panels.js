@@ -18,12 +18,14 @@ export function figures({ status, stale, loads }) {
   const figure = (title, value, note) => el("div", el("dt", title), el("dd", value), el("dd", note));
   const led = (title, value, note) => (stale ? figure(title, "–", "no leader") : figure(title, value, note));
   const present = status.metadata.filter(({ role }) => ["leader", "follower", "observer"].includes(role));
+  const voters = sum(status.metadata, (server) => server.votes);
+  const leadership = `server ${status.leader} leads${voters < status.metadata.length ? `, ${plural(voters, "voter")}` : ""}`;
   const groups = sum(status.groups, ([, number]) => number);
   const clean = sum(status.groups, ([state, number]) => (state === "active+clean" ? number : 0));
   const [up, inside] = [sum(status.data, (server) => server.up), sum(status.data, (server) => server.in_cluster)];
   show(
     "figures",
-    figure("Metadata servers", `${present.length} of ${status.metadata.length}`, stale ? "no leader" : `server ${status.leader} leads`),
+    figure("Metadata servers", `${present.length} of ${status.metadata.length}`, stale ? "no leader" : leadership),
     led("Data servers", `${up} of ${status.data.length} up`, `${inside} in placement`),
     led("Clean groups", `${count(clean)} of ${count(groups)}`, plural(status.pools.length, "pool")),
     led("Stored", bytes(sum(status.pools, (pool) => pool.bytes)), `${bytes(status.space.free)} available`),
@@ -45,6 +47,7 @@ export function quorum({ status, stale, fleet }) {
     "quorum",
     table(["Server", "Address", "Role", "Lag"], 3, status.metadata.map(row)),
     el("p.muted.note", `Epoch ${status.zab_epoch}. A quorum is ${Math.floor(voters / 2) + 1} of ${plural(voters, "voter")}.`),
+    fleet?.versions ? el("p.muted.note", name(fleet.versions)) : null,
   );
 }
 

@@ -1,7 +1,7 @@
 //! `zabfs disk`: the disks of this machine. Each has a data server of its own.
 
 use super::checks::can_do_without;
-use super::new_disk::{add_disk, check_disk, check_replacement, wait_for_disk};
+use super::new_disk::{add_disk, check_disk, check_replacement, confirm_disk, wait_for_disk};
 use super::removal::{Removal, connect, forecast};
 use super::{DryRun, Here};
 use crate::access_command::Listing;
@@ -69,7 +69,7 @@ impl DiskCommand {
         match self {
             Self::List(listing) => runtime::block_on_local(list(&listing))?,
             Self::Add { here, disks, take_back } => {
-                disks.iter().try_for_each(|disk| check_disk(disk).map(drop))?;
+                disks.iter().try_for_each(|disk| confirm_disk(&check_disk(disk)?))?;
                 let mut machine = running(&here)?;
                 for disk in disks {
                     let id = add_disk(&mut machine, &disk, None, take_back)?;
@@ -87,7 +87,7 @@ impl DiskCommand {
                     machine.servers().count() > 1,
                     "it has this machine's last server; see 'zabfs disk replace' and 'zabfs leave'"
                 );
-                if runtime::block_on_local(remove(&mut machine, &disk, dry))? {
+                if runtime::block_on_local(remove(&mut machine, &disk, None, dry))? {
                     println!(
                         "Data server {} is removed, and {} can be unmounted.",
                         disk.id,
@@ -147,6 +147,7 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
     if dry.ends(format_args!("{} would replace data server {}", escape_path(&new), old.id)) {
         return Ok(());
     }
+    confirm_disk(&new)?;
     let id = add_disk(machine, &new, Some(&old), false)?;
     if id == old.id {
         println!(
@@ -156,11 +157,10 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
         return Ok(());
     }
     let (old, mut new) = (find(machine, &old.id.to_string())?, find(machine, &id.to_string())?);
-    runtime::block_on_local(remove(machine, &old, dry))
-        .with_context(|| format!("data server {id} is added, and the removal of {} has failed", old.id))?;
     // Firewalls open a machine's first ports.
     new.listen = new.listen.min(old.listen);
-    machine.update(|machine| machine.put_disk(new.clone()))?;
+    runtime::block_on_local(remove(machine, &old, Some(&new), dry))
+        .with_context(|| format!("data server {id} is added, and the removal of {} has failed", old.id))?;
     wait_for_disk(machine, new)?;
     println!(
         "Data server {id} has replaced {}. 'zabfs recovery wait' waits until all replicas are back.",
@@ -170,7 +170,12 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
 }
 
 /// Returns whether the cluster has removed its server. A disk that has moved to another machine is only forgotten here.
-async fn remove(machine: &mut Machine, disk: &Server, dry: DryRun) -> anyhow::Result<bool> {
+async fn remove(
+    machine: &mut Machine,
+    disk: &Server,
+    successor: Option<&Server>,
+    dry: DryRun,
+) -> anyhow::Result<bool> {
     let removal =
         Removal::check(&machine.client(), Some(&machine.name), None, &[DataServerId(disk.id)]).await?;
     let is_own = removal.has_disks();
@@ -191,9 +196,11 @@ async fn remove(machine: &mut Machine, disk: &Server, dry: DryRun) -> anyhow::Re
     } else {
         println!("Data server {} has moved to another machine, and stays there.", disk.id);
     }
-    machine
-        .update(|machine| machine.change_disks(|disks| disks.retain(|one| one.id != disk.id)))
-        .map(|()| is_own)
+    machine.update(|machine| {
+        machine.change_disks(|disks| disks.retain(|one| one.id != disk.id));
+        successor.into_iter().for_each(|new| machine.put_disk(new.clone()));
+    })?;
+    Ok(is_own)
 }
 
 /// Deletes the directory of a server that the cluster has removed. It may still be writing.

@@ -20,14 +20,22 @@ impl Enrollment {
     }
 }
 
+fn key_path(machine: &Machine, role: Role) -> PathBuf {
+    machine.dir.join(format!("new-{role}.key"))
+}
+
+/// The next enrollment gets another certificate.
+pub(super) fn forget_key(machine: &Machine, role: Role) -> anyhow::Result<()> {
+    std::fs::remove_file(key_path(machine, role)).context("cannot remove the spare copy of a key")
+}
+
 /// `place` names the identity directory.
 pub(in crate::machine) async fn enroll(
     machine: &Machine,
     role: Role,
     place: impl FnOnce(&Holder) -> anyhow::Result<PathBuf>,
 ) -> anyhow::Result<Enrollment> {
-    let (admin, path) =
-        (super::removal::connect(&machine.client()).await?.0, machine.dir.join(format!("new-{role}.key")));
+    let (admin, path) = (super::removal::connect(&machine.client()).await?.0, key_path(machine, role));
     let key = PendingKey::open(&path)?;
     admin.fleet(Request::Reserve(role, key.public())).await?;
     let Reply::Certified(holder, certificate) = admin.fleet(Request::Sign(key.public())).await? else {

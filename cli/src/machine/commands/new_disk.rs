@@ -1,20 +1,32 @@
 //! Giving this machine another disk: one that has a store of its cluster, or an empty one.
 
 use super::disk::is_at;
-use super::enrollment::enroll;
+use super::enrollment::{enroll, forget_key};
 use super::removal::connect;
 use crate::machine::flags::check_unused;
 use crate::machine::serve::{locks, wait_until_serving};
 use crate::machine::{Machine, Server, reachability, stores};
 use crate::runtime;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
+use protocol::access::Holder;
 use protocol::fleet::DISKS_MAX;
 use protocol::identity::Role;
 use protocol::meta::ClusterStatus;
 use protocol::text::escape_path;
+use std::io::{IsTerminal as _, Write as _, stdin, stdout};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+/// An earlier command was interrupted just before it removed the spare copy.
+#[derive(Debug)]
+struct KeyIsUsed;
+
+impl std::fmt::Display for KeyIsUsed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the key of another disk is left over")
+    }
+}
 
 /// The resolved path of a directory that can take a data server.
 pub(in crate::machine) fn check_disk(disk: &Path) -> anyhow::Result<PathBuf> {
@@ -33,6 +45,25 @@ pub(in crate::machine) fn check_disk(disk: &Path) -> anyhow::Result<PathBuf> {
         "{shown} is in /etc/fstab and not mounted; mount it first"
     );
     Ok(path)
+}
+
+/// On a terminal, asks before an empty directory of the root file system is used.
+pub(super) fn confirm_disk(path: &Path) -> anyhow::Result<()> {
+    let is_empty = path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    if is_empty && device(path) == device(Path::new("/")) && stdin().is_terminal() && stdout().is_terminal() {
+        print!(
+            "{} is on the root file system, so its disk may not be mounted. Use it anyway? [y/N] ",
+            escape_path(path)
+        );
+        stdout().flush()?;
+        let answer = stdin().lines().next().transpose()?.unwrap_or_default();
+        ensure!(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()), "nothing was changed");
+    }
+    Ok(())
+}
+
+fn device(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|found| found.dev())
 }
 
 /// Returns the number of its data server, once that has registered. A disk that was added before stays as it is.
@@ -81,7 +112,6 @@ pub(super) fn wait_for_disk(machine: &Machine, disk: Server) -> anyhow::Result<C
 
 /// A dead disk that is replaced hands its port over at once, since the firewall may know no other.
 fn begin_store(machine: &mut Machine, path: &Path, replaced: Option<&Server>) -> anyhow::Result<Server> {
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
     if let Some(sharing) =
         machine.disks().find(|one| Some(*one) != replaced && device(&one.dir) == device(path))
     {
@@ -100,15 +130,19 @@ fn begin_store(machine: &mut Machine, path: &Path, replaced: Option<&Server>) ->
     });
     let listen = dead.map_or(spare, |old| old.listen);
     let dir_of = |id| path.join(format!("data-{id}"));
-    let enrollment = runtime::block_on_local(enroll(machine, Role::Data, |holder| {
+    let place = |holder: &Holder| {
         let tls = dir_of(holder.id).join("tls");
-        let is_added = machine.disks().any(|one| one.id == holder.id);
-        if is_added {
-            std::fs::remove_file(machine.dir.join("new-data.key"))?;
-            bail!("an earlier attempt was interrupted; run this command again");
-        }
+        let is_used = machine.disks().any(|one| one.id == holder.id) || machine.retired.contains(&holder.id);
+        ensure!(!is_used, KeyIsUsed);
         check_unused(&tls, &cluster, holder).map(|()| tls)
-    }))?;
+    };
+    let enrollment = match runtime::block_on_local(enroll(machine, Role::Data, place)) {
+        Err(error) if error.is::<KeyIsUsed>() => {
+            forget_key(machine, Role::Data)?;
+            runtime::block_on_local(enroll(machine, Role::Data, place))
+        }
+        other => other,
+    }?;
     let server = Server { id: enrollment.holder.id, dir: dir_of(enrollment.holder.id), listen };
     for dir in [&server.dir, path] {
         std::fs::File::open(dir)
