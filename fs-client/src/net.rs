@@ -43,7 +43,7 @@ impl Network {
     pub(crate) fn history(&self) -> Option<&protocol::history::Memory> {
         match self {
             Self::Quic(endpoint) => Some(endpoint.identity().history()),
-            Self::Simulated(_) => None,
+            Self::Simulated(network) => network.history(),
         }
     }
 

@@ -35,6 +35,10 @@ pub trait Network {
     fn resolved(&self) -> Vec<SocketAddr>;
     /// Opens a connection.
     fn connect(&self, address: SocketAddr) -> LocalFuture<Result<Rc<dyn Connection>, TransportError>>;
+    /// The newest metadata that the machine has seen. Without it every leader is accepted.
+    fn history(&self) -> Option<&protocol::history::Memory> {
+        None
+    }
 }
 
 /// Carries encoded messages on channels of a [kind](protocol::channel_kind).

@@ -7,6 +7,7 @@
 //! sim --seeds 0..1000 --data       with real data servers and their clients
 //! sim --seeds 0..1000 --zookeeper  with ZooKeeper clients
 //! sim --seeds 0..1000 --losses     with mounts that often lose deferred changes
+//! sim --seeds 0..1000 --accidents  with restores, rollbacks and clones
 //! sim --seeds 0..1000 --cache full with this cache mode on all mounts
 //! sim --seed 42 --trace            every line of what happens
 //! ```
@@ -43,6 +44,9 @@ struct Cli {
     /// With full mounts that are often killed or cut off while they have deferred changes
     #[arg(long, conflicts_with_all = ["data", "zookeeper"])]
     losses: bool,
+    /// With restored backups, disks that are rolled back, and cloned servers
+    #[arg(long, conflicts_with_all = ["data", "zookeeper", "losses", "overloaded"])]
+    accidents: bool,
     /// The cache modes of the mounts [default: chosen by the seed]
     #[arg(long)]
     cache: Option<Caching>,
@@ -95,6 +99,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         (true, _) => (sim::run_with_contents, " --data"),
         (_, true) => (sim::run_with_zookeeper, " --zookeeper"),
         _ if cli.losses => (sim::run_with_losses, " --losses"),
+        _ if cli.accidents => (sim::run_with_accidents, " --accidents"),
         _ => (sim::run, ""),
     };
     let cache = cli.cache.and_then(|cache| cache.to_possible_value());
@@ -142,6 +147,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         }
     }
     summary(&total, decided, simulated_ms, worlds, begun.elapsed(), cpu_time().saturating_sub(cpu_begun));
+    total.accidents.iter().for_each(|(accident, count)| println!("{count} times {accident}"));
     if cli.coverage {
         println!("{}\n{:?}", total.coverage.table(), total.exercised);
     }

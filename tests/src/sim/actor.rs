@@ -21,6 +21,8 @@ pub(crate) enum Wish {
     Send(u64, MetaRequest),
     /// Its answer is not awaited.
     Call(protocol::call::Request),
+    /// A store shows the leader its mark.
+    Compare(u64, protocol::history::Mark),
     Disconnect,
     /// To another actor.
     Post(u32, Box<Parcel>, Bytes),
@@ -142,6 +144,12 @@ impl Link {
         self.waiting.insert(self.next_call, stage.time);
         stage.wishes.push(Wish::Send(self.next_call, request));
         self.next_call
+    }
+
+    pub(crate) fn compare(&mut self, seen: protocol::history::Mark, stage: &mut Stage<'_>) {
+        self.next_call += 1;
+        self.waiting.insert(self.next_call, stage.time);
+        stage.wishes.push(Wish::Compare(self.next_call, seen));
     }
 
     pub(crate) fn drop_connection(&mut self, stage: &mut Stage<'_>) {

@@ -16,7 +16,7 @@ const SECTOR: usize = 512;
 #[derive(Clone, Default)]
 pub(crate) struct SimDisk(Arc<Mutex<State>>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct State {
     files: BTreeMap<u64, Contents>,
     names: BTreeMap<String, u64>,
@@ -53,6 +53,11 @@ enum NameChange {
 impl SimDisk {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("nothing panics while it holds the lock")
+    }
+
+    /// Another disk with the same contents.
+    pub(crate) fn copy(&self) -> Self {
+        Self(Arc::new(Mutex::new(self.state().clone())))
     }
 
     /// The power fails after `operations` more changing operations: everything after them fails.

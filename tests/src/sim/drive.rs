@@ -432,6 +432,14 @@ impl World {
             Action::Answer { token: (connection, _), response: Ok(Reply::NotReinstated(asked)) } => {
                 self.refuse_reinstatement(connection, asked);
             }
+            Action::Answer { token: (connection, call @ 1..), response }
+                if self.links.values().any(|link| *link == connection) =>
+            {
+                self.send_to_actor(
+                    connection,
+                    Happening::Compared { connection, call, response: Box::new(response) },
+                );
+            }
             Action::Answer { token: (connection, call), response } => {
                 self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));
                 let renews_leases = matches!(response, Ok(Reply::Renewed(_)));

@@ -11,12 +11,14 @@
 //! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
 //! | `contents` | real data servers and their clients, in the worlds of [`run_with_contents`] |
 //! | `zookeeper` | the real ZooKeeper port of every server, and its clients, in the runs of [`run_with_zookeeper`] |
+//! | `accidents` | restores, rollbacks and clones, in the runs of [`run_with_accidents`] |
 //! | `admin`, `console` | changes of who the servers are; other calls of administrators |
 //! | `shape`, `faults`, `rounds` | kinds of worlds; what goes wrong; healing and the demand for liveness |
 //! | `oracle`, `linear` | what clients were told, judged |
 //!
 //! The named invariants are those of `zab/tests/simulation/invariants`.
 
+mod accidents;
 mod actor;
 mod admin;
 mod console;
@@ -99,6 +101,8 @@ pub struct Counts {
     pub late_mounts: u64,
     /// Entries of the log that were parts of a transaction.
     pub parts: u64,
+    /// An operator's accidents, by kind.
+    pub accidents: std::collections::BTreeMap<&'static str, u64>,
     /// Messages by the receiver's phase.
     pub coverage: Coverage,
 }
@@ -151,6 +155,7 @@ impl Counts {
             other.parts,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
+        other.accidents.iter().for_each(|(kind, count)| *self.accidents.entry(kind).or_default() += count);
         self.mounts.add(&other.mounts);
         self.exercised.add(&other.exercised);
         self.zookeeper.add(&other.zookeeper);
@@ -240,6 +245,19 @@ pub fn run_with_losses(
     mode: TraceMode,
 ) -> Result<Report, Box<Failure>> {
     live(seed, &shape::shape_with_losses(seed).with(variant), simulated_ms, mode)
+}
+
+/// A cluster with contents whose metadata is restored and rolled back, and whose servers are cloned.
+///
+/// # Errors
+/// A violated invariant, with the end of its trace.
+pub fn run_with_accidents(
+    seed: u64,
+    simulated_ms: u64,
+    variant: Variant,
+    mode: TraceMode,
+) -> Result<Report, Box<Failure>> {
+    live(seed, &shape::shape_with_accidents(seed).with(variant), simulated_ms, mode)
 }
 
 fn live(seed: u64, shape: &shape::Shape, simulated_ms: u64, mode: TraceMode) -> Result<Report, Box<Failure>> {

@@ -23,6 +23,9 @@ pub(crate) const HEALING_MS: u64 = 60_000;
 impl World {
     /// Rounds of chaos and healing until `simulated_ms` have passed.
     pub(crate) fn live(&mut self, simulated_ms: u64) -> Result<(), String> {
+        if self.shape.has_accidents {
+            return super::accidents::live(self, simulated_ms);
+        }
         let start = self.time + 2_000;
         self.run_until(start)?;
         if self.shape.is_overloaded {
@@ -96,7 +99,7 @@ impl World {
         self.demand_current_permissions()
     }
 
-    fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.log(|| "everything heals".to_owned());
         self.is_chaos = false;
         self.network.heal();

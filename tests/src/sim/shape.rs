@@ -35,6 +35,8 @@ pub(crate) struct Shape {
     pub(crate) has_library: bool,
     pub(crate) has_snapshots: bool,
     pub(crate) is_overloaded: bool,
+    /// The metadata is restored and rolled back, in place of the usual rounds.
+    pub(crate) has_accidents: bool,
     pub(crate) data_servers: u32,
     pub(crate) zab: Config,
     pub(crate) weather: Weather,
@@ -141,6 +143,7 @@ pub(crate) fn shape(seed: u64) -> Shape {
         has_library: false,
         has_snapshots: false,
         is_overloaded: false,
+        has_accidents: false,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
         turn_rows: rng.pick(&[150, 1_000, metadata_server::core::TURN_ROWS_DEFAULT]),
     }
@@ -172,5 +175,17 @@ pub(crate) fn shape_with_losses(seed: u64) -> Shape {
         fault_every_ms: 15_000,
         strikes_per_mille: 250,
         ..shape(seed)
+    }
+}
+
+/// As [`shape_with_contents`], with an operator's accidents.
+pub(crate) fn shape_with_accidents(seed: u64) -> Shape {
+    Shape {
+        has_accidents: true,
+        observers: 0,
+        is_unbound: false,
+        is_changing: false,
+        mounts: 2,
+        ..shape_with_contents(seed)
     }
 }

@@ -34,6 +34,8 @@ use crate::simulation::rng::Rng;
 
 /// The first number of data servers among the actors.
 pub(crate) const DATA_SERVERS: u32 = 1000;
+/// The number of a data server's clone is so much larger than its own.
+pub(crate) const CLONES: u32 = 100;
 /// The client that only reads, in a third of the worlds.
 const READER: u32 = 900;
 
@@ -96,6 +98,11 @@ pub(crate) enum Happening {
         connection: u64,
         call: u64,
         response: Box<MetaResponse>,
+    },
+    Compared {
+        connection: u64,
+        call: u64,
+        response: Box<protocol::call::Response>,
     },
     Pushed {
         connection: u64,
@@ -386,6 +393,12 @@ impl World {
                 self.log(|| format!("answer over {connection} to call {call}: {response:?}"));
                 self.act(connection, |actor, stage| actor.answered(call, *response, stage))
             }
+            Happening::Compared { connection, call, response } => {
+                self.act(connection, |actor, stage| match actor {
+                    Actor::Chunks(server) => server.compared(call, *response, stage),
+                    _ => Err("only stores compare histories".to_owned()),
+                })
+            }
             Happening::Pushed { connection, push } => {
                 self.act(connection, |actor, stage| actor.pushed(&push, stage))
             }
@@ -493,6 +506,9 @@ impl World {
                 self.counts.reinstatements +=
                     u64::from(matches!(request, protocol::call::Request::Reinstate(_)));
                 self.ask(actor, 0, Asked::Call(request.into()));
+            }
+            Wish::Compare(call, seen) => {
+                self.ask(actor, call, Asked::Call(protocol::call::Request::History(seen).into()))
             }
             Wish::Post(to, parcel, payload) => self.post(actor, to, parcel, payload),
             Wish::Disconnect => {
@@ -635,7 +651,7 @@ impl World {
 /// What an actor's certificate says.
 pub(crate) fn identity(actor: u32) -> PeerIdentity {
     let (role, id, name) = if actor >= DATA_SERVERS {
-        (CertificateRole::Data, actor - DATA_SERVERS, "data")
+        (CertificateRole::Data, (actor - DATA_SERVERS) % CLONES, "data")
     } else {
         (CertificateRole::Client, actor, "client")
     };

@@ -114,7 +114,7 @@ impl World {
         servers.try_for_each(|id| self.end_data_server(id, End::PowerLost))
     }
 
-    pub(super) fn with_data_server(
+    pub(crate) fn with_data_server(
         &mut self,
         id: u32,
         what: &str,
@@ -237,7 +237,7 @@ impl World {
     }
 
     /// What is not as it is in the end.
-    fn unrest_of_groups(&self) -> Option<String> {
+    pub(crate) fn unrest_of_groups(&self) -> Option<String> {
         let Some(map) = self.leaders_map() else { return Some("there is no leader".to_owned()) };
         let is_whole = |pg: &PgId, config: &PgConfig| {
             let position = |member: &Member| {
@@ -309,6 +309,24 @@ impl World {
         Ok(self.hidden_damage())
     }
 
+    /// All members of each group have the same objects. Groups with a write under way are left out.
+    pub(crate) fn compare_objects(&self) -> Result<(), String> {
+        for (pg, config) in &self.leaders_map().ok_or("there is no leader")?.pgs {
+            let contents = |groups: &Groups| {
+                let objects = groups.store.list(pg.to_u64(), None, usize::MAX).into_iter().flatten();
+                let digests = objects
+                    .map(|(key, _)| (key, groups.store.digest(key).ok().flatten().map(|one| one.content)));
+                (groups.replicas.get(pg).map(|replica| replica.position()), digests.collect::<Vec<_>>())
+            };
+            let copies: Vec<_> =
+                config.certain().filter_map(|member| self.groups_of(member.server)).map(contents).collect();
+            if copies.iter().any(|copy| copy.0 == copies[0].0 && *copy != copies[0]) {
+                return Err(format!("the copies of group {pg} differ: {copies:?}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Damage in any other object on the bad disk.
     fn hidden_damage(&self) -> Option<String> {
         let groups = self.groups_of(DataServerId(BAD))?;
@@ -349,7 +367,7 @@ impl World {
         })
     }
 
-    pub(super) fn leaders_map(&self) -> Option<&ClusterMap> {
+    pub(crate) fn leaders_map(&self) -> Option<&ClusterMap> {
         Some(self.servers[&self.leader()?].running.as_ref()?.core.machine().map())
     }
 

@@ -47,6 +47,8 @@ pub(super) struct Host {
     pub(super) session_timeout_ms: u64,
     pub(super) status: Rc<Status>,
     pub(super) owned: Rc<Owned>,
+    /// The mark beside its certificate, in a world with accidents.
+    pub(super) history: Option<Rc<protocol::history::Memory>>,
     counter: Rc<objects::Counter>,
     mounted: Option<Mounted>,
     /// Until then the daemon does not run.
@@ -75,6 +77,7 @@ impl Host {
             session_timeout_ms: env.pick(&[4_000, 10_000, 10_000]),
             status: Rc::new(Status::new(is_full, env.chance(300) && !is_library)),
             owned: Rc::default(),
+            history: None,
             counter: Rc::default(),
             mounted: None,
             frozen_until: 0,
@@ -92,6 +95,7 @@ impl Host {
                 mount,
                 clock: clock.clone(),
                 servers: self.servers.clone(),
+                history: self.history.clone(),
                 outbox: RefCell::default(),
                 grants: RefCell::default(),
                 commands,

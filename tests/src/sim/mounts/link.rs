@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fs_client::simulation::{self, LocalFuture};
+use protocol::history::Memory;
 use protocol::transport::{Lost, TransportError};
 use tokio::sync::{Notify, oneshot};
 
@@ -37,6 +38,7 @@ pub(super) struct Endpoint {
     pub(super) clock: Rc<Clock>,
     /// What the names of the metadata servers resolve to.
     pub(super) servers: Rc<RefCell<Vec<SocketAddr>>>,
+    pub(super) history: Option<Rc<Memory>>,
     pub(super) outbox: RefCell<Vec<Outbound>>,
     pub(super) grants: RefCell<Grants>,
     /// That of the machine's commands with sessions of their own; `None` if this is it.
@@ -46,6 +48,10 @@ pub(super) struct Endpoint {
 impl simulation::Network for Endpoint {
     fn resolved(&self) -> Vec<SocketAddr> {
         self.servers.borrow().clone()
+    }
+
+    fn history(&self) -> Option<&Memory> {
+        self.history.as_deref()
     }
 
     fn connect(

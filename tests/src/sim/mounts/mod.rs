@@ -9,10 +9,12 @@
 //! | `workloads`, `process`, `env` | what processes do; how their calls are recorded; what they share |
 //! | `operator` | quotas, the trash and evictions |
 //! | `snapshots` | processes that change a tree, and take, read, mirror and delete its snapshots |
+//! | `accidents` | their part in a world with restores and rollbacks |
 //! | `invariant` | what must hold |
 //! | `history`, `models`, `mtimes`, `waits`, `silence`, `claims`, `resizes`, `mappings` | the checks that look at more than one call |
 //! | `losses`, `journal`, `commits` | what a `cache=full` mount may lose: of shared files, of its private tree, in a healthy cluster |
 
+mod accidents;
 mod claims;
 mod commits;
 mod daemon;

@@ -61,7 +61,7 @@ pub(crate) struct Handshake {
 #[derive(Default)]
 pub(super) struct Routes {
     pub(super) links: BTreeMap<u64, Rc<Link>>,
-    last_number: u64,
+    pub(super) last_number: u64,
     /// Link and call of each request to a placement group. A sync of several groups has several.
     parts: BTreeMap<u64, (u64, u64)>,
 }

@@ -1,5 +1,7 @@
 //! A data server's machine, and its session with the metadata cluster: the counterpart of `data_server::driver::session`.
 
+mod history;
+
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -45,6 +47,8 @@ pub(crate) struct ChunkServer {
     id: DataServerId,
     /// Milliseconds that its clock counts in 1,000.
     rate: u64,
+    port: u16,
+    history: history::Step,
     pub(super) disk: SimDisk,
     earlier_disk: Option<SimDisk>,
     starts: Vec<u64>,
@@ -79,6 +83,8 @@ impl ChunkServer {
         Self {
             id: DataServerId(id),
             rate: rng.between(990, 1010),
+            port: FIRST_PORT + id as u16,
+            history: history::Step::Off,
             disk: SimDisk::new(rng.next()),
             earlier_disk: None,
             starts: Vec::new(),
@@ -213,9 +219,14 @@ impl ChunkServer {
             self.link.connect(stage);
             groups.proposals.clear();
             groups.needs_map = true;
-            MetaRequest::RegisterDataServer(registration(groups, self.is_clean, self.starts.clone()))
+            if self.history != history::Step::Off {
+                return self.compare(history::Step::Judging, stage);
+            }
+            registration(groups, self.port, self.is_clean, self.starts.clone())
         } else if !self.link.is_up || !self.link.waiting.is_empty() {
             return;
+        } else if self.history == history::Step::Due {
+            return self.compare(history::Step::Following, stage);
         } else if self.heartbeat_at <= stage.time {
             if stage.time < self.slow.0 {
                 stage
@@ -256,6 +267,7 @@ impl ChunkServer {
                 let timeout_ms = u64::from(timeout_ms);
                 (self.session, self.has_lost) = (Some(session), false);
                 self.heartbeat_at = stage.time + HEARTBEAT_MS;
+                self.history.note_session();
                 let sent = sent_at * self.rate / 1000;
                 self.promised =
                     Some((map_epoch, Tick(sent + timeout_ms * 9 / 10), Tick(sent + PRIMARY_LEASE_MS)));
@@ -288,17 +300,17 @@ pub(crate) fn data_server_at(address: SocketAddr) -> Option<u32> {
     address.port().checked_sub(FIRST_PORT).map(|id| DATA_SERVERS + u32::from(id))
 }
 
-fn registration(groups: &Groups, clean: bool, starts: Vec<u64>) -> DataServerRegistration {
+fn registration(groups: &Groups, port: u16, clean: bool, starts: Vec<u64>) -> MetaRequest {
     let me = groups.me;
-    DataServerRegistration {
+    MetaRequest::RegisterDataServer(DataServerRegistration {
         store: me.store,
         incarnation: me.incarnation,
         clean,
         starts,
-        address: SocketAddr::from(([127, 0, 0, 1], FIRST_PORT + me.server.0 as u16)),
+        address: SocketAddr::from(([127, 0, 0, 1], port)),
         host: format!("host{}", me.server),
         capacity: groups.store.space().capacity,
         timeout_ms: TIMEOUT_MS,
         positions: groups.replicas.iter().map(|(pg, replica)| (*pg, replica.holding())).collect(),
-    }
+    })
 }
