@@ -1,10 +1,11 @@
 //! Adds transactions to a stopped state as a leader would: those of a salvaged log, or those that begin a generation.
 
 use super::BackupError;
+use super::fork::Fork;
 use super::succession::Succession;
 use crate::disk_layer::{DiskLayer, StateFile};
 use crate::quorum::CheckpointJob;
-use crate::state::history::{Aftermath, History, Term};
+use crate::state::history::Aftermath;
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, StoreError, View, Writes};
 use crate::state::machine::Machine;
@@ -13,7 +14,7 @@ use crate::state::record::Inode;
 use bytes::Bytes;
 use protocol::map::Generation;
 use protocol::meta::BackupHead;
-use protocol::{DataServerId, InodeId, ObjectId, SessionId, Timestamp};
+use protocol::{DataServerId, InodeId, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use zab::Zxid;
@@ -22,8 +23,6 @@ use zab::Zxid;
 const FILES_AT_ONCE: usize = 256;
 /// Changes are written to the state file when they reach this many bytes.
 const CHECKPOINT_BYTES: usize = 8 << 20;
-/// So many chunks of a file meet every group.
-const CHUNKS_MAX: u64 = 1 << 22;
 
 /// Where checkpoints go.
 pub(super) trait Storage {
@@ -80,14 +79,12 @@ impl<S: Storage> Builder<S> {
         lost: &BTreeSet<DataServerId>,
         hosts: &BTreeSet<String>,
     ) -> Result<Built, BackupError> {
-        let (history, map, now) = (History::load(&self.machine.committed())?, self.machine.map(), self.now);
-        let fork = history.fork(history.mark(map.generation, backup.revision.0));
-        let since_fork =
-            map.data_servers.values().filter(|info| fork.is_some_and(|fork| info.session.0 >= fork.session));
+        let (map, now) = (self.machine.map().clone(), self.now);
+        let fork = Fork::find(&self.machine.committed(), &map)?;
         let aftermath = Aftermath {
             awaited: succession.awaited.clone(),
             revoked: succession.revoked.clone(),
-            rolled_back: since_fork.map(|info| info.store).collect(),
+            rolled_back: fork.rolled_back.clone(),
         };
         let raise = |number| succession.raise(number, backup, now);
         let generation =
@@ -96,7 +93,7 @@ impl<S: Storage> Builder<S> {
         if !hosts.is_empty() {
             self.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
         }
-        let (sessions, files) = (self.end_sessions()?, self.cut_files(fork, &aftermath)?);
+        let (sessions, files) = (self.end_sessions()?, self.cut_files(|file| fork.foreign_from(&map, file))?);
         self.checkpoint()?;
         Ok(Built { zxid: self.zxid, revision: self.machine.progress().revision, generation, sessions, files })
     }
@@ -152,7 +149,7 @@ impl<S: Storage> Builder<S> {
         Ok(ended)
     }
 
-    fn cut_files(&mut self, fork: Option<Term>, aftermath: &Aftermath) -> Result<u64, BackupError> {
+    fn cut_files(&mut self, foreign_from: impl Fn(&Inode) -> Option<u64>) -> Result<u64, BackupError> {
         let (mut from, mut files) = (0, 0);
         loop {
             let inodes = self.numbers(key::INODE, from, FILES_AT_ONCE)?;
@@ -161,9 +158,7 @@ impl<S: Storage> Builder<S> {
             let mut cuts = Vec::new();
             for id in inodes.into_iter().map(InodeId) {
                 let found: Option<Inode> = load(&self.machine.committed(), &key::inode(id))?;
-                let Some(inode) = found.filter(|inode| inode.chunked) else { continue };
-                let is_reused = fork.is_some_and(|fork| id.0 >= fork.inode);
-                cuts.push((id, is_reused.then(|| self.foreign_from(&inode, aftermath)).flatten()));
+                cuts.extend(found.filter(|inode| inode.chunked).map(|inode| (id, foreign_from(&inode))));
             }
             if cuts.is_empty() {
                 continue;
@@ -176,16 +171,5 @@ impl<S: Storage> Builder<S> {
                 })
             })?;
         }
-    }
-
-    /// The offset of a file's first chunk in a group that still has the data of the lost history.
-    fn foreign_from(&self, file: &Inode, aftermath: &Aftermath) -> Option<u64> {
-        let (map, chunk_size) = (self.machine.map(), u64::from(file.chunk_size));
-        let is_foreign = |chunk: &u64| {
-            let object = ObjectId { pool: file.pool, inode: file.attr.inode, chunk: *chunk as u32 };
-            !map.locate(object).is_some_and(|(_, group)| aftermath.has_gone_on(group))
-        };
-        let end = file.open_end().map_or(file.attr.size, |_| file.reach);
-        (0..end.div_ceil(chunk_size).min(CHUNKS_MAX)).find(is_foreign).map(|chunk| chunk * chunk_size)
     }
 }

@@ -12,6 +12,7 @@
 //! everything that was answered before the backup was asked for. `docs/internals/FORMATS.md` draws the file.
 
 mod builder;
+mod fork;
 pub mod format;
 pub mod inventory;
 pub mod restore;

@@ -86,7 +86,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         session: SessionId,
     ) -> Flow {
         let server = self.data_server(client);
-        self.confirm_history()?;
         self.bind(client, session);
         // Again, as groups may have been made meanwhile.
         self.note_positions(server, said);

@@ -5,10 +5,10 @@
 use super::key::{self, Key};
 use super::layers::{StoreError, View};
 use super::prep::load;
-use protocol::StoreUuid;
 use protocol::history::Mark;
 use protocol::map::{Generation, PgConfig};
 use protocol::text::escape;
+use protocol::{DataServerId, StoreUuid};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -19,6 +19,7 @@ const TERMS_MAX: usize = 256;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Witness {
     pub(crate) certificate: String,
+    pub(crate) server: Option<DataServerId>,
     pub(crate) mark: Mark,
 }
 
@@ -44,22 +45,19 @@ impl Witness {
 }
 
 /// One leadership, and the first numbers that it gave out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Term {
     pub(crate) revision: u64,
     /// From the leader's clock, and greater than that of the term before.
     pub(crate) id: u64,
     pub(crate) inode: u64,
-    pub(crate) session: u64,
 }
 
 /// One row of the system table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {
     /// Oldest first.
-    terms: Vec<Term>,
-    /// The first term since a store has last accepted a leader.
-    pub(crate) unconfirmed: Option<Term>,
+    pub(crate) terms: Vec<Term>,
     /// With one, no leader serves until a restore.
     pub(crate) witness: Option<Witness>,
 }
@@ -78,7 +76,6 @@ impl History {
             assert!(last.revision < term.revision, "revisions rise");
             term.id = term.id.max(last.id + 1 + term.id % (1 << 30));
         }
-        self.unconfirmed.get_or_insert(term);
         self.terms.push(term);
         self.terms.drain(..self.terms.len().saturating_sub(TERMS_MAX));
     }
@@ -87,14 +84,6 @@ impl History {
     fn term_at(&self, revision: u64) -> Option<u64> {
         let found = self.terms.iter().rfind(|term| term.revision <= revision);
         found.map(|term| term.id).or((self.terms.len() < TERMS_MAX).then_some(0))
-    }
-
-    /// The first term that may have reused the numbers of the witness's history. It is never one that the two share and that a
-    /// store has served.
-    pub(crate) fn fork(&self, own: Mark) -> Option<Term> {
-        let seen = self.witness.as_ref()?.mark;
-        let is_later = |term: &&Term| seen.restored_at == own.restored_at && seen.term < term.id;
-        self.terms.iter().find(is_later).copied().into_iter().chain(self.unconfirmed).min()
     }
 
     /// The mark of the state that has this row.
@@ -115,6 +104,11 @@ impl History {
     }
 }
 
+/// The row with a revision of the last term in which a data server's store has accepted the leader.
+pub(crate) fn acceptance_key(server: DataServerId) -> Key {
+    key::system(&format!("accepted_{server}"))
+}
+
 /// What the last restore has left to the leader. One row of the system table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Aftermath {
@@ -122,7 +116,7 @@ pub(crate) struct Aftermath {
     pub(crate) awaited: BTreeSet<String>,
     /// The certificates of the machines that were called lost.
     pub(crate) revoked: BTreeSet<String>,
-    /// The stores that were rolled back with the metadata, and have served it since.
+    /// The stores that were rolled back with the metadata.
     pub(crate) rolled_back: BTreeSet<StoreUuid>,
 }
 

@@ -284,6 +284,7 @@ impl Step<'_> {
         {
             config.primary = Some(holder.server);
             config.interrupt(holding(&holder).unwrap_or_default().at);
+            config.learners.retain(|learner| learner.server != holder.server);
             members.push(holder);
         } else if let Some(best) = Holding::best(
             &held,

@@ -1,7 +1,7 @@
 //! A new primary: finds the longest log, brings every certain member to its end, activates.
 
 use bytes::Bytes;
-use protocol::map::Member;
+use protocol::map::{Member, RESTORE_RAISES};
 use protocol::replication::{Fill, LogEntry, LogOp, Position, StreamBody, Unit};
 use protocol::{DataServerId, mutant};
 use std::collections::BTreeSet;
@@ -273,9 +273,19 @@ enum BroughtUp {
     Damaged,
 }
 
+/// A learner's copy from before a restore may be of a history that was rolled back, and has used the same positions.
+fn may_be_foreign(g: &Group, peer: &Peer, status: &PeerStatus) -> bool {
+    let written = status.head.version;
+    peer.role == PeerRole::Learner && written > 0 && written.saturating_add(RESTORE_RAISES) <= g.version()
+}
+
 /// Brings a member that answered to the end of the log, by operations if few are missing, else by objects.
 fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
     let Some(status) = peer.status.clone() else { return BroughtUp::OnItsWay };
+    if may_be_foreign(g, peer, &status) {
+        start_fill(g, cx, peer, status);
+        return BroughtUp::OnItsWay;
+    }
     let log = &g.copy.log;
     let whole = status.fill.is_none() || mutant!("half-filled-member-is-whole");
     let prefix = whole && log.contains(status.head);
@@ -350,7 +360,7 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
         let stray = status.stray.iter().copied();
         log.units_after(common.sequence).chain(stray).any(|unit| unit == Unit::Group)
     };
-    let common = common.filter(|common| !splits(common));
+    let common = common.filter(|common| !splits(common) && !may_be_foreign(g, peer, &status));
     let had = status.fill.as_ref().map(|fill| fill.base);
     let (cursor, missing, base) = match common {
         Some(common) => {

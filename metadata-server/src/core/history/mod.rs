@@ -1,8 +1,8 @@
 //! The leader's part in [histories](protocol::history): it records its term, judges marks, and completes a restore.
 //!
 //! Invariant: once a known store has shown metadata that the leader lacks, or an administrator a newer generation,
-//! the leader is *outdated*. It then
-//! has no sessions and proposes nothing. A client's mark keeps only that client away, so that no client can stop a cluster.
+//! the leader is *outdated*. It then has no sessions, and records nothing but acceptances.
+//! A client's mark keeps only that client away, so that no client can stop a cluster.
 
 mod clones;
 
@@ -25,8 +25,8 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 pub(super) struct Lineage {
     has_term: bool,
-    /// A store has accepted this leader.
-    is_confirmed: bool,
+    /// The data servers whose acceptance of this leader is recorded.
+    accepted_by: BTreeSet<DataServerId>,
     /// Why this leader is outdated.
     outdated: Option<String>,
     /// The newest mark of a server or an administrator.
@@ -45,7 +45,7 @@ impl Lineage {
 }
 
 impl<D: Disk, T> Core<D, T> {
-    /// Has each leadership of this server recorded, which takes two transactions. Without that, a rollback shows only while the
+    /// Has each leadership of this server recorded, and each store's acceptance of it. Without that, a rollback shows only while the
     /// revision is lower.
     pub fn record_terms(&mut self) {
         self.records_terms = true;
@@ -108,11 +108,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && self.core.machine.cluster_version() >= ACCIDENTS
         {
             let term = self.now.wall.seconds.cast_unsigned() << 30 | u64::from(self.now.wall.nanoseconds);
-            let is_confirmed = self.core.leader.lineage.is_confirmed;
-            let (_, proposed) = self.propose(|prep| {
-                prep.begin_term(term)
-                    .and_then(|()| if is_confirmed { prep.confirm_history() } else { Ok(()) })
-            });
+            let (_, proposed) = self.propose(|prep| prep.begin_term(term));
             self.core.leader.lineage.has_term = proposed.is_ok();
         }
     }
@@ -145,9 +141,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let found = self.core.history();
         let ((history, own), mut standing) = (self.core.stored(found)?, Standing::default());
         let peer = self.core.clients.get(&client).ok_or(MetaError::NotAttached)?.peer.clone();
-        let witness = Witness { certificate: peer.name.clone(), mark: seen };
+        let server = (peer.role == Role::Data).then_some(DataServerId(peer.id));
+        let witness = Witness { certificate: peer.name.clone(), server, mark: seen };
         let is_member = self.core.machine.map().data_servers.contains_key(&DataServerId(peer.id));
+        if is_member {
+            self.record_term();
+        }
         match peer.role {
+            Role::Data if history.covers(own, seen) => self.record_acceptance(DataServerId(peer.id)),
             _ if history.covers(own, seen) => {}
             // Its registration is refused if it has data: these servers may have started with empty directories.
             Role::Data if !is_member && own.generation == 0 => {}
@@ -175,14 +176,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Ok(standing)
     }
 
-    /// A store registers, so it has accepted this leader.
-    pub(super) fn confirm_history(&mut self) -> Result<(), MetaError> {
-        let lineage = &self.core.leader.lineage;
-        if lineage.has_term && !lineage.is_confirmed && lineage.outdated.is_none() {
-            self.propose(|prep| prep.confirm_history()).1?;
+    /// A store has nothing that this leader lacks. It asks every second, so a failure is tried again.
+    fn record_acceptance(&mut self, server: DataServerId) {
+        let lineage = &mut self.core.leader.lineage;
+        if (lineage.has_term || lineage.outdated.is_some()) && !lineage.accepted_by.contains(&server) {
+            let outdated = lineage.outdated.take();
+            let (_, recorded) = self.propose(|prep| prep.record_acceptance(server));
+            self.core.leader.lineage.outdated = outdated;
+            self.core.leader.lineage.accepted_by.extend(recorded.map(|()| server));
         }
-        self.core.leader.lineage.is_confirmed = true;
-        Ok(())
     }
 
     fn become_outdated(&mut self, witness: Witness, own: Mark) -> Result<(), MetaError> {

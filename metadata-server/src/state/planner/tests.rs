@@ -245,8 +245,14 @@ fn after_a_restored_backup_the_server_that_holds_most_leads_wherever_the_group_w
         let (map, crush, positions) = (&world.map, &world.crush, &world.positions);
         let outlived = &BTreeSet::new();
         let updates = plan(&PlanInput { map, crush, positions, outlived, start_small }).groups;
-        updates.into_iter().find(|update| update.pg == pg).and_then(|update| update.config.primary)
+        let config = updates.into_iter().find(|update| update.pg == pg)?.config;
+        assert!(config.learners.iter().all(|learner| config.in_sync_member(learner.server).is_none()));
+        config.primary
     };
+    let learner = Member { server: other, uncertain: false, ..world.map.pgs[&pg].in_sync[0] };
+    let learner = Member { store: world.map.data_servers[&other].store, ..learner };
+    world.map.data_servers.get_mut(&members[0]).expect("known").reweight = 0;
+    world.map.pgs.get_mut(&pg).expect("the group").learners.push(learner);
     assert_eq!(look(&world, false), None, "others may not have said what they hold");
     world.down(other.0);
     assert_eq!(look(&world, true), None, "one that is in is missing");

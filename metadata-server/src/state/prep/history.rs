@@ -2,9 +2,10 @@
 
 use super::version::cluster_version;
 use super::{Prep, Result};
-use crate::state::history::{Aftermath, History, Term, Witness};
+use crate::state::history::{Aftermath, History, Term, Witness, acceptance_key};
 use crate::state::key::Key;
 use crate::state::record::encode;
+use protocol::DataServerId;
 use protocol::version::ACCIDENTS;
 use serde::Serialize;
 
@@ -19,21 +20,13 @@ impl Prep<'_> {
 
     pub(crate) fn begin_term(&mut self, id: u64) -> Result<()> {
         let mut history = History::load(&self.draft)?;
-        let next = self.counters()?;
-        history.add_term(Term {
-            revision: self.revision,
-            id,
-            inode: next.next_inode,
-            session: next.next_session,
-        });
+        history.add_term(Term { revision: self.revision, id, inode: self.counters()?.next_inode });
         self.put_if_upgraded(History::key(), &history)
     }
 
-    /// A store has accepted this leader.
-    pub(crate) fn confirm_history(&mut self) -> Result<()> {
-        let mut history = History::load(&self.draft)?;
-        history.unconfirmed = None;
-        self.put_if_upgraded(History::key(), &history)
+    pub(crate) fn record_acceptance(&mut self, server: DataServerId) -> Result<()> {
+        let revision = self.revision;
+        self.put_if_upgraded(acceptance_key(server), &revision)
     }
 
     pub(crate) fn record_witness(&mut self, witness: Witness) -> Result<()> {

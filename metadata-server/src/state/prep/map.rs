@@ -235,6 +235,7 @@ impl Prep<'_> {
         self.draft.delete(key::map_auto_out(server));
         self.draft.delete(key::map_class(server));
         self.draft.delete(key::map_start(server));
+        self.draft.delete(crate::state::history::acceptance_key(server));
         self.draft.put(key::map_removed(server, info.store), bytes::Bytes::new());
         self.place_server(server, None, false)?;
         self.rebuild_crush()
