@@ -25,6 +25,12 @@ pub(crate) struct Problem {
     cure: Option<&'static str>,
 }
 
+/// Parts of an outdated leader's warning, and of others that mean waiting or failing calls.
+const OUTDATED: [&str; 2] = ["the metadata was rolled back", "from before a restore"];
+const GRAVE: [&str; 3] = [" is full (", "placement groups wait for", "placement groups have moved"];
+const DISSENTER: &str =
+    "It may have the newest metadata: run 'zabfs machine restore --survivor' on its machine.";
+
 impl Problem {
     /// Nothing is known of the cluster.
     pub(crate) fn unreachable(why: &str) -> Self {
@@ -73,18 +79,15 @@ pub(crate) fn hosts_in(map: &ClusterMap) -> Hosts {
 /// Errors first, and of those the causes before their consequences.
 pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
     let mut known = explanations(status, hosts);
+    let is_outdated =
+        status.warnings.iter().any(|warning| OUTDATED.iter().any(|text| warning.contains(text)));
     let explain = |text: String| {
         let (severity, detail) = known.remove(&text).unwrap_or((Severity::Warning, String::new()));
+        let is_grave = OUTDATED.iter().chain(&GRAVE).any(|grave| text.contains(grave));
         Problem {
-            severity: if [" is full (", "was rolled back", "from before a restore"]
-                .iter()
-                .any(|grave| text.contains(grave))
-            {
-                Severity::Error
-            } else {
-                severity
-            },
-            cure: cure(&text),
+            severity: if is_grave { Severity::Error } else { severity },
+            // Intact disks refuse an outdated leader, and need no cure of their own.
+            cure: if is_outdated { text.ends_with("looking").then_some(DISSENTER) } else { cure(&text) },
             text,
             detail,
         }
@@ -108,10 +111,12 @@ fn cure(problem: &str) -> Option<&'static str> {
         () if is("metadata server", "unreachable") => {
             "Start its machine. If that is lost, run 'zabfs join TOKEN --replace NAME' on a new one."
         }
+        () if problem.contains("placement groups are uncertain") => {
+            "Start the data servers that are down. For disks that are gone, see 'zabfs data lost' and 'zabfs data salvage'."
+        }
         () if problem.contains("placement groups are")
             && (problem.contains("undersized")
                 || problem.contains("are down")
-                || problem.contains("are uncertain")
                 || problem.ends_with("active+degraded")) =>
         {
             "Start the data servers that are down, or join another machine."

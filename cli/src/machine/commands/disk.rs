@@ -234,6 +234,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
         let state = match known.map(|server| (server.up, server.in_cluster, server.failure.is_some())) {
             _ if !disk.is_present() => "missing",
             None => "unknown",
+            Some(_) if known.is_some_and(|server| server.address.ip() != disk.listen.ip()) => "unknown",
             Some((true, true, _)) => "up",
             Some((true, false, _)) => "out",
             Some((false, _, true)) => "failed",

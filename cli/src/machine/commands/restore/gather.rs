@@ -71,7 +71,7 @@ pub(super) async fn run(machine: &Machine, mut absent: BTreeSet<String>) -> anyh
     }
     anyhow::ensure!(
         !absent.is_empty() || waiting(&status) == 0,
-        "{} placement groups have no copy on the disks that run; see 'zabfs disk add --take-back' and 'zabfs data salvage'",
+        "{} placement groups have no copy on the disks that run; start or mount the other disks, and see 'zabfs status', 'zabfs disk add' and 'zabfs data salvage'",
         waiting(&status)
     );
     Ok(None)

@@ -5,11 +5,11 @@ mod gather;
 mod new_system;
 mod plan;
 mod source;
+mod survey;
 
 use super::DryRun;
 use super::address::point_to;
 use crate::address::Seeds;
-use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ServerEntry;
 use crate::machine::backups::Shelf;
@@ -22,24 +22,18 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::{ArgGroup, Args};
 use follower::{begin_following, certify};
 pub(in crate::machine) use follower::{follow, recertify, set_aside};
-use fs_client::meta::status::ask_leader;
-use futures_util::future::join_all;
 use metadata_server::backup::restore::Restore;
 pub(in crate::machine) use plan::Restoring;
-use plan::{Directory, Running, Step};
+use plan::{Directory, Step};
 use protocol::history::Mark;
 use protocol::identity::Role;
-use protocol::meta::{MetaReply, MetaRequest};
 use protocol::text::escape_path;
-use protocol::transport::{Host, Rejection};
+use protocol::transport::Host;
 use source::Backup;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
-/// For a metadata server that may be gone.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Numbers of metadata servers that may have been given out since the backup.
 const IDS_SINCE_BACKUP: u32 = 100;
 /// How many replaced metadata servers are told of the restore.
@@ -67,8 +61,9 @@ pub(crate) struct RestoreCommand {
     /// Machines that are lost for good, with their disks, separated by commas: nothing waits for them, and they are revoked
     #[arg(long, value_name = "MACHINES", value_delimiter = ',', conflicts_with_all = ["follow", "cancel"])]
     lost: Vec<String>,
-    /// Restore a backup although the cluster works, or on a new system without any of its disks
-    #[arg(long, conflicts_with_all = ["follow", "cancel", "survivor"])]
+    /// Restore a backup although the cluster works, or on a new system without any of its disks. With --follow, give up
+    /// newer metadata
+    #[arg(long, conflicts_with_all = ["cancel", "survivor"])]
     force: bool,
     #[command(flatten)]
     dry: DryRun,
@@ -103,7 +98,10 @@ impl RestoreCommand {
             return Ok(());
         }
         match self.follow.take() {
-            Some(host) => begin_following(&mut machine, host),
+            Some(host) => {
+                self.check_follower(&machine)?;
+                begin_following(&mut machine, host)
+            }
             None => self.restore(&mut machine),
         }
     }
@@ -166,37 +164,21 @@ impl RestoreCommand {
 
     /// Returns the newest mark that a leader knows of.
     async fn check_alone(&self, client: &ClientArguments, own: Option<&Server>) -> anyhow::Result<Mark> {
-        let admin = Admin::new(client)?;
-        let addresses: BTreeSet<_> =
-            admin.metadata_addresses().iter().copied().chain(own.map(|own| own.listen)).collect();
-        let ask = async |address| match ask_leader(
-            &admin.endpoint,
-            &[address],
-            &MetaRequest::Status,
-            PROBE_TIMEOUT,
-        )
-        .await
-        {
-            Ok(MetaReply::Status(status)) => Some((
-                status,
-                history::compare(&admin.endpoint, address, admin.endpoint.identity().history().get())
-                    .await
-                    .unwrap_or_default(),
-            )),
-            _ => None,
-        };
-        let (mut running, mut newest) = (Running::default(), Mark::default());
-        for (status, standing) in join_all(addresses.into_iter().map(ask)).await.into_iter().flatten() {
-            running.servers.push((status.answered_by.0, status.revision.0));
-            running.works |= status.leader == Some(status.answered_by) && standing.objection.is_none();
-            running.is_disputed |= standing.is_disputed;
-            newest = newest.max(standing.newest);
-        }
-        running.has_revoked = matches!(admin.endpoint.take_rejection(), Some(Rejection::Revoked { .. }));
+        let (running, newest) = survey::run(client, own).await?;
         running
             .admit(own.map(|own| own.id), self.survivor, self.force)
             .map(|()| newest)
             .map_err(|why| anyhow!(why))
+    }
+
+    fn check_follower(&self, machine: &Machine) -> anyhow::Result<()> {
+        let Some(own) = machine.metadata.as_ref().filter(|_| !self.force) else { return Ok(()) };
+        let (running, _) =
+            runtime::block_on_local(survey::run(&machine.client(), Some(own))).unwrap_or_default();
+        if let Some(warning) = running.admit_follower(own.id).map_err(|why| anyhow!(why))? {
+            eprintln!("zabfs: warning: {warning}");
+        }
+        Ok(())
     }
 
     /// Writes the metadata server's directory and this machine's files.

@@ -56,11 +56,33 @@ pub(super) struct Running {
     pub(super) works: bool,
     /// Any process has. That allows only a restore which discards nothing.
     pub(super) is_disputed: bool,
+    /// One leads, and objects to its own use.
+    pub(super) is_outdated: bool,
+    /// Those that know no leader.
+    pub(super) leaderless: Vec<u32>,
     /// One refuses this machine as revoked.
     pub(super) has_revoked: bool,
 }
 
 impl Running {
+    /// A server refuses a leader that lacks what it has committed. Returns a warning.
+    pub(super) fn admit_follower(&self, own: u32) -> Result<Option<String>, String> {
+        let advice = |id| {
+            format!(
+                "metadata server {id} may have newer metadata than the others; run 'zabfs machine restore --survivor' on its machine"
+            )
+        };
+        let newest = self.servers.iter().max_by_key(|(_, revision)| *revision);
+        let is_ahead =
+            |(_, most): &&(u32, u64)| !self.works && self.servers.iter().any(|(_, revision)| revision < most);
+        match self.leaderless.first().filter(|_| self.is_outdated) {
+            Some(id) if *id == own => {
+                Err(format!("{}, which is this one, or give that up with --force", advice(id)))
+            }
+            dissenter => Ok(dissenter.or(newest.filter(is_ahead).map(|(id, _)| id)).map(advice)),
+        }
+    }
+
     /// Two quorums of one cluster must never run at once.
     pub(super) fn admit(&self, own: Option<u32>, is_survivor: bool, is_forced: bool) -> Result<(), String> {
         let positions: Vec<_> = self
@@ -88,6 +110,24 @@ impl Running {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_server_with_newer_metadata_is_named_and_does_not_follow() {
+        let mut running = Running {
+            servers: vec![(1, 5), (2, 9)],
+            is_outdated: true,
+            leaderless: vec![2],
+            ..Running::default()
+        };
+        let names_it = |running: &Running, own| {
+            running.admit_follower(own).is_ok_and(|said| said.is_some_and(|said| said.contains("server 2")))
+        };
+        assert!(running.admit_follower(2).is_err() && names_it(&running, 1));
+        running.is_outdated = false;
+        assert!(names_it(&running, 2));
+        running.works = true;
+        assert_eq!(running.admit_follower(2), Ok(None));
+    }
 
     #[test]
     fn the_same_command_goes_on_after_each_step_and_never_restores_twice() {
