@@ -292,5 +292,5 @@ fn a_view_takes_a_new_mode_beside_an_untaken_size() {
 #[test]
 fn accidents_show_no_foreign_bytes_and_their_cures_work() {
     let (total, _) = Kind { run: sim::run_with_accidents, flag: " --accidents", ..CONTENTS }.total(0..6);
-    assert_eq!(total.accidents.len(), 7, "{:?}", total.accidents);
+    assert_eq!(total.accidents.len(), 8, "{:?}", total.accidents);
 }

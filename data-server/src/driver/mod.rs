@@ -211,14 +211,10 @@ impl Driver {
         Ok((Rc::new(driver), wishes))
     }
 
-    /// Where every group stands, for the registration.
+    /// Where every group stands, for a leader that knows no tombstones.
     pub fn positions(&self) -> Vec<(PgId, Holding)> {
         let groups = self.groups.borrow();
-        groups
-            .iter()
-            .filter(|(_, replica)| !replica.is_blank_learner())
-            .map(|(pg, replica)| (*pg, replica.holding()))
-            .collect()
+        groups.iter().map(|(pg, replica)| (*pg, replica.holding())).collect()
     }
 
     /// For the heartbeat.

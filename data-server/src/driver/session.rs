@@ -2,9 +2,9 @@
 
 use super::leader_search::successor;
 use super::outage::Outage;
-use super::{Driver, Ending, Proposal, history, now, reinstatements};
+use super::{Access, Driver, Ending, Proposal, history, now, reinstatements};
 use crate::config::DataServerConfig;
-use crate::pg::Tick;
+use crate::pg::{Tick, holdings};
 use crate::store::{Op, Store, StoreError};
 use bytes::Bytes;
 use protocol::call::{self, Call, Response};
@@ -215,6 +215,10 @@ impl Session {
         if let Some(calls) = &calls {
             compare_history(calls, history::read(&driver.store).map_err(|error| error.to_string())?).await?;
         }
+        let positions = match calls {
+            Some(_) => holdings(driver.groups.borrow().values(), &mut Access::new(&driver.store)),
+            None => Ok(driver.positions()),
+        };
         let request = MetaRequest::RegisterDataServer(DataServerRegistration {
             store: driver.me.store,
             incarnation: driver.me.incarnation,
@@ -224,7 +228,7 @@ impl Session {
             host: self.config.host.clone(),
             capacity: driver.store.space().capacity,
             timeout_ms: self.config.session_timeout_ms,
-            positions: driver.positions(),
+            positions: positions.map_err(|error| error.to_string())?,
         });
         // Wishes that nobody took may be outdated by now; primaries that still have one say so again.
         while proposals.try_recv().is_ok() {}

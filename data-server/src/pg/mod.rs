@@ -32,6 +32,7 @@ mod copy;
 mod fences;
 mod footprint;
 mod group;
+mod holdings;
 mod log;
 mod lost;
 mod member;
@@ -62,6 +63,7 @@ use protocol::{DataServerId, PgId, mutant};
 pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
 pub use fences::Fences;
+pub use holdings::holdings;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};
 pub(crate) use upcoming::Upcoming;
 
@@ -213,12 +215,6 @@ impl Replica {
     /// For the registration of its server.
     pub fn holding(&self) -> Holding {
         Holding { at: self.position(), is_complete: self.group.copy.fill.is_none() }
-    }
-
-    /// Whether it is to become a member and has nothing yet. That says nothing of the group's contents.
-    pub(crate) fn is_blank_learner(&self) -> bool {
-        self.position() == Default::default()
-            && self.group.config().learners.iter().any(|member| self.group.me.is(member))
     }
 
     /// What could be salvaged here, unless this server is an in-sync member. A copy from before a split cannot lead.
@@ -633,7 +629,7 @@ impl Replica {
             return;
         }
         if self.group.copy.exists()
-            && let Err(error) = self.group.copy.remove(cx)
+            && let Err(error) = self.group.copy.remove(cx, !self.orphaned)
         {
             return self.group.note("removing a group that others hold", error);
         }

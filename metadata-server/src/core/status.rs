@@ -4,6 +4,7 @@ use super::data_server::EMPTIED;
 use super::{Turn, room};
 use crate::state::layers::Disk;
 use crate::state::prep::pool::{failure_domain, rule_name};
+use crate::state::prep::stand_in::{awaits_newer_copy, stands_in_for};
 use crate::state::prep::{DEFAULT_POOL, load};
 use crate::state::record::{Inode, SessionKind};
 use crate::state::{key, planner};
@@ -226,20 +227,31 @@ impl<D: Disk, T> Turn<'_, D, T> {
         });
         let running = |id: &DataServerId| map.data_servers.get(id).filter(|info| info.up);
         let members = map.pgs.values().flat_map(|config| &config.in_sync);
-        let replaced = members.filter(|m| running(&m.server).is_some_and(|info| info.store != m.store));
-        let replaced: BTreeSet<DataServerId> = replaced.map(|m| m.server).collect();
+        let replaced = members.filter_map(|m| {
+            let store = running(&m.server).map(|info| info.store).filter(|store| *store != m.store)?;
+            Some((m.server, (stands_in_for(m, store), awaits_newer_copy(m, store))))
+        });
+        let replaced: BTreeMap<DataServerId, (bool, bool)> = replaced.collect();
         let waits =
             core.leader.led_groups(map).filter_map(|(primary, _, report)| Some((primary, report.waits_for?)));
         let waits: BTreeSet<_> =
-            waits.filter(|(_, member)| running(member).is_some() && !replaced.contains(member)).collect();
+            waits.filter(|(_, member)| running(member).is_some() && !replaced.contains_key(member)).collect();
         let cut_off = waits.iter().take(CUT_OFF_SAID_MAX).map(|(primary, member)| {
             format!("writes wait, as data server {member} runs and does not answer data server {primary}: check the network between them")
         });
-        let replaced = replaced.iter().map(|id| {
-            format!(
+        let replaced = replaced.iter().map(|(id, stand_in)| match stand_in {
+            (false, _) => format!(
                 "placement groups wait for the store that data server {id} had before it began anew: put that back, or give it \
                  up with 'zabfs data lost {id}'"
-            )
+            ),
+            (true, true) => format!(
+                "the disk of data server {id} was rolled back, and placement groups wait for what it had: put the newer disk \
+                 back, or start all data servers and run 'zabfs data lost {id}' and 'zabfs data salvage'"
+            ),
+            (true, false) => format!(
+                "placement groups have moved from data server {id} to a disk that the restored metadata does not know: start \
+                 or mount that, and run 'zabfs disk add' for it; or give them up with 'zabfs data lost {id}'"
+            ),
         });
         crowded.chain(cut_off).chain(replaced).collect()
     }

@@ -13,7 +13,8 @@
 //!    ([`Holding::best`]).
 //! 4. After a restored backup the members may be those of long ago. Nobody becomes primary before every server that is in
 //!    is back, or was taken out; members that were removed since, or lost their stores, do not count. If one that is no member
-//!    holds more than all members, the group moved there after the backup, and that one is taken.
+//!    holds more than all members, the group moved there after the backup, and that one is taken. If it has moved to a
+//!    store that is absent, it [waits](super::prep::stand_in).
 //! 5. A server that CRUSH wants and that is no member becomes a learner, whatever it holds.
 //! 6. A member that CRUSH does not want goes only after everybody whom it wants is in sync, and only if these are
 //!    as many as the pool wants replicas: a copy that has no successor is not given up.
@@ -25,6 +26,7 @@
 
 use super::balance::{OverrideUpdate, Placements, Targets, orphans, weights};
 use super::prep::PgUpdate;
+use super::prep::stand_in::{awaits_newer_copy, stands_in_for, vacate};
 use crush::CrushMap;
 use protocol::map::{ClusterMap, Member, PgConfig, Pool};
 use protocol::replication::{Holding, Position};
@@ -262,10 +264,15 @@ impl Step<'_> {
             let mut said = self.input.positions.range((server, first)..);
             said.next().is_some_and(|((other, _), _)| *other == server).then(Holding::default)
         };
-        let holding =
-            |m: &Member| self.input.positions.get(&(m.server, self.pg)).copied().or_else(|| spoke(m.server));
+        let holding = |m: &Member| self.holding(m.server).or_else(|| spoke(m.server));
         let mut members = config.in_sync.clone();
         members.retain(|m| !self.has_left(m));
+        let is_older_copy = |m: &Member| {
+            self.input.map.data_servers.get(&m.server).is_some_and(|info| awaits_newer_copy(m, info.store))
+        };
+        if config.in_sync.iter().any(is_older_copy) {
+            return;
+        }
         let most = members.iter().filter_map(holding).max().unwrap_or_default().at;
         let is_restored = most.version < self.input.map.generation.revision;
         if !is_restored {
@@ -286,6 +293,8 @@ impl Step<'_> {
             config.interrupt(holding(&holder).unwrap_or_default().at);
             config.learners.retain(|learner| learner.server != holder.server);
             members.push(holder);
+        } else if is_restored && most == Position::default() && self.vacate_handed_over(config) {
+            return;
         } else if let Some(best) = Holding::best(
             &held,
             self.pool.size as usize,
@@ -307,6 +316,26 @@ impl Step<'_> {
         info.is_none_or(|info| info.up && info.store != member.store)
     }
 
+    fn holding(&self, server: DataServerId) -> Option<Holding> {
+        let said = self.input.positions.get(&(server, self.pg))?;
+        Some(if *said == Holding::HANDED_OVER { Holding::default() } else { *said })
+    }
+
+    /// Rule 4: a group is not empty if a member has left its data to others. Returns whether one has.
+    fn vacate_handed_over(&self, config: &mut PgConfig) -> bool {
+        let has_handed_over = |m: &Member| {
+            let is_stand_in = self.member(m.server).is_some_and(|now| stands_in_for(m, now.store));
+            is_stand_in || self.input.positions.get(&(m.server, self.pg)) == Some(&Holding::HANDED_OVER)
+        };
+        let has_moved = config.in_sync.iter().any(has_handed_over);
+        for index in 0..config.in_sync.len() {
+            if has_moved && self.alive(&config.in_sync[index]) {
+                vacate(config, index, 0);
+            }
+        }
+        has_moved
+    }
+
     /// Rule 4: whoever may hold more than the members had time to say so.
     fn may_all_be_here(&self) -> bool {
         self.input.start_small
@@ -316,7 +345,7 @@ impl Step<'_> {
     /// Rule 4: the server that is no member and holds more than all of them, of a group that was not written to since a
     /// backup was restored.
     fn moved_to(&self, members: &[Member], most: Position) -> Option<Member> {
-        let position = |server| self.input.positions.get(&(server, self.pg)).copied().unwrap_or_default().at;
+        let position = |server| self.holding(server).unwrap_or_default().at;
         let is_member = |id: &DataServerId| members.iter().any(|m| m.server == *id);
         let others = self.input.map.data_servers.keys().filter(|id| !is_member(id));
         let best = others.filter_map(|id| self.member(*id)).max_by_key(|m| position(m.server))?;

@@ -11,6 +11,7 @@ pub(crate) const TESTS: &[Row] = &[
     }),
     ("accidents::intact_disks_are_taken_back_and_needed_ones_kept", (300, 300), |scene| at(scene, disks)),
     ("accidents::a_replacement_resumes_after_every_step", (400, 400), |scene| at(scene, interrupted)),
+    ("accidents::groups_wait_for_a_late_or_a_newer_disk", (400, 400), |scene| at(scene, late)),
     ("accidents::clones_and_lost_machines_form_no_second_cluster", (300, 300), |scene| at(scene, machines)),
 ];
 
@@ -101,6 +102,37 @@ fn disks(site: &Site<'_>) -> anyhow::Result<()> {
     node2.serve(&join)?;
     node2.run("[ $(ls b) = data-2 ]; zabfs recovery wait")?;
     verify(&client)
+}
+
+fn late(site: &Site<'_>) -> anyhow::Result<()> {
+    let node = site.boot("node1")?;
+    let warns = |text: &str| node.wait(&format!("{{ zabfs status --check || true; }} | grep '{text}'"));
+    node.run("mkdir a b c")?;
+    node.serve("zabfs bootstrap --disk a")?;
+    store(&node, "kept")?;
+    node.run(
+        "zabfs metadata backup old.bak; zabfs pool set data pg_num 48; zabfs disk add b; zabfs data drain 1",
+    )?;
+    node.wait("zabfs disk list | grep '^1 .* 0 B'")?;
+    stop(&node)?;
+    node.run("mv b late")?;
+    start(&node)?;
+    node.refuses("zabfs machine restore old.bak --force", "have no copy on the disks that run")?;
+    warns("have moved from data server 1")?;
+    node.run("zabfs disk add c | grep 'data server 102'; mv late b; zabfs recovery wait")?;
+    verify(&node)?;
+
+    stop(&node)?;
+    node.run("cp -a b older")?;
+    start(&node)?;
+    node.wait("zabfs disk list | grep '^2 .* up '")?;
+    stop(&node)?;
+    node.run("rm -r b; mv older b")?;
+    start(&node)?;
+    warns("the disk of data server 2 was rolled back")?;
+    node.run("zabfs data lost 2 --yes-i-accept-data-loss")?;
+    node.wait("zabfs data salvage --or-empty --yes-i-accept-data-loss")?;
+    verify(&node)
 }
 
 /// Every durable step of the command is a rename.

@@ -548,12 +548,13 @@ impl LocalCopy {
     }
 
     /// Removes everything of the group from the store.
-    pub(super) fn remove(&mut self, cx: &mut Context<'_>) -> Result<(), StoreError> {
-        let ops = vec![
+    pub(super) fn remove(&mut self, cx: &mut Context<'_>, is_handed_over: bool) -> Result<(), StoreError> {
+        let mut ops = vec![
             Op::DeleteRange { pg: self.pg.to_u64(), from: (0, 0), to: None },
             Op::DeleteMetaRange { from: group_key(self.pg, b'a'), to: group_key(self.pg, b'z') },
             Op::DeleteMeta { key: presence_key(self.pg) },
         ];
+        ops.extend((is_handed_over && self.head().version > 0).then(|| super::holdings::tombstone(self.pg)));
         cx.store.submit(Transaction { ops, use_reserve: true })?;
         Ok(())
     }
@@ -563,7 +564,7 @@ impl LocalCopy {
     }
 }
 
-/// The record that a server syncs to time its disk. Keys that begin with `p` or `g` belong to groups.
+/// The record that a server syncs to time its disk. Keys that begin with `p`, `g` or `x` belong to groups.
 pub(crate) const PROBE_KEY: &[u8] = b"disk-probe";
 /// Some stores have that record under this key, among those of the groups.
 const FORMER_PROBE_KEY: &[u8] = b"probe";

@@ -22,6 +22,9 @@ pub struct PgUpdate {
     pub config: PgConfig,
 }
 
+/// The length of a full [`DataServerRegistration::starts`].
+const STARTS_KEPT: u64 = 64;
+
 /// A data server's start, with its new session.
 pub struct Registration<'a> {
     /// The server.
@@ -98,8 +101,14 @@ impl Prep<'_> {
             self.rebuild_crush()?;
         }
         let old = old.filter(|old| old.store == said.store);
-        let is_copy =
-            !self.follow_start(server, said)? && old.is_some() && !mutant!("older-copy-is-believed");
+        let missed =
+            self.follow_start(server, said)?.filter(|_| old.is_some() && !mutant!("older-copy-is-believed"));
+        let is_copy = missed.is_some();
+        if let Some(old) = &old {
+            // A store remembers only its last starts.
+            let remembers = said.incarnation < old.incarnation.saturating_add(STARTS_KEPT);
+            self.follow_older_copy(server, said, missed.filter(|_| remembers))?;
+        }
         if is_copy {
             tracing::warn!(
                 "data server {server} starts from an older copy of its store, and is brought up to date"
@@ -119,13 +128,13 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// Remembers this start. Returns whether its store knows the one that was remembered before.
-    fn follow_start(&mut self, server: DataServerId, said: &DataServerRegistration) -> Result<bool> {
+    /// Remembers this start. Returns the one that was remembered before, if its store does not know that.
+    fn follow_start(&mut self, server: DataServerId, said: &DataServerRegistration) -> Result<Option<u64>> {
         let before: Option<u64> = self.load(&key::map_start(server))?;
         if let Some(start) = said.starts.last() {
             self.draft.put(key::map_start(server), encode(start));
         }
-        Ok(before.is_none_or(|before| said.starts.contains(&before)))
+        Ok(before.filter(|before| !said.starts.contains(before)))
     }
 
     /// Within one life of a cluster, a store that holds data has registered before. One that never did, with a new cluster, belongs to a
@@ -236,6 +245,7 @@ impl Prep<'_> {
         self.draft.delete(key::map_class(server));
         self.draft.delete(key::map_start(server));
         self.draft.delete(crate::state::history::acceptance_key(server));
+        self.draft.delete(super::stand_in::older_key(server));
         self.draft.put(key::map_removed(server, info.store), bytes::Bytes::new());
         self.place_server(server, None, false)?;
         self.rebuild_crush()

@@ -37,6 +37,7 @@ mod slice;
 pub(crate) mod snapshot;
 pub(crate) mod staging;
 pub(crate) mod stale;
+pub(crate) mod stand_in;
 mod system;
 mod trash;
 pub(crate) mod usage;

@@ -6,16 +6,19 @@
 //! inodes and sessions that were handed out after the backup are never handed out again.
 
 use super::{Prep, Result};
-use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Inode, encode};
+use crate::state::{access, key};
 use protocol::attr::Truncation;
+use protocol::identity::Role;
 use protocol::map::{DataServerInfo, Generation, PgConfig};
 use protocol::{DataServerId, FileKind, InodeId, MapEpoch, PgId, SessionId};
 use std::collections::BTreeSet;
 
 /// More pools than were made after any backup: their groups are on the data servers still.
 const POOLS_SINCE_BACKUP: u32 = 65_536;
+/// The same for disks, which may turn up late.
+const DISKS_SINCE_BACKUP: u32 = 100;
 
 impl Prep<'_> {
     /// Begins the generation: the first transaction of all. `raise` makes of a number one that was never used.
@@ -33,8 +36,14 @@ impl Prep<'_> {
         let last_pool = self.pools()?.into_iter().map(|(id, _)| id.0).max().unwrap_or(0);
         let last_pool = last_pool.max(self.load(&key::system("last_pool"))?.unwrap_or(0));
         let before: Generation = self.load(&key::system("generation"))?.unwrap_or_default();
-        // Each generation since the backup has made pools of its own.
-        let skipped = POOLS_SINCE_BACKUP.saturating_mul(number.saturating_sub(before.number).max(1) as u32);
+        // Each generation since the backup has made pools and disks of its own.
+        let generations = number.saturating_sub(before.number).max(1) as u32;
+        let skipped = POOLS_SINCE_BACKUP.saturating_mul(generations);
+        if let Some(mut authority) = access::authority(&self.draft)? {
+            let next = &mut authority.next_ids[Role::Data as usize];
+            *next = next.saturating_add(DISKS_SINCE_BACKUP.saturating_mul(generations));
+            self.draft.put(access::authority_key(), encode(&authority));
+        }
         self.draft.put(key::system("last_pool"), encode(&last_pool.saturating_add(skipped)));
         self.draft.delete(crate::state::history::History::key());
         self.end_shutdown();
@@ -81,7 +90,10 @@ impl Prep<'_> {
         for (row, _) in self.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {
             let Some(id) = key::number_at(&row, 1) else { continue };
             let Some(mut config) = self.load::<PgConfig>(&row)? else { continue };
-            config.in_sync.retain(|member| !lost.contains(&member.server));
+            // It keeps its last members, whose stores may be taken back.
+            if config.in_sync.iter().any(|member| !lost.contains(&member.server)) {
+                config.in_sync.retain(|member| !lost.contains(&member.server));
+            }
             config.in_sync.iter_mut().for_each(|member| member.uncertain = true);
             config.learners.clear();
             self.forget_absences(PgId::from_u64(id))?;

@@ -50,6 +50,10 @@ impl Images {
             let server = world.server(*id);
             (server.disk, server.images, server.fresh) = (disk.copy(), images.clone(), fresh.clone());
         }
+        self.put_back_stores(world, stores)
+    }
+
+    pub(super) fn put_back_stores(&self, world: &mut World, stores: &[u32]) -> Result<(), String> {
         stores.iter().try_for_each(|id| stop_store(world, *id, self.stores.get(id)))
     }
 }

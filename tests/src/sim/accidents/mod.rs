@@ -58,7 +58,8 @@ pub(super) fn live(world: &mut World, simulated_ms: u64) -> Result<(), String> {
         }
         operator.work()?;
         let past = operator.world.rng.below(operator.pasts.len() as u64) as usize;
-        match operator.world.rng.below(6) {
+        match operator.world.rng.below(7) {
+            6 => operator.roll_back_stores()?,
             0 => operator.clone_a_server()?,
             1..3 => operator.restore(past)?,
             _ => operator.roll_back(past)?,
@@ -170,6 +171,23 @@ impl Operator<'_> {
         // Their files have lost their numbers to others.
         self.pasts.clear();
         restore(self.world, &back_up(self.world)?)
+    }
+
+    /// The metadata stays. Files wait where no newer copy is left, and never show older bytes.
+    fn roll_back_stores(&mut self) -> Result<(), String> {
+        self.note("data disks are rolled back");
+        let older = Images::take(self.world);
+        switch_off(self.world)?;
+        self.demand_service()?;
+        self.work()?;
+        switch_off(self.world)?;
+        let (newer, all) = (Images::take(self.world), Vec::from_iter(1..=self.world.shape.data_servers));
+        older.put_back_stores(self.world, &all)?;
+        switch_on(self.world, all.iter().copied())?;
+        if let Ok(found) = self.world.read_file((MINDFUL, ATTEMPT_MS), self.last_file)? {
+            return Err(format!("older disks serve the last file, with {found:?}"));
+        }
+        newer.put_back_stores(self.world, &all)
     }
 
     fn demand_refusal(&mut self, machine: usize) -> Result<(), String> {

@@ -5,8 +5,9 @@ mod history;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use data_server::driver::Access;
 use data_server::driver::session::next_start;
-use data_server::pg::Tick;
+use data_server::pg::{Tick, holdings};
 use data_server::store::{SimDisk, Space, StoreError, Transaction};
 use protocol::call::Request;
 use protocol::failover::PRIMARY_LEASE_MS;
@@ -134,7 +135,11 @@ impl ChunkServer {
             let (record, starts) =
                 next_start(&groups.store, stage.time).map_err(|error| error.to_string())?;
             let record = Transaction { ops: vec![record], use_reserve: true };
-            groups.store.submit(&record).map_err(|error| error.to_string())?;
+            groups
+                .store
+                .submit(&record)
+                .and_then(|_| groups.store.checkpoint())
+                .map_err(|error| error.to_string())?;
             (self.starts, self.started_at) = (starts, stage.time);
             self.groups = Some(groups);
         }
@@ -311,6 +316,8 @@ fn registration(groups: &Groups, port: u16, clean: bool, starts: Vec<u64>) -> Me
         host: format!("host{}", me.server),
         capacity: groups.store.space().capacity,
         timeout_ms: TIMEOUT_MS,
-        positions: groups.replicas.iter().map(|(pg, replica)| (*pg, replica.holding())).collect(),
+        positions: holdings(groups.replicas.values(), &mut Access::new(&groups.store)).unwrap_or_else(|_| {
+            groups.replicas.iter().map(|(pg, replica)| (*pg, replica.holding())).collect()
+        }),
     })
 }
