@@ -190,6 +190,9 @@ impl Driver {
         }
         self.say_farewell().await;
         self.quorum.inner.network.close();
+        if result.is_ok() {
+            self.make_last_checkpoint(&mut state).await;
+        }
         self.background.shutdown().await;
         if result.is_ok() {
             self.disk.stop();
@@ -490,6 +493,17 @@ impl Driver {
             let result = ended(work).await;
             Event::CheckpointEnded { generation, result }
         });
+    }
+
+    /// The next start then knows what was committed, and keeps that from a leader whose disk was rolled back.
+    async fn make_last_checkpoint(&mut self, state: &mut impl StateMachine) {
+        if self.checkpoints.due_at().is_some() {
+            self.start_checkpoint(state, self.quorum.now());
+        }
+        while self.checkpoints.is_running {
+            self.checkpoints.is_running =
+                !matches!(self.reports.recv().await, None | Some(Event::CheckpointEnded { .. }));
+        }
     }
 
     fn handle_checkpoint_ended(

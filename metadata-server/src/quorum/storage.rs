@@ -404,7 +404,9 @@ fn open(
 
 /// Where a state ends, if it is there and whole.
 fn state_end(path: &Path) -> Option<Zxid> {
-    let file = path.exists().then(|| StateFile::open(path).ok())??;
+    /// A shorter file has no page, and opening it would overwrite it with a new database.
+    const STATE_BYTES_MIN: u64 = 8 << 10;
+    let file = (path.metadata().ok()?.len() >= STATE_BYTES_MIN).then(|| StateFile::open(path).ok())??;
     file.source().ok().map(|source| source.zxid())
 }
 
