@@ -112,6 +112,11 @@ impl PatchedFile {
         Ok(self.is_edited)
     }
 
+    /// Whether it has another size than the steps so far leave.
+    pub(super) fn is_resized(&self) -> bool {
+        self.new_sizes.last().is_some_and(|last| *last != self.size)
+    }
+
     /// The log drops the old bytes from this offset on.
     fn cut(&self) -> u64 {
         self.new_sizes.iter().copied().min().unwrap_or(u64::MAX)

@@ -211,8 +211,10 @@ impl<'a> Edits<'a> {
                     None => _ = self.unpatched.insert(position.item, path.clone()),
                 }
             }
+            // Its steps are not applied again.
+            let is_done = position < self.from && matches!(step, Step::Attributes(_));
             if let Some(file) = &mut patched
-                && file.shows_edit(&mut sums, &step)?
+                && (file.shows_edit(&mut sums, &step)? || (is_done && file.is_resized()))
             {
                 self.unpatched.insert(position.item, path.clone());
             }

@@ -453,11 +453,14 @@ fn one_edited_byte_of_a_half_patched_file_stays() {
 fn a_completion_patches_no_damaged_file_and_all_others() {
     let damages: [fn(PathBuf) -> std::io::Result<()>; 3] =
         [|path| fs::write(path, "old edit"), |path| fs::write(path, ""), fs::remove_file];
-    for damage in damages {
+    let (old, new) = ("o".repeat(600_000), "n".to_owned() + &"o".repeat(599_999));
+    for (number, damage) in damages.into_iter().enumerate() {
         let mut refusals = 0;
         for steps in 0.. {
-            let mut site = Site::small();
-            ["one", "two"].into_iter().for_each(|path| site.live.write(path, b"old and new"));
+            let mut site = Site::new(Model::new());
+            ["one", "two"].into_iter().for_each(|path| site.live.create(path, File, old.as_bytes()));
+            site.succeed();
+            ["one", "two"].into_iter().for_each(|path| site.live.write(path, new.as_bytes()));
             site.faults.steps_left = Some(steps);
             if site.run(|_| ()).is_some() {
                 break;
@@ -469,15 +472,13 @@ fn a_completion_patches_no_damaged_file_and_all_others() {
             damage(site.path("one")).unwrap();
             receiver.overwrite_edits(true);
             match receiver.complete() {
-                Ok(()) => {
-                    assert!(site.text("one") == "old and new" || site.text("one").is_empty(), "{steps} steps")
-                }
+                Ok(()) => assert!(site.text("one") == new, "damage {number} after {steps} steps"),
                 Err(error) => refusals += u32::from(error.to_string().ends_with("date: one")),
             }
-            assert_eq!(site.text("two"), "old and new", "{steps} steps");
+            assert!(site.text("two") == new, "damage {number} after {steps} steps");
             drop(receiver);
             assert_eq!(site.run(|goal| goal.repair = true), Some(Ok(())));
         }
-        assert!(refusals > 0);
+        assert!(refusals > 0, "damage {number}");
     }
 }
