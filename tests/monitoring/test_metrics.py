@@ -8,7 +8,7 @@ import socket
 import subprocess
 
 from steps import REPOSITORY, eventually, http
-from support import TIMEOUT, failure, session
+from support import TIMEOUT, failure, session, zabfs
 
 METADATA, DATA, MOUNT = [9101, 9102, 9103], [9201, 9202, 9203, 9204], [9300]
 RULES = REPOSITORY / "contrib/prometheus/alerts.yml"
@@ -102,6 +102,14 @@ def test_zookeeper_clients_are_counted():
         names = ("synced_followers", "ephemerals_count", "approximate_data_size", "global_sessions", "quorum_size")
         assert [leader[f"zk_{name}"] for name in names] == ["2", "1", "5", "1", "3"]
         assert 0 < int(leader["zk_open_file_descriptor_count"]) < int(leader["zk_max_file_descriptor_count"])
+
+
+def test_the_used_part_of_a_quota_is_shown(a):
+    (a / "limited").mkdir()
+    (a / "limited/file").touch()
+    os.truncate(a / "limited/file", 1000)
+    zabfs("quota", "set", a / "limited", "--bytes", "4000")
+    eventually(lambda: total(scrape(METADATA), "cluster_quota_used_ratio", 'limit="bytes"'), lambda ratio: ratio == 0.25)
 
 
 def test_rules_grafana_and_manual_name_the_metrics_that_exist():

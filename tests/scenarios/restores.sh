@@ -111,6 +111,7 @@ imported() {
     fails "no pool 'fast'" zabfs snapshot import mirror /p --dry-run; is "$(ls c)" ''
     zabfs pool create fast --size 1
     touch -r mirror top-time; echo secret > mirror/closed; chmod 0 mirror/closed
+    # shellcheck disable=SC2317 # `fails` calls it.
     (zabfs() { setpriv --bounding-set -dac_override,-dac_read_search "${bin:?}" "$@"; }
         fails 'closed: Permission denied' zabfs snapshot import mirror /p --dry-run)
     rm mirror/closed; touch -r top-time mirror

@@ -170,7 +170,14 @@ fn a_restored_cluster_has_everything_of_the_backup_and_repeats_nothing() {
         without.lost = [protocol::DataServerId(1)].into();
         without.run().expect("restores");
         let map = map_in(&cluster.dir.path().join("without"));
-        assert!(map.data_servers.is_empty() && map.pgs.values().all(|config| config.in_sync.is_empty()));
+        assert!(map.data_servers.is_empty());
+        // The groups remember it, so that its disk can be taken back.
+        for config in map.pgs.values() {
+            assert!(
+                matches!(config.in_sync[..], [only] if only.uncertain) && config.primary.is_none(),
+                "{config:?}"
+            );
+        }
         cluster.run("restored", true).await;
 
         let old = cluster.connect(Role::Client, "client", 1).await;
