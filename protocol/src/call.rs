@@ -41,7 +41,8 @@ impl Call {
 
     /// The call without the refinements that a connection of this version cannot carry; `None` if it has none.
     pub fn reduced_to(&self, version: u16) -> Option<Self> {
-        let qualifier = self.qualifier.filter(|qualifier| qualifier.since() <= version);
+        let fits = |qualifier: &Qualifier| qualifier.since() <= version;
+        let qualifier = self.qualifier.filter(fits).or_else(|| self.qualifier?.plain().filter(fits));
         let request = match &self.request {
             Request::ExtendedBatch { sequence, low_water, batch, .. } if version < crate::version::TERMS => {
                 Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
@@ -214,6 +215,8 @@ pub enum Request {
     /// The newest metadata that the sender has seen. It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) →
     /// [`Reply::History`]
     History(crate::history::Mark),
+    /// It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) → [`MetaReply::Done`]
+    Testify(crate::history::store::Testimony),
 }
 
 /// A successful answer to a [`Call`].
@@ -277,6 +280,8 @@ pub enum Reply {
     NotReinstated(crate::failover::Reinstatement),
     /// Whether the leader has that metadata.
     History(crate::history::Standing),
+    /// An access key, if it exists.
+    AccessKeyWithTerms(Option<Box<(object::AccessKey, Option<object::KeyTerms>)>>),
 }
 
 /// What travels back.

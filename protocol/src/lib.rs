@@ -11,6 +11,7 @@
 //! | [`znode`] | the exported directory as znodes |
 //! | [`coordination`] | queues, barriers, services, watches and transactions |
 //! | [`quota`], [`trash`] | totals and limits of directory trees; removed names |
+//! | [`object`], [`claim`] | files as S3 objects; the NBD server that may write an image |
 //! | [`data`] | client → data server |
 //! | [`mask`] | writes that change only some bytes of their range |
 //! | [`ranges`] | finding holes and copying, on the data servers |
@@ -38,6 +39,7 @@ pub mod attr_rules;
 pub mod backoff;
 pub mod batch;
 pub mod call;
+pub mod claim;
 pub mod coordination;
 pub mod crc32c;
 pub mod data;

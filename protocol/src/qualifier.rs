@@ -26,6 +26,8 @@ pub enum Qualifier {
     Written(crate::Timestamp),
     /// Of an unlink, rmdir or rename: who removes the name.
     Removal(crate::trash::Removal),
+    /// Of the commit of writes: its session has changed no byte below the size. The time is that of [`Self::Written`].
+    Appended(Option<crate::Timestamp>),
 }
 
 impl Qualifier {
@@ -37,7 +39,13 @@ impl Qualifier {
             }
             Self::Written(_) => crate::version::WRITE_TIMES,
             Self::Removal(_) => crate::version::REMOVALS,
+            Self::Appended(_) => crate::version::GATEWAYS,
         }
+    }
+
+    /// What it says apart from [`Self::Appended`].
+    pub fn plain(self) -> Option<Self> {
+        if let Self::Appended(at) = self { at.map(Self::Written) } else { Some(self) }
     }
 
     /// The creation that follows `op` in the same transaction.

@@ -71,6 +71,9 @@ pub const SAFE_BACKUPS: u16 = 25;
 /// From this version on a connection carries [marks](crate::history), and the requests about moved disks and shutdowns. A cluster
 /// records its leaderships, its last restore and shutdowns, and has settings for the pace of recovery and scrubs.
 pub const ACCIDENTS: u16 = 25;
+/// From this version on a connection carries the requests about a bucket's [settings](crate::object::settings), anonymous reads,
+/// objects in snapshots and [`KeyTerms`](crate::object::KeyTerms). A cluster records settings, terms and [claims](crate::claim).
+pub const GATEWAYS: u16 = 25;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

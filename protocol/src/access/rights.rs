@@ -135,15 +135,20 @@ impl Rights {
             Request::Snapshot(request) => Self::of_snapshots(request),
             Request::ReadObjects(..) => row(Clients, Reads, Superuser),
             // Whoever knows a secret can write through a gateway.
-            Request::ChangeObjects { .. } | Request::AccessKeys(KeyRequest::Find(_)) => {
+            Request::ChangeObjects { .. }
+            | Request::AccessKeys(KeyRequest::Find(_) | KeyRequest::FindWithTerms(_)) => {
                 row(Clients, Writes, Superuser)
             }
-            Request::AccessKeys(KeyRequest::Add(_) | KeyRequest::Delete(_) | KeyRequest::List(_)) => {
-                administrators("only administrators create, list and delete access keys")
-            }
+            Request::AccessKeys(
+                KeyRequest::Add(_)
+                | KeyRequest::AddWithTerms(..)
+                | KeyRequest::Delete(_)
+                | KeyRequest::List(_),
+            ) => administrators("only administrators create, list and delete access keys"),
             Request::RenewPrimaryLease => {
                 data_servers("only data servers have primary leases on placement groups")
             }
+            Request::Testify(_) => data_servers("only data servers have stores"),
             Request::Reinstate(_) => data_servers("only data servers change their placement groups"),
             Request::Report(Report::SlowSyncs(_) | Report::OverdueScrubs(_)) => {
                 data_servers("this report is not for this certificate's role")

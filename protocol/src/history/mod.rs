@@ -4,6 +4,7 @@
 //! machines keep the newest [`Mark`] that a leader has given them, and use no leader that lacks it.
 
 mod memory;
+pub mod store;
 
 pub use memory::{FILE, Memory};
 use serde::{Deserialize, Serialize};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 pub const ACCESS_KEYS_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 128;
 const BUCKETS_MAX: usize = 256;
+const EXEMPT_MAX: usize = 32;
 
 /// An access key. It never changes.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +31,42 @@ impl std::fmt::Debug for AccessKey {
     }
 }
 
+/// What an imported or append-only key has beside its [`AccessKey`]. Since [`GATEWAYS`](crate::version::GATEWAYS).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyTerms {
+    /// A random number, which tells the key from a deleted one with the same id.
+    pub generation: u64,
+    /// It replaces, labels and deletes only keys with one of these prefixes, and changes no setting.
+    pub append_only: Option<Vec<String>>,
+}
+
+impl KeyTerms {
+    /// Whether it must leave an object with this key as it is.
+    pub fn protects(&self, key: &str) -> bool {
+        self.append_only.as_ref().is_some_and(|exempt| !exempt.iter().any(|prefix| key.starts_with(prefix)))
+    }
+
+    /// # Errors
+    /// A sentence that says what is wrong with them, or with the id of their key.
+    pub fn check(&self, key: &AccessKey) -> Result<(), String> {
+        if !key.id.bytes().all(|byte| byte.is_ascii_graphic() && !b"/,".contains(&byte)) {
+            return Err("an access key's id is ASCII without spaces, slashes and commas".to_owned());
+        }
+        let (exempt, most) = (self.append_only.as_deref().unwrap_or_default(), super::key::KEY_BYTES_MAX);
+        if exempt.len() > EXEMPT_MAX || exempt.iter().any(|prefix| !(1..=most).contains(&prefix.len())) {
+            return Err(format!("an access key exempts at most {EXEMPT_MAX} prefixes of 1 to {most} bytes"));
+        }
+        Ok(())
+    }
+}
+
 impl AccessKey {
+    /// How a [`Context`](super::Context) names it. So a gateway that does not know of terms cannot use a key that has them.
+    pub fn credential(&self, terms: Option<&KeyTerms>) -> String {
+        terms.map_or_else(|| self.id.clone(), |terms| format!("{}/{}", self.id, terms.generation))
+    }
+
     /// Whether it may read the bucket.
     pub fn opens(&self, bucket: &str) -> bool {
         self.buckets.is_empty() || self.buckets.iter().any(|own| own == bucket)
@@ -68,4 +104,8 @@ pub enum KeyRequest {
     List(String),
     /// The key with this id, if there is one.
     Find(String),
+    /// Adds a key with terms.
+    AddWithTerms(AccessKey, KeyTerms),
+    /// The key with this id and its terms → [`Reply::AccessKeyWithTerms`](crate::call::Reply::AccessKeyWithTerms)
+    FindWithTerms(String),
 }

@@ -1,14 +1,16 @@
 //! Files as objects: the calls that an S3 gateway makes of the metadata leader (`docs/use/S3.md`).
 //!
 //! A bucket is a directory below the gateway's root, and an object is a regular file whose key is its path in the bucket.
-//! Each change is one transaction, which also checks its condition. No call follows a symbolic link, heeds a mode or grants a
-//! lease. Since [`OBJECTS`](crate::version::OBJECTS).
+//! Each change is one transaction, which also checks its condition. No call follows a symbolic link or grants a lease, and only
+//! anonymous reads heed a mode. Since [`OBJECTS`](crate::version::OBJECTS).
 
 mod access_key;
 pub mod key;
+pub mod lifecycle;
+pub mod settings;
 mod upload;
 
-pub use access_key::{ACCESS_KEYS_MAX, AccessKey, KeyRequest};
+pub use access_key::{ACCESS_KEYS_MAX, AccessKey, KeyRequest, KeyTerms};
 pub use upload::{
     Attempt, DataFile, PART_BYTES_MIN, PARTS_MAX, Part, PartPlace, PartState, UPLOADS_MAX, Upload,
     UploadPage, UploadState,
@@ -36,6 +38,7 @@ pub struct Context {
     /// Empty for [`Read::Buckets`].
     pub bucket: String,
     /// The call is refused unless this access key exists. So gateways can cache keys, and a deletion takes effect at once.
+    /// It is the key's [credential](AccessKey::credential).
     pub access_key: Option<String>,
     /// The user and group of new files.
     pub owner: (u32, u32),
@@ -183,14 +186,39 @@ pub enum Op {
     Complete(String, u64, Box<Put>),
     /// Ends an upload, and removes its files. Repeat it after [`Outcome::Unfinished`].
     Abort(String),
+    /// Replaces one of the bucket's settings.
+    Configure(settings::Setting),
+    /// Makes the bucket's directory, with this setting.
+    CreateBucketWith(settings::Setting),
+    /// Deletes those of these keys that the bucket's rules have expired, with days of so many seconds → [`Outcome::Deleted`]
+    Expire(Vec<String>, u32),
 }
 
 impl Op {
+    /// The protocol version that a connection and the cluster need for it.
+    pub fn since(&self) -> u16 {
+        match self {
+            Self::Configure(_) | Self::CreateBucketWith(_) | Self::Expire(..) => crate::version::GATEWAYS,
+            _ => crate::version::OBJECTS,
+        }
+    }
+
+    /// Whether it only removes, and so needs no room.
+    pub fn only_removes(&self) -> bool {
+        use settings::Setting;
+        match self {
+            Self::Configure(Setting::Policy(policy)) => policy.is_none(),
+            Self::Configure(Setting::Lifecycle(rules)) => rules.is_empty(),
+            _ => matches!(self, Self::Delete(_) | Self::DeleteBucket | Self::Abort(_) | Self::Expire(..)),
+        }
+    }
+
     /// The keys that it reads or changes.
     pub fn keys(&self) -> Vec<&str> {
         match self {
             Self::Put(put) | Self::Complete(.., put) => vec![&put.key],
             Self::Delete(keys) => keys.iter().map(|(key, _)| key.as_str()).collect(),
+            Self::Expire(keys, _) => keys.iter().map(String::as_str).collect(),
             Self::Label { key, .. } => vec![key],
             _ => Vec::new(),
         }
@@ -250,12 +278,20 @@ pub enum Refusal {
     ConditionFailed,
     /// The file or the upload has another version.
     Changed,
-    /// The file or its directory is immutable or append-only.
+    /// The file or its directory is immutable or append-only, or the key is in a `.snap`.
     Protected,
     /// The upload has ended, or never began.
     NoSuchUpload,
     /// The bucket has [`UPLOADS_MAX`] uploads.
     TooManyUploads,
+    /// The access key is [append-only](KeyTerms::append_only).
+    AppendOnly,
+    /// Anonymous callers may not read this.
+    NotPublic,
+    /// The settings would exceed [`SETTINGS_BYTES_MAX`](settings::SETTINGS_BYTES_MAX).
+    SettingsTooLarge,
+    /// The leader or the cluster has too old a protocol version.
+    NeedsUpgrade,
 }
 
 /// A linearizable read.
@@ -287,6 +323,38 @@ pub enum Read {
         /// At most [`PAGE_MAX`].
         limit: u32,
     },
+    /// → [`Reading::Settings`]
+    Settings,
+    /// For an anonymous caller: only what the bucket's policy allows, and the modes allow to others.
+    Public(PublicRead),
+    /// A key of the form `DIRECTORY/.snap/NAME/PATH` → [`Reading::InSnapshot`]
+    InSnapshot(String),
+}
+
+impl Read {
+    /// The protocol version that a connection needs for it.
+    pub fn since(&self) -> u16 {
+        match self {
+            Self::Settings | Self::Public(_) | Self::InSnapshot(_) => crate::version::GATEWAYS,
+            _ => crate::version::OBJECTS,
+        }
+    }
+}
+
+/// The reads that anonymous callers can make.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum PublicRead {
+    /// [`Read::Bucket`], for those who may ask for its region.
+    Location,
+    /// [`Read::Bucket`], for those who may list it.
+    Bucket,
+    /// [`Read::Head`]
+    Head(String),
+    /// [`Read::Get`]
+    Get(String),
+    /// [`Read::List`]
+    List(List),
 }
 
 /// One page of keys, in the order of their bytes.
@@ -347,4 +415,8 @@ pub enum Reading {
     Uploads(Page<(String, UploadState)>),
     /// An upload and some parts.
     Upload(Box<UploadPage>),
+    /// A bucket's settings.
+    Settings(Box<settings::Settings>),
+    /// An object, its snapshot, and the directory whose `.snap` shows it.
+    InSnapshot(Box<Object>, (u64, InodeId)),
 }

@@ -36,6 +36,8 @@ pub enum Property {
     ZnodeStat { version: u64, aversion: u64, sequence: u64, created: Timestamp, data_time: Option<Timestamp> },
     /// The name of a znode whose directory entry is an alias.
     LongName(String),
+    /// The settings of a directory that is an S3 bucket.
+    Bucket(crate::object::settings::Settings),
 }
 
 impl Property {

@@ -1,0 +1,35 @@
+//! The claim of an NBD server on an image. It outlives the server's session, so the server can learn whether another client
+//! has locked or written the file since. Since [`GATEWAYS`](crate::version::GATEWAYS).
+
+use serde::{Deserialize, Serialize};
+
+/// A [`Step`] travels as a new value for this extended attribute, and so needs the right to write the file. A cluster without
+/// claims answers `EOPNOTSUPP`.
+pub const CLAIM_XATTR: &[u8] = b"system.zabfs.claim";
+/// Longest name of a server, in bytes.
+pub const SERVER_BYTES_MAX: usize = 128;
+
+/// A change of a file's claim, for the server of this name. One that is fenced gets `EBUSY`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Step {
+    /// It is about to lock the file. If it has the claim, this session gets it.
+    Announce(String),
+    /// Likewise, but it must have the claim: it has requests from before its session ended.
+    Continue(String),
+    /// It has locked the file.
+    Take(String),
+    /// Its clients have left.
+    Release(String),
+    /// It was serving the file that this one has replaced. It is fenced, unless [`Step::Unfence`] has come first.
+    Inherit(String),
+    /// No server is fenced any more.
+    Unfence,
+}
+
+impl Step {
+    /// The value for [`CLAIM_XATTR`].
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("encoding into memory does not fail")
+    }
+}
