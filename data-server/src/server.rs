@@ -238,6 +238,7 @@ async fn start_store(
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
         store.keep(vec![record]).await?;
+        store.sync().await?;
         Ok((store.clone(), clean, starts))
     };
     noted.await.inspect_err(|_| store.abandon())

@@ -29,7 +29,9 @@ pub mod requests;
 mod room;
 mod scrub;
 pub mod session;
+pub mod starts;
 mod sync_timer;
+mod testimony;
 mod unsettled;
 
 use crate::pg::{
@@ -112,6 +114,7 @@ pub struct Driver {
     primary_lease_until: Cell<Tick>,
     /// The cluster's protocol version; 0 before the first primary lease.
     cluster_version: Cell<u16>,
+    starts: RefCell<starts::Starts>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
     next_token: Cell<u64>,
     unsettled: RefCell<Unsettled>,
@@ -181,6 +184,7 @@ impl Driver {
             lease_until: Cell::default(),
             primary_lease_until: Cell::default(),
             cluster_version: Cell::default(),
+            starts: RefCell::default(),
             waiting: RefCell::default(),
             next_token: Cell::new(1),
             unsettled: RefCell::default(),

@@ -2,7 +2,7 @@
 
 use super::leader_search::successor;
 use super::outage::Outage;
-use super::{Access, Driver, Ending, Proposal, history, now, reinstatements};
+use super::{Access, Driver, Ending, Proposal, history, now, reinstatements, starts, testimony};
 use crate::config::DataServerConfig;
 use crate::pg::{Tick, holdings};
 use crate::store::{Op, Store, StoreError};
@@ -40,9 +40,7 @@ const MARGIN_PER_CENT: u64 = 10;
 /// Changes of groups in flight at once: a failover changes many, and they share the leader's commits.
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 
-/// Record with the marks of the last starts …
-const STARTS_KEY: &[u8] = b"starts";
-/// … and how many: after so many without a registration the store counts as uncertain.
+/// How many marks of starts are kept: after so many without a registration the store counts as uncertain.
 const STARTS_MAX: usize = 64;
 
 use protocol::health::Report;
@@ -64,18 +62,17 @@ pub struct Session {
 }
 
 /// The record that adds a mark which no other start of the store has had, nor of a copy of it, and
-/// [`DataServerRegistration::starts`]. It is to be written before anybody hears of the mark: a store that lacks it is taken for
+/// [`DataServerRegistration::starts`]. It is to be durable before anybody hears of the mark: a store that lacks it is taken for
 /// an older copy.
 ///
 /// # Errors
 /// The store says no.
 pub fn next_start(store: &Store, mark: u64) -> Result<(Op, Vec<u64>), StoreError> {
-    let known = store.get_meta(STARTS_KEY)?.unwrap_or_default();
-    let mut marks = known.as_chunks::<8>().0.to_vec();
-    marks.push(mark.to_le_bytes());
+    let known = store.get_meta(starts::KEY)?.unwrap_or_default();
+    let mut marks: Vec<_> = known.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+    marks.push(mark);
     marks.drain(..marks.len().saturating_sub(STARTS_MAX));
-    let record = Op::PutMeta { key: STARTS_KEY.to_vec(), value: marks.concat().into() };
-    Ok((record, marks.into_iter().map(u64::from_le_bytes).collect()))
+    Ok((starts::record(&marks), marks))
 }
 
 /// Keeps the session alive until this server ends, and tries to say so then for as long as the caller lets it. `registered`
@@ -86,6 +83,7 @@ pub async fn keep(
     mut proposals: mpsc::Receiver<Proposal>,
     registered: impl FnOnce(),
 ) {
+    testimony::begin(&driver, session.starts.clone());
     let mut registered = Some(registered);
     let mut hint = None;
     let mut turn = 0;
@@ -184,6 +182,7 @@ impl Session {
                 Err(ended) = self.follow_map(driver, &connection, &rpc) => ended,
                 Err(ended) = follow_servers(&rpc, servers) => ended,
                 Err(ended) = self.follow_history(driver, &connection) => ended,
+                Err(why) = testimony::follow(driver, &connection, &self.config.host) => why.to_string().into(),
                 Err(ended) = follow_settings(driver, &connection) => ended,
                 Err(ended) = send_proposals(&rpc, proposals) => ended,
                 Err(why) = reinstatements::request(driver, &connection) => why.into(),
@@ -213,7 +212,15 @@ impl Session {
         let calls = (connection.version() >= version::ACCIDENTS)
             .then(|| RpcClient::new(&connection, channel_kind::CALLS));
         if let Some(calls) = &calls {
-            compare_history(calls, history::read(&driver.store).map_err(|error| error.to_string())?).await?;
+            let seen = history::read(&driver.store).map_err(|error| error.to_string())?;
+            if compare_history(calls, seen).await?.restored_at > seen.restored_at {
+                let roster = testimony::roster(driver).map_err(|error| error.to_string())?;
+                // Only a refused registration stops this server.
+                match call(calls, &call::Request::Testify(roster).into()).await? {
+                    Ok(_) | Err(MetaError::Refused(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
         }
         let positions = match calls {
             Some(_) => holdings(driver.groups.borrow().values(), &mut Access::new(&driver.store)),
@@ -223,7 +230,7 @@ impl Session {
             store: driver.me.store,
             incarnation: driver.me.incarnation,
             clean: self.clean,
-            starts: self.starts.clone(),
+            starts: driver.starts.borrow().marks(),
             address: self.address,
             host: self.config.host.clone(),
             capacity: driver.store.space().capacity,
@@ -443,7 +450,14 @@ async fn until_ending(driver: &Driver) {
 async fn leave(driver: &Rc<Driver>, rpc: &Rpc) -> Ended {
     let why = driver.failure();
     match call(rpc, &MetaRequest::LeaveDataServer { why }).await {
-        Ok(Ok(_)) => Ended::Left,
+        Ok(Ok(_)) => {
+            if driver.failure().is_none()
+                && let Err(error) = testimony::advance(driver, rpc.connection()).await
+            {
+                tracing::debug!("the leader has not recorded this store's last mark: {error}");
+            }
+            Ended::Left
+        }
         Ok(Err(error)) => error.into(),
         Err(ended) => ended,
     }

@@ -24,6 +24,8 @@ pub struct Succession {
     pub awaited: BTreeSet<String>,
     /// Certificates that the restored cluster refuses from its start.
     pub revoked: BTreeSet<String>,
+    /// For so many seconds the trash and the bytes past the files' restored sizes are kept, for a newer backup.
+    pub reprieve_s: u32,
 }
 
 impl Succession {

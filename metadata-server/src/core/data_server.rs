@@ -6,6 +6,7 @@ use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::{NewSession, Registration, load};
 use crate::state::record::SessionKind;
+use protocol::history::store::has_passed;
 use protocol::meta::{
     ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaResponse,
 };
@@ -118,7 +119,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && (info.store, info.incarnation, info.address) == (said.store, said.incarnation, said.address);
         // An older copy of the store counts its starts anew.
         let mark: Option<u64> = load(&machine.committed(), &key::map_start(server)).ok()?;
-        let same = same && mark == said.starts.last().copied();
+        let same = same
+            && match (mark, said.starts.last()) {
+                (Some(mark), Some(own)) => has_passed(&[*own], mark),
+                (mark, own) => mark == own.copied(),
+            };
         let goes_on = || machine.proposed().get(&key::session(info.session)).is_ok_and(|r| r.is_some());
         (same && self.core.leader.clocks.contains_key(&info.session) && goes_on()).then_some(info.session)
     }

@@ -4,6 +4,7 @@ use super::Turn;
 use super::flow::{Flow, Next, Step};
 use super::journal::Kind;
 use crate::state::examine::{Found, examine, find};
+use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::lease::writers;
@@ -84,7 +85,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let exists = !matches!(inode, Found::Absent);
         let inode = inode.value();
         let in_use = !machine.open.holders(id).is_empty()
-            || state.get(&key::purge(id))?.is_some()
+            || Reprieve::is_sweep_due(&state, id, self.now.wall.seconds)?
             || state.get(&key::hold(id))?.is_some()
             || (inode.as_ref().is_none_or(|inode| !inode.chunked) && may_be_staged(&state, id)?)
             || inode.as_ref().map_or(Ok(false), |inode| writers(&state, inode).map(|all| !all.is_empty()))?

@@ -8,6 +8,7 @@
 use super::flow::Asker;
 use super::placement::START_SMALL_AFTER_MS;
 use super::{Action, Output, Turn};
+use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::data::chunk_size;
@@ -131,6 +132,8 @@ pub(super) struct Purger {
     measured: BTreeSet<InodeId>,
     /// Data servers that did not answer in this pass.
     silent: BTreeSet<DataServerId>,
+    /// As at the beginning of this pass.
+    reprieve: Option<Reprieve>,
 }
 
 impl Purger {
@@ -166,6 +169,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         purger.measured.clear();
         purger.items.clear();
         purger.from = vec![key::MEASURE];
+        let found = Reprieve::at(&self.core.machine.committed(), self.now.wall.seconds);
+        self.core.purger.reprieve = self.core.stored(found).unwrap_or(self.core.purger.reprieve);
         self.purge_next();
     }
 
@@ -283,6 +288,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn trim_requests(&self, inode: InodeId, purge: &Purge) -> Result<Requests, String> {
+        if self.core.purger.reprieve.is_some_and(|reprieve| reprieve.spares(purge)) {
+            return Err("a newer backup may need them".into());
+        }
         let map = self.core.machine.map();
         let pool = map.pools.get(&purge.pool).ok_or("its pool is gone")?;
         let floor = purge.truncations.last().map_or(0, |t| t.seq);

@@ -6,6 +6,7 @@ use super::lease::{Deferrals, Subjects};
 use super::scope::Basis;
 use super::{ClientId, Turn};
 use crate::state::guard::nearest_directory;
+use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::Disk;
 use crate::state::layers::{StoreError, View};
@@ -110,7 +111,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn tend_trash(&mut self) {
         let machine = &self.core.machine;
         let look = |state: &dyn View| -> Result<_, StoreError> {
-            let is_due = !due(state, machine.time(self.now.wall).seconds, 1)?.is_empty();
+            let is_due = !due(state, machine.time(self.now.wall).seconds, 1)?.is_empty()
+                && Reprieve::at(state, self.now.wall.seconds)?.is_none();
 
             let size = Ledger::load(state)?.size();
             let is_uncounted = size.is_none()

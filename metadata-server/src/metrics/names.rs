@@ -13,9 +13,11 @@ pub(crate) fn of_call(request: &Request) -> &'static str {
         Request::Fetch(Fetch::Entries { .. }) => "readdir",
         Request::Fetch(Fetch::View { .. }) => "layout",
         Request::Fetch(Fetch::Open { .. }) => "open",
-        Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_) | Request::History(_) => {
-            "heartbeat"
-        }
+        Request::Renew { .. }
+        | Request::RenewPrimaryLease
+        | Request::Report(_)
+        | Request::History(_)
+        | Request::Testify(_) => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
         Request::Batch { .. } | Request::ExtendedBatch { .. } => "batch",
         Request::Announce(_) => "session",

@@ -5,10 +5,12 @@
 use super::key::{self, Key};
 use super::layers::{StoreError, View};
 use super::prep::load;
+use super::record::Purge;
+use protocol::attr::TRUNCATIONS_MAX;
 use protocol::history::Mark;
 use protocol::map::{Generation, PgConfig};
 use protocol::text::escape;
-use protocol::{DataServerId, StoreUuid};
+use protocol::{DataServerId, InodeId, StoreUuid};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -133,5 +135,40 @@ impl Aftermath {
 
     pub(crate) fn load(state: &dyn View) -> Result<Self, StoreError> {
         Ok(load(state, &Self::key())?.unwrap_or_default())
+    }
+}
+
+/// For a while after a restore, the cluster destroys nothing of its own accord that a newer backup may need. One row of the
+/// system table.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Reprieve {
+    /// The last revision of the restore.
+    pub(crate) through: u64,
+    /// In seconds since 1970.
+    pub(crate) until: i64,
+}
+
+impl Reprieve {
+    pub(crate) fn key() -> Key {
+        key::system("reprieve")
+    }
+
+    /// `None` if there is none `now`.
+    pub(crate) fn at(state: &dyn View, now: i64) -> Result<Option<Self>, StoreError> {
+        Ok(load::<Self>(state, &Self::key())?.filter(|reprieve| now < reprieve.until))
+    }
+
+    /// Whether only the restore has asked for the sweep, and no writer has to wait for it.
+    pub(crate) fn spares(self, purge: &Purge) -> bool {
+        !purge.deleted
+            && purge.truncations.len() < TRUNCATIONS_MAX
+            && purge.truncations.last().is_some_and(|last| last.seq <= self.through)
+    }
+
+    /// Whether the inode's objects are about to be cut.
+    pub(crate) fn is_sweep_due(state: &dyn View, id: InodeId, now: i64) -> Result<bool, StoreError> {
+        let Some(row) = state.get(&key::purge(id))? else { return Ok(false) };
+        let found = Self::at(state, now)?.zip(postcard::from_bytes::<Purge>(&row).ok());
+        Ok(!found.is_some_and(|(reprieve, purge)| reprieve.spares(&purge)))
     }
 }

@@ -12,6 +12,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("accidents::intact_disks_are_taken_back_and_needed_ones_kept", (300, 300), |scene| at(scene, disks)),
     ("accidents::a_replacement_resumes_after_every_step", (400, 400), |scene| at(scene, interrupted)),
     ("accidents::groups_wait_for_a_late_or_a_newer_disk", (400, 400), |scene| at(scene, late)),
+    ("accidents::older_backups_and_disks_override_nothing_newer", (400, 400), |scene| at(scene, older)),
     ("accidents::clones_and_lost_machines_form_no_second_cluster", (300, 300), |scene| at(scene, machines)),
 ];
 
@@ -54,6 +55,7 @@ fn single(site: &Site<'_>) -> anyhow::Result<()> {
     node.refuses("zabfs metadata backup outdated.bak", "rolled back")?;
     node.run("zabfs machine restore --survivor | grep 'generation 1'")?;
     // The leader cuts all files through one connection to port 7201.
+    node.run("mkdir gone; split -b 200K data/kept/5000000 gone/; zabfs fs put gone /; zabfs fs rm -r /gone")?;
     node.run("[ $(grep -c ':1C21 01 ' /proc/net/udp || true) -lt 4 ]")?;
     verify(&node)?;
 
@@ -133,6 +135,59 @@ fn late(site: &Site<'_>) -> anyhow::Result<()> {
     node.run("zabfs data lost 2 --yes-i-accept-data-loss")?;
     node.wait("zabfs data salvage --or-empty --yes-i-accept-data-loss")?;
     verify(&node)
+}
+
+fn older(site: &Site<'_>) -> anyhow::Result<()> {
+    let (node1, node2, node3) = (site.boot("node1")?, site.boot("node2")?, site.boot("node3")?);
+    bootstrap(&node1)?;
+    let change = |host: &Host, flags: &str| {
+        host.run(&format!(
+            "head -c 5M /dev/urandom >new; zabfs mount /mnt; mkdir -p ../node1/data
+            for file in /mnt/file ../node1/data/file; do dd if=new of=$file bs=1M conv=notrunc,fsync {flags}; done
+            zabfs umount /mnt"
+        ))
+    };
+    change(&node1, "")?;
+    node1.run("zabfs metadata backup short.bak")?;
+    change(&node1, "seek=5")?;
+    node1.run(
+        "zabfs metadata backup long.bak; zabfs machine restore short.bak --force | grep 'within a day'",
+    )?;
+    node1.run("zabfs fs cat /file | cmp - <(head -c 5M data/file); zabfs fsck")?;
+    node1.run("zabfs machine restore long.bak --force 2>&1 | grep 'another restore'; zabfs metadata backup alone.bak")?;
+    verify(&node1)?;
+
+    // An image of a running disk, on the machine that stops last and starts first.
+    let token = node1.run("zabfs token create --uses 2")?;
+    node2.serve(&format!("zabfs join {token}"))?;
+    node3.serve(&format!("zabfs join {token}"))?;
+    wait_until_grown(&node1)?;
+    let (server, disk) = ("-f '^[^ ]*zabfs data-server'", "/var/lib/zabfs/data-1");
+    node1.run(&format!(
+        "pkill -STOP {server}; cp -a {disk} image; pkill -CONT {server}; zabfs recovery wait"
+    ))?;
+    stop(&node3)?;
+    change(&node1, "")?;
+    [&node2, &node1].into_iter().try_for_each(stop)?;
+    node1.run(&format!("rm -r {disk}; mv image {disk}"))?;
+    [&node1, &node3].into_iter().try_for_each(start)?;
+    node1.wait("zabfs data list | grep -w 203 | grep -w up")?;
+    start(&node2)?;
+    node1.run("zabfs recovery wait")?;
+    verify(&node1)?;
+
+    // The backup knows only the machine that has missed a write.
+    stop(&node1)?;
+    change(&node2, "seek=2")?;
+    [&node2, &node3]
+        .into_iter()
+        .try_for_each(|node| node.run("zabfs machine restore --follow").and_then(|_| stop(node)))?;
+    start(&node1)?;
+    node1.run("zabfs machine restore alone.bak >restored 2>&1 &")?;
+    node1.wait("zabfs maintenance list | grep node3")?;
+    [&node2, &node3].into_iter().try_for_each(start)?;
+    node1.wait("grep 'leads the restored' restored")?;
+    verify(&node1)
 }
 
 /// Every durable step of the command is a rename.

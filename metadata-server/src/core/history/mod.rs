@@ -12,9 +12,10 @@ use super::{Broadcast, ClientId, Core, Now, Turn};
 use crate::state::history::{Aftermath, History, Witness};
 use crate::state::layers::{Disk, StoreError};
 use clones::{Claim, Claims};
+use protocol::history::store::Testimony;
 use protocol::history::{Mark, Standing};
 use protocol::identity::Role;
-use protocol::meta::{DataServerRegistration, MetaError};
+use protocol::meta::{DataServerRegistration, MetaError, MetaReply};
 use protocol::replication::Holding;
 use protocol::text::escape;
 use protocol::version::ACCIDENTS;
@@ -174,6 +175,23 @@ impl<D: Disk, T> Turn<'_, D, T> {
             || subjects.any(|subject| matches!(subject, Subject::NewerHistory(_)));
         (standing.mark, standing.newest) = (own, own.max(lineage.newest));
         Ok(standing)
+    }
+
+    pub(super) fn take_testimony(&mut self, client: ClientId, testimony: &Testimony) -> Flow {
+        self.admit_data_server(client)?;
+        let (server, done) = (self.data_server(client), |()| Step::Say(Ok(MetaReply::Done)));
+        let map = self.core.machine.map();
+        match testimony {
+            Testimony::Advanced(mark) => self.change(|prep| prep.advance_start(server, *mark), done),
+            // Once every group has gone on, it is too late to wait.
+            Testimony::Roster(servers)
+                if map.generation.number > 0
+                    && map.pgs.values().any(|group| group.certain().count() == 0) =>
+            {
+                self.change(|prep| prep.await_later_servers(servers), done)
+            }
+            _ => Ok(Next::Reply(MetaReply::Done)),
+        }
     }
 
     /// A store has nothing that this leader lacks. It asks every second, so a failure is tried again.

@@ -5,6 +5,7 @@ use super::{Prep, Result};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::encode;
+use protocol::history::store::has_passed;
 use protocol::map::{DataServerInfo, Generation, Member, PgChange, PgConfig, Pool, WEIGHT_ONE};
 use protocol::meta::{DataServerRegistration, FAILURE_BYTES_MAX, FullRatios, MetaError};
 use protocol::ticket::TicketSecret;
@@ -134,7 +135,7 @@ impl Prep<'_> {
         if let Some(start) = said.starts.last() {
             self.draft.put(key::map_start(server), encode(start));
         }
-        Ok(before.filter(|before| !said.starts.contains(before)))
+        Ok(before.filter(|before| !has_passed(&said.starts, *before)))
     }
 
     /// Within one life of a cluster, a store that holds data has registered before. One that never did, with a new cluster, belongs to a

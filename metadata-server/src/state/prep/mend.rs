@@ -2,6 +2,7 @@
 
 use super::{DEFAULT_POOL, Prep, PrepError, Result};
 use crate::state::examine::{Found, examine, find};
+use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::{Counters, Dentry, Inode, Purge, encode};
@@ -300,7 +301,7 @@ impl Prep<'_> {
         };
         let now = inode.as_ref().and_then(fsck_file);
         if now != seen
-            || self.draft.get(&key::purge(id))?.is_some()
+            || Reprieve::is_sweep_due(&self.draft, id, self.time.seconds)?
             || self.draft.get(&key::hold(id))?.is_some()
             || (now.is_none_or(|file| !file.chunked) && super::staging::may_be_staged(&self.draft, id)?)
         {

@@ -8,6 +8,7 @@ use super::version::cluster_version;
 use super::{Prep, Result};
 use crate::state::key::{self, Key};
 use crate::state::record::encode;
+use protocol::history::store::has_passed;
 use protocol::map::{DataServerInfo, Member, PgConfig};
 use protocol::meta::DataServerRegistration;
 use protocol::version::ACCIDENTS;
@@ -54,13 +55,14 @@ impl Prep<'_> {
         let is_behind =
             groups.iter().any(|(_, config)| config.in_sync_member(server).is_some_and(|own| own.uncertain));
         let lacked = match earlier.filter(|_| is_behind) {
-            Some(start) if said.starts.contains(&start) => None,
+            Some(start) if has_passed(&said.starts, start) => None,
             earlier => earlier.or(missed),
         };
         for (pg, before) in groups {
             let mut config = before.clone();
             let own = config.in_sync_member(server).map(|own| own.store);
-            if said.starts.iter().any(|start| own == Some(stand_in(said.store, *start))) {
+            let awaited = own.and_then(|own| u64::try_from(own.0 ^ !said.store.0).ok());
+            if awaited.is_some_and(|start| start != 0 && has_passed(&said.starts, start)) {
                 self.end_stand_ins(&mut config)?;
             } else if let Some(start) = missed.filter(|_| own == Some(said.store)) {
                 self.vacate_if_all_are_older(&mut config, server, lacked.unwrap_or(start))?;

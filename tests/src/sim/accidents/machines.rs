@@ -109,6 +109,7 @@ pub(super) fn back_up(world: &World) -> Result<Image, String> {
 pub(super) fn restore(world: &mut World, backup: &Image) -> Result<(), String> {
     let mut succession = Succession::default();
     succession.seen = stores(world).map(|(_, server)| server.mark()).fold(Mark::default(), Mark::max);
+    succession.reprieve_s = world.rng.pick(&[0, 30]);
     switch_off(world)?;
     let clocks = [backup.progress().time, world.servers[&PeerId(1)].moment(world.time).now.wall];
     let rows = succession.restore_rows((*backup.0).clone(), world.rng.pick(&clocks));

@@ -177,9 +177,15 @@ impl Operator<'_> {
     fn roll_back_stores(&mut self) -> Result<(), String> {
         self.note("data disks are rolled back");
         let older = Images::take(self.world);
-        switch_off(self.world)?;
-        self.demand_service()?;
-        self.work()?;
+        if self.world.rng.chance(500) {
+            switch_off(self.world)?;
+            self.demand_service()?;
+            self.work()?;
+        } else {
+            // Only the advance of their marks tells the stores from the images.
+            self.work()?;
+            self.world.run_until(self.world.time + 62_000)?;
+        }
         switch_off(self.world)?;
         let (newer, all) = (Images::take(self.world), Vec::from_iter(1..=self.world.shape.data_servers));
         older.put_back_stores(self.world, &all)?;

@@ -13,6 +13,9 @@ use protocol::text::{escape, escape_path};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+/// How long a newer backup can follow without a loss.
+const REPRIEVE_S: u32 = 86_400;
+
 pub(super) struct Backup {
     pub(super) file: PathBuf,
     pub(super) inventory: Inventory,
@@ -42,6 +45,7 @@ impl Backup {
         succession.revoked = inventory.certificates.iter().filter(is_lost).cloned().collect();
         // A data server that is marked out now would take along what only it has.
         succession.awaited = inventory.hosts.values().filter(|host| !lost.contains(host)).cloned().collect();
+        succession.reprieve_s = REPRIEVE_S;
         Ok(Self { file: file.to_owned(), inventory, authority, succession })
     }
 
@@ -73,6 +77,15 @@ impl Backup {
         made.set_aside
             .iter()
             .for_each(|dir| println!("What this server had before is in {}.", escape_path(dir)));
+        if self.succession.reprieve_s > 0 {
+            println!("If there is a newer backup, restore it within a day, and before any file is changed.");
+        }
+        if made.backup.head.generation < self.succession.seen.generation {
+            eprintln!(
+                "zabfs: warning: the cluster has run from another restore since this backup. Files may have lost bytes if they \
+                 were changed then, or if it ran for over a day; check them with 'zabfs fsck'"
+            );
+        }
         Ok(())
     }
 }

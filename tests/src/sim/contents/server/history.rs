@@ -1,11 +1,13 @@
 //! A data server in a world with accidents: its store's mark, and images of its disk.
 
+use data_server::pg::Tick;
 use data_server::store::{Op, SimDisk, Transaction};
-use protocol::call::{Reply, Response};
+use protocol::call::{Reply, Request, Response};
 use protocol::history::Mark;
+use protocol::history::store::Testimony;
 
-use super::{ChunkServer, End, registration};
-use crate::sim::actor::Stage;
+use super::{ChunkServer, End, Groups, registration};
+use crate::sim::actor::{Stage, Wish};
 use crate::sim::world::CLONES;
 use crate::simulation::rng::Rng;
 
@@ -30,7 +32,28 @@ impl Step {
     }
 }
 
+pub(super) fn written(groups: &Groups) -> u64 {
+    groups.replicas.values().map(|replica| replica.holding().at.sequence).sum()
+}
+
 impl ChunkServer {
+    pub(super) fn advance_start(&mut self, stage: &mut Stage<'_>) -> Result<(), String> {
+        let groups = self.groups.as_ref().filter(|_| self.history != Step::Off && self.is_attached());
+        let Some(groups) = groups else { return Ok(()) };
+        let (written, now) = (written(groups), Tick(stage.time));
+        if self.starts.is_due(&groups.map, written, now)
+            && groups
+                .store
+                .submit(&Transaction { ops: vec![self.starts.next_record()], use_reserve: true })
+                .is_ok()
+        {
+            groups.store.checkpoint().map_err(|error| error.to_string())?;
+            stage.wishes.push(Wish::Call(Request::Testify(Testimony::Advanced(self.starts.advance()))));
+            self.starts.recorded(written, now);
+        }
+        Ok(())
+    }
+
     pub(crate) fn mark(&self) -> Mark {
         let bytes = self.groups.as_ref().and_then(|groups| groups.store.get_meta(KEY).ok()?);
         bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()
@@ -54,7 +77,7 @@ impl ChunkServer {
         if standing.objection.is_some() {
             self.link.drop_connection(stage);
         } else if self.history == Step::Judging {
-            self.link.send(registration(groups, self.port, self.is_clean, self.starts.clone()), stage);
+            self.link.send(registration(groups, self.port, self.is_clean, self.starts.marks()), stage);
         } else if standing.mark != self.mark() {
             let value = postcard::to_stdvec(&standing.mark).map_err(|error| error.to_string())?.into();
             // A busy store takes the next one.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use data_server::driver::Access;
 use data_server::driver::session::next_start;
+use data_server::driver::starts::Starts;
 use data_server::pg::{Tick, holdings};
 use data_server::store::{SimDisk, Space, StoreError, Transaction};
 use protocol::call::Request;
@@ -52,7 +53,7 @@ pub(crate) struct ChunkServer {
     history: history::Step,
     pub(super) disk: SimDisk,
     earlier_disk: Option<SimDisk>,
-    starts: Vec<u64>,
+    starts: Starts,
     pub(super) started_at: u64,
     /// The disk was made to fail: that the store says so is no bug.
     pub(super) is_failing: bool,
@@ -88,7 +89,7 @@ impl ChunkServer {
             history: history::Step::Off,
             disk: SimDisk::new(rng.next()),
             earlier_disk: None,
-            starts: Vec::new(),
+            starts: Starts::default(),
             started_at: 0,
             is_failing: false,
             stalled_until: 0,
@@ -140,13 +141,15 @@ impl ChunkServer {
                 .submit(&record)
                 .and_then(|_| groups.store.checkpoint())
                 .map_err(|error| error.to_string())?;
-            (self.starts, self.started_at) = (starts, stage.time);
+            (self.starts, self.started_at) =
+                (Starts::new(starts, history::written(&groups), Tick(stage.time)), stage.time);
             self.groups = Some(groups);
         }
         if self.checkpoint_at.max(self.stalled_until) <= stage.time {
             self.checkpoint_at = stage.time + stage.rng.between(1, 10_000);
             self.drive(stage, Groups::checkpoint)?;
         }
+        self.advance_start(stage)?;
         self.drive(stage, Groups::tick)
     }
 
@@ -227,7 +230,7 @@ impl ChunkServer {
             if self.history != history::Step::Off {
                 return self.compare(history::Step::Judging, stage);
             }
-            registration(groups, self.port, self.is_clean, self.starts.clone())
+            registration(groups, self.port, self.is_clean, self.starts.marks())
         } else if !self.link.is_up || !self.link.waiting.is_empty() {
             return;
         } else if self.history == history::Step::Due {
