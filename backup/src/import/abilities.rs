@@ -46,6 +46,10 @@ impl Abilities {
                 Property::Znode { .. } | Property::ZnodeStat { .. } | Property::LongName(_) if !is_exported => {
                     "it is outside the cluster's export, so its znodes become plain files, without ACLs and counters".to_owned()
                 }
+                Property::Bucket(settings) if settings.clone().for_copy() != *settings => {
+                    causes.push("the bucket comes without its policy, and with its lifecycle rules disabled; set them again through S3".to_owned());
+                    return true;
+                }
                 _ => return true,
             };
             causes.push(cause);

@@ -274,6 +274,21 @@ impl File {
             .await
     }
 
+    /// Changes the file's claim, for an NBD server.
+    #[doc(hidden)]
+    pub async fn claim(&self, step: protocol::claim::Step) -> Result<()> {
+        self.on(("claim", Use::Write), 0, async |call, file| call.claim(file, step).await).await
+    }
+
+    /// Writes at most [`IO_MAX`](protocol::data::IO_MAX) bytes that lie within the file. `ENXIO` if it is too short.
+    #[doc(hidden)]
+    pub async fn overwrite_at(&self, offset: u64, data: Bytes) -> Result<()> {
+        self.on(("write to", Use::Write), data.len(), async move |call, file| {
+            call.overwrite(file, offset, data).await
+        })
+        .await
+    }
+
     /// Makes a range zero and frees its space. The size stays.
     pub async fn punch_hole(&self, offset: u64, length: u64) -> Result<()> {
         let punch = Allocation { zero: true, extend: false };

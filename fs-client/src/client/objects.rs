@@ -5,8 +5,9 @@ use super::thread::Caller;
 use super::vfs::{Call, Order};
 use super::{Dir, Error, File, OpenOptions};
 use crate::meta::MetaFailure;
-use protocol::object::{AccessKey, Context, Op, Outcome, Read, Reading, Refusal};
-use protocol::{Errno, InodeId};
+use protocol::meta::{LockRequest, LockResource, MetaReply, WriteOp};
+use protocol::object::{AccessKey, Context, KeyTerms, Op, Outcome, Read, Reading, Refusal};
+use protocol::{EntryName, Errno, InodeId};
 
 /// Why a call on objects failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +77,43 @@ impl Objects {
         let find =
             async move |call: Call<'_>| call.meta().access_keys(protocol::object::KeyRequest::Find(id)).await;
         Ok(self.call(Order::Tree { changes: false }, find).await?.pop())
+    }
+
+    /// Likewise, with its terms.
+    pub async fn access_key_with_terms(
+        &self,
+        id: String,
+    ) -> Result<Option<(AccessKey, Option<KeyTerms>)>, Error> {
+        self.call(Order::Tree { changes: false }, async move |call| {
+            call.meta().access_key_with_terms(id).await
+        })
+        .await
+    }
+
+    /// Takes or releases the lock under which one gateway of this root expires objects. Returns whether this session has it.
+    pub async fn lock_expiry(&self, is_wanted: bool) -> Result<bool, Error> {
+        let name = EntryName::new(format!("zabfs-s3-expiry-{}", self.root())).expect("a legal name");
+        let (resource, owner, start, end) = (LockResource::Named(name), 1, 0, u64::MAX);
+        let request = LockRequest { owner, exclusive: true, start, end, pid: std::process::id() };
+        let holder =
+            protocol::meta::LockHolderInfo { host: crate::os::host_name(), command: "zabfs".to_owned() };
+        let op = match is_wanted {
+            true => WriteOp::Lock { resource, request, wait: false, holder },
+            false => WriteOp::Unlock { resource, owner, start, end },
+        };
+        let change = async move |call: Call<'_>| match call.meta().write_in(None, op).await {
+            Err(MetaFailure::Errno(Errno::EAGAIN)) => Ok(false),
+            reply => Ok(matches!(reply?, MetaReply::Granted { .. })),
+        };
+        self.call(Order::Tree { changes: false }, change).await
+    }
+
+    /// Opens the file of a [`Reading::InSnapshot`].
+    pub async fn open_in_snapshot(&self, inode: InodeId, within: (u64, InodeId)) -> Result<File, Error> {
+        let alias = self
+            .call(Order::Tree { changes: false }, async move |call| Ok(call.alias(within, inode)))
+            .await?;
+        self.open(alias, false).await
     }
 
     /// Opens a regular file that a read has named. `ENOENT` if it has lost its last name since.

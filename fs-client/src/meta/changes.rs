@@ -11,7 +11,7 @@ use protocol::call::{Call, QueueTicket, Reply, Request, Response};
 use protocol::lease::{LeaseChange, WriteGrant};
 use protocol::meta::{MetaError, MetaReply, MetaRequest, WriteOp};
 use protocol::transport::rpc::RpcError;
-use protocol::{Errno, FileView, InodeId, Timestamp};
+use protocol::{Errno, FileView, InodeId};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
@@ -119,12 +119,11 @@ impl MetaClient {
     pub(crate) async fn change_lease(
         self: &Rc<Self>,
         generation: u64,
-        (change, written_at): (LeaseChange, Option<Timestamp>),
+        (change, qualifier): (LeaseChange, Option<protocol::qualifier::Qualifier>),
         ticket: Option<QueueTicket>,
     ) -> Result<Attempt<(WriteGrant, u64)>, MetaFailure> {
         let call = |sequence, low_water| {
-            Call::new(Request::ChangeLease { sequence, low_water, change }, ticket)
-                .qualified(written_at.map(protocol::qualifier::Qualifier::Written))
+            Call::new(Request::ChangeLease { sequence, low_water, change }, ticket).qualified(qualifier)
         };
         let done = |reply| match reply {
             Reply::Leased(grant, _) => Some((grant, 0)),

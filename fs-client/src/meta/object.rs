@@ -5,7 +5,7 @@ use crate::backoff::Backoff;
 use crate::core::cache::Targets;
 use futures_util::future::LocalBoxFuture;
 use protocol::call::{Call, Reply, Request};
-use protocol::object::{AccessKey, Context, KeyRequest, Op, Outcome, Read, Reading, Refusal};
+use protocol::object::{AccessKey, Context, KeyRequest, KeyTerms, Op, Outcome, Read, Reading, Refusal};
 use protocol::{InodeId, version};
 use std::rc::Rc;
 
@@ -27,6 +27,9 @@ impl MetaClient {
     ) -> LocalBoxFuture<'a, Result<Result<Outcome, Refusal>, MetaFailure>> {
         Box::pin(async move {
             self.check_objects_exist().await?;
+            if self.leader_version().await < op.since() {
+                return Ok(Err(Refusal::NeedsUpgrade));
+            }
             let (mut backoff, mut ticket) = (Backoff::short(), None);
             loop {
                 let place = ticket.take();
@@ -63,6 +66,9 @@ impl MetaClient {
     ) -> LocalBoxFuture<'_, Result<Result<Reading, Refusal>, MetaFailure>> {
         Box::pin(async move {
             self.check_objects_exist().await?;
+            if self.leader_version().await < read.since() {
+                return Ok(Err(Refusal::NeedsUpgrade));
+            }
             // A lost session is reported where changes are synced, and reading goes on.
             let _ = self.commit_deferred().await;
             match self.call(Request::ReadObjects(context, read), InodeId(0)).await?.1 {
@@ -72,9 +78,29 @@ impl MetaClient {
         })
     }
 
+    /// The access key with this id, and its terms.
+    pub async fn access_key_with_terms(
+        &self,
+        id: String,
+    ) -> Result<Option<(AccessKey, Option<KeyTerms>)>, MetaFailure> {
+        if self.leader_version().await < version::GATEWAYS {
+            return Ok(self.access_keys(KeyRequest::Find(id)).await?.pop().map(|key| (key, None)));
+        }
+        match self.call(Request::AccessKeys(KeyRequest::FindWithTerms(id)), InodeId(0)).await?.1 {
+            Reply::AccessKeyWithTerms(found) => Ok(found.map(|found| *found)),
+            _ => Err(WRONG_REPLY),
+        }
+    }
+
     /// Makes one request about the access keys of S3 clients.
     pub async fn access_keys(&self, request: KeyRequest) -> Result<Vec<AccessKey>, MetaFailure> {
         self.check_objects_exist().await?;
+        if matches!(request, KeyRequest::AddWithTerms(..)) && self.leader_version().await < version::GATEWAYS
+        {
+            return Err(MetaFailure::Refused(
+                "the metadata leader runs a release without imported and append-only keys".into(),
+            ));
+        }
         match self.call(Request::AccessKeys(request), InodeId(0)).await?.1 {
             Reply::AccessKeys(keys) => Ok(keys),
             _ => Err(WRONG_REPLY),

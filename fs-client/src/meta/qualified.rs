@@ -39,7 +39,12 @@ impl Qualified {
     pub(super) fn is_deferrable(&self) -> bool {
         matches!(
             self.qualifier,
-            None | Some(Qualifier::Unmasked(_) | Qualifier::Removal(_) | Qualifier::ClearSetgid)
+            None | Some(
+                Qualifier::Unmasked(_)
+                    | Qualifier::Removal(_)
+                    | Qualifier::ClearSetgid
+                    | Qualifier::Appended(None)
+            )
         ) && !matches!(self.op, WriteOp::Create { handle: Some(_), .. })
     }
 }

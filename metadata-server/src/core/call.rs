@@ -14,8 +14,9 @@ use crate::state::prep::{data, load};
 use crate::state::record::Inode;
 use crate::state::snapshot::coverage::data_stamp;
 use protocol::call::{Call, Reply, Request};
-use protocol::lease::{SESSION_LEASES_MAX, WriteGrant, WriteMode};
-use protocol::meta::{MetaError, MetaReply, MetaRequest};
+use protocol::lease::{LeaseChange, SESSION_LEASES_MAX, WriteGrant, WriteMode};
+use protocol::meta::{MetaError, MetaReply, MetaRequest, WriteOp};
+use protocol::qualifier::Qualifier;
 use protocol::{InodeId, SessionId};
 
 /// A change that came as a call and was carried out.
@@ -34,6 +35,13 @@ pub(super) struct Changed {
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin_call(&mut self, client: ClientId, call: Call) -> Flow {
         let Call { request, ticket, qualifier, .. } = call;
+        if let Some(appended @ Qualifier::Appended(_)) = qualifier
+            && let Request::Meta(MetaRequest::Write { op: WriteOp::CommitWrite { inode, .. }, .. })
+            | Request::ChangeLease { change: LeaseChange { inode, .. }, .. } = request
+        {
+            let call = Call::new(request, ticket).qualified(appended.plain());
+            return self.append(inode, |turn| turn.begin_call(client, call));
+        }
         let request = match request {
             Request::Meta(MetaRequest::ReadAt { .. } | MetaRequest::Backup | MetaRequest::BackupNext) => {
                 return Err(MetaError::Refused("backups and reads at a revision are not calls".into()));
@@ -115,6 +123,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::AccessKeys(request) => self.access_keys(client, request),
             Request::Reinstate(asked) => self.reinstate(client, asked),
             Request::History(seen) => self.begin_history(client, seen),
+            Request::Testify(testimony) => self.take_testimony(client, &testimony),
             Request::Settings => self.read_settings(client),
             Request::Configure { name, value } => self.configure(client, &name, value.as_deref()),
             Request::Coordinate { sequence, low_water, op } => {

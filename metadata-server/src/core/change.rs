@@ -257,7 +257,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
                 Change::Objects(context, op, _) => {
                     let outcome = prep.change_objects(session, context, op)?;
-                    let grows = super::object::needs_space(op) || prep.has_filled_trash;
+                    let grows = !op.only_removes() || prep.has_filled_trash;
                     growth_max.filter(|_| grows).map_or(Ok(()), |most| prep.check_room(most))?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }

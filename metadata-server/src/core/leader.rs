@@ -114,6 +114,7 @@ pub struct LeaderMemory {
     pub(super) recalls: super::health::Recalls,
     pub(super) disks: super::health::Disks,
     pub(super) complaints: super::health::Complaints,
+    pub(super) downloads: super::downloads::Downloads,
     pub(super) lineage: super::history::Lineage,
     /// When a [shutdown](super::shutdown) is next looked at.
     pub(super) shutdown_at: u64,

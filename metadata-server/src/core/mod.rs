@@ -66,6 +66,7 @@ mod change;
 mod coordination;
 mod data_server;
 mod dispatch;
+mod downloads;
 mod failover;
 mod fleet;
 mod flow;

@@ -7,7 +7,7 @@ use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::object::list::{Listing, list};
 use crate::state::object::read::Reader;
-use crate::state::object::{Tree, split};
+use crate::state::object::{Tree, public, split};
 use crate::state::prep::load;
 use protocol::call::{QueueTicket, Reply};
 use protocol::meta::{MetaError, Push};
@@ -24,11 +24,6 @@ pub(super) struct ObjectRead {
     pub(super) context: Context,
     pub(super) read: Read,
     pub(super) ticket: Option<QueueTicket>,
-}
-
-/// Whether it is refused while the leader's disk is nearly full.
-pub(super) fn needs_space(op: &Op) -> bool {
-    !matches!(op, Op::Delete(_) | Op::DeleteBucket | Op::Abort(_))
 }
 
 /// The inodes on the way to these keys and this upload.
@@ -78,7 +73,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn read_objects(&mut self, client: ClientId, asked: &ObjectRead) -> Flow {
         let session = self.session(client)?;
         self.check_objects_exist()?;
-        let read = self.read_settled(session, &asked.context, &asked.read);
+        let read = self.read_settled(session, &asked.context, &asked.read, false);
         match self.queue_or_leave(session, asked.ticket, read.as_ref().err()) {
             Some(queued) => Ok(Next::Answer(queued)),
             None => read.map(|reading| Next::Answer(Reply::ObjectsRead(reading))),
@@ -90,15 +85,24 @@ impl<D: Disk, T> Turn<'_, D, T> {
         session: SessionId,
         context: &Context,
         read: &Read,
+        is_public: bool,
     ) -> Result<Result<Reading, Refusal>, MetaError> {
+        if let Read::Public(asked) = read {
+            let allowed = split(public::check_policy(Tree(&self.core.machine.committed()), context, asked));
+            return match self.core.stored(allowed)? {
+                Ok(read) => self.read_settled(session, context, &read, true),
+                Err(refusal) => Ok(Err(refusal)),
+            };
+        }
         if self.core.machine.has_write_behind() {
             let state = self.core.machine.committed();
             let inodes = match read {
                 Read::Confirm(version) => Ok(vec![version.inode]),
-                Read::Head(key) | Read::Get(key) | Read::Target(key, _) => {
+                Read::Head(key) | Read::Get(key) | Read::Target(key, _) | Read::InSnapshot(key) => {
                     ways(&state, context, &[key], None)
                 }
                 Read::Upload { id, .. } => ways(&state, context, &[], Some(id)),
+                Read::Settings => Ok(vec![context.root]),
                 _ => ways(&state, context, &[], None),
             };
             drop(state);
@@ -106,11 +110,30 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.check_read(session, Subjects::inode(inode))?;
             }
         }
-        if let Read::List(asked) = read {
-            return self.list_objects(session, context, asked);
+        if is_public {
+            let allowed = split(public::check_modes(Tree(&self.core.machine.committed()), context, read));
+            if let Err(refusal) = self.core.stored(allowed)? {
+                return Ok(Err(refusal));
+            }
         }
-        let reading =
-            split(Reader { tree: Tree(&self.core.machine.committed()), session, context }.read(read));
+        if let Read::List(asked) = read {
+            return self.list_objects(session, context, asked, is_public);
+        }
+        let grown = match read {
+            Read::Confirm(version) => {
+                let found = Tree(&self.core.machine.committed()).inode(version.inode);
+                let now = self.core.stored(found)?.map_or(0, |inode| inode.modified);
+                Some(Read::Confirm(self.core.leader.downloads.grown(*version, now)))
+            }
+            _ => None,
+        };
+        let reading = split(
+            Reader { tree: Tree(&self.core.machine.committed()), session, context }
+                .read(grown.as_ref().unwrap_or(read)),
+        );
+        if let (Read::Get(_), Ok(Ok(Reading::Object(object, None)))) = (read, &reading) {
+            self.core.leader.downloads.begin(object.version);
+        }
         reading.map_err(|error| self.refuse_read(error))
     }
 
@@ -119,10 +142,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         session: SessionId,
         context: &Context,
         asked: &List,
+        is_public: bool,
     ) -> Result<Result<Reading, Refusal>, MetaError> {
         let state = self.core.machine.committed();
-        let listing =
-            split(Tree(&state).bucket(context).and_then(|bucket| Ok(list(Tree(&state), bucket, asked)?)));
+        let listing = split(
+            Tree(&state).bucket(context).and_then(|bucket| Ok(list(Tree(&state), bucket, asked, is_public)?)),
+        );
         drop(state);
         let Listing { page, seen, unsettled } = match self.core.stored(listing)? {
             Ok(listing) => listing,
@@ -149,7 +174,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.check_objects_exist()?;
         let done = |()| Step::Answer(Reply::AccessKeys(Vec::new()));
         match request {
-            KeyRequest::Add(new) => self.change(|prep| prep.add_access_key(&new), done),
+            KeyRequest::Add(new) => self.change(|prep| prep.add_access_key(&new, None), done),
+            KeyRequest::AddWithTerms(..) if self.core.machine.cluster_version() < version::GATEWAYS => Err(MetaError::Refused(
+                "imported and append-only keys need every server upgraded; run 'zabfs upgrade finish' then".into(),
+            )),
+            KeyRequest::AddWithTerms(new, terms) => self.change(|prep| prep.add_access_key(&new, Some(&terms)), done),
             KeyRequest::Delete(id) => self.change(|prep| prep.delete_access_key(&id), done),
             request => self.confirm_read(client, Step::ReadAccessKeys(request)),
         }
@@ -157,6 +186,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Once a read of committed state is linearizable.
     pub(super) fn read_access_keys(&mut self, request: &KeyRequest) -> Flow {
+        if let KeyRequest::FindWithTerms(id) = request {
+            let found = Tree(&self.core.machine.committed()).access_key(id);
+            return Ok(Next::Answer(Reply::AccessKeyWithTerms(self.core.stored(found)?.map(Box::new))));
+        }
         let state = self.core.machine.committed();
         let found = match request {
             KeyRequest::Find(id) => load(&state, &key::access_key(id)).map(Vec::from_iter),

@@ -9,6 +9,7 @@
 
 pub(crate) mod access;
 pub mod balance;
+pub(crate) mod claim;
 pub(crate) mod coordination;
 pub(crate) mod description;
 pub mod examine;

@@ -59,6 +59,7 @@ impl World {
             self.demand_rest(self.time + HEALING_MS)?;
             self.demand_single_claims()?;
             self.demand_shared_objects()?;
+            self.demand_informed_gateways()?;
             self.demand_whole_mappings()?;
             self.demand_current_sizes()?;
             if self.shape.caching == super::Caching::Full {

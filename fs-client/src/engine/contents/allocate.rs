@@ -193,6 +193,7 @@ impl Contents {
                 }
                 Layout::Chunks => {
                     let _using = self.files.use_lease(node, Need::Overwrite, generation).await?;
+                    node.lease.note_overwrite();
                     match self.zero_chunks(&view, &mut job).await {
                         Ok(until) => {
                             end = until;

@@ -89,7 +89,9 @@ impl Contents {
         op: WriteOp,
     ) -> Result<Round, Errno> {
         let is_inline = matches!(op, WriteOp::WriteInline { .. });
-        let qualifier = self.files.time_of_round(node.inode).filter(|_| is_buffered).map(Qualifier::Written);
+        let written_at = self.files.time_of_round(node.inode).filter(|_| is_buffered);
+        let qualifier =
+            if is_inline { written_at.map(Qualifier::Written) } else { node.lease.qualifier(written_at) };
         match self.meta.write_qualified(Some(generation), Qualified::new(op, qualifier)).await {
             Ok(MetaReply::Written { attr, .. }) if is_inline => node.note_inline(attr.size),
             Ok(MetaReply::Written { attr, data_revision, .. }) => {

@@ -117,6 +117,19 @@ impl Contents {
         self.write_through(file, Job { kill_privileges, ..Job::new(position, data, change.generation) }).await
     }
 
+    /// ENXIO instead of making the file longer.
+    pub(crate) async fn write_within(
+        self: &Rc<Self>,
+        change: Change<'_>,
+        file: &OpenFile,
+        (offset, data): (u64, Bytes),
+        kill_privileges: bool,
+    ) -> Result<(), Errno> {
+        self.check_change(file, false).await?;
+        let job = Job::new(Position::At(offset), data, change.generation);
+        self.write_through(file, Job { kill_privileges, must_fit: true, ..job }).await
+    }
+
     /// Writes behind whatever the file has buffered.
     async fn write_through(self: &Rc<Self>, file: &OpenFile, mut job: Job) -> Result<(), Errno> {
         self.files.drain(file.inode()).await;

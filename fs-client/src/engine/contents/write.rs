@@ -44,6 +44,8 @@ pub(super) struct Job {
     pub(super) reached_chunks: bool,
     /// It writes cached pages back, which never make a file longer.
     pub(super) never_extends: bool,
+    /// It fails if it ends beyond the size.
+    pub(super) must_fit: bool,
     /// It has returned already, and belongs to a round of the file's buffer.
     pub(super) is_buffered: bool,
 }
@@ -65,6 +67,7 @@ impl Job {
             allocated: 0,
             reached_chunks: false,
             never_extends: false,
+            must_fit: false,
             is_buffered: false,
         }
     }
@@ -126,6 +129,12 @@ impl Contents {
                 return Ok(());
             }
             let way = self.next_way(node, job.range).await?;
+            if job.must_fit
+                && way != Way::Overwrite
+                && job.range.end(0) > self.files.fetch_view(node, 0).await?.attr.size
+            {
+                return Err(Errno::ENXIO);
+            }
             job.prepare_for(way);
             let _resizing = match way != Way::Overwrite && !job.is_buffered && !job.never_extends {
                 true => Some(self.files.begin_resize(node).await),
@@ -140,6 +149,7 @@ impl Contents {
                     let _gate = node.gate.read().await;
                     let _using = self.files.use_lease(node, Need::Overwrite, job.generation).await?;
                     job.reached_chunks = true;
+                    node.lease.note_overwrite();
                     self.overwrite(node, job).await?
                 }
                 // Pages of a mapping must not make a file longer that another client cuts at this moment.
@@ -322,6 +332,9 @@ impl Contents {
             return Err(Errno::EFBIG);
         }
         debug_assert!(node.gate.try_read().is_err(), "the size changes under the exclusive gate only");
+        if start < view.attr.size {
+            node.lease.note_overwrite();
+        }
         if need == Need::Append {
             node.lease.change(|lease, _| lease.begin_append(end));
         }

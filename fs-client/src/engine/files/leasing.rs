@@ -7,6 +7,7 @@ use crate::meta::{Attempt, MetaFailure, Wait};
 use crate::os;
 use protocol::call::QueueTicket;
 use protocol::lease::{Appended, LeaseChange, WriteMode};
+use protocol::qualifier::Qualifier;
 use protocol::{Errno, FileView, InodeId, Layout, MapEpoch};
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
@@ -27,6 +28,7 @@ pub(in crate::engine) struct Lease {
     is_observed: Cell<bool>,
     /// The time of the last write that returned without a commit.
     written_at: Cell<Option<protocol::Timestamp>>,
+    has_overwritten: Cell<bool>,
 }
 
 /// An operation that relies on the lease until this is dropped.
@@ -54,7 +56,18 @@ impl Lease {
             driven_until: Cell::new(None),
             is_observed: Cell::new(false),
             written_at: Cell::new(None),
+            has_overwritten: Cell::new(false),
         }
+    }
+
+    /// Before any byte below the size is changed in a chunk.
+    pub(in crate::engine) fn note_overwrite(&self) {
+        self.has_overwritten.set(true);
+    }
+
+    /// For a commit of chunks that were written `at` that time.
+    pub(in crate::engine) fn qualifier(&self, at: Option<protocol::Timestamp>) -> Option<Qualifier> {
+        if self.has_overwritten.get() { at.map(Qualifier::Written) } else { Some(Qualifier::Appended(at)) }
     }
 
     pub(in crate::engine) fn get(&self) -> Ref<'_, WriteLease> {
@@ -279,12 +292,13 @@ impl Files {
     ) -> Option<Refused> {
         let (lease, generation) = (&node.lease, self.meta.generation());
         let written_at = lease.written_at.get().filter(|_| change.written);
+        let qualifier = lease.qualifier(written_at).filter(|_| change.written || change.appended.is_some());
         let is_acquisition = lease.core.borrow_mut().sent(os::boottime(), change);
         // Users of an acquisition are still waiting, and a return leaves their place in the queue alone.
         let mut own_ticket = None;
         let ticket = if is_acquisition { ticket } else { &mut own_ticket };
         loop {
-            let attempt = self.meta.change_lease(generation, (change, written_at), ticket.take()).await;
+            let attempt = self.meta.change_lease(generation, (change, qualifier), ticket.take()).await;
             if self.meta.generation() != generation {
                 return None;
             }

@@ -2,6 +2,7 @@
 
 use super::Namespace;
 use crate::engine::{Change, is_alias};
+use protocol::claim::{CLAIM_XATTR, Step};
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::meta::{MetaReply, ReadOp, WriteOp, XATTR_VALUE_MAX, XattrMode};
 use protocol::name::NAME_MAX;
@@ -119,6 +120,17 @@ impl Namespace {
         Ok(())
     }
 
+    pub(crate) async fn claim(&self, change: Change<'_>, inode: InodeId, step: &Step) -> Result<(), Errno> {
+        let op = WriteOp::Setxattr {
+            inode,
+            name: CLAIM_XATTR.to_vec(),
+            value: step.encode(),
+            mode: XattrMode::Either,
+        };
+        self.meta.write_in(Some(change.generation), op).await?;
+        Ok(())
+    }
+
     /// The leader enforces the flags, and the engine does for writes to chunks.
     pub(crate) async fn set_flags(
         &self,
@@ -146,7 +158,7 @@ fn check_name(name: &[u8]) -> Result<(), Errno> {
     if name.len() > NAME_MAX {
         return Err(Errno::ERANGE);
     }
-    if name == FLAGS_XATTR || name == b"security.selinux" {
+    if name == FLAGS_XATTR || name == CLAIM_XATTR || name == b"security.selinux" {
         return Err(Errno::EOPNOTSUPP);
     }
     Ok(())

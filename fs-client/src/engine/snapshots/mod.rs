@@ -54,7 +54,7 @@ impl Snapshots {
         }
     }
 
-    fn alias(&self, within: Option<(u64, InodeId)>, inode: InodeId) -> InodeId {
+    pub(crate) fn alias(&self, within: Option<(u64, InodeId)>, inode: InodeId) -> InodeId {
         let seed = self.meta.session().map_or(0, |session| session.id.0);
         self.aliases.borrow_mut().alias(Place { within, inode }, seed)
     }

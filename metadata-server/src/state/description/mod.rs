@@ -15,8 +15,10 @@ use super::snapshot::rows_below;
 use super::usage::{Quota, row};
 use super::znode::{Access, Znode};
 use bytes::Bytes;
+use protocol::claim::CLAIM_XATTR;
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::object::RECORD_XATTR;
+use protocol::object::settings::{SETTINGS_XATTR, Settings as BucketSettings};
 use protocol::quota::Limits;
 use protocol::znode::Lifetime;
 use protocol::znode::path::DATA_NAME;
@@ -52,6 +54,7 @@ pub(crate) struct Settings {
     pub(crate) xattrs: BTreeMap<Vec<u8>, Bytes>,
     pub(crate) pool: PoolId,
     pub(crate) object: Option<Record>,
+    pub(crate) bucket: BucketSettings,
     pub(crate) znode: ZnodeSettings,
 }
 
@@ -81,7 +84,7 @@ impl Counters {
 
 /// Whether clients never see this extended attribute.
 pub(crate) fn is_internal_xattr(name: &[u8]) -> bool {
-    [RECORD_XATTR, ORIGIN_XATTR].contains(&name)
+    [RECORD_XATTR, SETTINGS_XATTR, ORIGIN_XATTR, CLAIM_XATTR].contains(&name)
 }
 
 impl Description {
@@ -139,6 +142,12 @@ impl Description {
         let mut xattrs: BTreeMap<_, _> =
             rows.into_iter().map(|(row, value)| (row[prefix.len()..].to_vec(), value)).collect();
         xattrs.remove(ORIGIN_XATTR);
+        // It is about servers that run now.
+        xattrs.remove(CLAIM_XATTR);
+        let bucket = xattrs
+            .remove(SETTINGS_XATTR)
+            .and_then(|value| postcard::from_bytes(&value).ok())
+            .unwrap_or_default();
         let flags =
             xattrs.remove(FLAGS_XATTR).and_then(|value| Flags::decode(&value).ok()).unwrap_or_default();
         let mut object = xattrs.remove(RECORD_XATTR).and_then(|value| postcard::from_bytes(&value).ok());
@@ -163,6 +172,7 @@ impl Description {
             xattrs,
             pool,
             object,
+            bucket,
             znode: ZnodeSettings { access, lifetime, is_null },
         };
         Ok(Self { settings, atime, mtime, btime, flags, quota, counters, data_time })

@@ -26,12 +26,13 @@ pub(crate) fn of(live: &dyn View, at: &At<'_>, inode: &Inode) -> Result<Vec<Prop
     }
     let Description { settings, mtime, btime, flags, quota, counters, data_time, atime: _ } =
         Description::of(at, inode)?;
-    let Settings { pool, object, znode, mode: _, uid: _, gid: _, xattrs: _ } = settings;
+    let Settings { pool, object, bucket, znode, mode: _, uid: _, gid: _, xattrs: _ } = settings;
     let mut all = Vec::from_iter((flags.bits() != 0).then_some(Property::Flags(flags)));
     if pool != DEFAULT_POOL {
         all.extend(load::<Pool>(live, &key::map_pool(pool))?.map(|pool| Property::Pool(pool.name)));
     }
     all.extend(quota.map(Property::Quota));
+    all.extend((bucket != Default::default()).then_some(Property::Bucket(bucket)));
     all.extend(object.and_then(|record| match record {
         Record::Object { modified, digest, labels } => Some(Property::Object {
             labels,

@@ -1,7 +1,9 @@
 //! Files as [objects](protocol::object): their records, and the way from a key to an inode.
 
 pub(crate) mod list;
+pub(crate) mod public;
 pub(crate) mod read;
+pub(crate) mod snapshots;
 
 use super::key;
 use super::layers::{StoreError, View};
@@ -9,10 +11,12 @@ use super::prep::load;
 use super::record::{Dentry, Inode};
 use bytes::Bytes;
 use protocol::object::key::{Path, UPLOADS_NAME, is_bucket_name};
+use protocol::object::settings::{SETTINGS_XATTR, Settings};
 use protocol::object::{
-    Context, Digest, Labels, Object, PartState, RECORD_XATTR, Refusal, UploadState, Version,
+    AccessKey, Context, Digest, KeyTerms, Labels, Object, PartState, RECORD_XATTR, Refusal, UploadState,
+    Version,
 };
-use protocol::snapshot::{PROPERTIES_XATTR, Property};
+use protocol::snapshot::{DIRECTORY_NAME, PROPERTIES_XATTR, Property};
 use protocol::{EntryName, FileKind, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +80,17 @@ impl Found {
     pub(crate) fn deepest(&self) -> InodeId {
         *self.directories.last().expect("the bucket is the first")
     }
+
+    /// Checks that a new object can have this path. A new entry named `.snap` would hide the snapshots.
+    pub(crate) fn check_usable(&self, path: &Path) -> Result<(), Refusal> {
+        if self.is_obstructed {
+            return Err(Refusal::Obstructed);
+        }
+        let mut new = path.parents[self.directories.len() - 1..]
+            .iter()
+            .chain(self.last.is_none().then_some(&path.name));
+        if new.any(|name| name.as_bytes() == DIRECTORY_NAME) { Err(Refusal::Protected) } else { Ok(()) }
+    }
 }
 
 /// The state, seen as buckets and objects.
@@ -122,25 +137,41 @@ impl Tree<'_> {
         from: &[u8],
         limit: usize,
     ) -> Result<Vec<(Vec<u8>, Dentry)>, StoreError> {
-        let prefix = entry_key(parent, b"");
-        let decode = |(row, value): (key::Key, Bytes)| {
-            let entry = postcard::from_bytes(&value).map_err(|error| {
-                StoreError(format!("the record under key {row:02x?} does not decode: {error}"))
-            })?;
-            Ok((row[prefix.len()..].to_vec(), entry))
+        let end = key::prefix_end(&entry_key(parent, b""));
+        self.0.scan(&entry_key(parent, from), &end, limit)?.into_iter().map(decode_entry).collect()
+    }
+
+    /// Settings that do not decode count as absent: the bucket is then private, and nothing expires.
+    pub(crate) fn settings(self, bucket: InodeId) -> Result<Settings, StoreError> {
+        let row = self.0.get(&key::xattr(bucket, SETTINGS_XATTR))?;
+        Ok(row.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default())
+    }
+
+    /// In its row, a key is followed by its terms if it has any.
+    pub(crate) fn access_key(self, id: &str) -> Result<Option<(AccessKey, Option<KeyTerms>)>, StoreError> {
+        let decode = |row: Bytes| {
+            let (key, rest) = postcard::take_from_bytes(&row).ok()?;
+            Some((key, if rest.is_empty() { None } else { Some(postcard::from_bytes(rest).ok()?) }))
         };
-        self.0
-            .scan(&entry_key(parent, from), &key::prefix_end(&prefix), limit)?
-            .into_iter()
-            .map(decode)
-            .collect()
+        Ok(self.0.get(&key::access_key(id))?.and_then(decode))
+    }
+
+    /// Checks the context's access key, and returns its terms.
+    pub(crate) fn terms<E: From<StoreError>>(self, context: &Context) -> Result<KeyTerms, Fault<E>> {
+        let Some(credential) = &context.access_key else { return Ok(KeyTerms::default()) };
+        for id in credential.split_once('/').map(|(id, _)| id).into_iter().chain([credential.as_str()]) {
+            if let Some((key, terms)) = self.access_key(id)?
+                && key.credential(terms.as_ref()) == *credential
+            {
+                return Ok(terms.unwrap_or_default());
+            }
+        }
+        Err(Refusal::NoSuchAccessKey.into())
     }
 
     /// Checks the context's access key and root.
     pub(crate) fn root<E: From<StoreError>>(self, context: &Context) -> Result<InodeId, Fault<E>> {
-        if let Some(id) = &context.access_key {
-            self.0.get(&key::access_key(id))?.ok_or(Refusal::NoSuchAccessKey)?;
-        }
+        self.terms(context)?;
         let root = self.inode(context.root)?.filter(|root| root.is_directory() && root.attr.nlink > 0);
         Ok(root.ok_or(Refusal::NoRoot)?.attr.inode)
     }
@@ -241,6 +272,17 @@ fn entry_key(parent: InodeId, name: &[u8]) -> key::Key {
     let mut row = key::prefix1(key::DENTRY, parent.0);
     row.extend_from_slice(name);
     row
+}
+
+/// The name in the key of a directory entry's row, behind its table and directory.
+fn entry_name(row: &[u8]) -> Vec<u8> {
+    row[1 + size_of::<u64>()..].to_vec()
+}
+
+fn decode_entry((row, value): (key::Key, Bytes)) -> Result<(Vec<u8>, Dentry), StoreError> {
+    let entry = postcard::from_bytes(&value)
+        .map_err(|error| StoreError(format!("the record under key {row:02x?} does not decode: {error}")))?;
+    Ok((entry_name(&row), entry))
 }
 
 pub(crate) fn part_name(number: u32) -> EntryName {

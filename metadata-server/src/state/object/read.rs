@@ -38,6 +38,8 @@ impl Reader<'_> {
             Read::Target(key, condition) => self.target(bucket()?, key, condition),
             Read::Uploads(from) => self.uploads(bucket()?, from),
             Read::Upload { id, first, limit } => self.upload(bucket()?, id, *first, *limit),
+            Read::Settings => Ok(Reading::Settings(Box::new(self.tree.settings(bucket()?)?))),
+            Read::InSnapshot(key) => super::snapshots::object(self.tree, bucket()?, key),
             _ => Err(Fault::Failed(Errno::EINVAL.into())),
         }
     }
@@ -101,14 +103,16 @@ impl Reader<'_> {
     }
 
     fn target(&self, bucket: InodeId, key: &str, condition: &Condition) -> Result<Reading> {
-        let found = self.tree.find(bucket, &Path::parse(key)?)?;
-        if found.is_obstructed {
-            return Err(Refusal::Obstructed.into());
-        }
+        let path = Path::parse(key)?;
+        let found = self.tree.find(bucket, &path)?;
+        found.check_usable(&path)?;
         let mut old = None;
         if let Some((_, inode)) = &found.last {
             check_settled(inode, self.session).map_err(Fault::Failed)?;
             old = self.tree.object(inode)?;
+        }
+        if old.is_some() && self.tree.terms(self.context)?.protects(key) {
+            return Err(Refusal::ConditionFailed.into());
         }
         condition.check(old.as_ref().map(|old| old.digest.etag.as_str()))?;
         Ok(Reading::Target(self.space_in(found.deepest(), old.map_or(0, |old| old.size))?))

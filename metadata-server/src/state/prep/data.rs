@@ -42,6 +42,7 @@ impl Prep<'_> {
             return Err(MetaError::Respill.into());
         }
         self.check_hold(session, &inode)?;
+        super::claim::note_write(self, id, session)?;
         self.spoil_spill(&mut inode)?;
         let (start, stop) = (offset as usize, end as usize);
         if bytes.len() < stop {
@@ -212,6 +213,7 @@ impl Prep<'_> {
             return Err(Errno::EFBIG.into());
         }
         self.check_hold(session, inode)?;
+        super::claim::note_write(self, inode.attr.inode, session)?;
         inode.reach = 0;
         if inode.chunked {
             let shorter = size < inode.attr.size;

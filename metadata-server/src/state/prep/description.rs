@@ -19,7 +19,7 @@ impl Prep<'_> {
     /// Sets everything but the quota, which needs the tree's totals, and the birth time. Counters only rise.
     pub(super) fn impose(&mut self, id: InodeId, wanted: &Description) -> Result<()> {
         let Description { settings, atime, mtime, flags, counters, data_time, quota: _, btime: _ } = wanted;
-        let Settings { mode, uid, gid, xattrs, pool, object, znode } = settings;
+        let Settings { mode, uid, gid, xattrs, pool, object, bucket, znode } = settings;
         let mut inode = self.inode(id)?;
         self.check_deferral(SessionId::default(), &inode)?;
         let present = Description::of(&self.draft, &inode)?;
@@ -33,6 +33,9 @@ impl Prep<'_> {
         }
         if *object != present.settings.object {
             self.impose_record(&inode, object.clone());
+        }
+        if *bucket != present.settings.bucket {
+            super::object::store_settings(self, id, bucket)?;
         }
         // A file's chunks stay where they are.
         if inode.pool != *pool && inode.is_directory() {
@@ -80,6 +83,9 @@ impl Prep<'_> {
         for property in all {
             match (property, top) {
                 (Property::Flags(flags), _) => wanted.flags = flags,
+                (Property::Bucket(settings), _) if inode.is_directory() => {
+                    wanted.settings.bucket = settings.for_copy()
+                }
                 (Property::Pool(name), _) => match self.pool_named(&name)? {
                     Some((pool, _)) => wanted.settings.pool = pool,
                     None => return refuse(format!("there is no pool '{}'", escape(&name))),

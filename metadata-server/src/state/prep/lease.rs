@@ -74,6 +74,9 @@ impl Prep<'_> {
                 self.check_stamp(&inode)?;
             }
             self.acquire(session, &inode, held, mode)?;
+            if allowed.write {
+                super::claim::note_write(self, id, session)?;
+            }
         }
         if mode == WriteMode::Exclusive {
             let mut inode = self.file(id)?;

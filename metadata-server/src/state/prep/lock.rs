@@ -284,7 +284,7 @@ impl Prep<'_> {
         }
     }
 
-    fn lock_table(&self, resource: &LockResource) -> Result<LockTable> {
+    pub(super) fn lock_table(&self, resource: &LockResource) -> Result<LockTable> {
         Ok(self.load(&key::lock(resource))?.unwrap_or_default())
     }
 
@@ -297,6 +297,7 @@ impl Prep<'_> {
         if let LockResource::Named(name) = resource {
             self.follow_table(name, table)?;
         }
+        super::claim::note_locks(self, resource, table)?;
         let key = key::lock(resource);
         match table.is_idle() {
             true => self.draft.delete(key),

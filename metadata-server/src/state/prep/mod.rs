@@ -9,6 +9,7 @@ mod acl;
 pub(crate) mod adoption;
 pub(crate) mod balance;
 pub(crate) mod batch;
+mod claim;
 pub(crate) mod coordination;
 pub(crate) mod data;
 mod deferral;

@@ -57,6 +57,9 @@ impl Prep<'_> {
         if name == FLAGS_XATTR {
             return self.set_flags(inode, value);
         }
+        if name == protocol::claim::CLAIM_XATTR {
+            return super::claim::change(self, session, inode, value);
+        }
         check_xattr_name(name)?;
         if value.len() > XATTR_VALUE_MAX {
             return Err(Errno::E2BIG.into());

@@ -148,6 +148,9 @@ impl Planner<'_> {
         {
             wanted.settings.pool = target.map_or(DEFAULT_POOL, |(inode, _)| inode.pool);
         }
+        if self.scope.job.is_copy {
+            wanted.settings.bucket = wanted.settings.bucket.for_copy();
+        }
         // A quota that is in force is the administrator's latest word.
         wanted.quota.take_if(|_| {
             self.scope.job.is_copy || target.is_some_and(|(_, present)| present.quota.is_some())

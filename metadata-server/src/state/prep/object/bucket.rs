@@ -18,7 +18,7 @@ pub(super) struct Clearing {
 }
 
 impl Changer<'_, '_> {
-    pub(super) fn create_bucket(&mut self) -> Result<Outcome> {
+    pub(super) fn create_bucket(&mut self) -> Result<InodeId> {
         let root = self.tree().root(self.context)?;
         let name = EntryName::new(self.context.bucket.as_str())
             .ok()
@@ -27,7 +27,7 @@ impl Changer<'_, '_> {
         if self.prep.dentry(root, &name)?.is_some() {
             return Err(Refusal::BucketExists.into());
         }
-        self.create((root, &name), FileKind::Directory, 0o777, b"").map(|_| Outcome::Done)
+        self.create((root, &name), FileKind::Directory, 0o777, b"")
     }
 
     pub(super) fn delete_bucket(&mut self, bucket: InodeId) -> Result<Outcome> {
@@ -82,7 +82,10 @@ impl Changer<'_, '_> {
         depth: usize,
         clearing: &mut Clearing,
     ) -> Result<bool> {
-        if depth > DEPTH_MAX || matches!(self.tree().record(directory)?, Some(Record::Marker { .. })) {
+        if depth > DEPTH_MAX
+            || matches!(self.tree().record(directory)?, Some(Record::Marker { .. }))
+            || self.tree().settings(directory)? != Default::default()
+        {
             return Err(Refusal::BucketNotEmpty.into());
         }
         Ok(self.clear(directory, None, depth, clearing)?

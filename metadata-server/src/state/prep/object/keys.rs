@@ -3,7 +3,7 @@
 use super::{Changer, Result, Source};
 use crate::state::key;
 use crate::state::layers::View;
-use crate::state::object::{Fault, Found, Record};
+use crate::state::object::{Fault, Found, Record, snapshots, split};
 use crate::state::prep::PrepError;
 use protocol::meta::MetaError;
 use protocol::object::key::Path;
@@ -15,7 +15,7 @@ type Pairs = [(String, String)];
 
 impl Changer<'_, '_> {
     /// What is at a key, with every write that has returned on a mount.
-    fn find(&mut self, bucket: InodeId, path: &Path) -> Result<(Found, Option<Object>)> {
+    pub(super) fn find(&mut self, bucket: InodeId, path: &Path) -> Result<(Found, Option<Object>)> {
         let found = self.tree().find(bucket, path)?;
         let Some((_, inode)) = &found.last else { return Ok((found, None)) };
         self.prep.check_deferral(self.session, inode)?;
@@ -29,8 +29,9 @@ impl Changer<'_, '_> {
             return Err(Refusal::InvalidKey.into());
         }
         let (found, old) = self.find(bucket, &path)?;
-        if found.is_obstructed {
-            return Err(Refusal::Obstructed.into());
+        found.check_usable(&path)?;
+        if old.is_some() && self.terms.protects(&put.key) {
+            return Err(Refusal::ConditionFailed.into());
         }
         if !mutant!("puts-ignore-their-condition") {
             put.condition.check(old.as_ref().map(|old| old.digest.etag.as_str()))?;
@@ -52,11 +53,26 @@ impl Changer<'_, '_> {
         } else {
             let file = self.install((parent, &path.name), old, source)?;
             let mut inode = self.prep.inode(file)?;
+            if matches!(source, Source::Named(..)) {
+                self.inherit(parent, &mut inode)?;
+            }
             inode.attr.mtime = time;
             self.prep.put_inode(&inode);
             self.set_record(file, &Record::Object { modified: inode.modified, digest, labels })?;
         }
         Ok(Outcome::Stored(time, false))
+    }
+
+    /// The path of a key whose object may be labelled or deleted.
+    fn alterable(&self, bucket: InodeId, key: &str) -> Result<Path> {
+        let path = Path::parse(key)?;
+        if self.terms.protects(key) {
+            return Err(Refusal::AppendOnly.into());
+        }
+        match split(snapshots::object::<PrepError>(self.tree(), bucket, key))? {
+            Ok(_) => Err(Refusal::Protected.into()),
+            Err(_) => Ok(path),
+        }
     }
 
     pub(super) fn label(
@@ -66,7 +82,7 @@ impl Changer<'_, '_> {
         headers: Option<&Pairs>,
         tags: Option<&Pairs>,
     ) -> Result<Outcome> {
-        let path = Path::parse(key)?;
+        let path = self.alterable(bucket, key)?;
         let object = self.find(bucket, &path)?.1.ok_or(Refusal::NoSuchKey)?;
         let Object { digest, mut labels, mut mtime, .. } =
             Some(object).filter(|object| object.version == version).ok_or(Refusal::Changed)?;
@@ -107,7 +123,7 @@ impl Changer<'_, '_> {
     }
 
     fn delete_one(&mut self, bucket: InodeId, key: &str, condition: &Condition) -> Result<()> {
-        let path = Path::parse(key)?;
+        let path = self.alterable(bucket, key)?;
         let (found, Some(object)) = self.find(bucket, &path)? else { return Ok(()) };
         condition.check(Some(&object.digest.etag))?;
         let mut directories = found.directories.clone();
@@ -136,10 +152,11 @@ impl Changer<'_, '_> {
         Ok(())
     }
 
-    /// Whether a directory was made for keys that are gone, and has been given no quota, snapshots or schedule since.
+    /// Whether a directory was made for keys that are gone, and has been given no settings, quota, snapshots or schedule since.
     fn is_needless(&self, directory: InodeId) -> Result<bool> {
         if !matches!(self.tree().record(directory)?, Some(Record::Implicit))
             || self.prep.inode(directory)?.attr.size > 0
+            || self.tree().settings(directory)? != Default::default()
         {
             return Ok(false);
         }

@@ -3,7 +3,10 @@
 mod access_key;
 mod bucket;
 mod keys;
+mod settings;
 mod upload;
+
+pub(super) use settings::store_settings;
 
 use super::lease::writers;
 use super::{Prep, PrepError};
@@ -12,7 +15,7 @@ use crate::state::layers::View;
 use crate::state::object::{Fault, Record, Tree, split};
 use crate::state::record::{Dentry, encode};
 use protocol::meta::{MetaError, MetaReply, NewNode, Push, RenameMode, WriteOp};
-use protocol::object::{Contents, Context, Op, Outcome, RECORD_BYTES_MAX, RECORD_XATTR, Refusal};
+use protocol::object::{Contents, Context, KeyTerms, Op, Outcome, RECORD_BYTES_MAX, RECORD_XATTR, Refusal};
 use protocol::qualifier::Qualifier;
 use protocol::{EntryName, Errno, FileKind, InodeId, SessionId};
 
@@ -45,10 +48,11 @@ impl Prep<'_> {
     ) -> super::Result<std::result::Result<Outcome, Refusal>> {
         assert!(self.draft.writes().is_empty(), "a refusal undoes the whole draft");
         self.check_open(session)?;
-        let outcome = split(Changer { prep: self, session, context }.execute(op))?;
+        let outcome =
+            split(Changer { prep: self, session, context, terms: KeyTerms::default() }.execute(op))?;
         match outcome {
             Err(_) => self.undo(),
-            Ok(_) if matches!(op, Op::Delete(_) | Op::DeleteBucket | Op::Abort(_)) => {}
+            Ok(_) if op.only_removes() => {}
             Ok(_) => self.check_quotas()?,
         }
         Ok(outcome)
@@ -60,6 +64,8 @@ struct Changer<'p, 'a> {
     prep: &'p mut Prep<'a>,
     session: SessionId,
     context: &'p Context,
+    /// Of the context's access key.
+    terms: KeyTerms,
 }
 
 /// Where a new file comes from.
@@ -72,11 +78,25 @@ enum Source<'a> {
 
 impl Changer<'_, '_> {
     fn execute(&mut self, op: &Op) -> Result<Outcome> {
-        if *op == Op::CreateBucket {
-            return self.create_bucket();
+        if op.since() > protocol::version::OBJECTS
+            && op.since() > super::version::cluster_version(&self.prep.draft)?
+        {
+            return Err(Refusal::NeedsUpgrade.into());
+        }
+        self.terms = self.tree().terms(self.context)?;
+        if matches!(op, Op::CreateBucket | Op::CreateBucketWith(_)) {
+            self.create_bucket()?;
         }
         let bucket = self.tree().bucket(self.context)?;
         match op {
+            Op::CreateBucket => Ok(Outcome::Done),
+            Op::DeleteBucket | Op::Configure(_) | Op::CreateBucketWith(_)
+                if self.terms.append_only.is_some() =>
+            {
+                Err(Refusal::AppendOnly.into())
+            }
+            Op::Configure(setting) | Op::CreateBucketWith(setting) => self.configure(bucket, setting),
+            Op::Expire(keys, day_seconds) => self.expire(bucket, keys, *day_seconds),
             Op::DeleteBucket => self.delete_bucket(bucket),
             Op::Put(put) => self.put(bucket, put, Source::Given(&put.contents)),
             Op::Delete(keys) => self.delete(bucket, keys),

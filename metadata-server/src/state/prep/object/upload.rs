@@ -1,14 +1,20 @@
 //! Multipart uploads. Each is a directory with an entry for every part, and its data files.
 
 use super::bucket::Clearing;
-use super::{Changer, REMOVALS_MAX, Result, Source};
+use super::{Changer, REMOVALS_MAX, Result, Source, UMASK};
+use crate::state::key;
 use crate::state::object::{Record, part_name};
+use crate::state::record::Inode;
+use protocol::map::CHUNK_SIZE_DEFAULT;
+use protocol::meta::NewNode;
 use protocol::object::key::{Path, UPLOADS_NAME};
 use protocol::object::{
     Attempt, Contents, DataFile, Outcome, PARTS_MAX, PartPlace, PartState, Put, Refusal, UPLOADS_MAX, Upload,
     UploadState,
 };
-use protocol::{EntryName, Errno, FileKind, InodeId};
+use protocol::posix_acl::ACCESS_XATTR;
+use protocol::qualifier::Qualifier;
+use protocol::{EntryName, Errno, FileKind, InodeId, attr_rules};
 use zab::mutant;
 
 /// Other users do not see unfinished uploads.
@@ -26,9 +32,7 @@ impl Changer<'_, '_> {
     pub(super) fn start_upload(&mut self, bucket: InodeId, id: &str, upload: &Upload) -> Result<Outcome> {
         let path =
             Some(Path::parse(&upload.key)?).filter(|path| !path.is_marker).ok_or(Refusal::InvalidKey)?;
-        if self.tree().find(bucket, &path)?.is_obstructed {
-            return Err(Refusal::Obstructed.into());
-        }
+        self.tree().find(bucket, &path)?.check_usable(&path)?;
         let [reserved, name] = [UPLOADS_NAME, id].map(|name| EntryName::new(name).map_err(Errno::from));
         let uploads = match self.tree().subdirectory(bucket, UPLOADS_NAME.as_bytes())? {
             Some(uploads) => uploads,
@@ -58,6 +62,7 @@ impl Changer<'_, '_> {
         }
         if state.data_files.last().is_none_or(|file| file.part_bytes != bytes) {
             let inode = self.create((directory, &data_name(bytes)), FileKind::File, 0o666, b"")?;
+            self.adopt_pool(self.tree().find(bucket, &Path::parse(&state.upload.key)?)?.deepest(), inode)?;
             state.data_files.push(DataFile { inode, part_bytes: bytes, attempts: 0 });
         }
         let file = state.data_files.last_mut().expect("it is there now");
@@ -73,6 +78,37 @@ impl Changer<'_, '_> {
         let part = PartState { writing: Some(place), ..self.tree().part(entry)? };
         self.note_attempt((directory, state), (entry, part))?;
         Ok(Outcome::Place(Some((place.inode, place.offset))))
+    }
+
+    /// Puts a new data file into the pool of the directory that its object will be in.
+    fn adopt_pool(&mut self, directory: InodeId, file: InodeId) -> Result<()> {
+        let (pool, mut file) = (self.prep.inode(directory)?.pool, self.prep.inode(file)?);
+        if file.pool != pool {
+            self.prep.count_in_pool(&file, false)?;
+            file.pool = pool;
+            file.chunk_size = self.prep.pool(&file)?.map_or(CHUNK_SIZE_DEFAULT, |pool| pool.chunk_size);
+            self.prep.count_in_pool(&file, true)?;
+            self.prep.put_inode(&file);
+        }
+        Ok(())
+    }
+
+    /// Gives a data file the owner, mode and ACL of a file that is created in `directory` now. If that has another pool by
+    /// now, the gateway's next attempt makes a copy.
+    pub(super) fn inherit(&mut self, directory: InodeId, file: &mut Inode) -> Result<()> {
+        let (parent, (uid, gid), id) = (self.prep.inode(directory)?, self.context.owner, file.attr.inode);
+        if parent.pool != file.pool {
+            return Err(Refusal::Changed.into());
+        }
+        let node =
+            NewNode { kind: FileKind::File, mode: 0o666 & !UMASK, uid, gid, rdev: 0, target: Vec::new() };
+        let new = attr_rules::created(&parent.attr, &node, id, self.prep.time);
+        (file.attr.mode, file.attr.uid, file.attr.gid) = (new.mode, new.uid, new.gid);
+        self.prep.draft.delete(key::xattr(id, ACCESS_XATTR));
+        self.prep.qualifier = Some(Qualifier::Unmasked(0o666));
+        let inherited = self.prep.inherit_acl(directory, &mut file.attr);
+        self.prep.qualifier = None;
+        Ok(inherited?)
     }
 
     pub(super) fn end_part(

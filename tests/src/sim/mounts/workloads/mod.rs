@@ -8,12 +8,14 @@
 //! | `fenced` | take turns with a named lock, and append to a log through its view |
 //! | `quota` | fill and empty a directory that has a quota |
 //! | `objects` | count with conditional PUTs through the library; share a bucket with mounts |
+//! | `gateways` | change an object that is public, downloaded, claimed and about to expire |
 //! | `private` | change a tree of their own in bursts, and check it after a lost session; look into other mounts' trees |
 //! | `durability` | write, sync, truncate and remove a file of their own, while data servers lose power |
 
 pub(super) mod durability;
 pub(super) mod fenced;
 pub(super) mod files;
+mod gateways;
 pub(super) mod locks;
 pub(super) mod names;
 pub(super) mod objects;

@@ -18,7 +18,7 @@ use crate::sim::world::World;
 
 const COUNTER: &str = "a/b/counter";
 /// Too large to be inline.
-const LARGE_BYTES: usize = 20_000;
+pub(super) const LARGE_BYTES: usize = 20_000;
 
 /// What is known of the counter. It outlives the processes.
 #[derive(Default)]
@@ -29,27 +29,27 @@ pub(in crate::sim::mounts) struct Counter {
 }
 
 /// One bucket in the root directory.
-struct Bucket {
-    objects: Objects,
+pub(super) struct Bucket {
+    pub(super) objects: Objects,
     context: Context,
 }
 
 impl Bucket {
-    fn of(process: &Process, name: &str) -> Option<Self> {
+    pub(super) fn of(process: &Process, name: &str) -> Option<Self> {
         let context =
             Context { root: InodeId::ROOT, bucket: name.to_owned(), access_key: None, owner: (0, 0) };
         Some(Self { objects: Objects::new(&process.kernel.library.get()?.client), context })
     }
 
-    async fn change(&self, op: Op) -> Result<(), Failure> {
+    pub(super) async fn change(&self, op: Op) -> Result<(), Failure> {
         self.objects.change(self.context.clone(), op).await.map(drop)
     }
 
-    async fn read(&self, read: Read) -> Result<Reading, Failure> {
+    pub(super) async fn read(&self, read: Read) -> Result<Reading, Failure> {
         self.objects.read(self.context.clone(), read).await
     }
 
-    async fn get(&self, key: &str) -> Result<(Object, Bytes), Failure> {
+    pub(super) async fn get(&self, key: &str) -> Result<(Object, Bytes), Failure> {
         let Reading::Object(object, inline) = self.read(Read::Get(key.to_owned())).await? else {
             unreachable!("a GET")
         };
@@ -66,7 +66,7 @@ impl Bucket {
         self.read(Read::Confirm(object.version)).await.map(|_| (*object, bytes))
     }
 
-    async fn put(
+    pub(super) async fn put(
         &self,
         key: &str,
         (etag, bytes): (String, Bytes),
@@ -99,7 +99,7 @@ impl Bucket {
     }
 }
 
-fn errno_of(failure: &Failure) -> Errno {
+pub(super) fn errno_of(failure: &Failure) -> Errno {
     match failure {
         Failure::Failed(error) => Errno(error.errno()),
         Failure::Refused(_) => Errno::EINVAL,

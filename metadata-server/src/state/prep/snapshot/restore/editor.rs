@@ -336,6 +336,7 @@ impl Editor<'_, '_> {
         if is_shorter {
             self.prep.schedule_sweep(&target);
         }
+        crate::state::prep::claim::note_write(self.prep, target.attr.inode, protocol::SessionId::default())?;
         self.prep.touch(&mut target);
         self.prep.put_inode(&target);
         self.mark(id, Origin::filled(&source, &target));

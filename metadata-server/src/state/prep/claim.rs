@@ -1,0 +1,87 @@
+//! Keeping a file's [`Claim`] up to date.
+
+use super::version::cluster_version;
+use super::{Prep, Result};
+use crate::state::claim::Claim;
+use crate::state::key;
+use crate::state::layers::View;
+use crate::state::record::encode;
+use protocol::claim::CLAIM_XATTR;
+use protocol::locks::LockTable;
+use protocol::meta::{LockResource, MetaReply};
+use protocol::{Errno, InodeId, SessionId, version};
+
+/// A record that does not decode counts as absent.
+fn load(prep: &Prep<'_>, id: InodeId) -> Result<Claim> {
+    let row = prep.draft.get(&key::xattr(id, CLAIM_XATTR))?;
+    Ok(row.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default())
+}
+
+fn store(prep: &mut Prep<'_>, id: InodeId, claim: &Claim) {
+    match *claim == Claim::default() {
+        true => prep.draft.delete(key::xattr(id, CLAIM_XATTR)),
+        false => prep.draft.put(key::xattr(id, CLAIM_XATTR), encode(claim)),
+    }
+}
+
+/// Takes an encoded [step](protocol::claim::Step).
+pub(super) fn change(prep: &mut Prep<'_>, session: SessionId, id: InodeId, step: &[u8]) -> Result<MetaReply> {
+    if cluster_version(&prep.draft)? < version::GATEWAYS {
+        return Err(Errno::EOPNOTSUPP.into());
+    }
+    let before = prep.file(id).and_then(|_| load(prep, id))?;
+    let mut claim = before.clone();
+    claim.apply(session, postcard::from_bytes(step).map_err(|_| Errno::EINVAL)?)?;
+    if claim != before {
+        store(prep, id, &claim);
+        prep.raise_format();
+    }
+    Ok(MetaReply::Done)
+}
+
+/// A session writes a file. That fences a server which has its claim but has lost its lock.
+pub(super) fn note_write(prep: &mut Prep<'_>, id: InodeId, writer: SessionId) -> Result<()> {
+    if prep.created.contains(&id) {
+        return Ok(());
+    }
+    fence_if(prep, id, |prep, holder| {
+        Ok(writer != holder && !holds(&prep.lock_table(&LockResource::Posix(id))?, holder))
+    })
+}
+
+/// Likewise for the sessions that get a lock by this table, which is not stored yet.
+pub(super) fn note_locks(prep: &mut Prep<'_>, resource: &LockResource, new: &LockTable) -> Result<()> {
+    let (LockResource::Posix(id) | LockResource::Flock(id)) = *resource else { return Ok(()) };
+    if new.is_idle() {
+        return Ok(());
+    }
+    fence_if(prep, id, |prep, holder| {
+        let (old, ranges) = (prep.lock_table(resource)?, LockResource::Posix(id));
+        let is_locked =
+            if *resource == ranges { holds(new, holder) } else { holds(&prep.lock_table(&ranges)?, holder) };
+        Ok(!is_locked && sessions(new).any(|other| other != holder && !holds(&old, other)))
+    })
+}
+
+fn sessions(table: &LockTable) -> impl Iterator<Item = SessionId> {
+    table.holders.iter().map(|held| held.session).chain(table.kept_by)
+}
+
+fn holds(table: &LockTable, session: SessionId) -> bool {
+    sessions(table).any(|own| own == session)
+}
+
+fn fence_if(
+    prep: &mut Prep<'_>,
+    id: InodeId,
+    is_displaced: impl FnOnce(&Prep<'_>, SessionId) -> Result<bool>,
+) -> Result<()> {
+    let mut claim = load(prep, id)?;
+    if let Some(holder) = claim.session()
+        && is_displaced(prep, holder)?
+    {
+        claim.fence_holder();
+        store(prep, id, &claim);
+    }
+    Ok(())
+}
