@@ -1,14 +1,16 @@
 //! The files that are exported, and the images that connections share.
 
-use crate::image::Image;
+use crate::image::{End, Image};
+use crate::tenure::{Tenure, Writer, is_fence};
 use crate::wire::{Description, Refusal};
-use fs_client::client::{Client, Dir, Error, File, FileType, LockOptions, OpenOptions};
+use fs_client::client::{Client, Dir, Error, File, FileType, OpenOptions};
+use protocol::claim::Step;
 use protocol::text::{escape, escape_path};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long a writer waits for an image's lock. A server that has died keeps it for its session timeout of 10 s.
@@ -16,16 +18,47 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Most names in a list of the exports.
 const LISTED_MAX: usize = 10_000;
 
-/// The writable image of one file, while a connection has it.
-type Slot = Arc<tokio::sync::Mutex<Weak<Image>>>;
+/// The writable image of one file, and the number of its connections.
+type Slot = Arc<tokio::sync::Mutex<Option<(Arc<Image>, usize)>>>;
 
 pub(crate) struct Exports {
+    server: String,
     root: Dir,
     path: PathBuf,
     is_directory: bool,
     read_only: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
     /// By inode.
-    writable: Mutex<HashMap<u64, Slot>>,
+    slots: HashMap<u64, Slot>,
+    /// The image that the connections of each path write.
+    served: HashMap<PathBuf, Arc<Image>>,
+    /// Paths with a fence that the cluster may not know of.
+    unrecorded: HashSet<PathBuf>,
+}
+
+impl State {
+    fn forget(&mut self, image: &Arc<Image>) {
+        let is_unrecorded =
+            image.end().is_some_and(|end| end == End::Replaced || (end == End::Fenced && !image.is_claimed));
+        let paths = self.served.extract_if(|_, served| Arc::ptr_eq(served, image)).map(|(path, _)| path);
+        self.unrecorded.extend(paths.filter(|_| is_unrecorded));
+    }
+}
+
+fn denied(why: String) -> Refusal {
+    tracing::warn!("a client is refused: {why}");
+    Refusal::Denied(why)
+}
+
+fn fenced(path: &Path, cure: &str) -> Refusal {
+    let path = escape_path(path);
+    denied(format!(
+        "this server is fenced: '{path}' was used elsewhere or replaced under a guest. End that guest, and then {cure}"
+    ))
 }
 
 fn refusal(error: Error) -> Refusal {
@@ -35,12 +68,25 @@ fn refusal(error: Error) -> Refusal {
 }
 
 impl Exports {
-    pub(crate) async fn new(client: &Client, path: PathBuf, read_only: bool) -> Result<Self, Error> {
+    pub(crate) async fn new(
+        client: &Client,
+        path: PathBuf,
+        read_only: bool,
+        server: String,
+    ) -> Result<Self, Error> {
         let is_directory = client.metadata(&path).await?.is_dir();
         if !is_directory {
             client.open(&path, OpenOptions::new().read(true)).await?;
         }
-        Ok(Self { root: Dir::clone(client), path, is_directory, read_only, writable: Mutex::default() })
+        Ok(Self { server, root: Dir::clone(client), path, is_directory, read_only, state: Mutex::default() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn options(&self) -> OpenOptions {
+        OpenOptions::new().read(true).follow_symlink(!self.is_directory)
     }
 
     pub(crate) async fn names(&self) -> Result<Vec<Vec<u8>>, Refusal> {
@@ -74,7 +120,7 @@ impl Exports {
 
     /// A file that cannot be written, such as one of a snapshot, is served read-only.
     async fn open(&self, path: &Path) -> Result<(File, bool), Error> {
-        let options = OpenOptions::new().read(true).follow_symlink(!self.is_directory);
+        let options = self.options();
         if !self.read_only {
             match self.root.open(path, options.write(true)).await {
                 Err(error) if [libc::EROFS, libc::EACCES, libc::EPERM].contains(&error.errno()) => {}
@@ -89,47 +135,95 @@ impl Exports {
         Ok(Description { size: file.metadata().await.map_err(refusal)?.size(), read_only })
     }
 
-    /// All writable connections of a file get one image, so a flush on any of them covers the writes of all.
+    /// All writable connections of a file get one image, so a flush on any of them covers the writes of all. Each must
+    /// [detach](Self::detach).
     pub(crate) async fn attach(&self, name: &[u8]) -> Result<(Arc<Image>, Description), Refusal> {
         let path = self.path_of(name)?;
         let (file, read_only) = self.open(&path).await.map_err(refusal)?;
+        let locked = |_| {
+            denied(format!("another program has locked '{}'; 'zabfs locks' shows which", escape_path(&path)))
+        };
         let image = match read_only {
-            true => Arc::new(Image::new(file, None)),
-            false => tokio::time::timeout(LOCK_TIMEOUT, self.share(file))
-                .await
-                .map_err(|_| {
-                    let why = format!(
-                        "another program has locked '{}'; 'zabfs locks' shows which",
-                        escape_path(&path)
-                    );
-                    tracing::warn!("a client is refused: {why}");
-                    Refusal::Denied(why)
-                })?
-                .map_err(refusal)?,
+            true => Arc::new(Image::new((Tenure::of_reader(file), false), None)),
+            false => tokio::time::timeout(LOCK_TIMEOUT, self.share(&path, file)).await.map_err(locked)??,
         };
         image.quiesce().await;
-        let size = image.size().await.map_err(refusal)?;
-        Ok((image, Description { size, read_only }))
+        match image.tenure().file.metadata().await {
+            Ok(found) => Ok((image, Description { size: found.size(), read_only })),
+            Err(error) => {
+                self.detach(&image, false).await;
+                Err(refusal(error))
+            }
+        }
     }
 
-    async fn share(&self, file: File) -> Result<Arc<Image>, Error> {
-        let inode = file.metadata().await?.ino();
-        let slot = {
-            let mut slots = self.writable.lock().unwrap_or_else(PoisonError::into_inner);
-            slots.retain(|_, slot| {
-                Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|image| image.strong_count() > 0)
-            });
-            slots.entry(inode).or_default().clone()
+    fn slot(&self, inode: u64) -> Slot {
+        let slots = &mut self.state().slots;
+        slots.retain(|_, slot| {
+            Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|image| image.is_some())
+        });
+        slots.entry(inode).or_default().clone()
+    }
+
+    async fn share(&self, path: &Path, file: File) -> Result<Arc<Image>, Refusal> {
+        let (inode, options) = (file.metadata().await.map_err(refusal)?.ino(), self.options().write(true));
+        let writer = Writer {
+            server: self.server.clone(),
+            root: self.root.clone(),
+            path: path.to_owned(),
+            options,
+            inode,
         };
+        let slot = self.slot(inode);
         let mut slot = slot.lock().await;
-        if let Some(image) = slot.upgrade()
-            && !image.is_fenced().await
+        let earlier = self.state().served.get(path).cloned();
+        if let Some(earlier) =
+            earlier.filter(|image| image.writer.as_ref().is_some_and(|own| own.inode != inode))
         {
-            return Ok(image);
+            // This may be its guest, which has reconnected.
+            earlier.stop(End::Replaced).await;
+            self.state().forget(&earlier);
         }
-        let lock = file.lock(LockOptions::exclusive().range(..=i64::MAX as u64)).await?;
-        let image = Arc::new(Image::new(file, Some(lock)));
-        *slot = Arc::downgrade(&image);
+        if let Some((image, connections)) = &mut *slot {
+            if image.keep_lock().await {
+                *connections += 1;
+                self.state().served.insert(path.to_owned(), image.clone());
+                return Ok(image.clone());
+            }
+            self.state().forget(image);
+        }
+        let is_unrecorded = self.state().unrecorded.contains(path);
+        if is_unrecorded && !writer.step(&file, Step::Inherit).await.map_err(refusal)? {
+            return Err(fenced(path, "restart the server"));
+        }
+        let begun = writer.begin(file).await.map_err(|error| match is_fence(&error) {
+            true => fenced(path, "run 'zabfs nbd --unfence' with this path"),
+            false => refusal(error),
+        })?;
+        let (image, mut state) = (Arc::new(Image::new(begun, Some(writer))), self.state());
+        state.unrecorded.remove(path);
+        state.served.insert(path.to_owned(), image.clone());
+        *slot = Some((image.clone(), 1));
         Ok(image)
+    }
+
+    /// A connection has ended. Unless its client `has_left`, that may return with old requests, so the claim stays.
+    pub(crate) async fn detach(&self, image: &Arc<Image>, has_left: bool) {
+        let Some(writer) = &image.writer else { return };
+        let slot = self.slot(writer.inode);
+        let mut slot = slot.lock().await;
+        let Some((_, connections)) = slot.as_mut().filter(|(own, _)| Arc::ptr_eq(own, image)) else { return };
+        *connections -= 1;
+        if *connections > 0 {
+            return;
+        }
+        let is_locked = image.keep_lock().await;
+        self.state().forget(image);
+        image.quiesce().await;
+        if is_locked && has_left {
+            // A claim that stays can only fence this server.
+            let _ = writer.step(&image.tenure().file, Step::Release).await;
+        }
+        *slot = None;
     }
 }

@@ -1,36 +1,47 @@
-//! A file as a disk.
+//! An open image, which outlasts the server's sessions for as long as no other client has used it.
 
-use crate::wire::Extent;
-use bytes::Bytes;
-use fs_client::client::{Error, File, Lock};
-use futures_util::future::join_all;
-use std::ops::Range;
+use crate::tenure::{Tenure, Writer};
+use fs_client::client::Error;
+use protocol::claim::Step;
+use protocol::text::escape_path;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::RwLock;
 
-/// Each read or write of the file lies between multiples of this, so that it touches one chunk.
-const PIECE_BYTES: u64 = protocol::data::IO_MAX as u64;
-/// Most extents in one answer. The client asks again for the rest.
-const EXTENTS_MAX: usize = 64;
-
-/// The library binds each write to the session that holds the lock, and data servers refuse a session that has ended.
-pub(crate) struct Image {
-    file: File,
-    /// `None` if it is only read.
-    lock: Option<Lock>,
-    /// Shared by the changes in progress.
-    changes: RwLock<()>,
+/// Why an image takes no more changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// Another client may have locked or written the file.
+    Fenced,
+    /// The file was removed, or another one has its path.
+    Replaced,
+    /// Data servers have lost writes that were not flushed.
+    LostWrites,
 }
 
-fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let next = move |start: u64| {
-        (start < range.end).then(|| start..range.end.min((start / PIECE_BYTES + 1) * PIECE_BYTES))
-    };
-    std::iter::successors(next(range.start), move |piece| next(piece.end))
+pub(crate) struct Image {
+    tenure: Mutex<Arc<Tenure>>,
+    /// `None` if it is only read.
+    pub(crate) writer: Option<Writer>,
+    /// The cluster has recorded its claim, and so knows when it is fenced.
+    pub(crate) is_claimed: bool,
+    end: OnceLock<End>,
+    renewal: tokio::sync::Mutex<()>,
+    /// Shared by the changes in progress.
+    pub(crate) changes: RwLock<()>,
 }
 
 impl Image {
-    pub(crate) fn new(file: File, lock: Option<Lock>) -> Self {
-        Self { file, lock, changes: RwLock::new(()) }
+    pub(crate) fn new((tenure, is_claimed): (Tenure, bool), writer: Option<Writer>) -> Self {
+        let (end, renewal, changes) = Default::default();
+        Self { tenure: Mutex::new(Arc::new(tenure)), writer, is_claimed, end, renewal, changes }
+    }
+
+    pub(crate) fn tenure(&self) -> Arc<Tenure> {
+        self.tenure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn end(&self) -> Option<End> {
+        self.end.get().copied()
     }
 
     /// Waits for the changes in progress. A client that has given up on some and reconnects must not be overtaken by them.
@@ -38,62 +49,56 @@ impl Image {
         drop(self.changes.write().await);
     }
 
-    pub(crate) async fn size(&self) -> Result<u64, Error> {
-        Ok(self.file.metadata().await?.size())
-    }
-
-    /// Whether its lock is lost, so that another server may be writing.
-    pub(crate) async fn is_fenced(&self) -> bool {
-        match &self.lock {
-            Some(lock) => lock.is_lost().await,
-            None => false,
+    /// Takes the lock again if it is lost. `false` if it is lost for good.
+    pub(crate) async fn keep_lock(&self) -> bool {
+        let _alone = self.renewal.lock().await;
+        let (Some(writer), old) = (&self.writer, self.tenure()) else { return true };
+        if !old.is_lost().await {
+            return true;
         }
-    }
-
-    /// Fewer bytes than were asked for if the file has been cut.
-    pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {
-        let reads =
-            pieces(range).map(|piece| self.file.read_at(piece.start, (piece.end - piece.start) as usize));
-        join_all(reads).await.into_iter().collect()
-    }
-
-    pub(crate) async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
-        let _changing = self.changes.read().await;
-        let part =
-            |piece: &Range<u64>| data.slice((piece.start - offset) as usize..(piece.end - offset) as usize);
-        let writes = pieces(offset..offset + data.len() as u64)
-            .map(|piece| self.file.write_at(piece.start, part(&piece)));
-        join_all(writes).await.into_iter().collect()
-    }
-
-    pub(crate) async fn zero(&self, range: Range<u64>) -> Result<(), Error> {
-        let _changing = self.changes.read().await;
-        if range.is_empty() {
-            Ok(())
-        } else {
-            self.file.punch_hole(range.start, range.end - range.start).await
+        if self.end().is_some() {
+            return false;
         }
-    }
-
-    pub(crate) async fn flush(&self) -> Result<(), Error> {
-        if self.lock.is_some() { self.file.sync().await } else { Ok(()) }
-    }
-
-    /// At least one extent from the start of `range` on, which is not empty and shorter than 4 GiB.
-    pub(crate) async fn extents(&self, range: Range<u64>, only_one: bool) -> Result<Vec<Extent>, Error> {
-        let (mut extents, mut start) = (Vec::new(), range.start);
-        while start < range.end && extents.len() < if only_one { 1 } else { EXTENTS_MAX } {
-            let data = self.file.seek_data(start).await?.unwrap_or(range.end);
-            let is_hole = data > start;
-            // If the data has just been trimmed, calling the rest data is still true enough.
-            let end = if is_hole {
-                data
-            } else {
-                self.file.seek_hole(start).await?.filter(|hole| *hole > start).unwrap_or(range.end)
-            };
-            extents.push(Extent { length: (end.min(range.end) - start) as u32, is_hole });
-            start = end;
+        let Some(new) = writer.resume().await else {
+            let is_replaced = writer.is_replaced(&old.file).await == Ok(true);
+            self.stop(if is_replaced { End::Replaced } else { End::Fenced }).await;
+            return false;
+        };
+        // Only the old handle knows of losses among its writes.
+        if old.file.sync().await.is_err() {
+            self.stop(End::LostWrites).await;
         }
-        Ok(extents)
+        tracing::info!(
+            "the lock of '{}' was lost with a session, and is taken again",
+            escape_path(&writer.path)
+        );
+        *self.tenure.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        true
+    }
+
+    /// If the image has an [end](Self::end) afterwards, its writes are of no use to the next connection.
+    pub(crate) async fn flush(&self, tenure: &Tenure) -> Result<(), Error> {
+        let Some(writer) = &self.writer else { return Ok(()) };
+        let (synced, is_replaced) = tokio::join!(tenure.file.sync(), writer.is_replaced(&tenure.file));
+        if is_replaced? {
+            self.stop(End::Replaced).await;
+        }
+        synced
+    }
+
+    pub(crate) async fn stop(&self, end: End) {
+        let (Some(writer), Ok(())) = (&self.writer, self.end.set(end)) else { return };
+        let why = match end {
+            End::Fenced => "another client may have locked or written it",
+            End::Replaced => "it was removed or replaced",
+            End::LostWrites => "writes that were not flushed may be lost",
+        };
+        tracing::warn!("'{}' takes no more writes, because {why}", escape_path(&writer.path));
+        if end == End::Replaced
+            && let Ok(successor) = writer.open().await
+        {
+            // So the fence outlasts this process. The next connection tries again.
+            let _ = writer.step(&successor, Step::Inherit).await;
+        }
     }
 }

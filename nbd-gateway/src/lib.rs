@@ -3,24 +3,28 @@
 //! | module | job |
 //! |---|---|
 //! | [`wire`] | the protocol as a pure state machine |
-//! | `exports` | open images, and the lock that makes this server their only writer |
-//! | `image` | what each command does to a file |
+//! | `exports`, `image` | the files that are served, and the open images that connections share |
+//! | `tenure` | the lock and the claim that make this server an image's only writer |
+//! | `disk` | what each command does to a file |
 //! | `negotiation`, `transmission` | the two phases of a connection |
 
+mod disk;
 mod exports;
 mod image;
 mod negotiation;
 mod stats;
+mod tenure;
 mod transmission;
 #[doc(hidden)]
 pub mod wire;
 
 use exports::Exports;
-use fs_client::client::{Client, Error};
+use fs_client::client::{Client, Error, OpenOptions};
 use futures_util::future::BoxFuture;
 use stats::Stats;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -49,6 +53,8 @@ pub struct Options {
     pub tls: Option<TlsAcceptor>,
     /// No export can be written, and no lock is taken.
     pub read_only: bool,
+    /// A name of at most 128 bytes that no other server has. With it, a server that starts again is still fenced.
+    pub name: Option<String>,
 }
 
 /// Where clients connect.
@@ -109,8 +115,9 @@ impl Server {
     /// # Errors
     /// It is neither, or the client's user may not read it.
     pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
+        let name = options.name.unwrap_or_else(|| format!("{:016x}", RandomState::new().hash_one(())));
         Ok(Self(Arc::new(Shared {
-            exports: Exports::new(client, path.into(), options.read_only).await?,
+            exports: Exports::new(client, path.into(), options.read_only, name).await?,
             runtime: if options.tls.is_some() { Handle::current() } else { client.runtime().await? },
             tls: options.tls,
             bytes: Arc::new(Semaphore::new(BYTES_MAX)),
@@ -172,14 +179,26 @@ impl Server {
     }
 }
 
+/// Lets the servers that are fenced from an image take new writers. Their old guests must have ended.
+///
+/// # Errors
+/// It is no regular file that the client's user may write, or the cluster's upgrade is not finished.
+pub async fn unfence(client: &Client, image: &Path) -> Result<(), Error> {
+    client.open(image, OpenOptions::new().write(true)).await?.claim(protocol::claim::Step::Unfence).await
+}
+
 async fn converse(shared: &Arc<Shared>, socket: Box<dyn Socket>) -> io::Result<()> {
-    let mut stopping = shared.is_stopping.subscribe();
+    let (mut stopping, mut attached) = (shared.is_stopping.subscribe(), None);
     let agreed = tokio::select! {
-        agreed = negotiation::negotiate(shared, socket) => agreed?,
-        _ = stopping.wait_for(|is_stopping| *is_stopping) => None,
+        agreed = negotiation::negotiate(shared, socket, &mut attached) => agreed,
+        _ = stopping.wait_for(|is_stopping| *is_stopping) => Ok(None),
     };
-    match agreed {
-        Some(agreed) => transmission::transmit(shared, agreed).await,
-        None => Ok(()),
+    match (agreed, attached) {
+        (Ok(Some(agreed)), _) => transmission::transmit(shared, agreed).await,
+        (ended, Some(image)) => {
+            shared.exports.detach(&image, true).await;
+            ended.map(drop)
+        }
+        (ended, None) => ended.map(drop),
     }
 }

@@ -20,9 +20,13 @@ pub(crate) struct Agreed {
     pub(crate) terms: Terms,
 }
 
-/// `None` if the client chooses no export.
-pub(crate) async fn negotiate(shared: &Shared, mut socket: Box<dyn Socket>) -> io::Result<Option<Agreed>> {
-    let ((mut handshake, mut step), mut attached) = (Handshake::new(shared.tls.is_some()), None);
+/// `None` if the client chooses no export. Whatever the result, the caller detaches from what is `attached`.
+pub(crate) async fn negotiate(
+    shared: &Shared,
+    mut socket: Box<dyn Socket>,
+    attached: &mut Option<Arc<Image>>,
+) -> io::Result<Option<Agreed>> {
+    let (mut handshake, mut step) = Handshake::new(shared.tls.is_some());
     for _ in 0..STEPS_MAX {
         let output = handshake.take_output();
         timeout(STEP_TIMEOUT, async { socket.write_all(&output).await.and(socket.flush().await) }).await??;
@@ -37,7 +41,7 @@ pub(crate) async fn negotiate(shared: &Shared, mut socket: Box<dyn Socket>) -> i
             Step::Find(name, false) => handshake.handle_export(shared.exports.describe(&name).await),
             Step::Find(name, true) => {
                 handshake.handle_export(shared.exports.attach(&name).await.map(|(image, description)| {
-                    attached = Some(image);
+                    *attached = Some(image);
                     description
                 }))
             }
@@ -46,7 +50,9 @@ pub(crate) async fn negotiate(shared: &Shared, mut socket: Box<dyn Socket>) -> i
                 socket = Box::new(timeout(STEP_TIMEOUT, tls.accept(socket)).await??);
                 handshake.next_option()
             }
-            Step::Transmit(terms) => return Ok(attached.map(|image| Agreed { socket, image, terms })),
+            Step::Transmit(terms) => {
+                return Ok(attached.clone().map(|image| Agreed { socket, image, terms }));
+            }
             Step::Close => return timeout(STEP_TIMEOUT, socket.shutdown()).await?.map(|()| None),
         };
     }

@@ -1,9 +1,10 @@
 //! The requests of one connection. They run concurrently, and wait for as long as the cluster is unavailable.
 
-use crate::Shared;
-use crate::image::Image;
+use crate::image::{End, Image};
 use crate::negotiation::Agreed;
+use crate::tenure::Tenure;
 use crate::wire::{Command, Errno, HEADER_BYTES, PAYLOAD_BYTES_MAX, Request, Terms};
+use crate::{Shared, disk};
 use bytes::{Bytes, BytesMut};
 use fs_client::client::Error;
 use std::io;
@@ -16,6 +17,8 @@ use tokio::time::timeout;
 /// Bytes of one connection's requests in progress. Each counts as at least `REQUEST_BYTES_MIN`, which makes 1,024 of them.
 const BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX as usize;
 const REQUEST_BYTES_MIN: u32 = 64 << 10;
+/// A write takes the budget of all connections in such steps, as its bytes arrive.
+const STEP_BYTES: u32 = 1 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 /// How often an idle connection looks whether its lock is lost.
 const FENCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,36 +36,44 @@ pub(crate) async fn transmit(
     shared: &Arc<Shared>,
     Agreed { socket, image, terms }: Agreed,
 ) -> io::Result<()> {
-    let (reader, writer) = tokio::io::split(socket);
+    let (reader, mut writer) = tokio::io::split(socket);
     // The budget bounds it.
     let (replies, ready) = mpsc::unbounded_channel();
-    let mut stopping = shared.is_stopping.subscribe();
+    let (mut stopping, mut has_left) = (shared.is_stopping.subscribe(), false);
+    // Requests that have arrived are finished and answered, however the connection ends.
     let receiving = async {
         tokio::select! {
-            received = receive(shared, (&image, terms), reader, replies) => received,
-            _ = stopping.wait_for(|is_stopping| *is_stopping) => Ok(()),
+            received = receive(shared, (&image, terms), reader, replies) => {
+                let error = received.inspect_err(|error| tracing::debug!("no further request is read: {error}")).err();
+                has_left = error.as_ref().is_none_or(is_closed_by_peer);
+            }
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
+        std::future::pending().await
     };
     let fenced = async {
-        while !image.is_fenced().await {
+        while image.keep_lock().await {
             tokio::time::sleep(FENCE_INTERVAL).await;
         }
     };
-    // Requests that have arrived are finished and answered, however the connection ends.
-    let receiving = async {
-        let _ = receiving.await.inspect_err(|error| tracing::debug!("no further request is read: {error}"));
-        std::future::pending().await
-    };
     let result = tokio::select! {
-        sent = send(writer, ready) => sent,
+        sent = send(&mut writer, ready) => sent,
         () = receiving => Ok(()),
         () = fenced => Ok(()),
     };
-    if image.is_fenced().await {
-        shared.stats.counts().fenced_connections += 1;
-        tracing::warn!("a connection is closed, because its image's lock was lost with the session");
-    }
-    result
+    shared.stats.counts().fenced_connections += u64::from(image.end() == Some(End::Fenced));
+    // A client that waits for the end of the connection can go to another server at once.
+    shared.exports.detach(&image, result.as_ref().map_or_else(is_closed_by_peer, |()| has_left)).await;
+    result.and(timeout(STALL_MAX, writer.shutdown()).await?)
+}
+
+fn is_closed_by_peer(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
+}
+
+async fn take(budget: &Arc<Semaphore>, bytes: u32) -> io::Result<OwnedSemaphorePermit> {
+    budget.clone().acquire_many_owned(bytes.max(REQUEST_BYTES_MIN)).await.map_err(io::Error::other)
 }
 
 async fn receive(
@@ -80,13 +91,20 @@ async fn receive(
         let moved = match request.command {
             Ok(Command::Disconnect) => return Ok(()),
             Ok(Command::Read | Command::Write) => (request.range.end - request.range.start) as u32,
+            Ok(Command::Fill) => disk::FILL_BYTES.min(request.range.end - request.range.start) as u32,
             _ => 0,
         };
-        let take = async |budget: &Arc<Semaphore>| {
-            budget.clone().acquire_many_owned(moved.max(REQUEST_BYTES_MIN)).await.map_err(io::Error::other)
+        let own = take(&own_bytes, moved).await?;
+        let (payload, common) = if request.command == Ok(Command::Write) {
+            payload(&mut reader, moved, &shared.bytes).await?
+        } else {
+            if request.payload_bytes > 0 {
+                let mut invalid = (&mut reader).take(request.payload_bytes.into());
+                timeout(STALL_MAX, tokio::io::copy(&mut invalid, &mut tokio::io::sink())).await??;
+            }
+            (Bytes::new(), take(&shared.bytes, moved).await?)
         };
-        let budget = [take(&own_bytes).await?, take(&shared.bytes).await?];
-        let payload = timeout(STALL_MAX, payload(&mut reader, &request)).await??;
+        let budget = [own, common];
         let (shared, image, replies) = (shared.clone(), image.clone(), replies.clone());
         tokio::spawn(async move {
             let parts = answer(&shared, (&image, terms), &request, payload).await;
@@ -96,20 +114,38 @@ async fn receive(
     }
 }
 
-/// That of an invalid write is skipped.
-async fn payload(reader: &mut (impl AsyncRead + Unpin), request: &Request) -> io::Result<Bytes> {
-    let mut rest = reader.take(request.payload_bytes.into());
-    let mut bytes =
-        BytesMut::with_capacity(if request.command.is_ok() { request.payload_bytes as usize } else { 0 });
-    if request.command.is_ok() {
-        while rest.limit() > 0 && rest.read_buf(&mut bytes).await? > 0 {}
-    } else {
-        tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
+/// The bytes of a write, and their part of the budget.
+async fn payload(
+    reader: &mut (impl AsyncRead + Unpin),
+    length: u32,
+    budget: &Arc<Semaphore>,
+) -> io::Result<(Bytes, OwnedSemaphorePermit)> {
+    let mut permit = take(budget, length.min(STEP_BYTES)).await?;
+    // Its pages take memory only when they are written.
+    let mut bytes = BytesMut::with_capacity(length as usize);
+    loop {
+        let paid = length.min(permit.num_permits() as u32);
+        let mut rest = (&mut *reader).take(u64::from(paid) - bytes.len() as u64);
+        while rest.limit() > 0 {
+            if timeout(STALL_MAX, rest.read_buf(&mut bytes)).await?? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        if paid == length {
+            return Ok((bytes.freeze(), permit));
+        }
+        match budget.clone().try_acquire_many_owned(STEP_BYTES.min(length - paid)) {
+            Ok(more) => permit.merge(more),
+            Err(_) => {
+                // Writes that waited with a part of it could wait for each other.
+                drop(permit);
+                permit = take(budget, length).await?;
+            }
+        }
     }
-    if rest.limit() == 0 { Ok(bytes.freeze()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// `None` if the lock is lost. An error would reach the guest, while after a closed connection its client sends the request again.
+/// `None` if the server is fenced. An error would reach the guest, while after a closed connection it waits.
 async fn answer(
     shared: &Shared,
     (image, terms): (&Image, Terms),
@@ -119,24 +155,13 @@ async fn answer(
     let began = Instant::now();
     let result = match request.command {
         Err(errno) => Err(errno),
-        Ok(command) => match execute((image, terms), command, request, payload).await {
-            Ok(parts) => parts.ok_or(Errno::Io),
-            Err(_) if image.is_fenced().await => return None,
-            Err(error) => {
-                tracing::warn!("a request has failed: {error}");
-                Err(match error.errno() {
-                    libc::ENOSPC | libc::EDQUOT | libc::EFBIG => Errno::NoSpace,
-                    libc::EPERM | libc::EROFS => Errno::NotPermitted,
-                    _ => Errno::Io,
-                })
-            }
-        },
+        Ok(command) => persist((image, terms), command, request, &payload).await?,
     };
     let name = match request.command {
         Ok(Command::Read) => "read",
         Ok(Command::Write) => "write",
         Ok(Command::Flush) => "flush",
-        Ok(Command::Zero) => "zero",
+        Ok(Command::Zero | Command::Fill) => "zero",
         Ok(Command::BlockStatus(_)) => "block_status",
         Ok(Command::Disconnect) | Err(_) => "invalid",
     };
@@ -150,31 +175,69 @@ async fn answer(
     Some(result.unwrap_or_else(|errno| vec![terms.reply(request.cookie, Err(errno))]))
 }
 
-/// `None` if the file has been cut below the bytes of a read.
-async fn execute(
+/// Executes a request, and again in each new session.
+async fn persist(
     (image, terms): (&Image, Terms),
     command: Command,
     request: &Request,
-    payload: Bytes,
+    payload: &Bytes,
+) -> Option<Result<Vec<Bytes>, Errno>> {
+    let is_change = matches!(command, Command::Write | Command::Zero | Command::Fill);
+    let _changing = if is_change { Some(image.changes.read().await) } else { None };
+    let mut done = None;
+    loop {
+        let tenure = image.tenure();
+        match image.end() {
+            Some(End::Fenced) => return None,
+            Some(_) if is_change || command == Command::Flush => return Some(Err(Errno::Io)),
+            _ if done.is_some() => return done,
+            _ => {}
+        }
+        match execute((image, &tenure, terms), command, request, payload).await {
+            // A sync needs no lock, but a fenced guest must not take its disk for safe.
+            Ok(_) if command == Command::Flush && !image.keep_lock().await => return None,
+            Ok(parts) => done = Some(parts.ok_or(Errno::Io)),
+            Err(_) if tenure.is_lost().await => image.keep_lock().await.then_some(())?,
+            Err(error) => {
+                tracing::warn!("a request has failed: {error}");
+                return Some(Err(match error.errno() {
+                    libc::ENOSPC | libc::EDQUOT | libc::EFBIG => Errno::NoSpace,
+                    libc::EPERM | libc::EROFS => Errno::NotPermitted,
+                    _ => Errno::Io,
+                }));
+            }
+        }
+    }
+}
+
+/// `None` if the file has been cut below the bytes of a read.
+async fn execute(
+    (image, tenure, terms): (&Image, &Tenure, Terms),
+    command: Command,
+    request: &Request,
+    payload: &Bytes,
 ) -> Result<Option<Vec<Bytes>>, Error> {
-    let (cookie, range) = (request.cookie, request.range.clone());
+    let (cookie, range, file) = (request.cookie, request.range.clone(), &tenure.file);
     match command {
         Command::Read => {
-            let parts = image.read(range.clone()).await?;
+            let parts = disk::read(file, range.clone()).await?;
             let is_whole = parts.iter().map(|part| part.len() as u64).sum::<u64>() == range.end - range.start;
             return Ok(
                 is_whole.then(|| [terms.reply_with_data(cookie, &range)].into_iter().chain(parts).collect())
             );
         }
         Command::BlockStatus(only_one) => {
-            return Ok(Some(vec![terms.reply_with_extents(cookie, &image.extents(range, only_one).await?)]));
+            return Ok(Some(vec![
+                terms.reply_with_extents(cookie, &disk::extents(file, range, only_one).await?),
+            ]));
         }
-        Command::Write => image.write(range.start, payload).await?,
-        Command::Zero => image.zero(range).await?,
+        Command::Write => disk::write(file, range.start, payload).await?,
+        Command::Zero => disk::punch(file, range).await?,
+        Command::Fill => disk::fill(file, range).await?,
         Command::Flush | Command::Disconnect => {}
     }
     if command == Command::Flush || request.is_forced {
-        image.flush().await?;
+        image.flush(tenure).await?;
     }
     Ok(Some(vec![terms.reply(cookie, Ok(()))]))
 }
@@ -191,5 +254,5 @@ async fn send(writer: impl AsyncWrite + Unpin, mut ready: mpsc::UnboundedReceive
         };
         timeout(STALL_MAX, sending).await??;
     }
-    timeout(STALL_MAX, writer.shutdown()).await?
+    timeout(STALL_MAX, writer.flush()).await?
 }

@@ -32,6 +32,8 @@ pub enum Errno {
     Invalid = 22,
     /// The cluster or a quota is full, or the request writes beyond the end.
     NoSpace = 28,
+    /// Zeros that take space cannot be made faster than by writing them.
+    NotSupported = 95,
 }
 
 /// What a valid request asks for.
@@ -49,6 +51,8 @@ pub enum Command {
     Zero,
     /// Which bytes are holes; with the flag only the first extent.
     BlockStatus(bool),
+    /// WRITE_ZEROES that must leave no hole.
+    Fill,
 }
 
 /// A request.
@@ -121,7 +125,8 @@ impl Terms {
             2 => return Ok(Command::Disconnect),
             3 if flags & !flag::FUA == 0 => return Ok(Command::Flush),
             4 => (Command::Zero, 0, Errno::Invalid),
-            6 => (Command::Zero, flag::NO_HOLE | flag::FAST_ZERO, Errno::NoSpace),
+            6 if flags & flag::NO_HOLE == 0 => (Command::Zero, flag::FAST_ZERO, Errno::NoSpace),
+            6 => (Command::Fill, flag::NO_HOLE | flag::FAST_ZERO, Errno::NoSpace),
             7 if self.has_allocation && !range.is_empty() => {
                 (Command::BlockStatus(flags & flag::REQUEST_ONE != 0), flag::REQUEST_ONE, Errno::Invalid)
             }
@@ -131,8 +136,9 @@ impl Terms {
             && range.end - range.start > PAYLOAD_BYTES_MAX.into();
         match command {
             _ if flags & !(own_flags | flag::FUA) != 0 || is_too_long => Err(Errno::Invalid),
-            Command::Write | Command::Zero if self.read_only => Err(Errno::NotPermitted),
+            Command::Write | Command::Zero | Command::Fill if self.read_only => Err(Errno::NotPermitted),
             _ if range.end > self.size => Err(beyond_the_end),
+            Command::Fill if flags & flag::FAST_ZERO != 0 => Err(Errno::NotSupported),
             _ => Ok(command),
         }
     }
@@ -219,7 +225,9 @@ mod tests {
             ((0, 0), TERMS.size, 1, Err(Errno::Invalid)),
             ((1, 0), u64::MAX, 2, Err(Errno::NoSpace)),
             ((0, 0), 0, PAYLOAD_BYTES_MAX + 1, Err(Errno::Invalid)),
-            ((6, flag::NO_HOLE), 0, 1 << 30, Ok(Command::Zero)),
+            ((6, flag::FAST_ZERO), 0, 1 << 30, Ok(Command::Zero)),
+            ((6, flag::NO_HOLE), 0, 1 << 30, Ok(Command::Fill)),
+            ((6, flag::NO_HOLE | flag::FAST_ZERO), 0, 1, Err(Errno::NotSupported)),
             ((4, flag::NO_HOLE), 0, 1, Err(Errno::Invalid)),
             ((7, 0), 0, 1, Err(Errno::Invalid)),
             ((99, 0), 0, 0, Err(Errno::Invalid)),
