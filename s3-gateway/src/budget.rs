@@ -9,7 +9,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) struct Budget(Arc<Semaphore>);
 
 /// A part of a budget, until it is dropped.
-pub(crate) struct Share(#[expect(dead_code, reason = "it is held for its drop")] OwnedSemaphorePermit);
+#[derive(Default)]
+pub(crate) struct Share(Option<OwnedSemaphorePermit>);
 
 impl Budget {
     pub(crate) fn new(bytes: usize) -> Self {
@@ -18,11 +19,21 @@ impl Budget {
 
     /// Waits, in the order of arrival. `bytes` is less than the whole budget.
     pub(crate) async fn take(&self, bytes: usize) -> Share {
-        Share(self.0.clone().acquire_many_owned(bytes as u32).await.expect("this semaphore is never closed"))
+        Share(self.0.clone().acquire_many_owned(bytes as u32).await.ok())
     }
 
     pub(crate) fn try_take(&self, bytes: usize) -> Option<Share> {
-        self.0.clone().try_acquire_many_owned(bytes as u32).ok().map(Share)
+        let mut share = Share::default();
+        self.try_raise(&mut share, bytes).then_some(share)
+    }
+
+    /// Makes a share of this budget at least so large, if that needs no waiting.
+    pub(crate) fn try_raise(&self, share: &mut Share, bytes: usize) -> bool {
+        let missing = bytes.saturating_sub(share.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
+        let Ok(mut more) = self.0.clone().try_acquire_many_owned(missing as u32) else { return false };
+        share.0.take().into_iter().for_each(|earlier| more.merge(earlier));
+        share.0 = Some(more);
+        true
     }
 }
 

@@ -4,6 +4,7 @@ use fs_client::client::Error;
 use fs_client::client::objects::Failure;
 use hyper::StatusCode;
 use protocol::object::key::UPLOADS_NAME;
+use protocol::object::settings::SETTINGS_BYTES_MAX;
 use protocol::object::{Refusal, UPLOADS_MAX};
 use s3s::{S3Error, S3ErrorCode, s3_error};
 
@@ -106,15 +107,32 @@ fn of_refusal(refusal: Refusal) -> S3Error {
             "Keys are paths, so 'a' and 'a/b' cannot both exist. A file, directory or link is in this key's way.",
         ),
         Refusal::ConditionFailed => {
-            s3_error!(PreconditionFailed, "A condition of the request does not hold.")
+            s3_error!(
+                PreconditionFailed,
+                "A condition of the request does not hold, or an append-only access key would replace an object."
+            )
         }
         Refusal::Changed => s3_error!(SlowDown, "The object or upload keeps changing; try again."),
         Refusal::Protected => {
-            s3_error!(AccessDenied, "The file or its directory is immutable or append-only.")
+            s3_error!(
+                AccessDenied,
+                "The file or its directory is immutable or append-only, or the key is in .snap, which shows snapshots."
+            )
         }
         Refusal::NoSuchUpload => s3_error!(NoSuchUpload, "The upload does not exist, or has ended."),
         Refusal::TooManyUploads => {
             s3_error!(InvalidRequest, "The bucket has {UPLOADS_MAX} unfinished uploads; abort some.")
+        }
+        Refusal::AppendOnly => s3_error!(AccessDenied, "The access key is append-only."),
+        Refusal::NotPublic => {
+            s3_error!(AccessDenied, "This is not public, so the request must be signed with an access key.")
+        }
+        Refusal::SettingsTooLarge => s3_error!(
+            InvalidRequest,
+            "A bucket's policy, rules and tags have at most {SETTINGS_BYTES_MAX} bytes together."
+        ),
+        Refusal::NeedsUpgrade => {
+            s3_error!(NotImplemented, "This needs every server upgraded; run 'zabfs upgrade finish' then.")
         }
         other => s3_error!(InternalError, "The metadata leader refused the request: {other:?}."),
     }

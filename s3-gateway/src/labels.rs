@@ -1,13 +1,14 @@
 //! The headers and tags that are stored with an object.
 
 use hyper::HeaderMap;
-use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::header::{HeaderName, HeaderValue};
 use protocol::object::Labels;
+use s3s::dto::Tag;
 use s3s::{S3Result, s3_error};
 
 type Pairs = Vec<(String, String)>;
 
-const CONTENT_HEADERS: [&str; 7] = [
+pub(crate) const CONTENT_HEADERS: [&str; 7] = [
     "cache-control",
     "content-disposition",
     "content-encoding",
@@ -20,6 +21,7 @@ const METADATA_PREFIX: &str = "x-amz-meta-";
 /// S3's limits.
 const METADATA_BYTES_MAX: usize = 2048;
 const TAGS_MAX: usize = 10;
+const BUCKET_TAGS_MAX: usize = 50;
 const TAG_KEY_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
@@ -35,8 +37,7 @@ fn stored_headers(headers: &HeaderMap) -> S3Result<Pairs> {
         if own_name.is_none() && !CONTENT_HEADERS.contains(&name.as_str()) {
             continue;
         }
-        let mut value = String::from_utf8(value.as_bytes().to_vec())
-            .map_err(|_| s3_error!(InvalidArgument, "The value of {name} is not UTF-8."))?;
+        let mut value = crate::request::text_of(value).into_owned();
         metadata_bytes += own_name.map_or(0, |name| name.len() + value.len());
         if name == "content-encoding" && value.contains("aws-chunked") {
             // That one describes the request, and not the object.
@@ -62,18 +63,34 @@ fn tags(headers: &HeaderMap) -> S3Result<Pairs> {
     check_tags(form_urlencoded::parse(given).into_owned().collect())
 }
 
+pub(crate) fn pairs(tags: Vec<Tag>) -> Pairs {
+    tags.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default())).collect()
+}
+
+pub(crate) fn tag_set(tags: Pairs) -> Vec<Tag> {
+    tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect()
+}
+
 /// Returns them sorted.
-pub(crate) fn check_tags(mut tags: Pairs) -> S3Result<Pairs> {
+pub(crate) fn check_tags(tags: Pairs) -> S3Result<Pairs> {
+    check_at_most(tags, TAGS_MAX)
+}
+
+pub(crate) fn of_bucket(tags: Vec<Tag>) -> S3Result<Pairs> {
+    check_at_most(pairs(tags), BUCKET_TAGS_MAX)
+}
+
+fn check_at_most(mut tags: Pairs, most: usize) -> S3Result<Pairs> {
     tags.sort();
     let fits = |(key, value): &(String, String)| {
         (1..=TAG_KEY_CHARS_MAX).contains(&key.chars().count())
             && value.chars().count() <= TAG_VALUE_CHARS_MAX
             && !key.chars().chain(value.chars()).any(char::is_control)
     };
-    if tags.len() > TAGS_MAX || !tags.iter().all(fits) || tags.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+    if tags.len() > most || !tags.iter().all(fits) || tags.windows(2).any(|pair| pair[0].0 == pair[1].0) {
         return Err(s3_error!(
             InvalidTag,
-            "An object has at most {TAGS_MAX} tags, with different keys of 1 to {TAG_KEY_CHARS_MAX} characters, values of \
+            "There are at most {most} tags, with different keys of 1 to {TAG_KEY_CHARS_MAX} characters, values of \
              up to {TAG_VALUE_CHARS_MAX}, and no control characters."
         ));
     }
@@ -90,7 +107,6 @@ pub(crate) fn response_headers(labels: &Labels) -> HeaderMap {
         ))
     };
     let mut headers: HeaderMap = labels.headers.iter().filter_map(header).collect();
-    headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/octet-stream"));
     if !labels.tags.is_empty() {
         headers.insert("x-amz-tagging-count", labels.tags.len().into());
     }

@@ -1,34 +1,37 @@
 //! An S3 gateway: each subdirectory of a root is a bucket, and each regular file in it an object (`docs/use/S3.md`).
 //!
 //! The gateway keeps no state. The metadata leader checks conditions and publishes objects in one transaction
-//! ([`protocol::object`]), and the crate `s3s` does signatures, routing and XML.
+//! ([`protocol::object`]), and the crate `s3s` reads and writes XML.
 //!
 //! | module | job |
 //! |---|---|
-//! | `http` | connections, their limits, and the checks that `s3s` lacks |
-//! | `api` | translates each S3 call |
-//! | `store` | objects, listings and multipart uploads on the client library |
-//! | `keys` | access keys |
+//! | `http` | connections, their limits, and the way of each request |
+//! | `request` | what a request says |
+//! | `auth` | who has made it |
+//! | `api`, `form` | translate each S3 call; uploads by HTML form |
+//! | `settings` | CORS rules, policies and lifecycle rules |
+//! | `store` | objects, listings, multipart uploads and expiry on the client library |
 //! | `digest`, `labels` | checksums; headers and tags |
 
 mod api;
+mod auth;
 mod budget;
 mod digest;
 mod error;
+mod form;
 mod http;
-mod keys;
 mod labels;
+mod request;
+mod settings;
 mod stats;
 mod store;
 
 #[doc(hidden)]
-pub use http::{chunks, screen};
+pub use {auth::chunks, request::screen};
 
 use fs_client::client::objects::Objects;
 use fs_client::client::{Dir, Error};
 use futures_util::future::BoxFuture;
-use s3s::config::{S3Config, StaticConfigProvider};
-use s3s::service::S3ServiceBuilder;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -43,11 +46,27 @@ pub struct Options {
     pub tls: Option<TlsAcceptor>,
     /// Multipart uploads that began so long ago are aborted.
     pub upload_expiry: Duration,
+    /// Host names in lower case, below which buckets have theirs. With any, other host names with dots are refused.
+    pub domains: Vec<String>,
+    /// Pages of these origins may use buckets without CORS rules. Each has at most one `*`.
+    pub cors_origins: Vec<String>,
+    /// Each request gets a line of JSON on standard output.
+    pub access_log: bool,
+    /// The length of a day in lifecycle rules, for tests.
+    #[doc(hidden)]
+    pub day_seconds: u32,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { tls: None, upload_expiry: Duration::from_secs(7 * 24 * 3600) }
+        Self {
+            tls: None,
+            upload_expiry: Duration::from_secs(7 * 24 * 3600),
+            domains: Vec::new(),
+            cors_origins: Vec::new(),
+            access_log: false,
+            day_seconds: protocol::object::lifecycle::DAY_SECONDS,
+        }
     }
 }
 
@@ -87,19 +106,13 @@ impl Gateway {
     }
 
     async fn serve_until(self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let keys = keys::Keys::new(self.store.objects.clone());
-        let mut builder = S3ServiceBuilder::new(api::Api { store: self.store.clone(), keys: keys.clone() });
-        let mut config = S3Config::default();
-        config.xml_max_body_size = http::DOCUMENT_BYTES_MAX;
-        builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-        builder.set_auth(keys.clone());
-        builder.set_access(keys.clone());
-        builder.set_validation(keys);
-        let front = Arc::new(http::Front::new(builder.build(), self.options.tls));
+        let (upload_age, day_seconds) = (self.options.upload_expiry, self.options.day_seconds);
+        let front = Arc::new(http::Front::new(self.store.clone(), self.options));
+        let expiry = store::Expiry { store: self.store, stats: front.stats.clone(), upload_age, day_seconds };
         tokio::select! {
             () = front.clone().serve(listener, stop) => {}
             () = protocol::metrics::offer(|| front.stats.metrics()) => {}
-            () = self.store.expire_uploads(self.options.upload_expiry) => {}
+            () = expiry.run() => {}
         }
     }
 }

@@ -11,7 +11,10 @@ pub(crate) struct Counts {
     pub(crate) responses: BTreeMap<u16, u64>,
     pub(crate) received_bytes: u64,
     pub(crate) sent_bytes: u64,
+    pub(crate) expired: u64,
     pub(crate) connections: u64,
+    /// Those that have made a signed request.
+    pub(crate) trusted_connections: u64,
     pub(crate) refused_connections: u64,
 }
 
@@ -38,6 +41,9 @@ impl Stats {
             .counter("zabfs_s3_bytes_total", "Bytes of request and response bodies.")
             .add(&[("direction", "received")], counts.received_bytes)
             .add(&[("direction", "sent")], counts.sent_bytes);
+        metrics
+            .counter("zabfs_s3_expired_objects_total", "Objects that lifecycle rules have deleted.")
+            .set(counts.expired);
         metrics.gauge("zabfs_s3_connections", "Open connections of S3 clients.").set(counts.connections);
         metrics
             .counter("zabfs_s3_connections_refused_total", "Connections beyond the limit.")

@@ -6,7 +6,7 @@ use crate::znode_session::with_session;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use fs_client::meta::MetaClient;
-use protocol::object::{AccessKey, KeyRequest};
+use protocol::object::{AccessKey, KeyRequest, KeyTerms};
 use protocol::text::{escape, escape_word};
 use rustix::process::{getegid, geteuid};
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -38,6 +38,15 @@ pub(super) struct Create {
     /// It changes nothing
     #[arg(long)]
     read_only: bool,
+    /// It adds objects, but replaces and deletes none
+    #[arg(long, conflicts_with = "read_only")]
+    append_only: bool,
+    /// It may still replace and delete keys with this prefix, such as locks/ for restic; may be repeated
+    #[arg(long, value_name = "PREFIX", requires = "append_only")]
+    exempt: Vec<String>,
+    /// Read an existing id and secret from standard input
+    #[arg(long)]
+    import: bool,
     /// Who owns the files that it makes: a user of this machine, or UID:GID [default: this process's user]
     #[arg(long, value_name = "USER", value_parser = parse_owner)]
     owner: Option<(u32, u32)>,
@@ -52,6 +61,8 @@ struct Shown {
     id: String,
     buckets: Vec<String>,
     read_only: bool,
+    append_only: bool,
+    exempt: Vec<String>,
     uid: u32,
     gid: u32,
 }
@@ -154,28 +165,48 @@ impl Create {
             |bucket: &String| bucket.trim().trim_start_matches("s3://").trim_end_matches('/').to_owned();
         (key.buckets, key.read_only) = (self.bucket.iter().map(plain).collect(), self.read_only);
         key.owner = self.owner.unwrap_or(key.owner);
-        with_admin(&self.client, async |meta| Ok(meta.access_keys(KeyRequest::Add(key.clone())).await?))?;
+        if self.import {
+            (key.id, key.secret) = super::key_import::read(std::io::stdin())?;
+        }
+        let mut terms = KeyTerms::default();
+        terms.generation = u64::from_str_radix(&random_hex::<8>()?, 16)?;
+        let exempt =
+            self.exempt.iter().map(|prefix| prefix.trim_start_matches('/').trim_end_matches('*').to_owned());
+        terms.append_only = self.append_only.then(|| exempt.collect());
+        let request = match self.import || self.append_only {
+            true => KeyRequest::AddWithTerms(key.clone(), terms),
+            false => KeyRequest::Add(key.clone()),
+        };
+        with_admin(&self.client, async |meta| Ok(meta.access_keys(request).await?))?;
         println!("AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}", key.id, key.secret);
         Ok(())
     }
 }
 
 fn list(listing: &Listing) -> anyhow::Result<()> {
-    let shown = |AccessKey { name, id, buckets, read_only, owner: (uid, gid), .. }| Shown {
-        name,
-        id,
-        buckets,
-        read_only,
-        uid,
-        gid,
-    };
-    let keys: Vec<_> = with_admin(&listing.client, all)?.into_iter().map(shown).collect();
+    let keys = with_admin(&listing.client, async |meta| {
+        let mut keys = Vec::new();
+        for AccessKey { name, id, buckets, read_only, owner: (uid, gid), .. } in all(meta).await? {
+            let exempt =
+                meta.access_key_with_terms(id.clone()).await?.and_then(|(_, terms)| terms?.append_only);
+            let (append_only, exempt) = (exempt.is_some(), exempt.unwrap_or_default());
+            keys.push(Shown { name, id, buckets, read_only, append_only, exempt, uid, gid });
+        }
+        Ok(keys)
+    })?;
     listing.print(&keys, ["name", "id", "access", "owner", "buckets"], |key| {
         let buckets: Vec<_> = key.buckets.iter().map(|bucket| escape_word(bucket).to_string()).collect();
         [
             escape_word(&key.name).to_string(),
             escape_word(&key.id).to_string(),
-            if key.read_only { "read-only" } else { "read-write" }.to_owned(),
+            if key.read_only {
+                "read-only"
+            } else if key.append_only {
+                "append-only"
+            } else {
+                "read-write"
+            }
+            .to_owned(),
             format!("{}:{}", key.uid, key.gid),
             if buckets.is_empty() { "(all)".to_owned() } else { buckets.join(",") },
         ]

@@ -1,7 +1,9 @@
 //! `zabfs s3` and `zabfs nbd`: what both gateways share.
 
 mod key;
+mod key_import;
 mod nbd;
+mod renewal;
 mod s3;
 
 pub(crate) use nbd::NbdCommand;
@@ -15,7 +17,7 @@ use crate::znode_session::with_session;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use fs_client::client::{Builder, Client};
-use metadata_server::server::{ZooKeeperTlsOptions, tls_acceptor};
+use metadata_server::server::ZooKeeperTlsOptions;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -76,7 +78,7 @@ impl GatewayFlags {
         let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) else { return Ok(None) };
         let mut options = ZooKeeperTlsOptions::new(listen, certificate.clone(), key.clone());
         options.client_authorities = client_authorities;
-        tls_acceptor(&options, "TLS").map(Some).map_err(|why| anyhow!(why))
+        renewal::acceptor(options).map(Some).map_err(|why| anyhow!(why))
     }
 
     /// A path of the cluster, for one that may be on a mount of this machine.

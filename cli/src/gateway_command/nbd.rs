@@ -4,9 +4,10 @@ use super::{CommandLine, GatewayFlags, client_builder, with_client};
 use crate::http;
 use crate::machine::systemd;
 use crate::runtime::Termination;
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use nbd_gateway::{Listener, Options, Server};
+use protocol::claim::SERVER_BYTES_MAX;
 use protocol::text::escape_path;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -32,13 +33,27 @@ pub(crate) struct NbdCommand {
     /// Require client certificates from these authorities (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_ca: Option<PathBuf>,
+    /// A name that no other server has; with it, fences outlast a restart [default with --service: HOST/NAME]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Let the servers that are fenced from the image PATH take writers again, and return; end their old guests first
+    #[arg(long, conflicts_with_all = ["listen", "socket", "read_only", "service", "name"])]
+    unfence: bool,
     #[command(flatten)]
     flags: GatewayFlags,
 }
 
 impl NbdCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
+        if self.unfence {
+            return self.lift_fences();
+        }
+        ensure!(
+            self.name.as_ref().is_none_or(|name| (1..=SERVER_BYTES_MAX).contains(&name.len())),
+            "--name has 1 to {SERVER_BYTES_MAX} bytes"
+        );
         let mut options = Options::default();
+        options.name = self.name.clone();
         (options.tls, options.read_only) =
             (self.flags.tls(self.listen, self.tls_ca.clone())?, self.read_only);
         ensure!(
@@ -52,6 +67,8 @@ impl NbdCommand {
             line.value("--listen", self.socket.is_none().then(|| self.listen.to_string()));
             line.local("--socket", self.socket.as_ref())?;
             line.local("--tls-ca", self.tls_ca.as_ref())?;
+            let host = crate::machine::host_name();
+            line.value("--name", Some(options.name.unwrap_or_else(|| format!("{host}/{name}"))));
             line.flag("--read-only", self.read_only);
             return self.flags.install("nbd", name, line);
         }
@@ -66,6 +83,20 @@ impl NbdCommand {
             self.socket.as_deref().inspect(|socket| remove_if_stale(socket));
             Ok(())
         })?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn lift_fences(&self) -> anyhow::Result<ExitCode> {
+        let path = self.flags.in_cluster(&self.path)?;
+        with_client(client_builder(&self.flags.client)?, async |client| {
+            nbd_gateway::unfence(client, &path).await.map_err(|error| match error.errno() {
+                libc::EOPNOTSUPP => {
+                    anyhow!("until 'zabfs upgrade finish', restart the fenced server instead")
+                }
+                _ => error.into(),
+            })
+        })?;
+        println!("every server takes writers of {} again", escape_path(&path));
         Ok(ExitCode::SUCCESS)
     }
 

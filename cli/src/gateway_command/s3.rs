@@ -9,6 +9,7 @@ use crate::{flag_values, http};
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
 use fs_client::client::{Builder, Client, Credentials};
+use protocol::object::lifecycle::DAY_SECONDS;
 use protocol::text::escape_path;
 use s3_gateway::{Gateway, Options};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -36,6 +37,18 @@ pub(crate) struct S3Command {
     /// Abort multipart uploads that began so long ago
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = flag_values::seconds(1..=u32::MAX))]
     upload_expiry: u32,
+    /// BUCKET.NAME addresses a bucket, and other host names with dots are refused; may be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_domain)]
+    domain: Vec<String>,
+    /// Pages of this origin, such as https://app.example.org or *, may use buckets without CORS rules; may be repeated
+    #[arg(long, value_name = "ORIGIN", value_delimiter = ',', value_parser = parse_origin)]
+    cors_origin: Vec<String>,
+    /// Write one line of JSON for each request to standard output
+    #[arg(long)]
+    access_log: bool,
+    /// The length of a day in lifecycle rules, for tests
+    #[arg(long, hide = true, conflicts_with = "service", value_parser = flag_values::seconds(1..=DAY_SECONDS))]
+    lifecycle_day: Option<u32>,
     #[command(flatten)]
     flags: GatewayFlags,
 }
@@ -45,6 +58,34 @@ enum Subcommands {
     /// Access keys of S3 clients: create, list, delete
     #[command(subcommand)]
     Key(KeyCommand),
+}
+
+/// Also takes the name as it is in an endpoint or a wildcard certificate.
+fn parse_domain(text: &str) -> Result<String, &'static str> {
+    let text = text.trim().to_ascii_lowercase();
+    let host = text.split_once("://").map_or(&*text, |(_, host)| host).trim_end_matches('/');
+    let name =
+        host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
+    let name = name.trim_start_matches("*.").trim_matches('.');
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    let is_name = name.split('.').all(is_label) && name.parse::<Ipv4Addr>().is_err();
+    is_name.then(|| name.to_owned()).ok_or("give a host name, such as s3.example.org")
+}
+
+/// As browsers send it.
+fn parse_origin(text: &str) -> Result<String, &'static str> {
+    let origin = text.trim().trim_end_matches('/').to_ascii_lowercase();
+    let is_plain = origin.bytes().all(|byte| byte.is_ascii_graphic()) && origin.matches('*').count() <= 1;
+    match origin.split_once("://").filter(|(_, host)| is_plain && !host.contains('/')) {
+        Some(("http", _)) => Ok(origin.trim_end_matches(":80").to_owned()),
+        Some(("https", _)) => Ok(origin.trim_end_matches(":443").to_owned()),
+        None if origin != "*" => {
+            Err("give a scheme and a host with at most one *, such as https://app.example.org, or only *")
+        }
+        _ => Ok(origin),
+    }
 }
 
 impl S3Command {
@@ -59,6 +100,9 @@ impl S3Command {
         let mut options = Options::default();
         (options.tls, options.upload_expiry) =
             (self.flags.tls(self.listen, None)?, Duration::from_secs(self.upload_expiry.into()));
+        (options.domains, options.cors_origins) = (self.domain.clone(), self.cors_origin.clone());
+        (options.access_log, options.day_seconds) =
+            (self.access_log, self.lifecycle_day.unwrap_or(DAY_SECONDS));
         ensure!(
             self.listen.ip().to_canonical().is_loopback() || options.tls.is_some() || self.flags.insecure,
             "on {} others could read objects and repeat requests; give --tls-cert and --tls-key, or --insecure",
@@ -70,6 +114,9 @@ impl S3Command {
             line.value("--root", Some(root));
             line.value("--listen", Some(self.listen.to_string()));
             line.value("--upload-expiry", Some(self.upload_expiry.to_string()));
+            self.domain.iter().for_each(|domain| line.value("--domain", Some(domain)));
+            self.cors_origin.iter().for_each(|origin| line.value("--cors-origin", Some(origin)));
+            line.flag("--access-log", self.access_log);
             return self.flags.install("s3", name, line);
         }
         let (listener, scheme) =
@@ -96,6 +143,13 @@ fn builder(arguments: &ClientArguments) -> anyhow::Result<Builder> {
 
 async fn open(client: &Client, root: &Path, options: Options) -> anyhow::Result<Gateway> {
     let superuser = client.with_credentials(Credentials::new(0, 0));
+    for place in root.ancestors().filter(|place| place.ends_with(".snap")) {
+        // Only a real directory of this name has a second link.
+        ensure!(
+            superuser.metadata(place).await.is_ok_and(|found| found.nlink() > 1),
+            "the root cannot be in a snapshot; serve the live directory, and read the keys below .snap/NAME/ in each bucket"
+        );
+    }
     if superuser.metadata(root).await.is_err() && client.create_dir_all(root).await.is_err() {
         superuser.create_dir_all(root).await?;
     }

@@ -193,7 +193,7 @@ pub(super) fn check_unused(tls: &Path, cluster: &str, holder: &Holder) -> anyhow
     Ok(())
 }
 
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 

@@ -1,7 +1,12 @@
-//! Calls on buckets. To those that clients probe with, it answers as a private bucket without the feature does.
+//! Calls on buckets. To those that clients probe with, it answers as a bucket without the feature does.
 
 use super::{Answer, Call, answer, owner, time};
-use protocol::object::{Op, Read, Refusal};
+use crate::error::custom;
+use crate::labels;
+use crate::request::document;
+use hyper::StatusCode;
+use protocol::object::settings::Setting;
+use protocol::object::{Op, PublicRead, Read, Refusal};
 use s3s::dto::*;
 use s3s::s3_error;
 
@@ -12,11 +17,12 @@ pub(super) async fn list_buckets(call: Call, input: ListBucketsInput) -> Answer<
     let limit = input.max_buckets.map_or(BUCKETS_MAX, |asked| (asked.max(1) as usize).min(BUCKETS_MAX));
     let prefix = input.prefix.as_deref().unwrap_or_default();
     let (mut buckets, mut continuation_token) = (Vec::new(), None);
+    let opens = |name: &str| call.bucket.caller.key().is_some_and(|key| key.opens(name));
     let take = |(name, created): (String, _)| {
         let is_wanted = name.starts_with(prefix);
-        if is_wanted && call.key.opens(&name) && buckets.len() == limit {
+        if is_wanted && opens(&name) && buckets.len() == limit {
             continuation_token = Some(name);
-        } else if is_wanted && call.key.opens(&name) {
+        } else if is_wanted && opens(&name) {
             buckets.push(Bucket {
                 name: Some(name),
                 creation_date: Some(time(created)),
@@ -35,7 +41,20 @@ pub(super) async fn list_buckets(call: Call, input: ListBucketsInput) -> Answer<
 }
 
 pub(super) async fn create_bucket(call: Call, input: CreateBucketInput) -> Answer<CreateBucketOutput> {
-    let is_allowed = (call.key.buckets.is_empty(), s3s::path::check_bucket_name(&input.bucket));
+    if input
+        .create_bucket_configuration
+        .is_some_and(|given| given.bucket.is_some() || given.location.is_some())
+    {
+        return Err(s3_error!(NotImplemented, "Directory buckets are not supported.").into());
+    }
+    call.check_acl().await?;
+    let tags = labels::of_bucket(
+        document::tags_in(&String::from_utf8_lossy(&call.document), "Tags")?.unwrap_or_default(),
+    )?;
+    let is_allowed = (
+        call.bucket.caller.key().is_some_and(|key| key.buckets.is_empty()),
+        s3s::path::check_bucket_name(&input.bucket),
+    );
     if is_allowed != (true, true) {
         // Some clients create the bucket before each upload, and go on only if it is theirs already.
         return Err(match call.bucket.read(Read::Bucket).await {
@@ -49,19 +68,18 @@ pub(super) async fn create_bucket(call: Call, input: CreateBucketInput) -> Answe
             Err(_) => s3_error!(AccessDenied, "An access key for certain buckets makes none.").into(),
         });
     }
-    call.bucket.change(Op::CreateBucket).await?;
+    call.bucket
+        .change(if tags.is_empty() { Op::CreateBucket } else { Op::CreateBucketWith(Setting::Tags(tags)) })
+        .await?;
     answer(CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
 }
 
 pub(super) async fn delete_bucket(call: Call, _: DeleteBucketInput) -> Answer<DeleteBucketOutput> {
-    if !call.key.buckets.is_empty() {
-        return Err(s3_error!(AccessDenied, "An access key for certain buckets removes none.").into());
-    }
     // The removal may take several transactions, so it does not begin in vain.
     if !call.bucket.list(("", ""), "", 1).await?.0.is_empty() {
         return Err(Refusal::BucketNotEmpty.into());
     }
-    call.bucket.change_fully(Op::DeleteBucket).await?;
+    call.bucket.change_settings(Op::DeleteBucket).await?;
     answer(DeleteBucketOutput::default())
 }
 
@@ -79,7 +97,10 @@ pub(super) async fn get_bucket_location(
     call: Call,
     _: GetBucketLocationInput,
 ) -> Answer<GetBucketLocationOutput> {
-    if_present(&call, GetBucketLocationOutput::default()).await
+    call.bucket
+        .read(if call.bucket.is_anonymous() { Read::Public(PublicRead::Location) } else { Read::Bucket })
+        .await?;
+    answer(GetBucketLocationOutput::default())
 }
 
 pub(super) async fn get_bucket_versioning(
@@ -89,36 +110,28 @@ pub(super) async fn get_bucket_versioning(
     if_present(&call, GetBucketVersioningOutput::default()).await
 }
 
-fn private_grants() -> Option<Grants> {
-    let Owner { display_name, id } = owner()?;
-    let grantee = Grantee {
-        display_name,
-        id,
-        email_address: None,
-        uri: None,
-        type_: Type::from_static(Type::CANONICAL_USER),
-    };
-    Some(vec![Grant {
-        grantee: Some(grantee),
-        permission: Some(Permission::from_static(Permission::FULL_CONTROL)),
-    }])
-}
-
-pub(super) async fn get_bucket_acl(call: Call, _: GetBucketAclInput) -> Answer<GetBucketAclOutput> {
-    if_present(&call, GetBucketAclOutput { grants: private_grants(), owner: owner() }).await
-}
-
-pub(super) async fn get_object_acl(call: Call, input: GetObjectAclInput) -> Answer<GetObjectAclOutput> {
-    call.bucket.find(&input.key, false).await?;
-    answer(GetObjectAclOutput { grants: private_grants(), owner: owner(), ..Default::default() })
-}
-
-pub(super) async fn get_bucket_policy(call: Call, _: GetBucketPolicyInput) -> Answer<GetBucketPolicyOutput> {
+pub(super) async fn get_bucket_encryption(
+    call: Call,
+    _: GetBucketEncryptionInput,
+) -> Answer<GetBucketEncryptionOutput> {
     if_present(&call, ()).await?;
-    Err(s3_error!(NoSuchBucketPolicy, "The bucket has no policy.").into())
+    Err(custom(
+        "ServerSideEncryptionConfigurationNotFoundError",
+        StatusCode::NOT_FOUND,
+        "The bucket has no encryption.",
+    )
+    .into())
 }
 
-pub(super) async fn get_bucket_cors(call: Call, _: GetBucketCorsInput) -> Answer<GetBucketCorsOutput> {
+pub(super) async fn get_object_lock_configuration(
+    call: Call,
+    _: GetObjectLockConfigurationInput,
+) -> Answer<GetObjectLockConfigurationOutput> {
     if_present(&call, ()).await?;
-    Err(s3_error!(NoSuchCORSConfiguration, "The bucket has no CORS configuration.").into())
+    Err(custom(
+        "ObjectLockConfigurationNotFoundError",
+        StatusCode::NOT_FOUND,
+        "The bucket has no Object Lock.",
+    )
+    .into())
 }

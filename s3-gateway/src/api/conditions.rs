@@ -1,8 +1,9 @@
 //! Conditional requests and ranges. Pure.
 
 use super::time;
+use crate::request::to_header;
 use hyper::HeaderMap;
-use hyper::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE};
+use hyper::header::{IF_MATCH, IF_NONE_MATCH, IF_RANGE};
 use protocol::object::{Condition, Object};
 use s3s::dto::{self, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
@@ -50,38 +51,32 @@ pub(super) fn check_read(headers: &HeaderMap, prefix: &str, object: &Object) -> 
     if !holds || (is_known && !prefix.is_empty()) {
         return Err(s3_error!(PreconditionFailed, "A condition of the request does not hold."));
     }
-    if is_known {
-        let mut error = s3_error!(NotModified);
-        error.set_headers(
-            HeaderValue::try_from(format!("\"{}\"", object.digest.etag))
-                .map(|etag| (ETAG, etag))
-                .into_iter()
-                .collect(),
-        );
-        return Err(error);
-    }
-    Ok(())
+    if is_known { Err(s3_error!(NotModified)) } else { Ok(()) }
 }
 
 /// The bytes that a read asks for; `None` for all.
-pub(super) fn range(
-    headers: &HeaderMap,
-    (range, part): (Option<dto::Range>, Option<i32>),
-    object: &Object,
-) -> S3Result<Option<Range<u64>>> {
+pub(super) fn range(headers: &HeaderMap, part: Option<i32>, object: &Object) -> S3Result<Option<Range<u64>>> {
     let is_current = |validator: &str| {
         validator.trim_matches('"') == object.digest.etag
             || Timestamp::parse(TimestampFormat::HttpDate, validator)
                 .is_ok_and(|date| date == last_modified(object))
     };
-    match (range, part) {
+    // HTTP lets a server ignore ranges that it does not understand.
+    match (text(headers, "range").and_then(|range| dto::Range::parse(range).ok()), part) {
         (Some(_), Some(_)) => {
             Err(s3_error!(InvalidRequest, "A request has either a range or a part number."))
         }
         (Some(range), None) if text(headers, IF_RANGE.as_str()).is_none_or(is_current) => {
             let found = range.check(object.size).ok().filter(|range| !range.is_empty());
             found.map(Some).ok_or_else(|| {
-                s3_error!(InvalidRange, "The range lies beyond the object's {} bytes.", object.size)
+                let mut error =
+                    s3_error!(InvalidRange, "The range lies beyond the object's {} bytes.", object.size);
+                let headers = [
+                    to_header("content-range", &format!("bytes */{}", object.size)),
+                    to_header("content-type", "application/xml"),
+                ];
+                error.set_headers(headers.into_iter().flatten().collect());
+                error
             })
         }
         (_, None) => Ok(None),

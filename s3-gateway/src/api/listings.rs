@@ -2,18 +2,13 @@
 
 use super::{Answer, Call, answer, etag, owner, page_size, time};
 use crate::error::Result;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use crate::request::encode_path;
+use percent_encoding::percent_decode_str;
 use protocol::object::key::common_prefix;
 use protocol::object::{Listed, UploadState};
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 use std::collections::BTreeMap;
-
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-
-pub(super) fn encode(name: &str) -> String {
-    utf8_percent_encode(name, ESCAPED).to_string()
-}
 
 /// Whether names are sent percent-encoded.
 #[derive(Clone, Copy)]
@@ -28,7 +23,7 @@ impl Encoding {
     }
 
     fn of(self, name: impl Into<Option<String>>) -> Option<String> {
-        name.into().map(|name| if self.0 { encode(&name) } else { name })
+        name.into().map(|name| if self.0 { encode_path(&name) } else { name })
     }
 }
 

@@ -1,134 +1,47 @@
-//! The S3 calls: who may make each, and its translation. Those that are not listed get 501.
+//! The S3 calls, each translated for the store. [`operation`](crate::request::operation) says who may make them.
 
+mod acl;
 mod buckets;
 mod conditions;
+mod dispatch;
 mod listings;
 mod objects;
+mod reads;
+mod settings;
 mod uploads;
+
+pub(crate) use dispatch::Api;
 
 use crate::digest::{Algorithm, Verifier};
 use crate::error::Result;
-use crate::http::Exchange;
-use crate::keys::Keys;
-use crate::store::{Bucket, Intake, Store};
-use hyper::HeaderMap;
-use protocol::object::{AccessKey, Context};
-use s3s::dto::{self, ETag, Owner, StreamingBlob};
-use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, s3_error};
-use std::sync::Arc;
+use crate::request::address::Address;
+use crate::request::body::Body;
+use crate::request::operation::Need;
+use crate::request::{Head, decode, encode, encode_path};
+use crate::store::{Bucket, Intake};
+use bytes::Bytes;
+use protocol::object::lifecycle::{DAY_SECONDS, Subject};
+use protocol::object::{Condition, Context, Refusal};
+use s3s::dto::{self, ETag, Owner};
+use s3s::{S3Response, S3Result, s3_error};
 use std::time::{Duration, UNIX_EPOCH};
 
+/// Everything belongs to this account.
+pub(crate) const ACCOUNT: &str = "zabfs";
 /// Largest body of a PUT, as in S3.
 const PUT_BYTES_MAX: u64 = 5 << 30;
 /// The last second of the year 9999.
 const SECONDS_MAX: i64 = 253_402_300_799;
 
-pub(crate) struct Api {
-    pub(crate) store: Arc<Store>,
-    pub(crate) keys: Keys,
-}
-
-/// What a call needs of its access key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    Nothing,
-    Read,
-    Write,
-}
-
-/// A request whose access key opens its bucket.
-struct Call {
-    bucket: Bucket,
-    key: Arc<AccessKey>,
-    headers: HeaderMap,
-    trailers: Option<TrailingHeaders>,
-}
-
-impl Api {
-    async fn admit<T>(
-        &self,
-        request: S3Request<T>,
-        (operation, need): (&'static str, Need),
-        bucket: String,
-    ) -> Result<(Call, T)> {
-        let exchange: Arc<Exchange> = request.extensions.get().cloned().unwrap_or_default();
-        exchange.state().operation = Some(operation);
-        let key = self.keys.find(request.credentials.as_ref().map_or("", |given| &given.access_key)).await?;
-        if need != Need::Nothing {
-            check_opens(&key, &bucket)?;
-        }
-        if need == Need::Write && key.read_only {
-            return Err(s3_error!(AccessDenied, "The access key is read-only.").into());
-        }
-        let context = Context {
-            root: self.store.objects.root(),
-            bucket,
-            access_key: Some(key.id.clone()),
-            owner: key.owner,
-        };
-        let bucket = Bucket { store: self.store.clone(), context, exchange };
-        Ok((
-            Call { bucket, key, headers: request.headers, trailers: request.trailing_headers },
-            request.input,
-        ))
-    }
-}
-
-fn check_opens(key: &AccessKey, bucket: &str) -> S3Result {
-    if key.opens(bucket) {
-        Ok(())
-    } else {
-        Err(s3_error!(AccessDenied, "The access key does not open this bucket."))
-    }
-}
-
-macro_rules! calls {
-    ($($need:ident $module:ident::$name:ident($input:ident) -> $output:ident;)*) => {
-        #[async_trait::async_trait]
-        impl S3 for Api {
-            async fn list_buckets(&self, request: S3Request<dto::ListBucketsInput>) -> S3Result<S3Response<dto::ListBucketsOutput>> {
-                let (call, input) = self.admit(request, ("list_buckets", Need::Nothing), String::new()).await?;
-                Ok(buckets::list_buckets(call, input).await?)
-            }
-
-            $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
-                let bucket = request.input.bucket.clone();
-                let (call, input) = self.admit(request, (stringify!($name), Need::$need), bucket).await?;
-                Ok($module::$name(call, input).await?)
-            })*
-        }
-    };
-}
-
-calls! {
-    Write buckets::create_bucket(CreateBucketInput) -> CreateBucketOutput;
-    Write buckets::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
-    Read buckets::head_bucket(HeadBucketInput) -> HeadBucketOutput;
-    Read buckets::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
-    Read buckets::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
-    Read buckets::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
-    Read buckets::get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput;
-    Read buckets::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput;
-    Read buckets::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
-    Read listings::list_objects(ListObjectsInput) -> ListObjectsOutput;
-    Read listings::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
-    Read listings::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
-    Read listings::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput;
-    Read objects::get_object(GetObjectInput) -> GetObjectOutput;
-    Read objects::head_object(HeadObjectInput) -> HeadObjectOutput;
-    Write objects::put_object(PutObjectInput) -> PutObjectOutput;
-    Write objects::copy_object(CopyObjectInput) -> CopyObjectOutput;
-    Write objects::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
-    Write objects::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
-    Read objects::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
-    Write objects::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
-    Write objects::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
-    Write uploads::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
-    Write uploads::upload_part(UploadPartInput) -> UploadPartOutput;
-    Write uploads::upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
-    Write uploads::complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
-    Write uploads::abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
-    Read uploads::list_parts(ListPartsInput) -> ListPartsOutput;
+/// A request whose caller may make it.
+pub(crate) struct Call {
+    pub(crate) bucket: Bucket,
+    pub(crate) head: Head,
+    pub(crate) address: Address,
+    is_encrypted: bool,
+    /// The bytes of an object or part.
+    body: Option<Body>,
+    document: Bytes,
 }
 
 /// Sets the field of an output that belongs to the algorithm of an optional checksum.
@@ -157,41 +70,107 @@ fn answer<T>(output: T) -> Answer<T> {
 }
 
 impl Call {
+    pub(crate) fn new(bucket: Bucket, (head, address): (Head, Address), is_encrypted: bool) -> Self {
+        Self { bucket, head, address, is_encrypted, body: None, document: Bytes::new() }
+    }
+
     /// The request's body.
-    fn intake(
-        &self,
-        body: Option<StreamingBlob>,
-        length: Option<i64>,
-        required: Option<Algorithm>,
-    ) -> S3Result<Intake> {
-        let is_chunked = self.trailers.is_some();
-        let decoded = self.headers.get("x-amz-decoded-content-length").filter(|_| is_chunked);
-        let length = decoded.map_or(length.and_then(|length| length.try_into().ok()), |value| {
-            value.to_str().ok()?.parse().ok()
-        });
-        let length =
-            length.ok_or_else(|| s3_error!(MissingContentLength, "The request needs a Content-Length."))?;
-        Ok(Intake::new(
-            body,
-            check_length(length)?,
-            Verifier::new(&self.headers, required)?,
-            self.trailers.clone(),
-        ))
+    fn intake(&mut self, required: Option<Algorithm>) -> S3Result<Intake> {
+        let body = self.body.take().and_then(|body| Some((body.length?, body.trailers.clone(), body)));
+        let (length, trailers, body) =
+            body.ok_or_else(|| s3_error!(MissingContentLength, "The request needs a Content-Length."))?;
+        let verifier = Verifier::new(&self.head.headers, required)?;
+        Ok(Intake::new(Some(body.into_stream()), check_length(length)?, verifier, Some(trailers)))
+    }
+
+    /// Of a change.
+    pub(crate) fn condition(&self) -> S3Result<Condition> {
+        conditions::of_change(&self.head.headers)
+    }
+
+    /// The object's address, as its client reaches it.
+    pub(crate) fn url(&self) -> String {
+        let scheme = if self.is_encrypted || self.head.header("x-forwarded-proto") == Some("https") {
+            "https"
+        } else {
+            "http"
+        };
+        let bucket = if self.address.is_in_host {
+            String::new()
+        } else {
+            format!("/{}", encode(&self.address.bucket))
+        };
+        format!(
+            "{scheme}://{}{bucket}/{}",
+            self.head.header("host").unwrap_or_default(),
+            encode_path(&self.address.key)
+        )
     }
 
     /// The bucket and key that a copy reads.
-    fn copy_source(&self, source: &dto::CopySource) -> S3Result<(Bucket, String)> {
-        let dto::CopySource::Bucket { bucket, key, version_id } = source else {
-            return Err(s3_error!(NotImplemented, "Access points are not supported."));
-        };
-        check_version(version_id.as_deref())?;
-        check_opens(&self.key, bucket)?;
-        let context = Context { bucket: bucket.to_string(), ..self.bucket.context.clone() };
-        Ok((Bucket { context, ..self.bucket.clone() }, key.to_string()))
+    async fn copy_source(&self) -> Result<(Bucket, String)> {
+        let given = self.head.header("x-amz-copy-source").unwrap_or_default();
+        let (path, version) =
+            given.split_once("?versionId=").map_or((given, None), |(path, version)| (path, Some(version)));
+        check_version(version)?;
+        let source = self.source_at(&path.replace('+', " "));
+        // S3 reads a plus as a space, but some clients mean the sign.
+        let is_sign = path.contains('+')
+            && match &source {
+                Ok((bucket, key)) => bucket
+                    .find(key, false)
+                    .await
+                    .is_err_and(|fault| fault.is(Refusal::NoSuchKey) || fault.is(Refusal::NoSuchBucket)),
+                Err(_) => true,
+            };
+        if is_sign { self.source_at(path) } else { source }
+    }
+
+    fn source_at(&self, path: &str) -> Result<(Bucket, String)> {
+        let path = decode(path)?;
+        if path.starts_with("arn:") {
+            return Err(s3_error!(NotImplemented, "Access points are not supported.").into());
+        }
+        let parts =
+            path.strip_prefix('/').unwrap_or(&path).split_once('/').filter(|(_, key)| !key.is_empty());
+        let (bucket, key) =
+            parts.ok_or_else(|| s3_error!(InvalidArgument, "x-amz-copy-source has the form BUCKET/KEY."))?;
+        self.bucket.caller.key().ok_or(Refusal::NotPublic)?.check(Need::Read, bucket)?;
+        let context = Context { bucket: bucket.to_owned(), ..self.bucket.context.clone() };
+        Ok((Bucket { context, ..self.bucket.clone() }, key.to_owned()))
+    }
+
+    /// The header `x-amz-expiration` for the request's key. A later ctime postpones it.
+    async fn expiration(
+        &self,
+        size: u64,
+        tags: &[(String, String)],
+        mtime: protocol::Timestamp,
+    ) -> Option<String> {
+        let settings = self.bucket.store.settings_of(&self.address.bucket).await.ok()??;
+        let subject = Subject::new(&self.address.key, size, Some(tags), mtime.seconds);
+        let (seconds, rule) = subject.expiry(&settings.lifecycle, DAY_SECONDS)?;
+        let date = http_date(protocol::Timestamp { seconds, nanoseconds: 0 });
+        Some(format!(r#"expiry-date="{date}", rule-id="{}""#, encode(&rule.id)))
+    }
+
+    /// The ACL `public-read` is accepted where it changes nothing.
+    pub(crate) async fn check_acl(&self) -> Result<()> {
+        if self.head.header("x-amz-acl") == Some("public-read") {
+            acl::check_public(self).await
+        } else {
+            Ok(())
+        }
     }
 }
 
-fn check_length(length: u64) -> S3Result<u64> {
+fn http_date(moment: protocol::Timestamp) -> String {
+    let mut text = Vec::new();
+    time(moment).format(dto::TimestampFormat::HttpDate, &mut text).expect("its year has four digits");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+pub(crate) fn check_length(length: u64) -> S3Result<u64> {
     let too_large = || s3_error!(EntityTooLarge, "One request stores at most 5 GiB; use a multipart upload.");
     Some(length).filter(|length| *length <= PUT_BYTES_MAX).ok_or_else(too_large)
 }
@@ -213,7 +192,7 @@ fn page_size(asked: Option<i32>) -> S3Result<usize> {
 }
 
 /// A mount can set times that HTTP cannot express.
-fn time(time: protocol::Timestamp) -> dto::Timestamp {
+pub(crate) fn time(time: protocol::Timestamp) -> dto::Timestamp {
     (UNIX_EPOCH + Duration::new(time.seconds.clamp(0, SECONDS_MAX) as u64, time.nanoseconds.min(999_999_999)))
         .into()
 }
@@ -222,7 +201,6 @@ fn etag(text: impl Into<String>) -> Option<ETag> {
     Some(ETag::Strong(text.into()))
 }
 
-/// Everything belongs to one account.
 fn owner() -> Option<Owner> {
-    Some(Owner { display_name: Some("zabfs".to_owned()), id: Some("zabfs".to_owned()) })
+    Some(Owner { display_name: Some(ACCOUNT.to_owned()), id: Some(ACCOUNT.to_owned()) })
 }

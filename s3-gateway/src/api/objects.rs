@@ -1,4 +1,4 @@
-//! Calls on single objects, and deleting many.
+//! Calls that change objects.
 
 use super::{Answer, Call, answer, check_length, check_version, conditions, etag, time, with_checksum};
 use crate::digest::{Algorithm, Verifier, checksum_type, is_whole};
@@ -6,11 +6,9 @@ use crate::error::{Fault, Result};
 use crate::labels;
 use crate::store::{self, Intake, persistently};
 use hyper::HeaderMap;
-use hyper::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, LAST_MODIFIED};
 use protocol::object::{self, Condition, DELETED_NAMES_MAX, Digest, Labels, Op, Outcome, Refusal};
 use s3s::dto::*;
-use s3s::{S3Error, S3Response, s3_error};
-use std::ops;
+use s3s::{S3Error, s3_error};
 
 /// Most keys of one DeleteObjects, as in S3.
 const DELETED_KEYS_MAX: usize = 1000;
@@ -18,87 +16,23 @@ pub(super) const COPY_SOURCE: &str = "x-amz-copy-source-";
 
 type Pairs = Vec<(String, String)>;
 
-/// Checks the conditions of a GET or HEAD. Returns the bytes that it asks for, and the headers of the response.
-fn describe(
-    call: &Call,
-    asked: (Option<Range>, Option<i32>),
-    object: &object::Object,
-) -> Result<(ops::Range<u64>, HeaderMap)> {
-    conditions::check_read(&call.headers, "", object)?;
-    let range = conditions::range(&call.headers, asked, object)?;
-    let (mut headers, mut date) = (labels::response_headers(&object.labels), Vec::new());
-    let mut set = |name: &'static str, value: &[u8]| {
-        drop(HeaderValue::from_bytes(value).map(|value| headers.insert(name, value)))
-    };
-    time(object.mtime).format(TimestampFormat::HttpDate, &mut date).map_err(S3Error::internal_error)?;
-    let (Digest { etag, checksum, parts, .. }, bytes) =
-        (&object.digest, range.clone().unwrap_or(0..object.size));
-    let wants_checksum = call.headers.get("x-amz-checksum-mode").is_some_and(|mode| mode == "ENABLED");
-    if let Some(checksum) = checksum.as_ref().filter(|_| wants_checksum && range.is_none()) {
-        set(Algorithm::named(&checksum.algorithm)?.header(), checksum.value.as_bytes());
-        set("x-amz-checksum-type", checksum_type(is_whole(checksum)).as_bytes());
-    }
-    if asked.1.is_some() && !parts.is_empty() {
-        set(
-            "x-amz-mp-parts-count",
-            parts.iter().map(|(count, _)| u64::from(*count)).sum::<u64>().to_string().as_bytes(),
-        );
-    }
-    let shown = range
-        .filter(|range| !range.is_empty())
-        .map(|range| format!("bytes {}-{}/{}", range.start, range.end - 1, object.size));
-    let texts = [
-        (CONTENT_RANGE, shown),
-        (CONTENT_LENGTH, Some((bytes.end - bytes.start).to_string())),
-        (ETAG, Some(format!("\"{etag}\""))),
-        (LAST_MODIFIED, String::from_utf8(date).ok()),
-        (ACCEPT_RANGES, Some("bytes".to_owned())),
-    ];
-    headers.extend(
-        texts.into_iter().filter_map(|(name, text)| Some((name, HeaderValue::try_from(text?).ok()?))),
-    );
-    Ok((bytes, headers))
-}
-
-pub(super) async fn get_object(call: Call, input: GetObjectInput) -> Answer<GetObjectOutput> {
-    persistently(|| async {
-        let source = call.bucket.find(&input.key, true).await?;
-        let (range, mut headers) = describe(&call, (input.range, input.part_number), &source.object)?;
-        // `s3s` adds the headers that the request overrides, and these would take their place.
-        let overridden = [
-            ("cache-control", input.response_cache_control.is_some()),
-            ("content-disposition", input.response_content_disposition.is_some()),
-            ("content-encoding", input.response_content_encoding.is_some()),
-            ("content-language", input.response_content_language.is_some()),
-            ("content-type", input.response_content_type.is_some()),
-            ("expires", input.response_expires.is_some()),
-        ];
-        overridden
-            .into_iter()
-            .filter(|(_, is_given)| *is_given)
-            .for_each(|(name, _)| drop(headers.remove(name)));
-        let output = GetObjectOutput { body: Some(source.body(range).await?), ..Default::default() };
-        Ok(S3Response::with_headers(output, headers))
-    })
-    .await
-}
-
-pub(super) async fn head_object(call: Call, input: HeadObjectInput) -> Answer<HeadObjectOutput> {
-    let source = call.bucket.find(&input.key, false).await?;
-    let (_, headers) = describe(&call, (input.range, input.part_number), &source.object)?;
-    Ok(S3Response::with_headers(HeadObjectOutput::default(), headers))
-}
-
 pub(super) fn type_of(digest: &Digest) -> Option<ChecksumType> {
     digest.checksum.as_ref().map(|checksum| ChecksumType::from_static(checksum_type(is_whole(checksum))))
 }
 
-pub(super) async fn put_object(call: Call, input: PutObjectInput) -> Answer<PutObjectOutput> {
-    let (labels, condition) = (labels::of_request(&call.headers)?, conditions::of_change(&call.headers)?);
-    let intake = call.intake(input.body, input.content_length, None)?;
-    let (digest, _) = call.bucket.put(input.key, intake, labels, condition).await?;
-    let output =
-        PutObjectOutput { checksum_type: type_of(&digest), e_tag: etag(digest.etag), ..Default::default() };
+pub(super) async fn put_object(mut call: Call, input: PutObjectInput) -> Answer<PutObjectOutput> {
+    let (labels, condition) = (labels::of_request(&call.head.headers)?, call.condition()?);
+    call.check_acl().await?;
+    let (intake, tags) = (call.intake(None)?, labels.tags.clone());
+    let size = intake.length;
+    let (digest, mtime) = call.bucket.put(input.key, intake, labels, condition).await?;
+    let expiration = call.expiration(size, &tags, mtime).await;
+    let output = PutObjectOutput {
+        checksum_type: type_of(&digest),
+        e_tag: etag(digest.etag),
+        expiration,
+        ..Default::default()
+    };
     answer(with_checksum!(output, digest.checksum))
 }
 
@@ -112,7 +46,8 @@ fn replaces(directive: Option<&str>) -> Result<bool> {
 }
 
 pub(super) async fn copy_object(call: Call, input: CopyObjectInput) -> Answer<CopyObjectOutput> {
-    let ((from, key), given) = (call.copy_source(&input.copy_source)?, labels::of_request(&call.headers)?);
+    call.check_acl().await?;
+    let ((from, key), given) = (call.copy_source().await?, labels::of_request(&call.head.headers)?);
     let headers =
         replaces(input.metadata_directive.as_ref().map(MetadataDirective::as_str))?.then_some(given.headers);
     let tags =
@@ -130,11 +65,11 @@ pub(super) async fn copy_object(call: Call, input: CopyObjectInput) -> Answer<Co
             s3_error!(InvalidRequest, "A copy of an object onto itself must change its metadata.").into()
         );
     }
-    let condition = conditions::of_change(&call.headers)?;
+    let condition = call.condition()?;
     let (digest, mtime) = persistently(|| async {
         let source = from.find(&key, true).await?;
         let object::Object { labels: old, digest, version, size, .. } = source.object.clone();
-        conditions::check_read(&call.headers, COPY_SOURCE, &source.object)?;
+        conditions::check_read(&call.head.headers, COPY_SOURCE, &source.object)?;
         let labels = Labels {
             headers: headers.clone().unwrap_or(old.headers),
             tags: tags.clone().unwrap_or(old.tags),
@@ -190,8 +125,7 @@ pub(super) async fn get_object_tagging(
     call: Call,
     input: GetObjectTaggingInput,
 ) -> Answer<GetObjectTaggingOutput> {
-    let tags = call.bucket.find(&input.key, false).await?.object.labels.tags.into_iter();
-    let tag_set = tags.map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
+    let tag_set = labels::tag_set(call.bucket.find(&input.key, false).await?.object.labels.tags);
     answer(GetObjectTaggingOutput { tag_set, version_id: None })
 }
 
@@ -199,12 +133,7 @@ pub(super) async fn put_object_tagging(
     call: Call,
     input: PutObjectTaggingInput,
 ) -> Answer<PutObjectTaggingOutput> {
-    let tags = input
-        .tagging
-        .tag_set
-        .into_iter()
-        .map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
-    set_tags(&call, &input.key, labels::check_tags(tags.collect())?).await?;
+    set_tags(&call, &input.key, labels::check_tags(labels::pairs(input.tagging.tag_set))?).await?;
     answer(PutObjectTaggingOutput::default())
 }
 
@@ -225,7 +154,7 @@ async fn delete(call: &Call, keys: Vec<(String, Condition)>) -> Result<Vec<Optio
 }
 
 pub(super) async fn delete_object(call: Call, input: DeleteObjectInput) -> Answer<DeleteObjectOutput> {
-    match delete(&call, vec![(input.key, conditions::of_change(&call.headers)?)]).await?[0] {
+    match delete(&call, vec![(input.key, call.condition()?)]).await?[0] {
         Some(refusal) => Err(refusal.into()),
         None => answer(DeleteObjectOutput::default()),
     }

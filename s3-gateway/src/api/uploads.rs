@@ -24,6 +24,7 @@ pub(super) async fn create_multipart_upload(
     call: Call,
     input: CreateMultipartUploadInput,
 ) -> Answer<CreateMultipartUploadOutput> {
+    call.check_acl().await?;
     let algorithm = input.checksum_algorithm.map(|name| Algorithm::named(name.as_str())).transpose()?;
     let is_whole = match (algorithm, input.checksum_type.as_ref().map(ChecksumType::as_str)) {
         (algorithm, None) => algorithm == Some(Algorithm::Crc64Nvme),
@@ -34,7 +35,7 @@ pub(super) async fn create_multipart_upload(
         }
     };
     let checksum = algorithm.map(|algorithm| (algorithm.name().to_owned(), is_whole));
-    let upload = Upload { key: input.key.clone(), labels: labels::of_request(&call.headers)?, checksum };
+    let upload = Upload { key: input.key.clone(), labels: labels::of_request(&call.head.headers)?, checksum };
     let (checksum_algorithm, checksum_type) = kinds(&upload);
     answer(CreateMultipartUploadOutput {
         upload_id: Some(call.bucket.start_upload(upload).await?),
@@ -61,10 +62,10 @@ async fn upload_of(
     Ok((upload, number, algorithm))
 }
 
-pub(super) async fn upload_part(call: Call, input: UploadPartInput) -> Answer<UploadPartOutput> {
+pub(super) async fn upload_part(mut call: Call, input: UploadPartInput) -> Answer<UploadPartOutput> {
     let (upload, number, algorithm) =
         upload_of(&call, (&input.key, &input.upload_id), input.part_number).await?;
-    let intake = call.intake(input.body, input.content_length, algorithm)?;
+    let intake = call.intake(algorithm)?;
     let part = call.bucket.put_part((&input.upload_id, &upload), number, intake).await?;
     answer(with_checksum!(
         UploadPartOutput { e_tag: etag(hex(&part.md5)), ..Default::default() },
@@ -85,12 +86,12 @@ fn copied_range(asked: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>
 
 /// The bytes pass through the gateway, because the part needs their MD5.
 pub(super) async fn upload_part_copy(call: Call, input: UploadPartCopyInput) -> Answer<UploadPartCopyOutput> {
-    let (from, key) = call.copy_source(&input.copy_source)?;
+    let (from, key) = call.copy_source().await?;
     let (upload, number, algorithm) =
         upload_of(&call, (&input.key, &input.upload_id), input.part_number).await?;
     let intake = persistently(|| async {
         let source = from.find(&key, true).await?;
-        conditions::check_read(&call.headers, COPY_SOURCE, &source.object)?;
+        conditions::check_read(&call.head.headers, COPY_SOURCE, &source.object)?;
         let range = copied_range(input.copy_source_range.as_deref(), source.object.size)?;
         let (length, verifier) =
             (check_length(range.end - range.start)?, Verifier::new(&HeaderMap::new(), algorithm)?);
@@ -138,15 +139,15 @@ pub(super) async fn complete_multipart_upload(
             .into_iter()
             .map(chosen)
             .collect(),
-        condition: conditions::of_change(&call.headers)?,
+        condition: call.condition()?,
         size: input.mpu_object_size.map(|size| size as u64),
-        checksum: Algorithm::given_in(&call.headers)?,
+        checksum: Algorithm::given_in(&call.head.headers)?,
     };
     // It goes on when its client has gone, whose next attempt then finds the object.
     let digest =
-        crate::store::Bucket { exchange: Default::default(), ..call.bucket }.complete(&asked).await?;
+        crate::store::Bucket { exchange: Default::default(), ..call.bucket.clone() }.complete(&asked).await?;
     let output = CompleteMultipartUploadOutput {
-        location: Some(format!("/{}/{}", input.bucket, super::listings::encode(&asked.key))),
+        location: Some(call.url()),
         bucket: Some(input.bucket),
         // Clients could not parse a document with the key's control characters, and would take it for a failure.
         key: Some(asked.key).filter(|key| !key.contains(|c| c < ' ')),

@@ -1,25 +1,28 @@
 //! A body of a declared length, which is hashed as it is read.
 
-use super::PIECE_BYTES;
-use crate::budget::Budget;
+use super::{PIECE_BYTES, Store};
+use crate::budget::Share;
 use crate::digest::Verifier;
-use crate::http::payload_mismatch;
+use crate::request::body::Trailers;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use protocol::object::Part;
 use s3s::dto::StreamingBlob;
-use s3s::{S3Error, S3Result, StdError, TrailingHeaders, s3_error};
+use s3s::{S3Error, S3Result, StdError, s3_error};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// A piece is written after this long although it is not full, so that slow clients do not hold the budget.
 const FILL_TIMEOUT: Duration = Duration::from_secs(1);
+const GROWTH: usize = 4;
 
 pub(crate) struct Intake {
     body: Option<StreamingBlob>,
-    trailers: Option<TrailingHeaders>,
+    trailers: Option<Trailers>,
     verifier: Verifier,
-    pub(super) length: u64,
+    pub(crate) length: u64,
+    /// The length is only an upper bound.
+    may_be_shorter: bool,
     /// Bytes that have not been handed out, and the first of them.
     left: u64,
     pending: Bytes,
@@ -30,9 +33,13 @@ impl Intake {
         body: Option<StreamingBlob>,
         length: u64,
         verifier: Verifier,
-        trailers: Option<TrailingHeaders>,
+        trailers: Option<Trailers>,
     ) -> Self {
-        Self { body, trailers, verifier, length, left: length, pending: Bytes::new() }
+        Self { body, trailers, verifier, length, may_be_shorter: false, left: length, pending: Bytes::new() }
+    }
+
+    pub(crate) fn at_most(body: StreamingBlob, length: u64, verifier: Verifier) -> Self {
+        Self { may_be_shorter: true, ..Self::new(Some(body), length, verifier, None) }
     }
 
     /// Waits until some bytes are pending. `false` at the end of the body.
@@ -47,12 +54,15 @@ impl Intake {
         Ok(true)
     }
 
-    async fn expect_more(&mut self) -> S3Result {
-        if self.fill().await? {
-            Ok(())
-        } else {
-            Err(s3_error!(IncompleteBody, "The body is shorter than it was declared."))
+    /// Likewise, but the body must not end early.
+    async fn has_more(&mut self) -> S3Result<bool> {
+        if self.left > 0 && !self.fill().await? {
+            if !self.may_be_shorter {
+                return Err(s3_error!(IncompleteBody, "The body is shorter than it was declared."));
+            }
+            self.left = 0;
         }
+        Ok(self.left > 0)
     }
 
     fn take_into(&mut self, buffer: &mut BytesMut, size: usize) {
@@ -63,30 +73,37 @@ impl Intake {
     }
 
     /// The next bytes, which are to be written at `offset`. They never exceed the declared length.
-    pub(super) async fn piece(&mut self, offset: u64, budget: &Budget) -> S3Result<Option<Bytes>> {
-        let size = self.left.min(PIECE_BYTES - offset % PIECE_BYTES) as usize;
-        if size == 0 {
+    pub(super) async fn piece(&mut self, offset: u64, store: &Store) -> S3Result<Option<Bytes>> {
+        if !self.has_more().await? {
             return Ok(None);
         }
-        self.expect_more().await?;
-        let share = budget.take(size).await;
-        let (mut buffer, deadline) = (BytesMut::with_capacity(size), Instant::now() + FILL_TIMEOUT);
-        self.take_into(&mut buffer, size);
-        while buffer.len() < size
-            && let Ok(filled) = timeout_at(deadline, self.expect_more()).await
-        {
-            filled?;
+        let size = self.left.min(PIECE_BYTES - offset % PIECE_BYTES) as usize;
+        let (mut buffer, mut share, deadline) =
+            (BytesMut::new(), Share::default(), Instant::now() + FILL_TIMEOUT);
+        loop {
+            let needed = size.min(buffer.len() + self.pending.len());
+            if needed > buffer.capacity() {
+                // Room is charged in proportion to what has come. Without any, the piece ends with these bytes.
+                let room = size.min(GROWTH * needed);
+                if !store.arrivals.try_raise(&mut share, room) {
+                    self.take_into(&mut buffer, size);
+                    break;
+                }
+                buffer.reserve(room - buffer.len());
+            }
             self.take_into(&mut buffer, size);
+            if buffer.len() == size || !timeout_at(deadline, self.has_more()).await.unwrap_or(Ok(false))? {
+                break;
+            }
         }
-        Ok(Some(share.attach(buffer.freeze())))
+        Ok(Some(store.uploads.take(buffer.capacity().min(size)).await.attach(buffer.freeze())))
     }
 
     /// All bytes of a small body.
     pub(super) async fn whole(&mut self) -> S3Result<Bytes> {
         let size = self.left as usize;
         let mut buffer = BytesMut::with_capacity(size);
-        while buffer.len() < size {
-            self.expect_more().await?;
+        while self.has_more().await? {
             self.take_into(&mut buffer, size);
         }
         Ok(buffer.freeze())
@@ -98,19 +115,12 @@ impl Intake {
         if self.fill().await? {
             return Err(s3_error!(IncompleteBody, "The body is longer than it was declared."));
         }
-        self.verifier.finish(self.trailers.and_then(|trailers| trailers.take()).as_ref())
+        self.verifier.finish(self.trailers.as_ref().and_then(|trailers| trailers.get()))
     }
 }
 
-/// `s3s` does not export the types of its errors.
-fn of_body(error: StdError) -> S3Error {
-    let text = error.to_string();
-    match error.downcast::<S3Error>() {
-        Ok(error) => *error,
-        Err(_) if text.contains("Sha256Mismatch") => payload_mismatch(),
-        Err(_) if text.contains("SignatureMismatch") => {
-            s3_error!(SignatureDoesNotMatch, "A chunk has a wrong signature.")
-        }
-        Err(_) => s3_error!(IncompleteBody, "The body is cut or malformed."),
-    }
+pub(crate) fn of_body(error: StdError) -> S3Error {
+    error
+        .downcast()
+        .map_or_else(|_| s3_error!(IncompleteBody, "The body is cut or malformed."), |error| *error)
 }

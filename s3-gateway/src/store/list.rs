@@ -1,15 +1,10 @@
 //! Listings, put together from the leader's pages.
 
-use super::{Bucket, Store};
+use super::Bucket;
 use crate::error::{Fault, Result};
 use protocol::Timestamp;
 use protocol::object::key::successor;
-use protocol::object::{Context, List, Listed, Op, Page, Read, Reading, UploadState};
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// Longest time between two searches for expired uploads.
-const EXPIRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
+use protocol::object::{List, Listed, Page, Read, Reading, UploadState};
 
 impl Bucket {
     /// Hands `take` every entry from `from` on, until it says `false`.
@@ -73,47 +68,5 @@ impl Bucket {
     pub(crate) async fn uploads(&self, take: impl FnMut((String, UploadState)) -> bool) -> Result<()> {
         let page_of = |reading| if let Reading::Uploads(page) = reading { Some(page) } else { None };
         self.pages(Vec::new(), Read::Uploads, page_of, take).await
-    }
-
-    async fn abort_before(&self, seconds: i64) -> Result<()> {
-        let mut due = Vec::new();
-        self.uploads(|(id, state)| {
-            due.extend((state.has_ended || state.started.seconds < seconds).then_some(id));
-            true
-        })
-        .await?;
-        for id in due {
-            self.change_fully(Op::Abort(id)).await?;
-        }
-        Ok(())
-    }
-}
-
-impl Store {
-    /// Aborts old uploads, and removes what a killed gateway has left of ended ones. It never returns.
-    pub(crate) async fn expire_uploads(self: &Arc<Self>, expiry: Duration) {
-        let bucket = |bucket| {
-            let context = Context { root: self.objects.root(), bucket, access_key: None, owner: (0, 0) };
-            Bucket { store: self.clone(), context, exchange: Arc::default() }
-        };
-        loop {
-            let mut names = Vec::new();
-            let root = bucket(String::new());
-            // What fails is tried again next time, and another gateway may be doing the same.
-            let _ = root
-                .buckets("", |(name, _)| {
-                    names.push(name);
-                    true
-                })
-                .await;
-            let oldest =
-                SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(expiry);
-            for name in names {
-                if let Err(fault) = bucket(name).abort_before(oldest.as_secs() as i64).await {
-                    tracing::debug!("old uploads were not aborted: {fault:?}");
-                }
-            }
-            tokio::time::sleep(EXPIRY_INTERVAL_MAX.min(expiry / 2).max(Duration::from_secs(1))).await;
-        }
     }
 }

@@ -6,44 +6,116 @@
 //! | `read` | an object becomes a body |
 //! | `list` | listings of keys, buckets and uploads |
 //! | `multipart`, `assembly` | parts, and the object that they make |
+//! | `settings`, `expiry` | a cache of the buckets' settings; deleting what is too old |
 
 mod assembly;
+mod expiry;
 mod intake;
 mod list;
 mod multipart;
 mod read;
+mod settings;
 mod write;
 
 pub(crate) use assembly::{Chosen, Completion};
-pub(crate) use intake::Intake;
+pub(crate) use expiry::Expiry;
+pub(crate) use intake::{Intake, of_body};
 pub(crate) use read::Source;
 
+use crate::auth::{Key, Keys};
 use crate::budget::Budget;
 use crate::error::{Fault, Result};
 use crate::http::Exchange;
-use fs_client::client::objects::Objects;
-use protocol::object::{Context, Op, Outcome, Read, Reading, Refusal};
+use fs_client::client::objects::{Failure, Objects};
+use protocol::object::{Context, Op, Outcome, PublicRead, Read, Reading, Refusal};
 use s3s::s3_error;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Bytes of one read or write, which lies between multiples of this in its file.
 const PIECE_BYTES: u64 = protocol::data::IO_MAX as u64;
-/// Bytes in the pieces of all uploads, and of all downloads.
+/// Bytes in the pieces of all uploads while they arrive and while they are written, and of all downloads.
+const ARRIVAL_BYTES_MAX: usize = 32 << 20;
 const UPLOAD_BYTES_MAX: usize = 48 << 20;
 const DOWNLOAD_BYTES_MAX: usize = 48 << 20;
+const ANONYMOUS_BYTES_MAX: usize = 16 << 20;
+/// Calls to the cluster that are made at once for anonymous requests.
+const ANONYMOUS_CALLS_MAX: usize = 16;
+/// Health checks that ask the leader at once, and how long each waits.
+const CHECKS_MAX: usize = 4;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a call begins anew because an object or upload has changed.
 const ROUNDS_MAX: usize = 16;
 
 /// What all requests share.
 pub(crate) struct Store {
     pub(crate) objects: Objects,
+    pub(crate) keys: Keys,
+    settings: settings::Cache,
+    arrivals: Budget,
     uploads: Budget,
     downloads: Budget,
+    anonymous_downloads: Budget,
+    anonymous_calls: Semaphore,
+    checks: Arc<Semaphore>,
+}
+
+/// For whom a call is made.
+#[derive(Clone)]
+pub(crate) enum Caller {
+    Key(Arc<Key>),
+    Anonymous,
+    Gateway,
+}
+
+impl Caller {
+    pub(crate) fn key(&self) -> Option<&Key> {
+        if let Self::Key(key) = self { Some(key) } else { None }
+    }
 }
 
 impl Store {
     pub(crate) fn new(objects: Objects) -> Self {
-        Self { objects, uploads: Budget::new(UPLOAD_BYTES_MAX), downloads: Budget::new(DOWNLOAD_BYTES_MAX) }
+        Self {
+            keys: Keys::new(objects.clone()),
+            objects,
+            settings: settings::Cache::new(),
+            arrivals: Budget::new(ARRIVAL_BYTES_MAX),
+            uploads: Budget::new(UPLOAD_BYTES_MAX),
+            downloads: Budget::new(DOWNLOAD_BYTES_MAX),
+            anonymous_downloads: Budget::new(ANONYMOUS_BYTES_MAX),
+            anonymous_calls: Semaphore::new(ANONYMOUS_CALLS_MAX),
+            checks: Arc::new(Semaphore::new(CHECKS_MAX)),
+        }
+    }
+
+    pub(crate) fn bucket(self: &Arc<Self>, name: &str, caller: Caller, exchange: Arc<Exchange>) -> Bucket {
+        let (access_key, owner) = caller.key().map(|key| (key.credential.clone(), key.owner)).unzip();
+        let context = Context {
+            root: self.objects.root(),
+            bucket: name.to_owned(),
+            access_key,
+            owner: owner.unwrap_or_default(),
+        };
+        Bucket { store: self.clone(), caller, context, exchange }
+    }
+
+    fn own_bucket(self: &Arc<Self>, name: &str) -> Bucket {
+        self.bucket(name, Caller::Gateway, Arc::default())
+    }
+
+    /// Whether a leader with a quorum answers.
+    pub(crate) async fn check_health(&self) -> Result<()> {
+        let check = async {
+            let (turn, objects) = (self.checks.clone().acquire_owned().await, self.objects.clone());
+            // The call waits for a leader, and keeps its turn for so long.
+            tokio::spawn(async move { (objects.access_key(String::new()).await.is_ok(), drop(turn)).0 }).await
+        };
+        match tokio::time::timeout(CHECK_TIMEOUT, check).await {
+            Ok(Ok(true)) => Ok(()),
+            _ => Err(s3_error!(ServiceUnavailable, "No metadata leader answers.").into()),
+        }
     }
 }
 
@@ -51,17 +123,58 @@ impl Store {
 #[derive(Clone)]
 pub(crate) struct Bucket {
     pub(crate) store: Arc<Store>,
+    pub(crate) caller: Caller,
     pub(crate) context: Context,
     pub(crate) exchange: Arc<Exchange>,
 }
 
 impl Bucket {
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(self.caller, Caller::Anonymous)
+    }
+
+    /// An anonymous caller waits for this before each call to the cluster.
+    async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        if self.is_anonymous() { self.store.anonymous_calls.acquire().await.ok() } else { None }
+    }
+
+    /// Makes a call, and again if the access key was imported anew.
+    async fn ask<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        writes: bool,
+        call: impl Fn(Context) -> F,
+    ) -> Result<T> {
+        match (call(self.context.clone()).await, self.caller.key()) {
+            (Err(Failure::Refused(Refusal::NoSuchAccessKey)), Some(old)) => {
+                let new = self.store.keys.renew(old, &self.context.bucket, writes).await?;
+                Ok(call(Context { access_key: Some(new.credential.clone()), ..self.context.clone() }).await?)
+            }
+            (result, _) => Ok(result?),
+        }
+    }
+
     pub(crate) async fn change(&self, op: Op) -> Result<Outcome> {
-        Ok(self.store.objects.change(self.context.clone(), op).await?)
+        assert!(!self.is_anonymous(), "no call that anonymous callers can make is a change");
+        self.ask(true, |context| self.store.objects.change(context, op.clone())).await
     }
 
     pub(crate) async fn read(&self, read: Read) -> Result<Reading> {
-        Ok(self.store.objects.read(self.context.clone(), read).await?)
+        let Some(_turn) = self.turn().await else {
+            return self.ask(false, |context| self.store.objects.read(context, read.clone())).await;
+        };
+        // The leader takes a plain read without a key for the gateway's own.
+        let read = match read {
+            Read::Bucket => Read::Public(PublicRead::Bucket),
+            Read::Head(key) => Read::Public(PublicRead::Head(key)),
+            Read::Get(key) => Read::Public(PublicRead::Get(key)),
+            Read::List(list) => Read::Public(PublicRead::List(list)),
+            Read::Public(_) | Read::Confirm(_) => read,
+            _ => return Err(Refusal::NotPublic.into()),
+        };
+        match self.store.objects.read(self.context.clone(), read).await {
+            Err(Failure::Refused(Refusal::NeedsUpgrade)) => Err(Refusal::NotPublic.into()),
+            result => Ok(result?),
+        }
     }
 
     /// Repeats a change that takes several transactions.

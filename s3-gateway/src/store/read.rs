@@ -5,6 +5,7 @@ use crate::error::{Fault, Result};
 use bytes::Bytes;
 use fs_client::client::File;
 use futures_util::{StreamExt as _, stream};
+use protocol::InodeId;
 use protocol::object::{Object, Read, Reading, Refusal};
 use s3s::S3Error;
 use s3s::dto::StreamingBlob;
@@ -19,36 +20,66 @@ pub(crate) struct Source {
     bucket: Bucket,
     pub(crate) object: Object,
     pub(super) inline: Option<Bytes>,
+    /// The snapshot that it is in, and the directory whose `.snap` shows that.
+    snapshot: Option<(u64, InodeId)>,
 }
 
 impl Bucket {
     /// With `wants_bytes`, it waits for writes that are under way.
     pub(crate) async fn find(&self, key: &str, wants_bytes: bool) -> Result<Source> {
-        match self
-            .read(if wants_bytes { Read::Get(key.to_owned()) } else { Read::Head(key.to_owned()) })
-            .await?
+        let mut found =
+            self.read(if wants_bytes { Read::Get(key.to_owned()) } else { Read::Head(key.to_owned()) }).await;
+        if found.as_ref().is_err_and(|fault| fault.is(Refusal::NoSuchKey))
+            && key.contains(".snap/")
+            && !self.is_anonymous()
         {
-            Reading::Object(object, inline) => Ok(Source { bucket: self.clone(), object: *object, inline }),
-            _ => Err(Fault::unexpected()),
+            found = self.read(Read::InSnapshot(key.to_owned())).await;
         }
+        let (object, inline, snapshot) = match found {
+            Ok(Reading::Object(object, inline)) => (*object, inline, None),
+            Ok(Reading::InSnapshot(object, within)) => (*object, None, Some(within)),
+            Ok(_) => return Err(Fault::unexpected()),
+            Err(Fault::Refused(Refusal::InvalidKey | Refusal::NeedsUpgrade)) => {
+                return Err(Refusal::NoSuchKey.into());
+            }
+            Err(fault) => return Err(fault),
+        };
+        Ok(Source { bucket: self.clone(), object, inline, snapshot })
     }
 }
 
 impl Source {
+    pub(crate) fn is_live(&self) -> bool {
+        self.snapshot.is_none()
+    }
+
     pub(super) async fn open(&self) -> Result<File> {
-        self.bucket.store.objects.open(self.object.version.inode, false).await.map_err(changed_if_gone)
+        let (objects, inode, _turn) =
+            (&self.bucket.store.objects, self.object.version.inode, self.bucket.turn().await);
+        let opened = match self.snapshot {
+            Some(within) => objects.open_in_snapshot(inode, within).await,
+            None => objects.open(inode, false).await,
+        };
+        opened.map_err(changed_if_gone)
     }
 
     pub(super) async fn confirm(&self) -> Result<()> {
-        self.bucket.read(Read::Confirm(self.object.version)).await.map(drop)
+        if self.is_live() {
+            self.bucket.read(Read::Confirm(self.object.version)).await.map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// The first piece of `range`, which is not empty.
     async fn piece(&self, file: &File, range: Range<u64>) -> Result<Bytes> {
         let reach = |most: u64| (range.end - range.start).min(most - range.start % most) as usize;
-        let share = self.bucket.store.downloads.try_take(reach(PIECE_BYTES));
+        let (store, turn) = (&self.bucket.store, self.bucket.turn().await);
+        let share = if turn.is_some() { &store.anonymous_downloads } else { &store.downloads }
+            .try_take(reach(PIECE_BYTES));
         let length = reach(if share.is_some() { PIECE_BYTES } else { SMALL_PIECE_BYTES });
         let bytes = file.read_at(range.start, length).await.map_err(changed_if_gone)?;
+        drop(turn);
         if bytes.len() < length {
             return Err(Refusal::Changed.into());
         }

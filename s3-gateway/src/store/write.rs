@@ -55,7 +55,7 @@ impl Bucket {
         let ended =
             |write: std::result::Result<Result<()>, _>| write.unwrap_or_else(|_| Err(Fault::unexpected()));
         let sent = async {
-            while let Some(piece) = intake.piece(offset, &self.store.uploads).await? {
+            while let Some(piece) = intake.piece(offset, &self.store).await? {
                 let (file, at) = (file.clone(), offset);
                 offset += piece.len() as u64;
                 writes.spawn(async move { Ok(file.write_at(at, piece).await?) });
@@ -83,8 +83,11 @@ impl Bucket {
         if intake.length <= INLINE_LIMIT_DEFAULT.into() {
             return Ok((Staged::Inline(intake.whole().await?), intake.finish().await?));
         }
-        let file = create.await?;
+        let (file, most) = (create.await?, intake.length);
         let part = self.write_body(&file, 0, intake).await?;
+        if part.size < most && most > PIECE_BYTES {
+            file.set_len(part.size).await?;
+        }
         Ok((Staged::File(file), part))
     }
 

@@ -45,7 +45,8 @@ fn converse(mut input: &[u8]) -> Option<()> {
         input.split_off(..28).and_then(<[u8]>::first_chunk).map(|header| terms.decode(header))
     {
         input = input.get(request.payload_bytes as usize..)?;
-        if let Ok(Command::Read | Command::Write | Command::Zero | Command::BlockStatus(_)) = request.command
+        if let Ok(Command::Read | Command::Write | Command::Zero | Command::Fill | Command::BlockStatus(_)) =
+            request.command
         {
             found = Some(());
             assert!(request.range.end <= DISK.size, "{request:?}");
@@ -54,7 +55,7 @@ fn converse(mut input: &[u8]) -> Option<()> {
     found
 }
 
-/// What comes out is framed as well, and has the same bytes when it is passed again.
+/// What comes out does not depend on how the bytes arrive.
 fn rechunk(input: &[u8]) -> Option<()> {
     let pass = |input: &[u8], step| {
         let (mut chunks, mut output) = (Chunks::default(), Vec::new());
@@ -64,7 +65,7 @@ fn rechunk(input: &[u8]) -> Option<()> {
         chunks.finish().ok().map(|()| output)
     };
     let once = pass(input, 7)?;
-    assert_eq!(pass(&once, usize::MAX).as_ref(), Some(&once));
+    assert_eq!(pass(input, usize::MAX).as_ref(), Some(&once));
     Some(())
 }
 

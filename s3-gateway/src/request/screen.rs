@@ -1,6 +1,8 @@
-//! Checks of a request's head that `s3s` does not make. Pure.
+//! Checks of a request's head that need no secret. Pure.
 
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, DATE};
+use crate::api::ACCOUNT;
+use crate::digest::Algorithm;
+use hyper::header::{AUTHORIZATION, DATE};
 use hyper::{HeaderMap, Method};
 use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
@@ -11,9 +13,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
 /// How far a client's clock may be off, as in S3.
-const SKEW: Duration = Duration::from_secs(900);
+pub(crate) const SKEW: Duration = Duration::from_secs(900);
 /// Requests with a header or parameter that begins like this would be misunderstood if it were ignored.
-const UNSUPPORTED: [(&str, &str); 7] = [
+const UNSUPPORTED: [(&str, &str); 9] = [
+    ("x-amz-checksum-", "This checksum"),
+    ("x-amz-object-if-match", "This condition"),
     ("x-amz-server-side-encryption", "Server-side encryption"),
     ("x-amz-copy-source-server-side-encryption", "Server-side encryption"),
     ("x-amz-object-lock-", "Object Lock"),
@@ -26,19 +30,12 @@ const UNSUPPORTED: [(&str, &str); 7] = [
 type Query<'a> = [(Cow<'a, str>, Cow<'a, str>)];
 
 /// Refuses a request that is too large, asks for what the gateway lacks, or has headers that its signature does not cover.
-pub fn screen(method: &Method, query: &str, headers: &HeaderMap, now: SystemTime) -> S3Result {
+pub fn screen(_: &Method, query: &str, headers: &HeaderMap, now: SystemTime) -> S3Result {
     let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     if bytes + query.len() > HEAD_BYTES_MAX {
         return Err(s3_error!(
             RequestHeaderSectionTooLarge,
             "The query and headers have at most {HEAD_BYTES_MAX} bytes."
-        ));
-    }
-    let content_type = headers.get(CONTENT_TYPE).map_or(&b""[..], |value| value.as_bytes());
-    if method == Method::POST && content_type.to_ascii_lowercase().starts_with(b"multipart/form-data") {
-        return Err(s3_error!(
-            NotImplemented,
-            "Uploads by HTML form are not supported; use a presigned PUT."
         ));
     }
     let query: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
@@ -47,13 +44,26 @@ pub fn screen(method: &Method, query: &str, headers: &HeaderMap, now: SystemTime
     headers.chain(query.iter().map(|(name, value)| (&**name, &**value))).try_for_each(check_supported)
 }
 
-fn check_supported((name, value): (&str, &str)) -> S3Result {
+/// Checks a header, a parameter or a field of a form.
+pub(crate) fn check_supported((name, value): (&str, &str)) -> S3Result {
     let name = name.to_ascii_lowercase();
     let feature = match name.as_str() {
         "versionid" | "version-id-marker" if !["null", ""].contains(&value) => "Versioning",
         "x-amz-bucket-object-lock-enabled" if !value.eq_ignore_ascii_case("false") => "Object Lock",
+        "x-amz-bucket-namespace" if value != "global" => "This namespace",
+        "x-amz-expected-bucket-owner" | "x-amz-source-expected-bucket-owner"
+            if ![ACCOUNT, ""].contains(&value) =>
+        {
+            return Err(s3_error!(AccessDenied, "Every bucket belongs to the account '{ACCOUNT}'."));
+        }
+        "x-amz-checksum-algorithm" | "x-amz-checksum-mode" | "x-amz-checksum-type" => return Ok(()),
+        _ if name.strip_prefix("x-amz-checksum-").is_some_and(|name| Algorithm::named(name).is_ok()) => {
+            return Ok(());
+        }
+        // Each call checks that a key with the ACL `public-read` is public.
         "x-amz-acl"
-            if !["private", "bucket-owner-full-control", "bucket-owner-read", ""].contains(&value) =>
+            if !["private", "public-read", "bucket-owner-full-control", "bucket-owner-read", ""]
+                .contains(&value) =>
         {
             "This ACL"
         }
@@ -68,7 +78,7 @@ fn check_supported((name, value): (&str, &str)) -> S3Result {
     Err(s3_error!(NotImplemented, "{feature} is not supported."))
 }
 
-/// `s3s` verifies the signature itself. Version 2 covers every `x-amz-` header, and version 4 those that it lists.
+/// `auth` verifies the signature itself. Version 2 covers every `x-amz-` header, and version 4 those that it lists.
 fn check_signature(query: &Query<'_>, headers: &HeaderMap, now: SystemTime) -> S3Result {
     let all = |wanted: &'static str| {
         query.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| &**value)
@@ -89,9 +99,7 @@ fn check_signature(query: &Query<'_>, headers: &HeaderMap, now: SystemTime) -> S
         Some(header) => {
             header.split("SignedHeaders=").skip(1).filter_map(|rest| rest.split(',').next()).collect()
         }
-        None if all("X-Amz-Signature").next().is_none() => {
-            return Err(s3_error!(AccessDenied, "Every request must be signed with an access key."));
-        }
+        None if all("X-Amz-Signature").next().is_none() => return Ok(()),
         None if exceeds("X-Amz-Expires", WEEK_SECONDS) => return Err(too_long()),
         None => all("X-Amz-SignedHeaders").collect(),
     };
@@ -169,6 +177,6 @@ mod tests {
             assert_eq!(code(&format!("{PRESIGNED}&{parameter}"), &[]), "NotImplemented", "{parameter}");
         }
         assert_eq!(code(&format!("{PRESIGNED}&versionId=null"), &[]), "");
-        assert_eq!(code(PRESIGNED, &[("x-amz-acl", "public-read")]), "NotImplemented");
+        assert_eq!(code(PRESIGNED, &[("x-amz-acl", "public-read-write")]), "NotImplemented");
     }
 }
