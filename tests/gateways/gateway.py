@@ -9,6 +9,7 @@ import random
 import re
 import socket
 import subprocess
+import urllib.parse
 import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -42,7 +43,9 @@ class Gateway:
 
     def start(self) -> None:
         with self.log.open("w") as log:
-            self.process = subprocess.Popen(self.command, stderr=log, env=os.environ | {"ZABFS_LOG": "info"})
+            self.process = subprocess.Popen(
+                self.command, stdout=log, stderr=log, env=os.environ | {"ZABFS_LOG": "info"}
+            )
         wait_until(
             lambda: self.process.poll() is not None or re.search("buckets in|is served on", self.log.read_text())
         )
@@ -108,6 +111,25 @@ def keys_in(s3: Any, bucket: str, **arguments: object) -> list[str]:
         assert names == sorted(names)
         found += sorted(names + [entry["Prefix"] for entry in page.get("CommonPrefixes", [])])
     return found
+
+
+def fetch(
+    url: str, method: str = "GET", headers: Mapping[str, str] | None = None, body: bytes | None = None
+) -> tuple[int, http.client.HTTPMessage, bytes]:
+    """Sends a request as it is. Every host name leads to loopback."""
+    parts = urllib.parse.urlsplit(url)
+    connection = http.client.HTTPConnection("127.0.0.1", parts.port, timeout=TIMEOUT)
+    connection.request(method, url.split(parts.netloc, 1)[1], body, {"Host": parts.netloc, **(headers or {})})
+    with connection.getresponse() as response:
+        return response.status, response.headers, response.read()
+
+
+def public_policy(bucket: str, prefix: str = "", lists: bool = False) -> str:
+    grants = [("s3:GetObject", f"{bucket}/{prefix}*"), *([("s3:ListBucket", bucket)] if lists else [])]
+    statements = [
+        {"Effect": "Allow", "Principal": "*", "Action": a, "Resource": f"arn:aws:s3:::{r}"} for a, r in grants
+    ]
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
 
 
 def noise(size: int, seed: int = 0) -> bytes:

@@ -57,7 +57,7 @@ def test_requests_without_a_valid_signature(put, gateway, key, bucket, monkeypat
     wrong = Key(key.environment | {"AWS_SECRET_ACCESS_KEY": "wrong"})
     assert refusal(presigned(60, wrong), method="PUT", data=noise(8 * MIB)) == (403, "SignatureDoesNotMatch")
     form = {"content-type": "multipart/form-data; boundary=x"}
-    assert refusal(f"{gateway.url}/{bucket}", method="POST", headers=form, data=b"--x") == (501, "NotImplemented")
+    assert refusal(f"{gateway.url}/{bucket}", method="POST", headers=form, data=b"--x") == (400, "MalformedPOSTRequest")
 
 
 @pytest.mark.parametrize("size", [100, 2 * MIB])

@@ -18,9 +18,24 @@ pub(crate) const TESTS: &[Row] = &[
     ("gateways::s3_clients_work_unmodified", (200, 200), |scene| run(scene, &["test_s3_clients.py"])),
     ("gateways::s3_outlasts_races_and_kills", (300, 600), |scene| run(scene, &["test_s3_faults.py"])),
     ("gateways::images_are_disks_with_one_writer", (240, 240), |scene| run(scene, &["test_nbd.py"])),
+    ("gateways::every_call_is_carried_out_or_refused", (400, 400), |scene| run(scene, &["test_model.py"])),
+    ("gateways::web_applications_can_move_in", (240, 240), |scene| {
+        run(scene, &["test_requests.py", "test_web.py"])
+    }),
+    ("gateways::a_moving_guest_loses_nothing", (300, 900), |scene| run(scene, &["test_fencing.py"])),
     ("gateways::a_full_cluster_refuses_writes_and_loses_nothing", (200, 200), full_cluster),
     ("power::what_the_gateways_acknowledged_survives_a_cut", (200, 200), power_cut),
 ];
+
+pub(crate) const LONG_TESTS: &[Row] =
+    &[("gateways::browsers_and_sdks_work_unmodified", (300, 300), |scene| {
+        let cluster = scene.cluster_with(&Options::default())?;
+        execute(
+            pytest(scene, &cluster)?
+                .arg("test_web_clients.py")
+                .env("PYTHONPATH", "../zookeeper:../monitoring"),
+        )
+    })];
 
 fn run(scene: &Scene, files: &[&str]) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options::default())?;

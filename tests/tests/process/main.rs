@@ -119,7 +119,7 @@ fn planned(plan: &Plan) -> Vec<Test> {
             variant,
         })
     };
-    let long = if plan.size == Size::Ci { &[] } else { shutdown::TESTS };
+    let long = shutdown::TESTS.iter().chain(gateways::LONG_TESTS).filter(|_| plan.size != Size::Ci);
     rows().chain(long).flat_map(in_modes).collect()
 }
 
