@@ -94,7 +94,7 @@ impl<S: Storage> Builder<S> {
             self.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
         }
         let (sessions, files) = (self.end_sessions()?, self.cut_files(|file| fork.foreign_from(&map, file))?);
-        self.transact(|prep| prep.begin_reprieve(succession.reprieve_s))?;
+        self.transact(|prep| prep.set_reprieve(succession.reprieve_s))?;
         self.checkpoint()?;
         Ok(Built { zxid: self.zxid, revision: self.machine.progress().revision, generation, sessions, files })
     }

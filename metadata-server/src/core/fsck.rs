@@ -85,7 +85,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let exists = !matches!(inode, Found::Absent);
         let inode = inode.value();
         let in_use = !machine.open.holders(id).is_empty()
-            || Reprieve::is_sweep_due(&state, id, self.now.wall.seconds)?
+            || Reprieve::is_sweep_due(&state, id)?
             || state.get(&key::hold(id))?.is_some()
             || (inode.as_ref().is_none_or(|inode| !inode.chunked) && may_be_staged(&state, id)?)
             || inode.as_ref().map_or(Ok(false), |inode| writers(&state, inode).map(|all| !all.is_empty()))?

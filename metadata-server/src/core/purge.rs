@@ -169,7 +169,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         purger.measured.clear();
         purger.items.clear();
         purger.from = vec![key::MEASURE];
-        let found = Reprieve::at(&self.core.machine.committed(), self.now.wall.seconds);
+        let found = Reprieve::load(&self.core.machine.committed());
         self.core.purger.reprieve = self.core.stored(found).unwrap_or(self.core.purger.reprieve);
         self.purge_next();
     }

@@ -112,7 +112,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let machine = &self.core.machine;
         let look = |state: &dyn View| -> Result<_, StoreError> {
             let is_due = !due(state, machine.time(self.now.wall).seconds, 1)?.is_empty()
-                && Reprieve::at(state, self.now.wall.seconds)?.is_none();
+                && Reprieve::load(state)?.is_none();
 
             let size = Ledger::load(state)?.size();
             let is_uncounted = size.is_none()

@@ -146,6 +146,8 @@ pub(crate) struct Reprieve {
     pub(crate) through: u64,
     /// In seconds since 1970.
     pub(crate) until: i64,
+    /// It also ends when one server has led for so long, as the restore's clock may have been ahead.
+    pub(crate) seconds: u32,
 }
 
 impl Reprieve {
@@ -153,9 +155,8 @@ impl Reprieve {
         key::system("reprieve")
     }
 
-    /// `None` if there is none `now`.
-    pub(crate) fn at(state: &dyn View, now: i64) -> Result<Option<Self>, StoreError> {
-        Ok(load::<Self>(state, &Self::key())?.filter(|reprieve| now < reprieve.until))
+    pub(crate) fn load(state: &dyn View) -> Result<Option<Self>, StoreError> {
+        load(state, &Self::key())
     }
 
     /// Whether only the restore has asked for the sweep, and no writer has to wait for it.
@@ -166,9 +167,9 @@ impl Reprieve {
     }
 
     /// Whether the inode's objects are about to be cut.
-    pub(crate) fn is_sweep_due(state: &dyn View, id: InodeId, now: i64) -> Result<bool, StoreError> {
+    pub(crate) fn is_sweep_due(state: &dyn View, id: InodeId) -> Result<bool, StoreError> {
         let Some(row) = state.get(&key::purge(id))? else { return Ok(false) };
-        let found = Self::at(state, now)?.zip(postcard::from_bytes::<Purge>(&row).ok());
+        let found = Self::load(state)?.zip(postcard::from_bytes::<Purge>(&row).ok());
         Ok(!found.is_some_and(|(reprieve, purge)| reprieve.spares(&purge)))
     }
 }

@@ -9,7 +9,7 @@ mod clones;
 use super::flow::{Flow, Next, Step};
 use super::health::Subject;
 use super::{Broadcast, ClientId, Core, Now, Turn};
-use crate::state::history::{Aftermath, History, Witness};
+use crate::state::history::{Aftermath, History, Reprieve, Witness};
 use crate::state::layers::{Disk, StoreError};
 use clones::{Claim, Claims};
 use protocol::history::store::Testimony;
@@ -251,7 +251,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
     }
 
-    /// Ends the maintenance of a host that a restore has awaited.
+    /// Ends the maintenance of a host that a restore has awaited, and its reprieve.
     pub(super) fn tend_aftermath(&mut self) {
         let map = self.core.machine.map();
         if map.generation.number == 0 {
@@ -262,6 +262,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let found = Aftermath::load(&self.core.machine.proposed());
         if let Some(host) = self.core.stored(found).unwrap_or_default().awaited.difference(&absent).next() {
             _ = self.propose(|prep| prep.end_awaiting(host));
+        }
+        let found = Reprieve::load(&self.core.machine.proposed());
+        let led = self.now.ms.saturating_sub(self.core.leader.since) / 1000;
+        if let Ok(Some(Reprieve { until, seconds, .. })) = self.core.stored(found)
+            && (self.now.wall.seconds >= until || led >= seconds.into())
+        {
+            _ = self.propose(|prep| prep.set_reprieve(0));
         }
     }
 }

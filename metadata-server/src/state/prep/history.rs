@@ -82,10 +82,14 @@ impl Prep<'_> {
         Ok(())
     }
 
-    /// The last transaction of a restore.
-    pub(crate) fn begin_reprieve(&mut self, seconds: u32) -> Result<()> {
-        let reprieve = Reprieve { through: self.revision, until: self.time.seconds + i64::from(seconds) };
-        self.put_if_upgraded(Reprieve::key(), &reprieve)
+    /// The last transaction of a restore. 0 ends the reprieve.
+    pub(crate) fn set_reprieve(&mut self, seconds: u32) -> Result<()> {
+        if seconds == 0 {
+            self.draft.delete(Reprieve::key());
+            return Ok(());
+        }
+        let until = self.time.seconds + i64::from(seconds);
+        self.put_if_upgraded(Reprieve::key(), &Reprieve { through: self.revision, until, seconds })
     }
 
     /// An awaited host is back.

@@ -301,7 +301,7 @@ impl Prep<'_> {
         };
         let now = inode.as_ref().and_then(fsck_file);
         if now != seen
-            || Reprieve::is_sweep_due(&self.draft, id, self.time.seconds)?
+            || Reprieve::is_sweep_due(&self.draft, id)?
             || self.draft.get(&key::hold(id))?.is_some()
             || (now.is_none_or(|file| !file.chunked) && super::staging::may_be_staged(&self.draft, id)?)
         {
