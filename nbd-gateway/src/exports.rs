@@ -218,6 +218,9 @@ impl Exports {
             return;
         }
         let is_locked = image.keep_lock().await;
+        if !has_left && writer.is_replaced(&image.tenure().file).await == Ok(true) {
+            image.stop(End::Replaced).await;
+        }
         self.state().forget(image);
         image.quiesce().await;
         if is_locked && has_left {

@@ -101,6 +101,8 @@ struct Shared {
     /// would take too much of that thread.
     runtime: Handle,
     tls: Option<TlsAcceptor>,
+    /// Only DISC says that a client has left. Otherwise closing the connection does too.
+    is_named: bool,
     bytes: Arc<Semaphore>,
     stats: Stats,
     is_stopping: watch::Sender<bool>,
@@ -115,11 +117,13 @@ impl Server {
     /// # Errors
     /// It is neither, or the client's user may not read it.
     pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
+        let is_named = options.name.is_some();
         let name = options.name.unwrap_or_else(|| format!("{:016x}", RandomState::new().hash_one(())));
         Ok(Self(Arc::new(Shared {
             exports: Exports::new(client, path.into(), options.read_only, name).await?,
             runtime: if options.tls.is_some() { Handle::current() } else { client.runtime().await? },
             tls: options.tls,
+            is_named,
             bytes: Arc::new(Semaphore::new(BYTES_MAX)),
             stats: Stats::default(),
             is_stopping: watch::Sender::new(false),

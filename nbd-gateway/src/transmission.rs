@@ -45,7 +45,7 @@ pub(crate) async fn transmit(
         tokio::select! {
             received = receive(shared, (&image, terms), reader, replies) => {
                 let error = received.inspect_err(|error| tracing::debug!("no further request is read: {error}")).err();
-                has_left = error.as_ref().is_none_or(is_closed_by_peer);
+                has_left = error.is_none_or(|error| !shared.is_named && error.kind() == io::ErrorKind::UnexpectedEof);
             }
             _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
@@ -63,13 +63,8 @@ pub(crate) async fn transmit(
     };
     shared.stats.counts().fenced_connections += u64::from(image.end() == Some(End::Fenced));
     // A client that waits for the end of the connection can go to another server at once.
-    shared.exports.detach(&image, result.as_ref().map_or_else(is_closed_by_peer, |()| has_left)).await;
+    shared.exports.detach(&image, has_left).await;
     result.and(timeout(STALL_MAX, writer.shutdown()).await?)
-}
-
-fn is_closed_by_peer(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 async fn take(budget: &Arc<Semaphore>, bytes: u32) -> io::Result<OwnedSemaphorePermit> {

@@ -102,3 +102,25 @@ def test_zeros_keep_their_space_and_a_shrunk_image_its_size(start, image):
     with pytest.raises(nbd.Error):
         guest.pwrite(b"x", 2 * MIB)
     assert image.stat().st_size == MIB
+
+
+@pytest.mark.parametrize("event", ["moved", "replaced", "restored"])
+def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
+    zabfs("snapshot", "create", image.parent, event)
+    server = start("nbd", image, "--name", "a")
+    guest = connect(server.url)
+    guest.pwrite(bytes(MIB), 0)
+    del guest
+    wait_until(lambda: image.parent.name not in zabfs("locks"))
+    if event == "moved":
+        connect(start("nbd", image).url).shutdown()
+    elif event == "replaced":
+        image.with_name("new").write_bytes(b"new")
+        image.with_name("new").rename(image)
+    else:
+        server.stop()
+        zabfs("snapshot", "restore", image.parent, event)
+        server.start()
+    with pytest.raises(nbd.Error):
+        connect(server.url)
+    assert "is fenced" in server.log.read_text()

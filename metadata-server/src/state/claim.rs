@@ -63,6 +63,15 @@ impl Claim {
         }
     }
 
+    /// Takes over the fences of the file that this one replaces.
+    pub(crate) fn succeed(&mut self, old: Self) {
+        for server in old.fenced {
+            if !self.is_held_by(&server) {
+                self.fence(server);
+            }
+        }
+    }
+
     fn fence(&mut self, server: String) {
         self.fenced.retain(|other| *other != server);
         self.fenced.push(server);

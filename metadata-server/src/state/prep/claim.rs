@@ -49,6 +49,17 @@ pub(super) fn note_write(prep: &mut Prep<'_>, id: InodeId, writer: SessionId) ->
     })
 }
 
+/// Likewise for a file that is replaced. Its fences pass to the `new` one.
+pub(super) fn note_replacement(prep: &mut Prep<'_>, old: InodeId, new: InodeId) -> Result<()> {
+    if load(prep, old)? != Claim::default() {
+        note_write(prep, old, SessionId::default())?;
+        let mut claim = load(prep, new)?;
+        claim.succeed(load(prep, old)?);
+        store(prep, new, &claim);
+    }
+    Ok(())
+}
+
 /// Likewise for the sessions that get a lock by this table, which is not stored yet.
 pub(super) fn note_locks(prep: &mut Prep<'_>, resource: &LockResource, new: &LockTable) -> Result<()> {
     let (LockResource::Posix(id) | LockResource::Flock(id)) = *resource else { return Ok(()) };

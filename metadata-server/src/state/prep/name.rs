@@ -191,6 +191,9 @@ impl Prep<'_> {
                 self.drop_directory(target.inode)
             }
             (false, false) => {
+                if source.kind == FileKind::File {
+                    super::claim::note_replacement(self, target.inode, source.inode)?;
+                }
                 self.remove_entry(&mut directory, name, target);
                 self.put_inode(&directory);
                 self.drop_link(target.inode)

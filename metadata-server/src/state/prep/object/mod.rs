@@ -175,6 +175,7 @@ impl Changer<'_, '_> {
         };
         file.map_or(Ok(()), |file| self.check_unwritten(file))?;
         if let (Some(old), Source::Given(_)) = (old, source) {
+            file.map_or(Ok(()), |file| super::claim::note_replacement(self.prep, old.inode, file))?;
             self.remove(parent, name.as_bytes(), FileKind::File)?;
             // As after a rename, a listing that is under way shows the name once.
             self.prep.reserved_cookie = Some(old.cookie);

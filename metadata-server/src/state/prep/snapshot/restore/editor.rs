@@ -3,6 +3,7 @@
 use crate::state::description::{Counters, Description};
 use crate::state::key;
 use crate::state::layers::View;
+use crate::state::prep::claim::note_write;
 use crate::state::prep::data::chunk_size;
 use crate::state::prep::lease::writers;
 use crate::state::prep::{Prep, Result, load};
@@ -281,6 +282,7 @@ impl Editor<'_, '_> {
             Some(link_target) => self.prep.draft.put(key::inline(id), link_target),
             None => {}
         }
+        note_write(self.prep, id, protocol::SessionId::default())?;
         // It may end in a hole.
         (target.attr.size, target.attr.blocks, target.allocated) =
             (source.attr.size, source.attr.blocks, source.allocated);
@@ -336,7 +338,7 @@ impl Editor<'_, '_> {
         if is_shorter {
             self.prep.schedule_sweep(&target);
         }
-        crate::state::prep::claim::note_write(self.prep, target.attr.inode, protocol::SessionId::default())?;
+        note_write(self.prep, target.attr.inode, protocol::SessionId::default())?;
         self.prep.touch(&mut target);
         self.prep.put_inode(&target);
         self.mark(id, Origin::filled(&source, &target));
