@@ -70,6 +70,8 @@ def test_bodies_that_are_not_what_they_claim(put, size):
         ({"x-amz-content-sha256": hashlib.sha256(b"other").hexdigest()}, "XAmzContentSHA256Mismatch"),
         ({"x-amz-meta-long": "x" * 3000}, "MetadataTooLarge"),
         ({"x-long": "x" * 20_000}, "RequestHeaderSectionTooLarge"),
+        ({"content-range": "bytes 1-100/200"}, "NotImplemented"),
+        ({"if-unmodified-since": "Sat, 29 Oct 1994 19:43:31 GMT"}, "NotImplemented"),
         ({"x-amz-tagging": "a=1&a=2"}, "InvalidTag"),
         ({"content-length": (5 << 30) + 1}, "EntityTooLarge"),
     ]:

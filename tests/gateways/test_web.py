@@ -1,7 +1,9 @@
 """What web applications use: CORS, public reading, forms and expiry."""
 
+import fcntl
 import os
 import socket
+import time
 
 import pytest
 from gateway import (
@@ -73,6 +75,11 @@ def test_strangers_read_only_what_policy_and_modes_allow(s3, gateway, bucket, b)
     s3.put_bucket_policy(Bucket=bucket, Policy=public_policy(bucket, lists=True))
     listing = fetch(url)[2]
     assert b"cat.png" in listing and b"closed/f" not in listing and fetch(f"{url}/absent")[0] == 404
+    s3.put_object(Bucket=bucket, Key="made/a")
+    (directory / "made").chmod(0o700)
+    s3.delete_object(Bucket=bucket, Key="made/a")
+    s3.put_object(Bucket=bucket, Key="made/b")
+    assert fetch(f"{url}/made/b")[0] == 403
     s3.delete_bucket_policy(Bucket=bucket)
     assert fetch(f"{url}/p/cat.png")[0] == 403
 
@@ -92,7 +99,7 @@ def test_forms(gateway, key, bucket, version):
         return fetch(form["url"], "POST", {"Content-Type": media}, body[: len(body) - cut])[0]
 
     s3 = s3_client(gateway, key, signature_version=version)
-    fields = {"Content-Type": "text/plain", "x-amz-meta-a": "1", "success_action_status": "201"}
+    fields = {"Content-Type": "text/plain", "x-amz-meta-a": "${filename}", "success_action_status": "201"}
     conditions = [["content-length-range", 1, 9 * MIB], *({name: value} for name, value in fields.items())]
     form = s3.generate_presigned_post(bucket, "up/${filename}", fields, conditions)
     assert [post(b""), post(noise(9 * MIB + 1)), post(noise(MIB), cut=50), post(b"x", key="x" * 30_000)] == [400] * 4
@@ -101,7 +108,10 @@ def test_forms(gateway, key, bucket, version):
     for data in (b"\r\n--", noise(9 * MIB)):
         assert post(data) == 201 and get(s3, bucket, "up/a b.txt") == data
     head = s3.head_object(Bucket=bucket, Key="up/a b.txt")
-    assert (head["ContentType"], head["Metadata"]) == ("text/plain", {"a": "1"})
+    assert (head["ContentType"], head["Metadata"]) == ("text/plain", {"a": "a b.txt"})
+    form = s3.generate_presigned_post(bucket, "page.html")
+    s3.put_bucket_policy(Bucket=bucket, Policy=public_policy(bucket))
+    assert post(b"x") == 204 and fetch(f"{form['url']}/page.html")[1]["Content-Type"] == "application/octet-stream"
 
 
 def test_expiry_deletes_only_what_a_rule_names(start, s3, bucket, a):
@@ -121,14 +131,18 @@ def test_expiry_deletes_only_what_a_rule_names(start, s3, bucket, a):
     for name in ("kept", "z/upload"):
         s3.create_multipart_upload(Bucket=bucket, Key=name)
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
-    for bad in (rule("zero", {}, 0), rule("two", {"Prefix": "a", "ObjectSizeLessThan": 5})):
+    for bad in (rule("zero", {}, 0), rule("none", {"And": {}}), rule("two", {"Prefix": "a", "ObjectSizeLessThan": 5})):
         assert (
             code_of(s3.put_bucket_lifecycle_configuration, Bucket=bucket, LifecycleConfiguration={"Rules": [bad]})
             != "ok"
         )
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
     assert 'rule-id="all"' in s3.head_object(Bucket=bucket, Key="z/d/f")["Expiration"]
-    start("s3", "--lifecycle-day", "1")
+    with (a / "buckets" / bucket / "z/a").open("w") as locked:
+        fcntl.flock(locked, fcntl.LOCK_EX)
+        s3.put_object(Bucket=bucket, Key="z/later")
+        start("s3", "--lifecycle-day", "1")
+        wait_until(lambda: keys_in(s3, bucket, Prefix="z/") == ["z/a"])
     wait_until(lambda: keys_in(s3, bucket) == list(kept))
     wait_until(lambda: [upload["Key"] for upload in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == ["kept"])
 
@@ -144,3 +158,20 @@ def test_a_restored_copy_is_private_and_does_not_expire(s3, bucket, a):
     zabfs("snapshot", "restore", directory, "one")
     assert [code_of(s3.get_bucket_policy, Bucket=name) for name in (bucket, copy)] == ["ok", "NoSuchBucketPolicy"]
     assert s3.get_bucket_lifecycle_configuration(Bucket=copy)["Rules"][0]["Status"] == "Disabled"
+
+
+def test_a_restored_rule_counts_its_days_from_the_restore(start, s3, bucket, a):
+    def expire(prefix):
+        rule = {"Status": "Enabled", "Prefix": prefix, "Expiration": {"Days": 2}}
+        s3.put_object(Bucket=bucket, Key=prefix)
+        s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+
+    expire("old")
+    zabfs("snapshot", "create", a / "buckets" / bucket, "one")
+    expire("younger")
+    start("s3", "--lifecycle-day", "1")
+    wait_until(lambda: keys_in(s3, bucket) == ["old"])
+    before = time.time()
+    zabfs("snapshot", "restore", a / "buckets" / bucket, "one")
+    wait_until(lambda: not keys_in(s3, bucket))
+    assert time.time() >= before + 2

@@ -41,7 +41,7 @@ def test_mc(run):
         mc anonymous set download z/$B/a; curl -fs $AWS_ENDPOINT_URL/$B/a0 | cmp - source/a0
         mc anonymous set download z/$B; mc anonymous get z/$B | grep download
         mc ilm rule add --expire-days 3 --prefix tmp/ z/$B; mc ilm rule add --expire-days 9 --tags a=1 z/$B
-        mc ilm rule ls z/$B | grep tmp/; mc ilm rule rm --all --force z/$B""")
+        mc ilm rule add --expire-days 99 z/$B; mc ilm rule ls z/$B | grep tmp/; mc ilm rule rm --all --force z/$B""")
 
 
 def test_django_serves_unsigned_links(s3, gateway, key, bucket):

@@ -18,6 +18,11 @@ pub(super) fn read(input: impl Read) -> anyhow::Result<(String, String)> {
     let (ids, secrets, words) =
         (values(ID_NAME), values(SECRET_NAME), Vec::from_iter(text.split_whitespace()));
     match (&ids[..], &secrets[..], &words[..]) {
+        ([id], [secret], _)
+            if [id, secret].iter().any(|text| text.starts_with("${") || text.starts_with("$(")) =>
+        {
+            bail!("the key refers to a variable or a command; give its value")
+        }
         ([id], [secret], _) => Ok(((*id).to_owned(), (*secret).to_owned())),
         ([], [], [id, secret]) if !id.contains('=') => Ok(((*id).to_owned(), (*secret).to_owned())),
         _ => bail!(
@@ -53,6 +58,7 @@ mod tests {
             "",
             "id",
             "a b c",
+            "AWS_ACCESS_KEY_ID=i\nAWS_SECRET_ACCESS_KEY=${SECRET}",
             "USER=id\nPASSWORD=s",
             &"AWS_ACCESS_KEY_ID=i\nAWS_SECRET_ACCESS_KEY=s\n".repeat(2),
         ] {

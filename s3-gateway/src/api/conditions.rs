@@ -24,6 +24,11 @@ pub(super) fn matching(etag: &str) -> Condition {
 
 /// The condition of a request that replaces or deletes an object.
 pub(super) fn of_change(headers: &HeaderMap) -> S3Result<Condition> {
+    if let Some(name) =
+        ["if-unmodified-since", "content-range"].into_iter().find(|name| headers.contains_key(*name))
+    {
+        return Err(s3_error!(NotImplemented, "A change cannot have the header {name}."));
+    }
     match (text(headers, IF_MATCH.as_str()), text(headers, IF_NONE_MATCH.as_str())) {
         (None, None) => Ok(Condition::Always),
         (None, Some("*")) => Ok(Condition::Absent),

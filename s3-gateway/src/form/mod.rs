@@ -13,6 +13,7 @@ use crate::request::{Head, document, encode, to_header};
 use crate::store::Intake;
 use bytes::Bytes;
 use futures_util::stream;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
 use multer::{Field, Multipart};
 use policy::Policy;
@@ -40,6 +41,7 @@ pub(crate) struct Form {
     fields: Fields,
     /// Before the file's name was put in.
     given_key: String,
+    file_name: String,
     file: File,
     /// Of the whole body.
     length: u64,
@@ -125,7 +127,8 @@ impl Form {
             return Err(s3_error!(InvalidArgument, "The key needs a file with a name of 1 to 255 bytes."));
         }
         let given_key = std::mem::replace(key, key.replace("${filename}", name));
-        Ok(Self { fields, given_key, file: File { field, rest, unparsed, received: 0 }, length })
+        let file_name = name[..name.floor_char_boundary(protocol::name::NAME_MAX)].to_owned();
+        Ok(Self { fields, given_key, file_name, file: File { field, rest, unparsed, received: 0 }, length })
     }
 
     pub(crate) fn key(&self) -> &str {
@@ -149,10 +152,22 @@ impl Form {
         let policy = Policy::parse(&self.fields["policy"])?;
         self.fields.insert("bucket".into(), call.address.bucket.clone());
         policy.check(&self.fields, &self.given_key, now)?;
+        for (name, value) in &mut self.fields {
+            if name == "content-disposition" || name.starts_with("x-amz-meta-") {
+                *value = value.replace("${filename}", &self.file_name);
+            }
+        }
         self.key().clone_into(&mut call.address.key);
         let (url, headers) = (call.url(), headers(&self.fields)?);
         // No signature covers the request's own headers.
         call.head.headers = headers;
+        // A visitor must not publish a page with scripts just by naming a file.
+        if mime_guess::from_path(self.key()).first_raw().is_some_and(|media| media.ends_with("ml")) {
+            call.head
+                .headers
+                .entry(CONTENT_TYPE)
+                .or_insert(HeaderValue::from_static("application/octet-stream"));
+        }
         let mut labels = labels::of_request(&call.head.headers)?;
         if let Some(tagging) = self.fields.get("tagging") {
             let tags = document::tags_in(&document::normalize(tagging.as_bytes())?, "TagSet")?;

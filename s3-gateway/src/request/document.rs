@@ -57,6 +57,11 @@ pub(crate) fn normalize(document: &[u8]) -> S3Result<String> {
                 {
                     return Err(malformed(format!("{parent} cannot have the element {name:.64}")));
                 }
+                if strict.is_some()
+                    && element.attributes().any(|own| !own.is_ok_and(|own| own.key.0.starts_with(b"xmlns")))
+                {
+                    return Err(malformed(format!("{name} cannot have attributes")));
+                }
                 open.extend(
                     matches!(event, Event::Start(_))
                         .then(|| STRICT.into_iter().find(|(own, _)| *own == name)),
@@ -98,6 +103,7 @@ mod tests {
             "<Filter>logs/</Filter>",
             "<Filter><prefix>a</prefix></Filter>",
             "<Tag/>",
+            "<Filter Prefix='a'/>",
             "<ID>",
             &"<ID>".repeat(99),
         ] {

@@ -39,6 +39,12 @@ fn parse_rule(given: LifecycleRule) -> S3Result<Rule> {
         ));
     }
     super::check_id(given.id.as_deref())?;
+    if given.prefix.is_none() && given.filter.is_none() && given.expiration.is_some() {
+        return Err(s3_error!(
+            MalformedXML,
+            "A rule that deletes needs a Filter; an empty one names all objects."
+        ));
+    }
     let mut rule = parse_conditions(given.prefix, given.filter)?;
     rule.id = given.id.unwrap_or_default();
     rule.is_enabled = match given.status.as_str() {
@@ -88,6 +94,9 @@ fn parse_conditions(prefix: Option<String>, filter: Option<LifecycleRuleFilter>)
             and.map_or((Form::Filter, one), |all| (Form::And, all))
         }
     };
+    if form == Form::And && all == LifecycleRuleAndOperator::default() {
+        return Err(s3_error!(MalformedXML, "An And needs a condition."));
+    }
     let size = |bound: Option<i64>| {
         bound
             .map(u64::try_from)

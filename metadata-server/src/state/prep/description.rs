@@ -35,7 +35,7 @@ impl Prep<'_> {
             self.impose_record(&inode, object.clone());
         }
         if *bucket != present.settings.bucket {
-            super::object::store_settings(self, id, bucket)?;
+            super::object::store_settings(self, id, bucket, self.time.seconds)?;
         }
         // A file's chunks stay where they are.
         if inode.pool != *pool && inode.is_directory() {

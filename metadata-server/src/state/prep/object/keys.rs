@@ -5,10 +5,11 @@ use crate::state::key;
 use crate::state::layers::View;
 use crate::state::object::{Fault, Found, Record, snapshots, split};
 use crate::state::prep::PrepError;
+use crate::state::protection::default_acl;
 use protocol::meta::MetaError;
 use protocol::object::key::Path;
 use protocol::object::{Condition, Contents, DELETED_NAMES_MAX, Object, Outcome, Put, Refusal, Version};
-use protocol::{Errno, FileKind, InodeId};
+use protocol::{Attr, Errno, FileKind, InodeId, attr_rules};
 use zab::mutant;
 
 type Pairs = [(String, String)];
@@ -136,7 +137,10 @@ impl Changer<'_, '_> {
         }
         let names: Vec<_> = path.parents.iter().chain([&path.name]).collect();
         for (pair, name) in directories.windows(2).zip(names).rev() {
-            if !self.is_needless(pair[1])? || mutant!("implicit-directories-stay") {
+            if !self.is_needless(pair[1])?
+                || self.is_guarded(pair[0], pair[1])?
+                || mutant!("implicit-directories-stay")
+            {
                 break;
             }
             match self.remove(pair[0], name.as_bytes(), FileKind::Directory) {
@@ -150,6 +154,15 @@ impl Changer<'_, '_> {
             self.set_record(object.version.inode, &marker)?;
         }
         Ok(())
+    }
+
+    /// Whether a new directory in its place might show more.
+    fn is_guarded(&self, parent: InodeId, directory: InodeId) -> Result<bool> {
+        let (own, inherited) = (self.prep.inode(directory)?.attr, default_acl(&self.prep.draft, parent)?);
+        let mut new = Attr { mode: 0o777 & !super::UMASK, ..own };
+        inherited.iter().for_each(|acl| attr_rules::inherit_mode(&mut new, acl, Some(0o777)));
+        Ok(new.mode & !own.mode & 0o055 != 0
+            || default_acl(&self.prep.draft, directory)?.is_some_and(|acl| Some(acl) != inherited))
     }
 
     /// Whether a directory was made for keys that are gone, and has been given no settings, quota, snapshots or schedule since.

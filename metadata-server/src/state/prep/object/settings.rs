@@ -2,22 +2,36 @@
 
 use super::{Changer, Result};
 use crate::state::key;
-use crate::state::prep::Prep;
+use crate::state::layers::View;
+use crate::state::prep::{self, Prep};
 use crate::state::record::encode;
+use protocol::meta::LockResource;
 use protocol::object::key::Path;
 use protocol::object::lifecycle::Subject;
 use protocol::object::settings::{SETTINGS_BYTES_MAX, SETTINGS_XATTR, Setting, Settings};
 use protocol::object::{Condition, DELETED_NAMES_MAX, Outcome, Refusal};
 use protocol::{Errno, InodeId};
 
+const TIME_BYTES_MAX: usize = 10;
+
+/// When a restore has brought back the bucket's lifecycle rules, or 0. No age counts from earlier, so that they do not at
+/// once delete what the restore has left in place.
+fn restored_at(prep: &Prep<'_>, bucket: InodeId) -> prep::Result<i64> {
+    let row = prep.draft.get(&key::xattr(bucket, SETTINGS_XATTR))?;
+    Ok(row.and_then(|row| postcard::from_bytes::<(Settings, i64)>(&row).ok()).map_or(0, |(_, time)| time))
+}
+
 /// Fails if they are too large.
 pub(in crate::state::prep) fn store_settings(
     prep: &mut Prep<'_>,
     bucket: InodeId,
     settings: &Settings,
+    restored_at: i64,
 ) -> std::result::Result<(), Errno> {
-    let value =
-        Some(encode(settings)).filter(|value| value.len() <= SETTINGS_BYTES_MAX).ok_or(Errno::E2BIG)?;
+    if encode(settings).len() + TIME_BYTES_MAX > SETTINGS_BYTES_MAX {
+        return Err(Errno::E2BIG);
+    }
+    let value = encode(&(settings, restored_at));
     match *settings == Settings::default() {
         true => prep.draft.delete(key::xattr(bucket, SETTINGS_XATTR)),
         false => prep.draft.put(key::xattr(bucket, SETTINGS_XATTR), value),
@@ -31,7 +45,9 @@ impl Changer<'_, '_> {
         let (mut settings, mut inode) = (self.tree().settings(bucket)?, self.prep.inode(bucket)?);
         self.prep.check_flags(bucket, false)?;
         settings.set(setting.clone());
-        store_settings(self.prep, bucket, &settings).map_err(|_| Refusal::SettingsTooLarge)?;
+        let restored =
+            if matches!(setting, Setting::Lifecycle(_)) { 0 } else { restored_at(self.prep, bucket)? };
+        store_settings(self.prep, bucket, &settings, restored).map_err(|_| Refusal::SettingsTooLarge)?;
         inode.attr.ctime = self.prep.time;
         self.prep.put_inode(&inode);
         Ok(Outcome::Done)
@@ -43,14 +59,24 @@ impl Changer<'_, '_> {
             return Err(Errno::E2BIG.into());
         }
         let (rules, mut deletions) = (self.tree().settings(bucket)?.lifecycle, Vec::new());
+        let restored = restored_at(self.prep, bucket)?;
         for key in keys {
             let (found, object) = self.find(bucket, &Path::parse(key)?)?;
-            let is_due = found.last.zip(object).is_some_and(|((_, inode), object)| {
-                // `rsync -a` and restores bring old mtimes.
-                let changed = object.mtime.max(inode.attr.ctime).seconds;
-                let subject = Subject::new(key, object.size, Some(&object.labels.tags), changed);
-                subject.expiry(&rules, day_seconds).is_some_and(|(time, _)| time <= self.prep.time.seconds)
-            });
+            let mut is_locked = false;
+            for id in object.iter().map(|object| object.version.inode) {
+                for resource in [LockResource::Posix(id), LockResource::Flock(id)] {
+                    is_locked |= !self.prep.lock_table(&resource)?.is_idle();
+                }
+            }
+            let is_due = !is_locked
+                && found.last.zip(object).is_some_and(|((_, inode), object)| {
+                    // `rsync -a` and restores bring old mtimes.
+                    let changed = object.mtime.max(inode.attr.ctime).seconds.max(restored);
+                    let subject = Subject::new(key, object.size, Some(&object.labels.tags), changed);
+                    subject
+                        .expiry(&rules, day_seconds)
+                        .is_some_and(|(time, _)| time <= self.prep.time.seconds)
+                });
             deletions.push((key.clone(), if is_due { Condition::Always } else { Condition::Absent }));
         }
         self.delete(bucket, &deletions)
