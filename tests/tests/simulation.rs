@@ -251,8 +251,11 @@ fn starved_threads_uncover_nothing_stale() {
 #[test]
 fn a_blocked_caller_outlasts_a_grace_period() {
     let variant = Variant { caching: Some(sim::Caching::Full), ..Variant::default() };
-    let report = sim::run(33_100_077, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-    assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
+    let mut total = Counts::default();
+    for seed in 33_100_077..33_100_081 {
+        total.add(&sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap().counts);
+    }
+    assert_exercised(&total, |name| name == "MappingsKeepTheirBytes");
 }
 
 /// A primary cannot read a write that it alone has, and takes over again while the other member is away.
