@@ -1,15 +1,16 @@
 //! The files that are exported, and the images that connections share.
 
 use crate::image::{End, Image};
-use crate::tenure::{Tenure, Writer, is_fence};
+use crate::tenure::{Claim, Tenure, Writer, is_fence};
 use crate::wire::{Description, Refusal};
 use fs_client::client::{Client, Dir, Error, File, FileType, OpenOptions};
 use protocol::claim::Step;
 use protocol::text::{escape, escape_path};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -36,16 +37,17 @@ struct State {
     slots: HashMap<u64, Slot>,
     /// The image that the connections of each path write.
     served: HashMap<PathBuf, Arc<Image>>,
-    /// Paths with a fence that the cluster may not know of.
-    unrecorded: HashSet<PathBuf>,
+    /// Paths with a fence that the cluster may not know of, and the last file there of which it does.
+    unrecorded: HashMap<PathBuf, Option<u64>>,
 }
 
 impl State {
     fn forget(&mut self, image: &Arc<Image>) {
-        let is_unrecorded =
-            image.end().is_some_and(|end| end == End::Replaced || (end == End::Fenced && !image.is_claimed));
+        let is_unrecorded = image.end().is_some_and(|end| {
+            end == End::Replaced || (end == End::Fenced && !image.is_claimed.load(Relaxed))
+        });
         let paths = self.served.extract_if(|_, served| Arc::ptr_eq(served, image)).map(|(path, _)| path);
-        self.unrecorded.extend(paths.filter(|_| is_unrecorded));
+        self.unrecorded.extend(paths.filter(|_| is_unrecorded).map(|path| (path, None)));
     }
 }
 
@@ -144,7 +146,7 @@ impl Exports {
             denied(format!("another program has locked '{}'; 'zabfs locks' shows which", escape_path(&path)))
         };
         let image = match read_only {
-            true => Arc::new(Image::new((Tenure::of_reader(file), false), None)),
+            true => Arc::new(Image::new((Tenure::of_reader(file), Claim::Unrecorded), None)),
             false => tokio::time::timeout(LOCK_TIMEOUT, self.share(&path, file)).await.map_err(locked)??,
         };
         image.quiesce().await;
@@ -192,7 +194,8 @@ impl Exports {
             }
             self.state().forget(image);
         }
-        let is_unrecorded = self.state().unrecorded.contains(path);
+        let is_unrecorded =
+            self.state().unrecorded.get(path).is_some_and(|recorded| *recorded != Some(inode));
         if is_unrecorded && !writer.step(&file, Step::Inherit).await.map_err(refusal)? {
             return Err(fenced(path, "restart the server"));
         }
@@ -207,6 +210,28 @@ impl Exports {
         Ok(image)
     }
 
+    /// Tells the cluster of the claims and fences that only this process knows of.
+    pub(crate) async fn record(&self) {
+        let served: Vec<_> = self.state().served.values().cloned().collect();
+        for image in served {
+            match image.end() {
+                Some(End::Replaced) => self.state().forget(&image),
+                _ => image.claim_late().await,
+            }
+        }
+        let unrecorded = self.state().unrecorded.clone();
+        for (path, recorded) in unrecorded {
+            let Ok(file) = self.root.open(&path, self.options().write(true)).await else { continue };
+            let Ok(inode) = file.metadata().await.map(|found| found.ino()) else { continue };
+            let slot = self.slot(inode);
+            let Ok(_alone) = slot.try_lock() else { continue };
+            let is_due = recorded != Some(inode) && self.state().unrecorded.contains_key(&path);
+            if is_due && file.claim(Step::Inherit(self.server.clone())).await.is_ok() {
+                self.state().unrecorded.insert(path, Some(inode));
+            }
+        }
+    }
+
     /// A connection has ended. Unless its client `has_left`, that may return with old requests, so the claim stays.
     pub(crate) async fn detach(&self, image: &Arc<Image>, has_left: bool) {
         let Some(writer) = &image.writer else { return };
@@ -214,6 +239,10 @@ impl Exports {
         let mut slot = slot.lock().await;
         let Some((_, connections)) = slot.as_mut().filter(|(own, _)| Arc::ptr_eq(own, image)) else { return };
         *connections -= 1;
+        if !has_left {
+            image.awaits_guest.store(true, Relaxed);
+            image.claim_late().await;
+        }
         if *connections > 0 {
             return;
         }
@@ -223,7 +252,7 @@ impl Exports {
         }
         self.state().forget(image);
         image.quiesce().await;
-        if is_locked && has_left {
+        if is_locked && !image.awaits_guest.load(Relaxed) {
             // A claim that stays can only fence this server.
             let _ = writer.step(&image.tenure().file, Step::Release).await;
         }

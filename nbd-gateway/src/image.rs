@@ -1,9 +1,10 @@
 //! An open image, which outlasts the server's sessions for as long as no other client has used it.
 
-use crate::tenure::{Tenure, Writer};
+use crate::tenure::{Claim, Tenure, Writer};
 use fs_client::client::Error;
 use protocol::claim::Step;
 use protocol::text::escape_path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::RwLock;
 
@@ -23,7 +24,9 @@ pub(crate) struct Image {
     /// `None` if it is only read.
     pub(crate) writer: Option<Writer>,
     /// The cluster has recorded its claim, and so knows when it is fenced.
-    pub(crate) is_claimed: bool,
+    pub(crate) is_claimed: AtomicBool,
+    /// A guest was cut off, and nobody has written since. A client that only looks does not stand for it.
+    pub(crate) awaits_guest: AtomicBool,
     end: OnceLock<End>,
     renewal: tokio::sync::Mutex<()>,
     /// Shared by the changes in progress.
@@ -31,9 +34,10 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    pub(crate) fn new((tenure, is_claimed): (Tenure, bool), writer: Option<Writer>) -> Self {
+    pub(crate) fn new((tenure, claim): (Tenure, Claim), writer: Option<Writer>) -> Self {
         let (end, renewal, changes) = Default::default();
-        Self { tenure: Mutex::new(Arc::new(tenure)), writer, is_claimed, end, renewal, changes }
+        let (is_claimed, awaits_guest) = ((claim != Claim::Unrecorded).into(), (claim == Claim::Kept).into());
+        Self { tenure: Mutex::new(Arc::new(tenure)), writer, is_claimed, awaits_guest, end, renewal, changes }
     }
 
     pub(crate) fn tenure(&self) -> Arc<Tenure> {
@@ -47,6 +51,14 @@ impl Image {
     /// Waits for the changes in progress. A client that has given up on some and reconnects must not be overtaken by them.
     pub(crate) async fn quiesce(&self) {
         drop(self.changes.write().await);
+    }
+
+    /// Records the claim if the cluster could not when the image was opened. The step is bound to the lock's session.
+    pub(crate) async fn claim_late(&self) {
+        let (Some(writer), tenure) = (&self.writer, self.tenure()) else { return };
+        if !self.is_claimed.load(Relaxed) && !tenure.is_lost().await {
+            self.is_claimed.fetch_or(writer.step(&tenure.file, Step::Take).await == Ok(true), Relaxed);
+        }
     }
 
     /// Takes the lock again if it is lost. `false` if it is lost for good.

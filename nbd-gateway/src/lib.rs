@@ -42,6 +42,8 @@ const BYTES_MAX: usize = 512 << 20;
 const PEER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long requests in progress may take after a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two attempts to record claims and fences.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// After a failed accept, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -149,13 +151,23 @@ impl Server {
 
     async fn serve_until(self, listener: Listener, stop: impl Future<Output = ()>) {
         let mut connections = JoinSet::new();
+        let recording = async {
+            loop {
+                tokio::time::sleep(RECORD_INTERVAL).await;
+                self.0.exports.record().await;
+            }
+        };
         tokio::select! {
+            () = recording => {}
             () = stop => {}
             () = self.accept(listener, &mut connections) => {}
             () = protocol::metrics::offer(|| self.0.stats.metrics()) => {}
         }
         self.0.is_stopping.send_replace(true);
-        let ended = async { while connections.join_next().await.is_some() {} };
+        let ended = async {
+            while connections.join_next().await.is_some() {}
+            self.0.exports.record().await;
+        };
         let _ = tokio::time::timeout(STOP_TIMEOUT, ended).await;
     }
 

@@ -12,6 +12,16 @@ pub(crate) struct Tenure {
     lock: Option<Lock>,
 }
 
+/// What a server has found when it took an image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The cluster cannot record it now.
+    Unrecorded,
+    New,
+    /// It has had the claim already, for a guest that never left.
+    Kept,
+}
+
 /// Which server writes which file.
 #[derive(Clone)]
 pub(crate) struct Writer {
@@ -53,12 +63,16 @@ impl Writer {
         }
     }
 
-    /// Waits for the lock. Also returns whether the cluster has recorded the claim.
-    pub(crate) async fn begin(&self, file: File) -> Result<(Tenure, bool), Error> {
+    /// Waits for the lock.
+    pub(crate) async fn begin(&self, file: File) -> Result<(Tenure, Claim), Error> {
         self.step(&file, Step::Announce).await?;
         let lock = Some(file.lock(whole_file()).await?);
-        let is_claimed = self.step(&file, Step::Take).await?;
-        Ok((Tenure { file, lock }, is_claimed))
+        let claim = match self.step(&file, Step::Continue).await {
+            Ok(true) => Claim::Kept,
+            _ if self.step(&file, Step::Take).await? => Claim::New,
+            _ => Claim::Unrecorded,
+        };
+        Ok((Tenure { file, lock }, claim))
     }
 
     pub(crate) async fn open(&self) -> Result<File, Error> {

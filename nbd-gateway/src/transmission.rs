@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use fs_client::client::Error;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -179,6 +180,9 @@ async fn persist(
 ) -> Option<Result<Vec<Bytes>, Errno>> {
     let is_change = matches!(command, Command::Write | Command::Zero | Command::Fill);
     let _changing = if is_change { Some(image.changes.read().await) } else { None };
+    if is_change {
+        image.awaits_guest.store(false, Relaxed);
+    }
     let mut done = None;
     loop {
         let tenure = image.tenure();

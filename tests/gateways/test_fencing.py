@@ -113,6 +113,7 @@ def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
     del guest
     wait_until(lambda: image.parent.name not in zabfs("locks"))
     if event == "moved":
+        connect(server.url).shutdown()
         connect(start("nbd", image).url).shutdown()
     elif event == "replaced":
         image.with_name("new").write_bytes(b"new")
@@ -121,6 +122,20 @@ def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
         server.stop()
         zabfs("snapshot", "restore", image.parent, event)
         server.start()
+    with pytest.raises(nbd.Error):
+        connect(server.url)
+    assert "is fenced" in server.log.read_text()
+
+
+def test_the_fence_of_a_removed_image_outlasts_a_restart(start, image):
+    server = start("nbd", image, "--name", "a")
+    guest = connect(server.url)
+    image.unlink()
+    with pytest.raises(nbd.Error):
+        guest.flush()
+    image.write_bytes(b"new")
+    server.stop()
+    server.start()
     with pytest.raises(nbd.Error):
         connect(server.url)
     assert "is fenced" in server.log.read_text()
