@@ -104,6 +104,17 @@ def test_snapshots_are_read_and_never_forged(s3, bucket, a):
     assert "cannot be in a snapshot" in failure("s3", "--root", f"/buckets/{bucket}/.snap/one")
 
 
+def test_a_moved_directory_shows_no_past_of_another_bucket(s3, bucket, a):
+    inside, outside = a / "buckets" / bucket / "deep/er", a / "elsewhere"
+    for directory, top in [(inside / "own", inside / "own"), (outside / "moved", outside)]:
+        directory.mkdir(parents=True)
+        (directory / "f").touch()
+        zabfs("snapshot", "create", top, "one")
+    (outside / "moved").rename(inside / "moved")
+    codes = [code_of(s3.get_object, Bucket=bucket, Key=f"deep/er/{name}/.snap/one/f") for name in ("own", "moved")]
+    assert codes == ["ok", "NoSuchKey"]
+
+
 def test_only_appends_leave_a_download_whole(s3, bucket, mount):
     path, body = mount / "buckets" / bucket / "log", noise(24 * MIB)
     s3.put_object(Bucket=bucket, Key="log", Body=body)

@@ -160,17 +160,20 @@ def test_a_restored_copy_is_private_and_does_not_expire(s3, bucket, a):
     assert s3.get_bucket_lifecycle_configuration(Bucket=copy)["Rules"][0]["Status"] == "Disabled"
 
 
-def test_a_restored_rule_counts_its_days_from_the_restore(start, s3, bucket, a):
+@pytest.mark.parametrize("restored", ["rule", "directory"])
+def test_days_count_from_a_restore(start, s3, bucket, a, restored):
     def expire(prefix):
         rule = {"Status": "Enabled", "Prefix": prefix, "Expiration": {"Days": 2}}
-        s3.put_object(Bucket=bucket, Key=prefix)
+        s3.put_object(Bucket=bucket, Key=f"{prefix}/f")
         s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
 
     expire("old")
     zabfs("snapshot", "create", a / "buckets" / bucket, "one")
-    expire("younger")
+    if restored == "directory":
+        (a / "buckets" / bucket / "old").rename(a / "buckets" / bucket / "safe")
+    expire("younger" if restored == "rule" else "old")
     start("s3", "--lifecycle-day", "1")
-    wait_until(lambda: keys_in(s3, bucket) == ["old"])
+    wait_until(lambda: len(keys_in(s3, bucket)) == 1)
     before = time.time()
     zabfs("snapshot", "restore", a / "buckets" / bucket, "one")
     wait_until(lambda: not keys_in(s3, bucket))

@@ -5,13 +5,14 @@ use crate::state::layers::StoreError;
 use crate::state::read::ReadError;
 use crate::state::snapshot::At;
 use crate::state::snapshot::read::Shown;
-use protocol::object::key::{Path, UPLOADS_NAME};
+use protocol::object::key::{KEY_BYTES_MAX, Path, UPLOADS_NAME};
 use protocol::object::{Reading, Refusal};
 use protocol::snapshot::DIRECTORY_NAME;
 use protocol::{EntryName, InodeId};
 
 /// A key or prefix that leads into the `.snap` of a live directory.
 pub(crate) struct Entrance<'k> {
+    bucket: InodeId,
     pub(super) directory: InodeId,
     /// Up to the slash behind `.snap`, and what follows.
     pub(super) base: &'k str,
@@ -39,6 +40,7 @@ impl<'k> Entrance<'k> {
                 Some(entry) => directory = entry.inode,
                 None => {
                     return Ok(is_snap(name).then(|| Self {
+                        bucket,
                         directory,
                         base: &key[..key.len() - rest.len()],
                         rest,
@@ -65,10 +67,30 @@ impl<'k> Entrance<'k> {
                 found.extend(unless_gone(shown.name_of(&at))?.map(|name| (name, at)));
             }
         }
-        let mut found: Vec<_> =
-            found.into_iter().map(|(name, at)| ([name.as_bytes(), b"/"].concat(), at)).collect();
-        found.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok(found)
+        let mut inside = Vec::new();
+        for (name, at) in found {
+            if self.was_in_bucket(tree, &at)? {
+                inside.push(([name.as_bytes(), b"/"].concat(), at));
+            }
+        }
+        inside.sort_by(|a, b| a.0.cmp(&b.0));
+        Ok(inside)
+    }
+
+    /// A directory that was moved in must not show what it held in another bucket.
+    fn was_in_bucket(&self, live: Tree<'_>, at: &At<'_>) -> Result<bool, StoreError> {
+        let mut directory = self.directory;
+        for _ in 0..KEY_BYTES_MAX / 2 {
+            if directory == self.bucket {
+                return Ok(true);
+            }
+            // A snapshot does not have the directories above its own.
+            match Tree(at).inode(directory)?.or(live.inode(directory)?) {
+                Some(inode) if directory != InodeId::ROOT => directory = inode.parent,
+                _ => break,
+            }
+        }
+        Ok(false)
     }
 }
 

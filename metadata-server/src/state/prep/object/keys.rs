@@ -156,12 +156,13 @@ impl Changer<'_, '_> {
         Ok(())
     }
 
-    /// Whether a new directory in its place might show more.
+    /// Whether a new directory in its place might show more, or have another pool.
     fn is_guarded(&self, parent: InodeId, directory: InodeId) -> Result<bool> {
         let (own, inherited) = (self.prep.inode(directory)?.attr, default_acl(&self.prep.draft, parent)?);
         let mut new = Attr { mode: 0o777 & !super::UMASK, ..own };
         inherited.iter().for_each(|acl| attr_rules::inherit_mode(&mut new, acl, Some(0o777)));
         Ok(new.mode & !own.mode & 0o055 != 0
+            || self.prep.inode(directory)?.pool != self.prep.inode(parent)?.pool
             || default_acl(&self.prep.draft, directory)?.is_some_and(|acl| Some(acl) != inherited))
     }
 

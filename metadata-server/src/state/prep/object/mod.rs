@@ -6,7 +6,7 @@ mod keys;
 mod settings;
 mod upload;
 
-pub(super) use settings::store_settings;
+pub(super) use settings::{restart_expiry, store_settings};
 
 use super::lease::writers;
 use super::{Prep, PrepError};

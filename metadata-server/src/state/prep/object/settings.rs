@@ -3,10 +3,11 @@
 use super::{Changer, Result};
 use crate::state::key;
 use crate::state::layers::View;
+use crate::state::object::Tree;
 use crate::state::prep::{self, Prep};
 use crate::state::record::encode;
 use protocol::meta::LockResource;
-use protocol::object::key::Path;
+use protocol::object::key::{KEY_BYTES_MAX, Path};
 use protocol::object::lifecycle::Subject;
 use protocol::object::settings::{SETTINGS_BYTES_MAX, SETTINGS_XATTR, Setting, Settings};
 use protocol::object::{Condition, DELETED_NAMES_MAX, Outcome, Refusal};
@@ -19,6 +20,22 @@ const TIME_BYTES_MAX: usize = 10;
 fn restored_at(prep: &Prep<'_>, bucket: InodeId) -> prep::Result<i64> {
     let row = prep.draft.get(&key::xattr(bucket, SETTINGS_XATTR))?;
     Ok(row.and_then(|row| postcard::from_bytes::<(Settings, i64)>(&row).ok()).map_or(0, |(_, time)| time))
+}
+
+/// A restore moves a directory into `parent`. Its files keep their ctimes, so the rules above count anew.
+pub(in crate::state::prep) fn restart_expiry(prep: &mut Prep<'_>, mut parent: InodeId) -> prep::Result<()> {
+    // No key is deeper in its bucket.
+    for _ in 0..KEY_BYTES_MAX / 2 {
+        if parent == InodeId::ROOT {
+            break;
+        }
+        let settings = Tree(&prep.draft).settings(parent)?;
+        if !settings.lifecycle.is_empty() {
+            store_settings(prep, parent, &settings, prep.time.seconds)?;
+        }
+        parent = prep.inode(parent)?.parent;
+    }
+    Ok(())
 }
 
 /// Fails if they are too large.

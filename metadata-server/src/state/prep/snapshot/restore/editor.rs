@@ -47,6 +47,9 @@ impl Editor<'_, '_> {
         }
         if let Naming::Move(from, name) = &plan.naming {
             self.detach(*from, name)?;
+            if source.is_directory() {
+                crate::state::prep::object::restart_expiry(self.prep, directory?)?;
+            }
         }
         // Flags would be in the way of the next steps. An old time would make an empty container expire.
         let flags = plan.target.as_ref().map(|(_, present)| present.flags).unwrap_or_default();
