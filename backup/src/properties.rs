@@ -7,6 +7,8 @@ use bytes::Bytes;
 use protocol::snapshot::{PROPERTIES_XATTR, Property};
 
 const ESCAPE: u8 = b'+';
+/// In place of properties that were too large. It does not decode.
+pub(crate) const LOST: &[u8] = b"lost";
 
 fn is_ambiguous(name: &[u8]) -> bool {
     name.strip_prefix(PROPERTIES_XATTR).is_some_and(|rest| rest.iter().all(|byte| *byte == ESCAPE))

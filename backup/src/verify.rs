@@ -19,6 +19,7 @@ pub struct Verifier {
     tree: Tree,
     path: TreePath,
     has_failed: bool,
+    without_properties: u64,
     /// The current file, and how far it is compared.
     file: Option<(File, u64)>,
     /// The snapshot's names in the directories whose attributes have not come yet.
@@ -32,6 +33,7 @@ impl Verifier {
             tree: Tree::open(path)?,
             path: TreePath::default(),
             has_failed: false,
+            without_properties: 0,
             file: None,
             names: BTreeMap::new(),
         })
@@ -51,6 +53,11 @@ impl Verifier {
         let difference = (!self.has_failed).then(|| self.compare(step).err())??;
         self.has_failed = true;
         Some(format!("{}: {difference:#}", self.path))
+    }
+
+    /// The files so far that lack their properties, as on a file system without extended attributes. That is no difference.
+    pub fn without_properties(&self) -> u64 {
+        self.without_properties
     }
 
     fn compare(&mut self, step: Step) -> Result<()> {
@@ -110,7 +117,7 @@ impl Verifier {
     }
 
     /// What only root can set is compared only for root.
-    fn compare_attributes(&self, file: &Handle, wanted: &Attributes) -> Result<()> {
+    fn compare_attributes(&mut self, file: &Handle, wanted: &Attributes) -> Result<()> {
         let (found, kind, is_root) = (file.stat()?, file.kind()?, rustix::process::geteuid().is_root());
         let ignored = match kind {
             FileType::Symlink => 0o7777,
@@ -125,7 +132,14 @@ impl Verifier {
         let counts =
             |name: &[u8]| !is_local_xattr(name, &self.path) && (is_root || name.starts_with(b"user."));
         let mut names: BTreeSet<_> = file.xattr_names()?.into_iter().collect();
-        // A target that cannot store properties is warned of when it is written.
+        if wanted.xattrs.iter().any(|(name, _)| name == PROPERTIES_XATTR) {
+            let stored = file.xattr(PROPERTIES_XATTR)?;
+            self.without_properties += u64::from(stored.is_none());
+            ensure!(
+                stored.as_deref() != Some(crate::properties::LOST),
+                "its S3 headers or other properties are too large for this file system, so no repair helps; XFS holds 64 KiB"
+            );
+        }
         names.extend(
             wanted.xattrs.iter().map(|(name, _)| name.to_vec()).filter(|name| name != PROPERTIES_XATTR),
         );

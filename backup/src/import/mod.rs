@@ -189,7 +189,10 @@ impl Survey {
                 (reporter.report)(Event::Notice(path, "it was an ephemeral znode, and is left out"));
                 continue;
             } else if entry.has_bad_properties {
-                reporter.omit(&path, "its properties are damaged, or of a newer release");
+                reporter.omit(
+                    &path,
+                    "its properties were too large for the mirror, or are damaged or of a newer release",
+                );
             }
             for cause in abilities.filter(&path, &mut entry.properties) {
                 if named.insert(cause.clone()) {

@@ -193,6 +193,15 @@ impl Applier {
         Ok(None)
     }
 
+    /// No older value stays. Lost properties leave a mark where there is room, so that the file can be named later.
+    fn lose_xattr(&mut self, file: &Handle, name: &[u8]) {
+        self.losses.xattrs += 1;
+        _ = fs::removexattr(file.path(), name);
+        if name == protocol::snapshot::PROPERTIES_XATTR {
+            _ = fs::setxattr(file.path(), name, crate::properties::LOST, XattrFlags::empty());
+        }
+    }
+
     /// In this order, since a change of the owner drops capabilities and setuid, and an ACL changes the mode.
     pub(crate) fn set_attributes(
         &mut self,
@@ -223,10 +232,10 @@ impl Applier {
             match fs::setxattr(file.path(), &name[..], value, XattrFlags::empty()) {
                 Err(
                     Errno::NOTSUP | Errno::PERM | Errno::ACCESS | Errno::TOOBIG | Errno::RANGE | Errno::INVAL,
-                ) => self.losses.xattrs += 1,
+                ) => self.lose_xattr(file, name),
                 // ext4 says so when a file's attributes exceed one block.
                 Err(Errno::NOSPC) if fs::fstatvfs(&self.tree.top.0)?.f_bavail > 1024 => {
-                    self.losses.xattrs += 1
+                    self.lose_xattr(file, name)
                 }
                 set => set.context("cannot set an extended attribute")?,
             }

@@ -222,3 +222,16 @@ fn a_repeated_stream_removes_staged_changes_that_cannot_resume() {
     receive(target.path(), first()).unwrap();
     assert!(!target.path().join(".zabfs-staging").exists());
 }
+
+#[test]
+fn properties_that_did_not_fit_are_a_difference() {
+    let (target, mut large) = (tempfile::tempdir().unwrap(), attributes(0o644));
+    if let Step::Attributes(Attributes { xattrs, .. }) = &mut large {
+        xattrs.push((protocol::snapshot::PROPERTIES_XATTR.into(), vec![1; 70_000].into()));
+    }
+    let all = || steps(vec![(Phase::Add, "object", vec![Step::Make(Node::File), large.clone()])]);
+    receive(target.path(), (Transfer::new(None, label(1)), all())).unwrap();
+    let mut verifier = crate::Verifier::open(target.path()).unwrap();
+    let found: String = all().into_iter().filter_map(|step| verifier.check(step)).collect();
+    assert!(found.contains("object") && found.contains("too large"), "{found}");
+}

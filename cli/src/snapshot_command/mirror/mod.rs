@@ -137,6 +137,12 @@ impl Mirror {
                     count == 0,
                     "the target differs from the snapshot in {count} places; --repair makes it equal"
                 );
+                match verifier.without_properties() {
+                    0 => println!("Verified: it equals the snapshot."),
+                    files => println!(
+                        "Verified, except that {files} files lack their S3 headers, quotas, flags or other properties."
+                    ),
+                }
                 return Ok(());
             };
             if let Some(difference) = verifier.check(step) {
@@ -145,9 +151,7 @@ impl Mirror {
             }
             Ok(())
         };
-        pipe(&diff, check).await?;
-        println!("Verified: it equals the snapshot.");
-        Ok(())
+        pipe(&diff, check).await
     }
 }
 
