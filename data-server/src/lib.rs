@@ -15,5 +15,6 @@ pub mod server;
 pub mod store;
 mod unread;
 mod watchdog;
+mod watermark;
 
 pub use config::DataServerConfig;

@@ -9,6 +9,7 @@ use crate::pg::{Me, Settings};
 use crate::store::{Op, Store, StoreConfig, StoreError};
 use crate::unread::{self, Unread};
 use crate::watchdog;
+use crate::watermark::Watermark;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use protocol::crc32c::crc32c;
@@ -138,6 +139,7 @@ async fn start_and_serve(
     driver.scrub_every.set(config.scrub_every);
     driver.file_system.set(file_system(&config, &boot_id)?);
     let watching = watchdog::watch(config.clone(), resolver, identity);
+    let watermark = Watermark::of(&store, starts[starts.len() - 1]);
     let session = Session { config, clean, starts, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
     let registered = move || {
@@ -157,6 +159,7 @@ async fn start_and_serve(
         spawn_local(driver.clone().tick()),
         spawn_local(driver.clone().recover()),
         spawn_local(watching),
+        spawn_local(watermark.follow(&store)),
     ];
     let mut session = spawn_local(session::keep(driver.clone(), session, proposals, registered));
     let result = tokio::select! {
@@ -234,11 +237,17 @@ async fn start_store(
     let store = Arc::new(Store::open(dir, config)?);
     store.leave_free(LEFT_FREE_BYTES);
     let noted = async {
-        let clean = nothing_lost(&store, boot_id).await?;
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
+        let watermark = starts.iter().nth_back(1).map(|last| Watermark::of(&store, *last));
+        if !store.was_clean() && watermark.as_ref().is_some_and(|mark| mark.is_above(&store)) {
+            tracing::warn!("the store lacks writes that it had synced, so it is an older copy or damaged");
+            note_loss(&store).await?;
+        }
+        let clean = nothing_lost(&store, boot_id).await?;
         store.keep(vec![record]).await?;
         store.sync().await?;
+        watermark.into_iter().for_each(Watermark::remove);
         Ok((store.clone(), clean, starts))
     };
     noted.await.inspect_err(|_| store.abandon())
@@ -255,9 +264,13 @@ async fn nothing_lost(store: &Store, boot_id: &[u8]) -> Result<bool, StoreError>
     // The first start has nothing to lose.
     let nothing_lost = store.was_clean() || same_kernel || store.incarnation() <= 1;
     if !nothing_lost {
-        store.keep(vec![Op::PutMeta { key: LOST_KEY.to_vec(), value: b"1".as_slice().into() }]).await?;
+        note_loss(store).await?;
     }
     Ok(nothing_lost)
+}
+
+async fn note_loss(store: &Store) -> Result<(), StoreError> {
+    store.keep(vec![Op::PutMeta { key: LOST_KEY.to_vec(), value: b"1".as_slice().into() }]).await
 }
 
 /// The metadata cluster knows what this start found: the next one begins from here.
@@ -371,6 +384,28 @@ mod tests {
         drop(store);
         assert!(nothing_lost(&open(dir.path()), b"first").await.expect("reads"));
         assert!(!nothing_lost(&open(dir.path()), b"second").await.expect("reads"));
+    }
+
+    #[tokio::test]
+    async fn an_image_of_a_running_store_is_not_taken_for_whole() {
+        let start =
+            async |dir: &Path| start_store(dir, StoreConfig::default(), b"boot").await.expect("starts");
+        for (name, is_whole) in [("image", false), ("store", true)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            std::fs::create_dir(dir.path().join("store")).expect("creates");
+            let (store, _, starts) = start(&dir.path().join("store")).await;
+            register(&store, b"boot").await;
+            store.sync().await.expect("syncs");
+            let copied =
+                std::process::Command::new("cp").args(["-a", "store", "image"]).current_dir(&dir).status();
+            assert!(copied.expect("runs").success());
+            register(&store, b"boot").await;
+            store.sync().await.expect("syncs");
+            let following = Watermark::of(&store, starts[0]).follow(&store);
+            drop(store);
+            following.await;
+            assert_eq!(start(&dir.path().join(name)).await.1, is_whole, "{name}");
+        }
     }
 
     #[tokio::test]

@@ -215,11 +215,7 @@ impl Session {
             let seen = history::read(&driver.store).map_err(|error| error.to_string())?;
             if compare_history(calls, seen).await?.restored_at > seen.restored_at {
                 let roster = testimony::roster(driver).map_err(|error| error.to_string())?;
-                // Only a refused registration stops this server.
-                match call(calls, &call::Request::Testify(roster).into()).await? {
-                    Ok(_) | Err(MetaError::Refused(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
+                call(calls, &call::Request::Testify(roster).into()).await??;
             }
         }
         let positions = match calls {

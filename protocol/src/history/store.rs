@@ -26,6 +26,11 @@ pub fn advance(mark: u64) -> u64 {
     mark.wrapping_add(STEP)
 }
 
+/// What all marks of one start have in common.
+pub fn start_of(mark: u64) -> u64 {
+    mark % STEP
+}
+
 /// Whether a store with these marks has once had `mark`.
 pub fn has_passed(starts: &[u64], mark: u64) -> bool {
     starts.iter().map(|own| own.wrapping_sub(mark)).any(|ahead| ahead.is_multiple_of(STEP) && ahead < 1 << 63)
