@@ -137,6 +137,17 @@ impl BackupCommand {
     }
 }
 
+/// How long after a restore a newer backup can follow without a loss.
+pub(crate) const REPRIEVE_S: u32 = 86_400;
+/// The first format of the state that can record this.
+const REPRIEVE_FORMAT: u32 = 12;
+
+pub(crate) fn describe_reprieve(backup: &Summary) {
+    if backup.head.state_format >= REPRIEVE_FORMAT {
+        println!("If there is a newer backup, restore it within a day, and before any file is changed.");
+    }
+}
+
 impl RestoreCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<()> {
@@ -159,6 +170,7 @@ impl RestoreCommand {
             .map(|entry| Memory::open(&entry.path().join("tls"), cluster).get())
             .max()
             .unwrap_or_default();
+        succession.reprieve_s = REPRIEVE_S;
         let made = restore.run_as(succession).map_err(|error| match error {
             BackupError::NotEmpty { .. } => anyhow!("{error}"),
             error => anyhow!("{error}; nothing was restored"),
@@ -171,6 +183,7 @@ impl RestoreCommand {
         for dir in made.set_aside {
             println!("what was there before is in {}", escape_path(&dir));
         }
+        describe_reprieve(&made.backup);
         println!("start all metadata servers; data servers and mounts come back by themselves");
         Ok(())
     }

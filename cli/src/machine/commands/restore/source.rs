@@ -1,7 +1,7 @@
 //! The backup that is restored.
 
 use crate::machine::Server;
-use crate::metadata_backup_command::{describe, now};
+use crate::metadata_backup_command::{REPRIEVE_S, describe, describe_reprieve, now};
 use anyhow::{Context as _, bail};
 use metadata_server::backup::inventory::Inventory;
 use metadata_server::backup::restore::{Home, Restore};
@@ -12,9 +12,6 @@ use protocol::identity::Authority;
 use protocol::text::{escape, escape_path};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
-
-/// How long a newer backup can follow without a loss.
-const REPRIEVE_S: u32 = 86_400;
 
 pub(super) struct Backup {
     pub(super) file: PathBuf,
@@ -78,7 +75,7 @@ impl Backup {
             .iter()
             .for_each(|dir| println!("What this server had before is in {}.", escape_path(dir)));
         if self.succession.reprieve_s > 0 {
-            println!("If there is a newer backup, restore it within a day, and before any file is changed.");
+            describe_reprieve(&made.backup);
         }
         if made.backup.head.generation < self.succession.seen.generation {
             eprintln!(
