@@ -120,7 +120,8 @@ impl Server {
     /// It is neither, or the client's user may not read it.
     pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
         let is_named = options.name.is_some();
-        let name = options.name.unwrap_or_else(|| format!("{:016x}", RandomState::new().hash_one(())));
+        let lasting = options.name.map(|name| format!("{name}{}", protocol::claim::PROCESS_SEPARATOR));
+        let name = format!("{}{:016x}", lasting.unwrap_or_default(), RandomState::new().hash_one(()));
         Ok(Self(Arc::new(Shared {
             exports: Exports::new(client, path.into(), options.read_only, name).await?,
             runtime: if options.tls.is_some() { Handle::current() } else { client.runtime().await? },

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub const CLAIM_XATTR: &[u8] = b"system.zabfs.claim";
 /// Longest name of a server, in bytes.
 pub const SERVER_BYTES_MAX: usize = 128;
+/// A name that outlasts its process is followed by this, and by at most 16 bytes that tell its processes apart.
+pub const PROCESS_SEPARATOR: char = '\0';
 
 /// A change of a file's claim, for the server of this name. One that is fenced gets `EBUSY`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

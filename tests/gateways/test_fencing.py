@@ -104,10 +104,10 @@ def test_zeros_keep_their_space_and_a_shrunk_image_its_size(start, image):
     assert image.stat().st_size == MIB
 
 
-@pytest.mark.parametrize("event", ["moved", "replaced", "restored"])
+@pytest.mark.parametrize("event", ["moved", "namesake", "replaced", "recreated", "restored"])
 def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
     zabfs("snapshot", "create", image.parent, event)
-    server = start("nbd", image, "--name", "a")
+    server = start("nbd", image, "--name", event)
     guest = connect(server.url)
     guest.pwrite(bytes(MIB), 0)
     del guest
@@ -115,6 +115,13 @@ def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
     if event == "moved":
         connect(server.url).shutdown()
         connect(start("nbd", image).url).shutdown()
+    elif event == "namesake":
+        connect(start("nbd", image, "--name", event).url).shutdown()
+    elif event == "recreated":
+        server.kill()
+        image.unlink()
+        image.write_bytes(b"new")
+        server.start()
     elif event == "replaced":
         image.with_name("new").write_bytes(b"new")
         image.with_name("new").rename(image)

@@ -78,6 +78,11 @@ impl NbdCommand {
                 (Server::new(client, &path, options).await?, Termination::catch());
             let (listener, place) = self.bind()?;
             tracing::info!("{} is served on {place}", escape_path(&path));
+            if self.name.is_none() && !self.read_only {
+                tracing::warn!(
+                    "a restart lifts this server's fences; give it a --name if guests can fail over"
+                );
+            }
             systemd::notify_ready();
             server.serve(listener, termination.received()).await;
             self.socket.as_deref().inspect(|socket| remove_if_stale(socket));

@@ -2,7 +2,7 @@
 
 use super::version::cluster_version;
 use super::{Prep, Result};
-use crate::state::claim::Claim;
+use crate::state::claim::{Claim, Places};
 use crate::state::key;
 use crate::state::layers::View;
 use crate::state::record::encode;
@@ -10,17 +10,19 @@ use protocol::claim::CLAIM_XATTR;
 use protocol::locks::LockTable;
 use protocol::meta::{LockResource, MetaReply};
 use protocol::{Errno, InodeId, SessionId, version};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// A record that does not decode counts as absent.
-fn load(prep: &Prep<'_>, id: InodeId) -> Result<Claim> {
+fn load<T: Default + DeserializeOwned>(prep: &Prep<'_>, id: InodeId) -> Result<T> {
     let row = prep.draft.get(&key::xattr(id, CLAIM_XATTR))?;
     Ok(row.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default())
 }
 
-fn store(prep: &mut Prep<'_>, id: InodeId, claim: &Claim) {
-    match *claim == Claim::default() {
+fn store<T: Default + PartialEq + Serialize>(prep: &mut Prep<'_>, id: InodeId, record: &T) {
+    match *record == T::default() {
         true => prep.draft.delete(key::xattr(id, CLAIM_XATTR)),
-        false => prep.draft.put(key::xattr(id, CLAIM_XATTR), encode(claim)),
+        false => prep.draft.put(key::xattr(id, CLAIM_XATTR), encode(record)),
     }
 }
 
@@ -29,9 +31,20 @@ pub(super) fn change(prep: &mut Prep<'_>, session: SessionId, id: InodeId, step:
     if cluster_version(&prep.draft)? < version::GATEWAYS {
         return Err(Errno::EOPNOTSUPP.into());
     }
-    let before = prep.file(id).and_then(|_| load(prep, id))?;
-    let mut claim = before.clone();
-    claim.apply(session, postcard::from_bytes(step).map_err(|_| Errno::EINVAL)?)?;
+    let before: Claim = prep.file(id).and_then(|_| load(prep, id))?;
+    let (mut claim, step) = (before.clone(), postcard::from_bytes(step).map_err(|_| Errno::EINVAL)?);
+    let prefix = key::prefix1(key::LINK, id.0);
+    let link = prep.draft.scan(&prefix, &key::prefix_end(&prefix), 1)?.pop();
+    if let Some((directory, name)) = link.and_then(|(row, _)| key::parse_link(&row)) {
+        let known: Places = load(prep, directory)?;
+        let mut places = known.clone();
+        places.apply((name.as_bytes(), id), &mut claim, session, step)?;
+        if places != known {
+            store(prep, directory, &places);
+        }
+    } else {
+        claim.apply(session, step)?;
+    }
     if claim != before {
         store(prep, id, &claim);
         prep.raise_format();
@@ -51,9 +64,9 @@ pub(super) fn note_write(prep: &mut Prep<'_>, id: InodeId, writer: SessionId) ->
 
 /// Likewise for a file that is replaced. Its fences pass to the `new` one.
 pub(super) fn note_replacement(prep: &mut Prep<'_>, old: InodeId, new: InodeId) -> Result<()> {
-    if load(prep, old)? != Claim::default() {
+    if load::<Claim>(prep, old)? != Claim::default() {
         note_write(prep, old, SessionId::default())?;
-        let mut claim = load(prep, new)?;
+        let mut claim: Claim = load(prep, new)?;
         claim.succeed(load(prep, old)?);
         store(prep, new, &claim);
     }
@@ -87,7 +100,7 @@ fn fence_if(
     id: InodeId,
     is_displaced: impl FnOnce(&Prep<'_>, SessionId) -> Result<bool>,
 ) -> Result<()> {
-    let mut claim = load(prep, id)?;
+    let mut claim: Claim = load(prep, id)?;
     if let Some(holder) = claim.session()
         && is_displaced(prep, holder)?
     {
