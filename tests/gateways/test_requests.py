@@ -115,7 +115,9 @@ def test_a_moved_directory_shows_no_past_of_another_bucket(s3, bucket, a):
     assert codes == ["ok", "NoSuchKey"]
 
 
-def test_only_appends_leave_a_download_whole(s3, bucket, mount):
+def test_only_appends_leave_a_download_whole(gateway, key, bucket, mount):
+    # The receive buffer of a used connection may have grown to hold the whole object.
+    s3 = s3_client(gateway, key)
     path, body = mount / "buckets" / bucket / "log", noise(24 * MIB)
     s3.put_object(Bucket=bucket, Key="log", Body=body)
     spared, cut = (s3.get_object(Bucket=bucket, Key="log")["Body"] for _ in range(2))
