@@ -87,7 +87,7 @@ fn of_refusal(refusal: Refusal) -> S3Error {
         Refusal::NoRoot => {
             s3_error!(
                 ServiceUnavailable,
-                "The gateway's root directory was removed; start the gateway again."
+                "The gateway's root directory was removed; restore it, or start the gateway again."
             )
         }
         Refusal::NoSuchBucket => s3_error!(NoSuchBucket, "The bucket does not exist."),

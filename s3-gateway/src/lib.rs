@@ -52,6 +52,8 @@ pub struct Options {
     pub cors_origins: Vec<String>,
     /// Each request gets a line of JSON on standard output.
     pub access_log: bool,
+    /// The root's path in the file system. A directory that takes it later is served instead.
+    pub root_path: Option<std::path::PathBuf>,
     /// The length of a day in lifecycle rules, for tests.
     #[doc(hidden)]
     pub day_seconds: u32,
@@ -65,6 +67,7 @@ impl Default for Options {
             domains: Vec::new(),
             cors_origins: Vec::new(),
             access_log: false,
+            root_path: None,
             day_seconds: protocol::object::lifecycle::DAY_SECONDS,
         }
     }
@@ -107,12 +110,14 @@ impl Gateway {
 
     async fn serve_until(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let (upload_age, day_seconds) = (self.options.upload_expiry, self.options.day_seconds);
+        let following = self.store.clone().follow_root(self.options.root_path.clone());
         let front = Arc::new(http::Front::new(self.store.clone(), self.options));
         let expiry = store::Expiry { store: self.store, stats: front.stats.clone(), upload_age, day_seconds };
         tokio::select! {
             () = front.clone().serve(listener, stop) => {}
             () = protocol::metrics::offer(|| front.stats.metrics()) => {}
             () = expiry.run() => {}
+            () = following => {}
         }
     }
 }

@@ -80,6 +80,14 @@ def test_strangers_read_only_what_policy_and_modes_allow(s3, gateway, bucket, b)
     s3.delete_object(Bucket=bucket, Key="made/a")
     s3.put_object(Bucket=bucket, Key="made/b")
     assert fetch(f"{url}/made/b")[0] == 403
+    s3.put_object(Bucket=bucket, Key="p/secret")
+    assert fetch(f"{url}/p/secret")[0] == 403
+    for name in ("p/secret", "made/c"):
+        assert code_of(s3.put_object, Bucket=bucket, Key=name, ACL="public-read") == "NotImplemented"
+    renamed = directory.rename(f"{directory}-renamed")
+    assert fetch(f"{url}-renamed/p/cat.png")[0] == 403
+    renamed.rename(directory)
+    assert fetch(f"{url}/p/cat.png")[0] == 200
     s3.delete_bucket_policy(Bucket=bucket)
     assert fetch(f"{url}/p/cat.png")[0] == 403
 
@@ -160,7 +168,7 @@ def test_a_restored_copy_is_private_and_does_not_expire(s3, bucket, a):
     assert s3.get_bucket_lifecycle_configuration(Bucket=copy)["Rules"][0]["Status"] == "Disabled"
 
 
-@pytest.mark.parametrize("restored", ["rule", "directory"])
+@pytest.mark.parametrize("restored", ["rule", "directory", "by mv"])
 def test_days_count_from_a_restore(start, s3, bucket, a, restored):
     def expire(prefix):
         rule = {"Status": "Enabled", "Prefix": prefix, "Expiration": {"Days": 2}}
@@ -169,12 +177,44 @@ def test_days_count_from_a_restore(start, s3, bucket, a, restored):
 
     expire("old")
     zabfs("snapshot", "create", a / "buckets" / bucket, "one")
-    if restored == "directory":
+    if restored != "rule":
         (a / "buckets" / bucket / "old").rename(a / "buckets" / bucket / "safe")
     expire("younger" if restored == "rule" else "old")
     start("s3", "--lifecycle-day", "1")
     wait_until(lambda: len(keys_in(s3, bucket)) == 1)
     before = time.time()
-    zabfs("snapshot", "restore", a / "buckets" / bucket, "one")
+    if restored == "by mv":
+        (a / "buckets" / bucket / "safe").rename(a / "buckets" / bucket / "older")
+    else:
+        zabfs("snapshot", "restore", a / "buckets" / bucket, "one")
     wait_until(lambda: not keys_in(s3, bucket))
     assert time.time() >= before + 2
+
+
+def test_a_bucket_from_the_trash_expires_only_in_its_place(s3, bucket, a):
+    rule = {"Status": "Enabled", "Prefix": "", "Expiration": {"Days": 999}}
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+    zabfs("config", "set", "trash", "1d")
+    for name, status in [(bucket, "Enabled"), (f"{bucket}-copy", "Disabled")]:
+        (a / "buckets" / bucket).rmdir()
+        zabfs("trash", "restore", f"/buckets/{bucket}", "--to", f"/buckets/{name}")
+        assert s3.get_bucket_lifecycle_configuration(Bucket=name)["Rules"][0]["Status"] == status
+    zabfs("config", "set", "trash", "off")
+
+
+def test_an_inner_root_hides_its_uploads_and_can_be_replaced(start, key, s3, bucket, a):
+    root = a / "buckets" / bucket / "root"
+    server = start("s3", "--root", f"/buckets/{bucket}/root")
+    inner = s3_client(server, key)
+    root.rmdir()
+    assert fetch(f"{server.url}/.health")[0] == 503
+    (root / "inner").mkdir(parents=True)
+    wait_until(lambda: fetch(f"{server.url}/.health")[0] == 200)
+    upload = inner.create_multipart_upload(Bucket="inner", Key="k")["UploadId"]
+    inner.upload_part(Bucket="inner", Key="k", UploadId=upload, PartNumber=1, Body=b"x")
+    (part,) = root.rglob("part-*")
+    s3.delete_object(Bucket=bucket, Key=str(part.relative_to(root.parent)))
+    assert part.exists() and keys_in(s3, bucket) == []
+    root.rename(root.with_name("old"))
+    root.mkdir()
+    wait_until(lambda: not inner.list_buckets()["Buckets"])

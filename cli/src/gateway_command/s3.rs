@@ -141,7 +141,8 @@ fn builder(arguments: &ClientArguments) -> anyhow::Result<Builder> {
     Ok(client_builder(arguments)?.name("zabfs-s3").outlast_silence(false))
 }
 
-async fn open(client: &Client, root: &Path, options: Options) -> anyhow::Result<Gateway> {
+async fn open(client: &Client, root: &Path, mut options: Options) -> anyhow::Result<Gateway> {
+    options.root_path = Some(root.to_owned());
     let superuser = client.with_credentials(Credentials::new(0, 0));
     for place in root.ancestors().filter(|place| place.ends_with(".snap")) {
         // Only a real directory of this name has a second link.

@@ -8,12 +8,14 @@ use crate::state::layers::{Disk, StoreError, View};
 use crate::state::object::list::{Listing, list};
 use crate::state::object::read::Reader;
 use crate::state::object::{Tree, public, split};
+use crate::state::prep::batch::holder;
+use crate::state::prep::lease::writers;
 use crate::state::prep::load;
 use protocol::call::{QueueTicket, Reply};
 use protocol::meta::{MetaError, Push};
 use protocol::object::key::UPLOADS_NAME;
 use protocol::object::{AccessKey, Context, KeyRequest, List, Op, Read, Reading, Refusal};
-use protocol::{InodeId, SessionId, version};
+use protocol::{Errno, InodeId, SessionId, version};
 
 /// Access keys in one page.
 const KEYS_PAGE_MAX: usize = 16;
@@ -40,6 +42,18 @@ fn ways(
     Ok(inodes)
 }
 
+/// The sessions whose write leases and write-behind leases `op` may recall.
+fn deferring(state: &dyn View, context: &Context, op: &Op) -> Result<Vec<SessionId>, StoreError> {
+    let mut sessions = Vec::new();
+    for id in ways(state, context, &op.keys(), op.upload())? {
+        sessions.extend(holder(state, id)?);
+        if let Some(inode) = Tree(state).inode(id)? {
+            sessions.extend(writers(state, &inode)?.into_iter().chain(inode.deferred_by));
+        }
+    }
+    Ok(sessions)
+}
+
 impl<D: Disk, T> Turn<'_, D, T> {
     fn check_objects_exist(&self) -> Result<(), MetaError> {
         if self.core.machine.cluster_version() < version::OBJECTS {
@@ -57,6 +71,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         op: &Op,
     ) -> Result<(), MetaError> {
         self.check_objects_exist()?;
+        if matches!(op, Op::Expire(..) | Op::ExpireUpload(_)) {
+            let found = deferring(&self.core.machine.proposed(), context, op);
+            if self.core.stored(found)?.into_iter().any(|holder| self.core.leader.mounts.is_stale(holder)) {
+                return Err(Errno::EAGAIN.into());
+            }
+        }
         if !self.core.machine.has_write_behind() {
             return Ok(());
         }
@@ -102,6 +122,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     ways(&state, context, &[key], None)
                 }
                 Read::Upload { id, .. } => ways(&state, context, &[], Some(id)),
+                Read::Committed(_) => Ok(Vec::new()),
                 Read::Settings => Ok(vec![context.root]),
                 _ => ways(&state, context, &[], None),
             };

@@ -9,8 +9,8 @@ use protocol::lease::WriteMode;
 use protocol::meta::Push;
 use protocol::object::key::{common_prefix, successor};
 use protocol::object::{
-    AccessKey, Attempt, Condition, Contents, Context, Digest, KeyRequest, Labels, List, Op, Outcome,
-    PART_BYTES_MIN, Part, Put, Read, Reading, Refusal, Upload,
+    AccessKey, Attempt, CommittedRead, Condition, Contents, Context, Digest, KeyRequest, Labels, List, Op,
+    Outcome, PART_BYTES_MIN, Part, Put, Read, Reading, Refusal, Upload,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_core::{RngCore, SeedableRng};
@@ -210,6 +210,21 @@ fn nothing_is_derived_from_a_directory_that_a_mount_has_leased() {
     volume.rig.sequence += 1;
     queued(volume.send(Op::Put(put("d/deferred", "", Condition::Present))), mount);
     assert_eq!(volume.send(Op::DeleteBucket), Err(MetaError::Busy));
+}
+
+#[test]
+fn expiry_ends_no_stale_session() {
+    let (mut volume, bucket) = Volume::with_bucket();
+    let (directory, mount) = (volume.mkdir(bucket, "d"), volume.rig.patient_mount(1));
+    volume.rig.renew_for(2_000, &[mount]);
+    assert_eq!(volume.rig.leased(mount, directory, 0), [(directory, true)]);
+    volume.rig.pass(2 * u64::from(TIMEOUT_MS), &[volume.admin]);
+    volume.read(Read::Committed(CommittedRead::List(List::default()))).expect("it does not wait");
+    volume.change(Op::Expire(vec!["elsewhere".into()], 1)).expect("no lease is in the way");
+    volume.rig.sequence += 1;
+    assert_eq!(volume.send(Op::Expire(vec!["d/f".into()], 1)), Err(protocol::Errno::EAGAIN.into()));
+    volume.rig.pass(1_000, &[volume.admin]);
+    assert!(volume.rig.lives(mount));
 }
 
 #[test]

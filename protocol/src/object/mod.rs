@@ -191,14 +191,20 @@ pub enum Op {
     /// Makes the bucket's directory, with this setting.
     CreateBucketWith(settings::Setting),
     /// Deletes those of these keys that the bucket's rules have expired, with days of so many seconds → [`Outcome::Deleted`]
+    ///
+    /// `EAGAIN` if that would end the session of a silent mount.
     Expire(Vec<String>, u32),
+    /// [`Abort`](Self::Abort), with the same `EAGAIN`.
+    ExpireUpload(String),
 }
 
 impl Op {
     /// The protocol version that a connection and the cluster need for it.
     pub fn since(&self) -> u16 {
         match self {
-            Self::Configure(_) | Self::CreateBucketWith(_) | Self::Expire(..) => crate::version::GATEWAYS,
+            Self::Configure(_) | Self::CreateBucketWith(_) | Self::Expire(..) | Self::ExpireUpload(_) => {
+                crate::version::GATEWAYS
+            }
             _ => crate::version::OBJECTS,
         }
     }
@@ -209,7 +215,14 @@ impl Op {
         match self {
             Self::Configure(Setting::Policy(policy)) => policy.is_none(),
             Self::Configure(Setting::Lifecycle(rules)) => rules.is_empty(),
-            _ => matches!(self, Self::Delete(_) | Self::DeleteBucket | Self::Abort(_) | Self::Expire(..)),
+            _ => matches!(
+                self,
+                Self::Delete(_)
+                    | Self::DeleteBucket
+                    | Self::Abort(_)
+                    | Self::Expire(..)
+                    | Self::ExpireUpload(_)
+            ),
         }
     }
 
@@ -232,6 +245,7 @@ impl Op {
             | Self::EndPart(id, ..)
             | Self::Claim(id, _)
             | Self::Complete(id, ..)
+            | Self::ExpireUpload(id)
             | Self::Abort(id) => Some(id),
             _ => None,
         }
@@ -329,13 +343,17 @@ pub enum Read {
     Public(PublicRead),
     /// A key of the form `DIRECTORY/.snap/NAME/PATH` → [`Reading::InSnapshot`]
     InSnapshot(String),
+    /// For a gateway's background work. It recalls no lease, and so lacks what mounts have deferred.
+    Committed(CommittedRead),
 }
 
 impl Read {
     /// The protocol version that a connection needs for it.
     pub fn since(&self) -> u16 {
         match self {
-            Self::Settings | Self::Public(_) | Self::InSnapshot(_) => crate::version::GATEWAYS,
+            Self::Settings | Self::Public(_) | Self::InSnapshot(_) | Self::Committed(_) => {
+                crate::version::GATEWAYS
+            }
             _ => crate::version::OBJECTS,
         }
     }
@@ -353,6 +371,24 @@ pub enum PublicRead {
     Head(String),
     /// [`Read::Get`]
     Get(String),
+    /// [`Read::List`]
+    List(List),
+    /// [`Read::Target`], if they could get an object that is put there.
+    Target(String),
+}
+
+/// The reads of a gateway's background work.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CommittedRead {
+    /// The directory at this path from the root of the file system → [`Reading::Target`]
+    Directory(Vec<u8>),
+    /// [`Read::Buckets`]
+    Buckets(Vec<u8>),
+    /// [`Read::Settings`]
+    Settings,
+    /// [`Read::Uploads`]
+    Uploads(Vec<u8>),
     /// [`Read::List`]
     List(List),
 }

@@ -82,6 +82,8 @@ pub struct Policy {
     pub listings: Vec<String>,
     /// They may ask for the bucket's region.
     pub shows_location: bool,
+    /// The bucket that it names, which the leader sets. It allows nothing under another name.
+    pub bucket: String,
 }
 
 fn any_matches(patterns: &[String], text: &str) -> bool {

@@ -2,7 +2,7 @@
 
 use super::{ACCOUNT, Answer, Call, answer, owner};
 use crate::error::Result;
-use protocol::object::{Read, Refusal};
+use protocol::object::{PublicRead, Read, Refusal};
 use s3s::dto::*;
 use s3s::{S3Error, s3_error};
 
@@ -36,22 +36,24 @@ pub(super) async fn get_object_acl(call: Call, input: GetObjectAclInput) -> Answ
 fn unsupported() -> S3Error {
     s3_error!(
         NotImplemented,
-        "Granting access through an ACL is not supported; a bucket policy makes keys public."
+        "Granting access through an ACL is not supported; a bucket policy makes keys public, as far as their modes allow."
     )
 }
 
-/// Checks that the policy lets everyone get the request's key, or else list its bucket.
+/// Checks that everyone may get the request's key, or else list its bucket.
 pub(super) async fn check_public(call: &Call) -> Result<()> {
-    let (key, policy) = (
-        &call.address.key,
-        match call.bucket.settings().await {
-            Err(fault) if fault.is(Refusal::NoSuchBucket) && call.address.key.is_empty() => None,
-            settings => settings?.policy,
-        },
-    );
-    let is_public = policy
-        .is_some_and(|policy| if key.is_empty() { policy.allows_list("") } else { policy.allows_get(key) });
-    if is_public { Ok(()) } else { Err(unsupported().into()) }
+    let key = call.address.key.clone();
+    if !key.is_empty() {
+        // A public read does not tell whether the bucket exists.
+        call.bucket.read(Read::Bucket).await?;
+    }
+    let read = if key.is_empty() { PublicRead::Bucket } else { PublicRead::Target(key) };
+    match call.bucket.read(Read::Public(read)).await {
+        Err(fault) if fault.is(Refusal::NotPublic) || fault.is(Refusal::NeedsUpgrade) => {
+            Err(unsupported().into())
+        }
+        result => result.map(drop),
+    }
 }
 
 async fn check(call: &Call, list: Option<AccessControlPolicy>) -> Result<()> {

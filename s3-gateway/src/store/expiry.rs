@@ -3,8 +3,9 @@
 use super::{Bucket, Store};
 use crate::error::Result;
 use crate::stats::Stats;
+use fs_client::client::objects::Failure;
 use protocol::object::lifecycle::{Expiration, Rule, Subject};
-use protocol::object::{DELETED_NAMES_MAX, Listed, Op, Outcome};
+use protocol::object::{DELETED_NAMES_MAX, Listed, Op, Outcome, Refusal};
 use protocol::text::escape;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -70,10 +71,10 @@ impl Expiry {
     async fn buckets(&self) -> Vec<Bucket> {
         let mut all = Vec::new();
         let take = |(name, _): (String, _)| {
-            all.push(self.store.own_bucket(&name));
+            all.push(self.store.background_bucket(&name));
             true
         };
-        let _ = self.store.own_bucket("").buckets("", take).await;
+        let _ = self.store.background_bucket("").buckets("", take).await;
         all
     }
 
@@ -91,7 +92,10 @@ impl Expiry {
         };
         bucket.uploads(take).await?;
         for id in due {
-            bucket.change_fully(Op::Abort(id)).await?;
+            match bucket.change_fully(Op::ExpireUpload(id.clone())).await {
+                Err(fault) if fault.is(Refusal::NeedsUpgrade) => bucket.change_fully(Op::Abort(id)).await?,
+                result => result?,
+            }
         }
         Ok(())
     }
@@ -122,6 +126,19 @@ impl Expiry {
         }
     }
 
+    /// `false` if a silent mount may have changed one of the keys.
+    async fn expire(&self, bucket: &Bucket, keys: &[String]) -> Result<bool> {
+        let op = Op::Expire(keys.to_vec(), self.day_seconds);
+        let outcome = match self.store.objects.change(bucket.context.clone(), op).await {
+            Err(Failure::Failed(error)) if error.errno() == libc::EAGAIN => return Ok(false),
+            outcome => outcome?,
+        };
+        if let Outcome::Deleted(refusals) = outcome {
+            self.stats.counts().expired += refusals.iter().filter(|refusal| refusal.is_none()).count() as u64;
+        }
+        Ok(true)
+    }
+
     async fn delete_below(&self, bucket: &Bucket, prefix: &str, rules: &[Rule]) -> Result<()> {
         let mut next = Some(String::new());
         while let Some(after) = next {
@@ -136,11 +153,10 @@ impl Expiry {
             let keys: Vec<_> = entries.into_iter().filter_map(may_be_due).collect();
             let depth = keys.iter().map(|key| key.split('/').count()).max().unwrap_or(1);
             for batch in keys.chunks((DELETED_NAMES_MAX / depth).clamp(1, DELETED_MAX)) {
-                if let Outcome::Deleted(refusals) =
-                    bucket.change(Op::Expire(batch.to_vec(), self.day_seconds)).await?
-                {
-                    self.stats.counts().expired +=
-                        refusals.iter().filter(|refusal| refusal.is_none()).count() as u64;
+                if !self.expire(bucket, batch).await? {
+                    for key in batch.chunks(1) {
+                        self.expire(bucket, key).await?;
+                    }
                 }
                 sleep(PAUSE).await;
             }

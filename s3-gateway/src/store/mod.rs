@@ -7,6 +7,7 @@
 //! | `list` | listings of keys, buckets and uploads |
 //! | `multipart`, `assembly` | parts, and the object that they make |
 //! | `settings`, `expiry` | a cache of the buckets' settings; deleting what is too old |
+//! | `root` | following the root's path to a new directory |
 
 mod assembly;
 mod expiry;
@@ -14,6 +15,7 @@ mod intake;
 mod list;
 mod multipart;
 mod read;
+mod root;
 mod settings;
 mod write;
 
@@ -27,7 +29,7 @@ use crate::budget::Budget;
 use crate::error::{Fault, Result};
 use crate::http::Exchange;
 use fs_client::client::objects::{Failure, Objects};
-use protocol::object::{Context, Op, Outcome, PublicRead, Read, Reading, Refusal};
+use protocol::object::{CommittedRead, Context, Op, Outcome, PublicRead, Read, Reading, Refusal};
 use s3s::s3_error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +54,7 @@ const ROUNDS_MAX: usize = 16;
 pub(crate) struct Store {
     pub(crate) objects: Objects,
     pub(crate) keys: Keys,
+    root: root::Root,
     settings: settings::Cache,
     arrivals: Budget,
     uploads: Budget,
@@ -67,6 +70,8 @@ pub(crate) enum Caller {
     Key(Arc<Key>),
     Anonymous,
     Gateway,
+    /// The gateway, for work that nobody waits for. It ends no silent mount's session.
+    Background,
 }
 
 impl Caller {
@@ -79,6 +84,7 @@ impl Store {
     pub(crate) fn new(objects: Objects) -> Self {
         Self {
             keys: Keys::new(objects.clone()),
+            root: root::Root::new(objects.root()),
             objects,
             settings: settings::Cache::new(),
             arrivals: Budget::new(ARRIVAL_BYTES_MAX),
@@ -93,7 +99,7 @@ impl Store {
     pub(crate) fn bucket(self: &Arc<Self>, name: &str, caller: Caller, exchange: Arc<Exchange>) -> Bucket {
         let (access_key, owner) = caller.key().map(|key| (key.credential.clone(), key.owner)).unzip();
         let context = Context {
-            root: self.objects.root(),
+            root: self.root.get(),
             bucket: name.to_owned(),
             access_key,
             owner: owner.unwrap_or_default(),
@@ -105,15 +111,20 @@ impl Store {
         self.bucket(name, Caller::Gateway, Arc::default())
     }
 
-    /// Whether a leader with a quorum answers.
-    pub(crate) async fn check_health(&self) -> Result<()> {
+    fn background_bucket(self: &Arc<Self>, name: &str) -> Bucket {
+        self.bucket(name, Caller::Background, Arc::default())
+    }
+
+    /// Whether a leader with a quorum answers, and the root exists.
+    pub(crate) async fn check_health(self: &Arc<Self>) -> Result<()> {
         let check = async {
-            let (turn, objects) = (self.checks.clone().acquire_owned().await, self.objects.clone());
-            // The call waits for a leader, and keeps its turn for so long.
-            tokio::spawn(async move { (objects.access_key(String::new()).await.is_ok(), drop(turn)).0 }).await
+            let (turn, root) = (self.checks.clone().acquire_owned().await, self.background_bucket(""));
+            // The call waits for a leader, and keeps its turn for so long. No bucket's name begins with this byte.
+            tokio::spawn(async move { (root.read(Read::Buckets(vec![0xff])).await, drop(turn)).0 }).await
         };
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
-            Ok(Ok(true)) => Ok(()),
+            Ok(Ok(Ok(_))) => Ok(()),
+            Ok(Ok(Err(fault))) if fault.is(Refusal::NoRoot) => Err(fault),
             _ => Err(s3_error!(ServiceUnavailable, "No metadata leader answers.").into()),
         }
     }
@@ -159,6 +170,12 @@ impl Bucket {
     }
 
     pub(crate) async fn read(&self, read: Read) -> Result<Reading> {
+        if matches!(self.caller, Caller::Background) {
+            match self.store.objects.read(self.context.clone(), committed(read.clone())).await {
+                Err(Failure::Refused(Refusal::NeedsUpgrade)) => {}
+                result => return Ok(result?),
+            }
+        }
         let Some(_turn) = self.turn().await else {
             return self.ask(false, |context| self.store.objects.read(context, read.clone())).await;
         };
@@ -190,6 +207,16 @@ impl Bucket {
         }
         Ok(())
     }
+}
+
+fn committed(read: Read) -> Read {
+    Read::Committed(match read {
+        Read::Buckets(from) => CommittedRead::Buckets(from),
+        Read::Settings => CommittedRead::Settings,
+        Read::Uploads(from) => CommittedRead::Uploads(from),
+        Read::List(list) => CommittedRead::List(list),
+        other => return other,
+    })
 }
 
 /// Repeats `work` while it meets a change.

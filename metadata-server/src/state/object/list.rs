@@ -172,7 +172,8 @@ impl Walk<'_> {
             return Ok(Break(()));
         }
         let below = &key[self.snapshot.map_or(0, |(_, length)| length)..];
-        let is_reserved = below.strip_suffix(b"/").unwrap_or(below) == UPLOADS_NAME.as_bytes();
+        let is_reserved = below.strip_suffix(b"/").unwrap_or(below) == UPLOADS_NAME.as_bytes()
+            || self.tree.is_upload(path.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default(), entry)?;
         let Some(text) =
             std::str::from_utf8(&key).ok().filter(|_| key.len() <= KEY_BYTES_MAX && !is_reserved)
         else {

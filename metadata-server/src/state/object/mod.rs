@@ -147,6 +147,19 @@ impl Tree<'_> {
         Ok(row.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default())
     }
 
+    /// The settings that hold under the context's name for the bucket.
+    pub(crate) fn settings_in(self, context: &Context, bucket: InodeId) -> Result<Settings, StoreError> {
+        let mut settings = self.settings(bucket)?;
+        settings.policy.take_if(|policy| policy.bucket != context.bucket);
+        Ok(settings)
+    }
+
+    /// Whether an entry of the directory with this name is a multipart upload. With nested roots, those lie at any depth.
+    fn is_upload(self, parent_name: &[u8], entry: Dentry) -> Result<bool, StoreError> {
+        Ok(parent_name == UPLOADS_NAME.as_bytes()
+            && matches!(self.record(entry.inode)?, Some(Record::Upload(_))))
+    }
+
     /// In its row, a key is followed by its terms if it has any.
     pub(crate) fn access_key(self, id: &str) -> Result<Option<(AccessKey, Option<KeyTerms>)>, StoreError> {
         let decode = |row: Bytes| {
@@ -183,15 +196,19 @@ impl Tree<'_> {
 
     pub(crate) fn find(self, bucket: InodeId, path: &Path) -> Result<Found, StoreError> {
         let mut found = Found { directories: vec![bucket], last: None, is_obstructed: false };
+        let mut above: &[u8] = b"";
         for name in &path.parents {
             match self.entry(found.deepest(), name.as_bytes())? {
-                Some(entry) if entry.kind == FileKind::Directory => found.directories.push(entry.inode),
+                Some(entry) if entry.kind == FileKind::Directory && !self.is_upload(above, entry)? => {
+                    found.directories.push(entry.inode)
+                }
                 other => return Ok(Found { is_obstructed: other.is_some(), ..found }),
             }
+            above = name.as_bytes();
         }
         let wanted = if path.is_marker { FileKind::Directory } else { FileKind::File };
         match self.entry(found.deepest(), path.name.as_bytes())? {
-            Some(entry) if entry.kind == wanted => {
+            Some(entry) if entry.kind == wanted && !self.is_upload(above, entry)? => {
                 found.last = self.inode(entry.inode)?.map(|inode| (entry, inode))
             }
             other => found.is_obstructed = other.is_some(),

@@ -32,13 +32,14 @@ fn bucket(tree: Tree<'_>, context: &Context) -> Result<InodeId> {
 
 /// The ordinary read that stands for `asked`, if the policy allows it. This comes before any lease is recalled.
 pub(crate) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead) -> Result<Read> {
-    let policy = tree.settings(bucket(tree, context)?)?.policy.ok_or(Refusal::NotPublic)?;
+    let policy = tree.settings_in(context, bucket(tree, context)?)?.policy.ok_or(Refusal::NotPublic)?;
     let (is_allowed, read) = match asked {
         PublicRead::Location => (policy.shows_location, Read::Bucket),
         PublicRead::Bucket => (policy.allows_list(""), Read::Bucket),
         PublicRead::Head(key) => (policy.allows_get(key), Read::Head(key.clone())),
         PublicRead::Get(key) => (policy.allows_get(key), Read::Get(key.clone())),
         PublicRead::List(list) => (policy.allows_list(&list.prefix), Read::List(list.clone())),
+        PublicRead::Target(key) => (policy.allows_get(key), Read::Target(key.clone(), Default::default())),
         _ => (false, Read::Bucket),
     };
     require(is_allowed).map(|()| read)
@@ -48,7 +49,9 @@ pub(crate) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead
 pub(crate) fn check_modes(tree: Tree<'_>, context: &Context, read: &Read) -> Result<()> {
     let bucket = bucket(tree, context)?;
     let grants = |id, bits: u32| require(tree.inode(id)?.is_some_and(|inode| inode.attr.mode & bits == bits));
-    let (Read::Head(key) | Read::Get(key)) = read else { return grants(bucket, READ | SEARCH) };
+    let (Read::Head(key) | Read::Get(key) | Read::Target(key, _)) = read else {
+        return grants(bucket, READ | SEARCH);
+    };
     let mut deepest = bucket;
     if let Ok(path) = Path::parse(key) {
         let found = tree.find(bucket, &path)?;
@@ -57,6 +60,9 @@ pub(crate) fn check_modes(tree: Tree<'_>, context: &Context, read: &Read) -> Res
             Some((_, inode)) if tree.object(inode)?.is_some() => return require(is_readable(inode)),
             _ => deepest = found.deepest(),
         }
+    }
+    if matches!(read, Read::Target(..)) {
+        return Ok(());
     }
     // Only those who could list a key learn that it is missing.
     grants(deepest, READ)?;

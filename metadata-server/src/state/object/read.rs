@@ -10,7 +10,8 @@ use crate::state::usage::read::allowances;
 use bytes::Bytes;
 use protocol::object::key::{Path, UPLOADS_NAME, is_bucket_name};
 use protocol::object::{
-    Condition, Context, Labels, PAGE_MAX, Page, Read, Reading, Refusal, Target, UploadPage, Version,
+    CommittedRead, Condition, Context, Labels, PAGE_MAX, Page, Read, Reading, Refusal, Target, UploadPage,
+    Version,
 };
 use protocol::{Errno, InodeId, SessionId};
 
@@ -30,18 +31,34 @@ impl Reader<'_> {
     pub(crate) fn read(&self, read: &Read) -> Result<Reading> {
         let bucket = || self.tree.bucket(self.context);
         match read {
-            Read::Buckets(from) => self.buckets(from),
+            Read::Buckets(from) | Read::Committed(CommittedRead::Buckets(from)) => self.buckets(from),
             Read::Confirm(version) => self.confirm(*version),
             Read::Bucket => bucket().map(|_| Reading::Done),
             Read::Head(key) => self.object(bucket()?, key, false),
             Read::Get(key) => self.object(bucket()?, key, true),
             Read::Target(key, condition) => self.target(bucket()?, key, condition),
-            Read::Uploads(from) => self.uploads(bucket()?, from),
+            Read::Uploads(from) | Read::Committed(CommittedRead::Uploads(from)) => {
+                self.uploads(bucket()?, from)
+            }
             Read::Upload { id, first, limit } => self.upload(bucket()?, id, *first, *limit),
-            Read::Settings => Ok(Reading::Settings(Box::new(self.tree.settings(bucket()?)?))),
+            Read::Committed(CommittedRead::List(asked)) => {
+                Ok(Reading::Listing(super::list::list(self.tree, bucket()?, asked, false)?.page))
+            }
+            Read::Committed(CommittedRead::Directory(path)) => self.directory(path),
+            Read::Settings | Read::Committed(CommittedRead::Settings) => {
+                Ok(Reading::Settings(Box::new(self.tree.settings_in(self.context, bucket()?)?)))
+            }
             Read::InSnapshot(key) => super::snapshots::object(self.tree, bucket()?, key),
             _ => Err(Fault::Failed(Errno::EINVAL.into())),
         }
+    }
+
+    fn directory(&self, path: &[u8]) -> Result<Reading> {
+        let mut directory = InodeId::ROOT;
+        for name in path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
+            directory = self.tree.subdirectory(directory, name)?.ok_or(Refusal::NoRoot)?;
+        }
+        Ok(Reading::Target(Target { directory, available: None }))
     }
 
     /// A page of the subdirectories for which `describe` has something.

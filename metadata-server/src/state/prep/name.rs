@@ -223,6 +223,7 @@ impl Prep<'_> {
         inode.attr.ctime = self.time;
         if inode.is_directory() {
             inode.parent = new_parent;
+            super::object::note_arrival(self, dentry.inode, new_parent)?;
         }
         self.add_entry(&mut to, new_name, &inode, cookie);
         self.set_link_age(&inode, new_parent, new_name, age);
@@ -263,6 +264,7 @@ impl Prep<'_> {
         let mut from = self.directory(parent)?;
         if is_directory {
             moved.parent = parent;
+            super::object::note_arrival(self, target.inode, parent)?;
             if parent != new_parent {
                 add_link(&mut from)?;
             }

@@ -102,8 +102,10 @@ impl Prep<'_> {
         name: &EntryName,
     ) -> Result<()> {
         self.directory(parent)?;
-        let way = locate(&self.draft, parent)?.map(|location| location.directories);
-        if !may_create(user, &way.unwrap_or_default()) {
+        let (way, path) = locate(&self.draft, parent)?
+            .map(|location| (location.directories, location.path))
+            .unwrap_or_default();
+        if !may_create(user, &way) {
             return Err(Errno::EACCES.into());
         }
         let Some((trashed, details)) =
@@ -124,7 +126,9 @@ impl Prep<'_> {
                 return Err(Errno::EXDEV.into());
             }
         }
-        let inode = if inode.is_directory() { self.copy_directory(inode)? } else { inode };
+        let names = |path| <[u8]>::split(path, |byte| *byte == b'/').filter(|name| !name.is_empty());
+        let is_in_place = names(&path).chain([name.as_bytes()]).eq(names(&trashed.entry.path));
+        let inode = if inode.is_directory() { self.copy_directory(inode, is_in_place)? } else { inode };
         self.relink(inode, parent, name)?;
         self.drop_from_trash(&trashed.entry, details)?;
         self.check_quotas()
@@ -145,14 +149,18 @@ impl Prep<'_> {
 
     /// A removed directory under a new number, without a name. A kernel that still has the old one, as a shell's working directory,
     /// would go on refusing to list it or to create in it.
-    fn copy_directory(&mut self, mut directory: Inode) -> Result<Inode> {
+    fn copy_directory(&mut self, mut directory: Inode, is_in_place: bool) -> Result<Inode> {
         let (old, mut counters) = (directory.attr.inode, self.counters()?);
-        let (new, description) = (InodeId(counters.next_inode), Description::of(&self.draft, &directory)?);
+        let (new, mut description) =
+            (InodeId(counters.next_inode), Description::of(&self.draft, &directory)?);
         (counters.next_inode, counters.inodes) = (new.0 + 1, counters.inodes + 1);
         self.put_counters(&counters);
         (directory.attr.inode, directory.attr.nlink) = (new, 0);
         self.count_in_pool(&directory, true)?;
         self.put_inode(&directory);
+        if !is_in_place {
+            description.settings.bucket = description.settings.bucket.for_copy();
+        }
         self.impose(new, &description)?;
         let quota = match find(&self.draft, &key::quota(old))? {
             Found::Broken => return Err(Errno::EIO.into()),

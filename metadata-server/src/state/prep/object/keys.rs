@@ -6,7 +6,7 @@ use crate::state::layers::View;
 use crate::state::object::{Fault, Found, Record, snapshots, split};
 use crate::state::prep::PrepError;
 use crate::state::protection::default_acl;
-use protocol::meta::MetaError;
+use protocol::meta::{MetaError, SetAttr, WriteOp};
 use protocol::object::key::Path;
 use protocol::object::{Condition, Contents, DELETED_NAMES_MAX, Object, Outcome, Put, Refusal, Version};
 use protocol::{Attr, Errno, FileKind, InodeId, attr_rules};
@@ -43,6 +43,7 @@ impl Changer<'_, '_> {
             self.set_record(parent, &Record::Implicit)?;
         }
         let (time, digest, labels) = (self.prep.time, put.digest.clone(), put.labels.clone());
+        let old_mode = found.last.as_ref().map(|(_, inode)| inode.attr.mode);
         let old = found.last.map(|(entry, _)| entry);
         if path.is_marker {
             let directory = match old {
@@ -60,6 +61,18 @@ impl Changer<'_, '_> {
             inode.attr.mtime = time;
             self.prep.put_inode(&inode);
             self.set_record(file, &Record::Object { modified: inode.modified, digest, labels })?;
+            // Its mode was all that kept the old file from strangers.
+            if let Some(private) = old_mode.filter(|mode| mode & 0o004 == 0)
+                && self
+                    .tree()
+                    .settings_in(self.context, bucket)?
+                    .policy
+                    .is_some_and(|policy| policy.allows_get(&put.key))
+            {
+                let change =
+                    SetAttr { mode: Some(inode.attr.mode & (private | 0o700)), ..SetAttr::default() };
+                self.apply(&WriteOp::Setattr { inode: file, change })?;
+            }
         }
         Ok(Outcome::Stored(time, false))
     }

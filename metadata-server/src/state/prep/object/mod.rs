@@ -6,7 +6,7 @@ mod keys;
 mod settings;
 mod upload;
 
-pub(super) use settings::{restart_expiry, store_settings};
+pub(super) use settings::{note_arrival, store_settings};
 
 use super::lease::writers;
 use super::{Prep, PrepError};
@@ -108,7 +108,7 @@ impl Changer<'_, '_> {
             Op::EndPart(id, number, attempt) => self.end_part(bucket, id, *number, attempt),
             Op::Claim(id, version) => self.claim(bucket, id, *version),
             Op::Complete(id, version, put) => self.complete(bucket, (id, *version), put),
-            Op::Abort(id) => self.abort(bucket, id),
+            Op::Abort(id) | Op::ExpireUpload(id) => self.abort(bucket, id),
             _ => Err(Errno::EINVAL.into()),
         }
     }

@@ -15,23 +15,26 @@ use protocol::{Errno, InodeId};
 
 const TIME_BYTES_MAX: usize = 10;
 
-/// When a restore has brought back the bucket's lifecycle rules, or 0. No age counts from earlier, so that they do not at
-/// once delete what the restore has left in place.
-fn restored_at(prep: &Prep<'_>, bucket: InodeId) -> prep::Result<i64> {
-    let row = prep.draft.get(&key::xattr(bucket, SETTINGS_XATTR))?;
+/// When a directory has come under lifecycle rules by a move or a restore, or 0. No age below it counts from earlier.
+fn arrived_at(prep: &Prep<'_>, directory: InodeId) -> prep::Result<i64> {
+    let row = prep.draft.get(&key::xattr(directory, SETTINGS_XATTR))?;
     Ok(row.and_then(|row| postcard::from_bytes::<(Settings, i64)>(&row).ok()).map_or(0, |(_, time)| time))
 }
 
-/// A restore moves a directory into `parent`. Its files keep their ctimes, so the rules above count anew.
-pub(in crate::state::prep) fn restart_expiry(prep: &mut Prep<'_>, mut parent: InodeId) -> prep::Result<()> {
+/// A directory gets a new name in `parent`. Its files get new keys, but keep their ctimes.
+pub(in crate::state::prep) fn note_arrival(
+    prep: &mut Prep<'_>,
+    moved: InodeId,
+    mut parent: InodeId,
+) -> prep::Result<()> {
     // No key is deeper in its bucket.
     for _ in 0..KEY_BYTES_MAX / 2 {
         if parent == InodeId::ROOT {
             break;
         }
-        let settings = Tree(&prep.draft).settings(parent)?;
-        if !settings.lifecycle.is_empty() {
-            store_settings(prep, parent, &settings, prep.time.seconds)?;
+        if !Tree(&prep.draft).settings(parent)?.lifecycle.is_empty() {
+            let own = Tree(&prep.draft).settings(moved)?;
+            return Ok(store_settings(prep, moved, &own, prep.time.seconds)?);
         }
         parent = prep.inode(parent)?.parent;
     }
@@ -43,13 +46,13 @@ pub(in crate::state::prep) fn store_settings(
     prep: &mut Prep<'_>,
     bucket: InodeId,
     settings: &Settings,
-    restored_at: i64,
+    arrived_at: i64,
 ) -> std::result::Result<(), Errno> {
     if encode(settings).len() + TIME_BYTES_MAX > SETTINGS_BYTES_MAX {
         return Err(Errno::E2BIG);
     }
-    let value = encode(&(settings, restored_at));
-    match *settings == Settings::default() {
+    let value = encode(&(settings, arrived_at));
+    match *settings == Settings::default() && arrived_at == 0 {
         true => prep.draft.delete(key::xattr(bucket, SETTINGS_XATTR)),
         false => prep.draft.put(key::xattr(bucket, SETTINGS_XATTR), value),
     }
@@ -62,9 +65,11 @@ impl Changer<'_, '_> {
         let (mut settings, mut inode) = (self.tree().settings(bucket)?, self.prep.inode(bucket)?);
         self.prep.check_flags(bucket, false)?;
         settings.set(setting.clone());
-        let restored =
-            if matches!(setting, Setting::Lifecycle(_)) { 0 } else { restored_at(self.prep, bucket)? };
-        store_settings(self.prep, bucket, &settings, restored).map_err(|_| Refusal::SettingsTooLarge)?;
+        if let (Setting::Policy(_), Some(policy)) = (setting, &mut settings.policy) {
+            policy.bucket.clone_from(&self.context.bucket);
+        }
+        let arrived = arrived_at(self.prep, bucket)?;
+        store_settings(self.prep, bucket, &settings, arrived).map_err(|_| Refusal::SettingsTooLarge)?;
         inode.attr.ctime = self.prep.time;
         self.prep.put_inode(&inode);
         Ok(Outcome::Done)
@@ -76,10 +81,12 @@ impl Changer<'_, '_> {
             return Err(Errno::E2BIG.into());
         }
         let (rules, mut deletions) = (self.tree().settings(bucket)?.lifecycle, Vec::new());
-        let restored = restored_at(self.prep, bucket)?;
         for key in keys {
             let (found, object) = self.find(bucket, &Path::parse(key)?)?;
-            let mut is_locked = false;
+            let (mut is_locked, mut arrived) = (false, 0);
+            for directory in &found.directories {
+                arrived = arrived.max(arrived_at(self.prep, *directory)?);
+            }
             for id in object.iter().map(|object| object.version.inode) {
                 for resource in [LockResource::Posix(id), LockResource::Flock(id)] {
                     is_locked |= !self.prep.lock_table(&resource)?.is_idle();
@@ -88,7 +95,7 @@ impl Changer<'_, '_> {
             let is_due = !is_locked
                 && found.last.zip(object).is_some_and(|((_, inode), object)| {
                     // `rsync -a` and restores bring old mtimes.
-                    let changed = object.mtime.max(inode.attr.ctime).seconds.max(restored);
+                    let changed = object.mtime.max(inode.attr.ctime).seconds.max(arrived);
                     let subject = Subject::new(key, object.size, Some(&object.labels.tags), changed);
                     subject
                         .expiry(&rules, day_seconds)

@@ -48,7 +48,7 @@ impl Editor<'_, '_> {
         if let Naming::Move(from, name) = &plan.naming {
             self.detach(*from, name)?;
             if source.is_directory() {
-                crate::state::prep::object::restart_expiry(self.prep, directory?)?;
+                crate::state::prep::object::note_arrival(self.prep, id, directory?)?;
             }
         }
         // Flags would be in the way of the next steps. An old time would make an empty container expire.
