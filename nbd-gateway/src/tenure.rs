@@ -91,8 +91,8 @@ impl Writer {
 
     /// Whether the file was removed, or its path leads to another one. One that was only renamed loses nothing.
     pub(crate) async fn is_replaced(&self, file: &File) -> Result<bool, Error> {
-        if let Ok(found) = self.root.metadata(&self.path).await {
-            return Ok(found.ino() != self.inode);
+        if let Ok(found) = self.root.inode_at(&self.path).await {
+            return Ok(found != self.inode);
         }
         match file.metadata().await {
             Err(error) if [libc::ENOENT, libc::ESTALE].contains(&error.errno()) => Ok(true),

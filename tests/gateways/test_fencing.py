@@ -146,3 +146,16 @@ def test_the_fence_of_a_removed_image_outlasts_a_restart(start, image):
     with pytest.raises(nbd.Error):
         connect(server.url)
     assert "is fenced" in server.log.read_text()
+
+
+def test_a_flush_costs_no_commit(start, image):
+    def revision():
+        return json.loads(zabfs("status", "--json"))["revision"]
+
+    guest = connect(start("nbd", image).url)
+    guest.pwrite(b"x" * MIB, 0)
+    before = revision()
+    for _ in range(300):
+        guest.pwrite(b"y" * BLOCK, 0)
+        guest.flush()
+    assert revision() - before < 200

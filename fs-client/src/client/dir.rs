@@ -315,6 +315,12 @@ impl Dir {
         self.stat(path.as_ref(), LastLink::Keep).await
     }
 
+    /// The inode number of a file outside snapshots. Unlike [`Self::metadata`], this commits none of its writes.
+    #[doc(hidden)]
+    pub async fn inode_at(&self, path: &Path) -> Result<u64> {
+        self.on(("find", READS), path, async |call, path| Ok(call.inode_at(path).await?.0)).await
+    }
+
     async fn stat(&self, path: &Path, link: LastLink) -> Result<Metadata> {
         self.on(("stat", READS), path, async move |call, path| {
             call.stat(Subject::Path(path, link)).await.map(Metadata)

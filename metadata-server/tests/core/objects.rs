@@ -222,7 +222,7 @@ fn expiry_ends_no_stale_session() {
     volume.read(Read::Committed(CommittedRead::List(List::default()))).expect("it does not wait");
     volume.change(Op::Expire(vec!["elsewhere".into()], 1)).expect("no lease is in the way");
     volume.rig.sequence += 1;
-    assert_eq!(volume.send(Op::Expire(vec!["d/f".into()], 1)), Err(protocol::Errno::EAGAIN.into()));
+    assert_eq!(volume.send(Op::Expire(vec!["d/f".into()], 1)), Err(Errno::EAGAIN.into()));
     volume.rig.pass(1_000, &[volume.admin]);
     assert!(volume.rig.lives(mount));
 }

@@ -43,6 +43,8 @@ struct Walker<'a> {
     /// The directory that the walk began at, while its parents are not known.
     orphan: Option<InodeId>,
     needs_parents: bool,
+    /// Sizes and times include the writes that this session has not committed.
+    settles: bool,
 }
 
 impl Tree for Walker<'_> {
@@ -62,6 +64,9 @@ impl Tree for Walker<'_> {
     }
 
     async fn lookup(&mut self, directory: &Node, name: &EntryName) -> Result<Option<Node>, Errno> {
+        if !self.settles {
+            return Ok(Some(Node::of(self.call.meta().lookup(directory.inode, name.clone()).await?)));
+        }
         Ok(self.call.lookup(directory.inode, name).await?.map(Node::of))
     }
 
@@ -176,7 +181,8 @@ impl Call<'_> {
             ancestry
         };
         let mut below = if start == root { Vec::new() } else { vec![start] };
-        let mut walker = Walker { call: self, orphan: below.first().copied(), needs_parents: false };
+        let mut walker =
+            Walker { call: self, orphan: below.first().copied(), needs_parents: false, settles: true };
         let result = walk(&mut walker, ancestry(&below)).await;
         if !walker.needs_parents {
             return result;
@@ -199,6 +205,14 @@ impl Call<'_> {
             .walk(self.from.directory, async |tree, start| path::resolve(tree, start, path, link).await)
             .await?;
         self.attr_of(found.node()).await
+    }
+
+    pub(in crate::client) async fn inode_at(self, path: &[u8]) -> Result<InodeId, Errno> {
+        let found = self.walk(self.from.directory, async |tree, start| {
+            tree.settles = false;
+            path::resolve(tree, start, path, LastLink::Follow).await
+        });
+        Ok(found.await?.node().inode)
     }
 
     pub(super) async fn resolve_parent(self, (start, path): (InodeId, &[u8])) -> Result<Parent<Node>, Errno> {
