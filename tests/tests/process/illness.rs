@@ -63,6 +63,8 @@ fn stuck_mount(scene: &Scene) -> anyhow::Result<()> {
         nft "table inet cut {{ chain input {{ type filter hook input priority 0; udp sport {{ $own }} udp dport {{ {} }} drop; }}; }}"
         head -c 5M /dev/zero > a/d/second 2> /dev/null &
         until grep -q 'cannot reach data server' cluster/log/mount-1.log; do sleep 0.1; done
+        until grep -q 'has waited for' cluster/log/mount-1.log; do sleep 0.1; done
+        if grep 'cannot reach it' cluster/log/metadata-*.log; then exit 1; fi
         ls -l b/d > /dev/null
         rm b/d/second
         nft delete table inet cut
@@ -70,7 +72,7 @@ fn stuck_mount(scene: &Scene) -> anyhow::Result<()> {
         pid.unwrap_or_default(),
         [port(1)?, port(2)?, port(3)?].join(",")
     );
-    scene.bash(30, &script)?;
+    scene.bash(45, &script)?;
     wait_for_text(&cluster, &format!("the mount {} on host", stuck.display()), true)?;
     wait_for_text(&cluster, "was evicted", true)
 }
