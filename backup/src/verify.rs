@@ -1,6 +1,7 @@
 //! Comparing a local directory with all of a snapshot, which comes as the steps from nothing.
 
-use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, is_local_xattr};
+use crate::local::{Handle, LOST_AND_FOUND, MARK_XATTR, RESERVED, Tree, is_local_xattr};
+use crate::receive::state::read_fidelity;
 use crate::step::{Attributes, Node, Step, TreePath};
 use anyhow::{Result, bail, ensure};
 use protocol::snapshot::PROPERTIES_XATTR;
@@ -20,6 +21,8 @@ pub struct Verifier {
     path: TreePath,
     has_failed: bool,
     without_properties: u64,
+    /// The target has extended attributes, and every file was given its properties.
+    keeps_properties: bool,
     /// The current file, and how far it is compared.
     file: Option<(File, u64)>,
     /// The snapshot's names in the directories whose attributes have not come yet.
@@ -29,8 +32,11 @@ pub struct Verifier {
 impl Verifier {
     /// Opens the directory.
     pub fn open(path: &Path) -> Result<Self> {
+        let tree = Tree::open(path)?;
         Ok(Self {
-            tree: Tree::open(path)?,
+            keeps_properties: tree.top.xattr(MARK_XATTR)?.is_some()
+                && read_fidelity(&tree.top)?.has_properties,
+            tree,
             path: TreePath::default(),
             has_failed: false,
             without_properties: 0,
@@ -55,7 +61,7 @@ impl Verifier {
         Some(format!("{}: {difference:#}", self.path))
     }
 
-    /// The files so far that lack their properties, as on a file system without extended attributes. That is no difference.
+    /// The files so far that lack properties which the target cannot store, or was never sent. That is no difference.
     pub fn without_properties(&self) -> u64 {
         self.without_properties
     }
@@ -134,6 +140,8 @@ impl Verifier {
         let mut names: BTreeSet<_> = file.xattr_names()?.into_iter().collect();
         if wanted.xattrs.iter().any(|(name, _)| name == PROPERTIES_XATTR) {
             let stored = file.xattr(PROPERTIES_XATTR)?;
+            let is_due = self.keeps_properties && matches!(kind, FileType::RegularFile | FileType::Directory);
+            ensure!(stored.is_some() || !is_due, "it lacks its S3 headers, quota, flags or other properties");
             self.without_properties += u64::from(stored.is_none());
             ensure!(
                 stored.as_deref() != Some(crate::properties::LOST),

@@ -4,7 +4,7 @@
 //! They lack most of a large file, so a note also names the furthest file that was patched, and has the time of the last write.
 
 use super::checksums::{CHECKSUMS, Checksums, PatchedFile};
-use super::staging::{COMMIT, Checkpoint};
+use super::staging::{COMMIT, Checkpoint, FIRST_NEW};
 use crate::local::{Handle, INCOMPLETE, Tree};
 use crate::mirror::verdict::has_time;
 use crate::step::{Phase, Position, Step, TreePath};
@@ -53,7 +53,7 @@ pub(super) struct Edits<'a> {
     commit: Option<Stat>,
     /// Edited files are not removed or replaced either.
     are_kept: bool,
-    /// The items that are left out.
+    /// The items that are left out, and the new files that were edited.
     pub(super) unpatched: BTreeMap<u64, TreePath>,
     from: Position,
     item: (Position, TreePath),
@@ -120,6 +120,13 @@ impl<'a> Edits<'a> {
                     self.check_updates(tree)?;
                 }
                 if begins_updates && self.note.is_some() { self.check_contents(tree) } else { Ok(()) }
+            }
+            Step::Expect { size, mtime, .. } if self.commit.is_some() => {
+                let found = find(tree, path)?.map(|file| file.stat()).transpose()?;
+                if !found.is_some_and(|found| found.st_size as u64 == *size && has_time(&found, *mtime)) {
+                    self.unpatched.insert(FIRST_NEW | position.item, path.clone());
+                }
+                Ok(())
             }
             _ if *position < self.from => Ok(()),
             Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => {

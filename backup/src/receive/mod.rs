@@ -275,7 +275,8 @@ impl Receiver {
             }
             // The rename replaces it, so that the name always has a whole file.
             let is_spared = is_replaced && step == Step::Remove && !self.is_at_directory();
-            if is_spared || edits.spares_item() { Ok(()) } else { self.apply(step) }
+            let is_checked = matches!(step, Step::Expect { .. });
+            if is_spared || is_checked || edits.spares_item() { Ok(()) } else { self.apply(step) }
         })?;
         if edits.unpatched.is_empty() {
             return Ok(());

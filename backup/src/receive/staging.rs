@@ -171,7 +171,10 @@ impl Staging {
             }
             (Step::Attributes(attributes), Some(_)) => {
                 self.file = None;
-                applier.set_attributes(&self.directory.child(&name())?, path, attributes)
+                let (file, mtime) = (self.directory.child(&name())?, attributes.mtime);
+                applier.set_attributes(&file, path, attributes)?;
+                // This tells whether it is edited between an interruption and the completion.
+                self.log.append(Step::Expect { size: file.stat()?.st_size as u64, mtime, links: u32::MAX })
             }
             (step, Some(file)) => applier.write(file, &step),
             (step, None) => self.log.append(step),

@@ -235,3 +235,42 @@ fn properties_that_did_not_fit_are_a_difference() {
     let found: String = all().into_iter().filter_map(|step| verifier.check(step)).collect();
     assert!(found.contains("object") && found.contains("too large"), "{found}");
 }
+
+#[test]
+fn properties_that_were_removed_from_a_mirror_are_a_difference() -> Result<()> {
+    let (target, mut labelled) = (tempfile::tempdir()?, attributes(0o644));
+    if let Step::Attributes(Attributes { xattrs, .. }) = &mut labelled {
+        crate::properties::add(xattrs, &[protocol::snapshot::Property::Export]);
+    }
+    let all = steps(vec![(Phase::Add, "object", vec![Step::Make(Node::File), labelled])]);
+    let mut receiver = Receiver::open(target.path())?;
+    receiver.fidelity.has_properties = true;
+    receiver.begin(first().0)?;
+    all.iter().try_for_each(|step| receiver.apply(step.clone()))?;
+    receiver.finish()?;
+    fs::removexattr(target.path().join("object"), protocol::snapshot::PROPERTIES_XATTR)?;
+    let mut verifier = crate::Verifier::open(target.path())?;
+    let found: String = all.into_iter().filter_map(|step| verifier.check(step)).collect();
+    assert!(found.contains("object: it lacks"), "{found}");
+    Ok(())
+}
+
+#[test]
+fn a_completion_names_new_files_that_were_edited_or_removed() -> Result<()> {
+    let target = tempfile::tempdir()?;
+    assert_eq!(receive(target.path(), first()), Ok(()));
+    let file = |name| (Phase::Add, name, vec![Step::Make(Node::File), write("new"), attributes(0o644)]);
+    let mut receiver = Receiver::open(target.path())?;
+    receiver.begin(second().0)?;
+    steps(["edited", "intact", "removed"].map(file).into())
+        .into_iter()
+        .try_for_each(|step| receiver.apply(step))?;
+    receiver.commit(true)?;
+    drop(receiver);
+    std::fs::write(target.path().join("edited"), "own")?;
+    std::fs::remove_file(target.path().join("removed"))?;
+    let error = Receiver::open(target.path())?.complete().expect_err("the target is not the snapshot");
+    assert_eq!(error.downcast::<Unpatched>()?.0, ["edited", "removed"].map(path));
+    assert_eq!(std::fs::read(target.path().join("edited"))?, b"own");
+    Ok(())
+}
