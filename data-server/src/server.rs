@@ -128,7 +128,7 @@ async fn start_and_serve(
         let _ =
             tokio::time::timeout(LEAVE_WAIT, session::excuse(&endpoint, &config, error.to_string())).await;
     }
-    let (store, clean, starts) = started?;
+    let (store, clean, starts, watermark) = started?;
     let me = Me {
         server: config.id,
         store: StoreUuid(u128::from_be_bytes(store.uuid())),
@@ -139,7 +139,7 @@ async fn start_and_serve(
     driver.scrub_every.set(config.scrub_every);
     driver.file_system.set(file_system(&config, &boot_id)?);
     let watching = watchdog::watch(config.clone(), resolver, identity);
-    let watermark = Watermark::of(&store, starts[starts.len() - 1]);
+    driver.watermark.replace(watermark);
     let session = Session { config, clean, starts, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
     let registered = move || {
@@ -159,7 +159,6 @@ async fn start_and_serve(
         spawn_local(driver.clone().tick()),
         spawn_local(driver.clone().recover()),
         spawn_local(watching),
-        spawn_local(watermark.follow(&store)),
     ];
     let mut session = spawn_local(session::keep(driver.clone(), session, proposals, registered));
     let result = tokio::select! {
@@ -233,22 +232,22 @@ async fn start_store(
     dir: &Path,
     config: StoreConfig,
     boot_id: &[u8],
-) -> Result<(Arc<Store>, bool, Vec<u64>), StoreError> {
+) -> Result<(Arc<Store>, bool, Vec<u64>, Watermark), StoreError> {
     let store = Arc::new(Store::open(dir, config)?);
     store.leave_free(LEFT_FREE_BYTES);
     let noted = async {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
-        let watermark = starts.iter().nth_back(1).map(|last| Watermark::of(&store, *last));
-        if !store.was_clean() && watermark.as_ref().is_some_and(|mark| mark.is_above(&store)) {
-            tracing::warn!("the store lacks writes that it had synced, so it is an older copy or damaged");
+        let last = starts.iter().nth_back(1).map(|last| Watermark::of(&store, *last));
+        if !store.was_clean() && last.as_ref().is_some_and(|mark| !mark.is_reached(&store)) {
             note_loss(&store).await?;
         }
         let clean = nothing_lost(&store, boot_id).await?;
+        let watermark = Watermark::begin(&store, starts[starts.len() - 1]);
         store.keep(vec![record]).await?;
         store.sync().await?;
-        watermark.into_iter().for_each(Watermark::remove);
-        Ok((store.clone(), clean, starts))
+        last.iter().for_each(Watermark::remove);
+        Ok((store.clone(), clean, starts, watermark))
     };
     noted.await.inspect_err(|_| store.abandon())
 }
@@ -390,10 +389,12 @@ mod tests {
     async fn an_image_of_a_running_store_is_not_taken_for_whole() {
         let start =
             async |dir: &Path| start_store(dir, StoreConfig::default(), b"boot").await.expect("starts");
-        for (name, is_whole) in [("image", false), ("store", true)] {
+        for (name, has_mark, is_whole) in
+            [("image", true, false), ("image", false, false), ("store", true, true)]
+        {
             let dir = tempfile::tempdir().expect("a directory");
             std::fs::create_dir(dir.path().join("store")).expect("creates");
-            let (store, _, starts) = start(&dir.path().join("store")).await;
+            let (store, _, _, mut watermark) = start(&dir.path().join("store")).await;
             register(&store, b"boot").await;
             store.sync().await.expect("syncs");
             let copied =
@@ -401,9 +402,11 @@ mod tests {
             assert!(copied.expect("runs").success());
             register(&store, b"boot").await;
             store.sync().await.expect("syncs");
-            let following = Watermark::of(&store, starts[0]).follow(&store);
+            watermark.raise(store.progress().borrow().written);
             drop(store);
-            following.await;
+            if !has_mark {
+                watermark.remove();
+            }
             assert_eq!(start(&dir.path().join(name)).await.1, is_whole, "{name}");
         }
     }

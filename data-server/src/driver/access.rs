@@ -1,9 +1,10 @@
 //! The chunk store behind the replicas' [`PgStore`].
 
+use super::cold::{Awaited, Place};
 use crate::pg::PgStore;
 use crate::store::{
-    Digest, LostBlock, ObjectInfo, ObjectKey, Piece, Placed, Progress, Store, StoreError, Submitted, Ticket,
-    Transaction,
+    ColdBlocks, Digest, LostBlock, ObjectInfo, ObjectKey, Piece, Placed, Progress, Store, StoreError,
+    Submitted, Ticket, Transaction,
 };
 use bytes::Bytes;
 use protocol::meta::FullRatios;
@@ -17,12 +18,23 @@ pub struct Access<'a> {
     pub(super) submitted: Option<Ticket>,
     /// Of the contents that were submitted.
     pub(super) bytes: usize,
+    /// Without it, every read waits for the disk itself.
+    pub(super) awaited: Option<&'a Awaited>,
+    /// What the replica has begun to wait for.
+    pub(super) cold: Vec<(Place, ColdBlocks)>,
 }
 
 impl<'a> Access<'a> {
     /// For one step.
     pub fn new(store: &'a Store) -> Self {
-        Self { store, ratios: FullRatios::default(), submitted: None, bytes: 0 }
+        Self {
+            store,
+            ratios: FullRatios::default(),
+            submitted: None,
+            bytes: 0,
+            awaited: None,
+            cold: Vec::new(),
+        }
     }
 }
 
@@ -61,6 +73,19 @@ impl PgStore for Access<'_> {
 
     fn read(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Piece>, StoreError> {
         self.store.read(key, offset, len)
+    }
+
+    fn is_warm(&mut self, key: ObjectKey, bytes: Range<u32>) -> bool {
+        let (Some(awaited), place) = (self.awaited, (key, bytes.start)) else { return true };
+        if let Some(has_ended) = awaited.borrow().get(&place) {
+            return *has_ended;
+        }
+        let Some(blocks) = self.store.cold_blocks(key, bytes.start.into(), bytes.len() as u64) else {
+            return true;
+        };
+        awaited.borrow_mut().insert(place, false);
+        self.cold.push((place, blocks));
+        false
     }
 
     fn place(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Placed>, StoreError> {

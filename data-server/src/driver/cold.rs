@@ -3,10 +3,13 @@
 
 use super::Driver;
 use crate::pg::{Footprint, Part};
-use crate::store::ObjectKey;
+use crate::store::{ColdBlocks, ObjectKey};
 use protocol::PgId;
 use protocol::data::IO_MAX;
-use protocol::replication::GroupObject;
+use protocol::replication::{GroupObject, PeerMessage};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Reads that wait for the disk at once; more wait for these.
@@ -19,7 +22,33 @@ const POLLED_BESIDE_MAX: usize = 4;
 /// After so long the group reads by itself. A disk that answers no read then stops the server, and others take over.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
+/// An object, and an offset in it.
+pub(super) type Place = (ObjectKey, u32);
+/// What groups wait for in the middle of a request, and whether that wait has ended. Unreadable blocks stay cold.
+pub(super) type Awaited = RefCell<BTreeMap<Place, bool>>;
+
 impl Driver {
+    pub(super) fn resume_when_warm(self: &Rc<Self>, pg: PgId, cold: Vec<(Place, ColdBlocks)>) {
+        for (place, blocks) in cold {
+            let driver = self.clone();
+            tokio::task::spawn_local(async move {
+                driver.wait_on_thread(move || blocks.wait()).await;
+                driver.awaited.borrow_mut().insert(place, true);
+                driver.step(pg, |replica, cx| replica.handle_tick(cx));
+                tokio::time::sleep(PATIENCE).await;
+                driver.awaited.borrow_mut().remove(&place);
+            });
+        }
+    }
+
+    pub(super) async fn warm_up_for(&self, pg: PgId, message: &PeerMessage) {
+        let footprints = self.groups.borrow().get(&pg).map(|replica| replica.footprints(message));
+        futures_util::future::join_all(
+            footprints.into_iter().flatten().map(|one| self.warm_up(pg, Some(one))),
+        )
+        .await;
+    }
+
     /// Returns when what the group will read is in memory.
     pub(super) async fn warm_up(&self, pg: PgId, footprint: Option<Footprint>) {
         let Some(footprint) = footprint else { return };

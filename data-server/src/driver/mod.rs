@@ -115,6 +115,7 @@ pub struct Driver {
     /// The cluster's protocol version; 0 before the first primary lease.
     cluster_version: Cell<u16>,
     starts: RefCell<starts::Starts>,
+    pub(crate) watermark: RefCell<crate::watermark::Watermark>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
     next_token: Cell<u64>,
     unsettled: RefCell<Unsettled>,
@@ -137,6 +138,7 @@ pub struct Driver {
     write_room: WriteRoom,
     /// For reads that wait for the disk.
     cold_reads: Arc<Semaphore>,
+    awaited: cold::Awaited,
     /// For copies that read their sources.
     copies: Semaphore,
     /// See [`DiskRoom::file_system`].
@@ -185,6 +187,7 @@ impl Driver {
             primary_lease_until: Cell::default(),
             cluster_version: Cell::default(),
             starts: RefCell::default(),
+            watermark: RefCell::default(),
             waiting: RefCell::default(),
             next_token: Cell::new(1),
             unsettled: RefCell::default(),
@@ -201,6 +204,7 @@ impl Driver {
             ratios: Cell::default(),
             write_room: WriteRoom::default(),
             cold_reads: Arc::new(Semaphore::new(cold::READS_MAX)),
+            awaited: RefCell::default(),
             copies: Semaphore::new(ranges::COPIES_MAX),
             file_system: Cell::default(),
             outdated: Cell::default(),
@@ -364,7 +368,8 @@ impl Driver {
             return false;
         }
         let began = std::time::Instant::now();
-        let mut access = Access { ratios: self.ratios.get(), ..Access::new(&self.store) };
+        let mut access =
+            Access { ratios: self.ratios.get(), awaited: Some(&self.awaited), ..Access::new(&self.store) };
         let outputs = {
             let mut groups = self.groups.borrow_mut();
             let Some(replica) = groups.get_mut(&pg) else { return false };
@@ -397,6 +402,11 @@ impl Driver {
             self.unsettled.borrow_mut().note(pg, ticket);
             self.syncs.borrow_mut().submitted(access.bytes);
         }
+        if !outputs.is_empty() {
+            let written = self.store.progress().borrow().written;
+            self.watermark.borrow_mut().raise(written);
+        }
+        self.resume_when_warm(pg, access.cold);
         for output in outputs {
             if self.ending.borrow().is_none() {
                 self.carry_out(pg, output);

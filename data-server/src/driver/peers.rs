@@ -302,7 +302,7 @@ pub async fn receive(driver: Rc<Driver>, from: DataServerId, mut frames: FrameRe
     loop {
         match frames.recv::<PeerFrame>().await {
             Ok(Some((PeerFrame { pg, message }, payload))) => {
-                driver.warm_up(pg, crate::pg::Footprint::of_message(&message)).await;
+                driver.warm_up_for(pg, &message).await;
                 driver.message(from, pg, message, payload);
             }
             Ok(None) => return,

@@ -1,9 +1,11 @@
 //! What a group will read from its store for a request or a message, so that the driver can wait for the disk first. Pure.
 
 use super::versions::{Manifest, Versioning, manifest_of, saved_object, units_around};
+use super::{Replica, Role};
 use crate::store::BLOCK_BYTES;
 use protocol::data::DataRequest;
 use protocol::replication::{GroupObject, LogOp, PeerMessage, StreamBody};
+use protocol::{InodeId, Truncation};
 use std::ops::Range;
 
 /// Bytes of an object. Without any, only its entry in the index is read.
@@ -19,11 +21,31 @@ pub(crate) struct Footprint {
     snapshot: Option<u64>,
     /// They are first saved under this stamp, in a chunk of this size.
     stamp: Option<(u64, u32)>,
+    /// The sizes to which chunks may be cut first.
+    cuts: Vec<(GroupObject, u32)>,
 }
 
 impl Footprint {
     fn new(object: GroupObject, offset: u32, length: u32, are_read: bool) -> Self {
-        Self { object, bytes: offset..offset.saturating_add(length), are_read, snapshot: None, stamp: None }
+        Self {
+            object,
+            bytes: offset..offset.saturating_add(length),
+            are_read,
+            snapshot: None,
+            stamp: None,
+            cuts: Vec::new(),
+        }
+    }
+
+    fn of_trim(inode: InodeId, chunk_size: u32, truncations: &[Truncation]) -> Self {
+        let chunk_size = u64::from(chunk_size.max(1));
+        let cut = |Truncation { size, .. }: &Truncation| {
+            (GroupObject { inode, chunk: (size / chunk_size) as u32 }, (size % chunk_size) as u32)
+        };
+        Self {
+            cuts: truncations.iter().map(cut).collect(),
+            ..Self::new(GroupObject { inode, chunk: 0 }, 0, 0, true)
+        }
     }
 
     /// A write has `written` bytes, which a mask merges with the old ones.
@@ -40,8 +62,8 @@ impl Footprint {
             DataRequest::Read { context, offset, length, .. } => (context, *offset, *length, true),
             DataRequest::Write { context, offset, .. } => (context, *offset, written, is_masked),
             DataRequest::Zero { context, offset, length, .. } => (context, *offset, *length, false),
-            DataRequest::TrimInode { inode, .. } => {
-                return Some(Self::new(GroupObject { inode: *inode, chunk: 0 }, 0, 0, true));
+            DataRequest::TrimInode { inode, chunk_size, truncations, .. } => {
+                return Some(Self::of_trim(*inode, *chunk_size, truncations));
             }
             _ => return None,
         };
@@ -55,33 +77,32 @@ impl Footprint {
             _ => (None, None),
         };
         let stamp = stamp.map(|stamp| (stamp, context.chunk_size));
-        Some(Self { snapshot, stamp, ..Self::new(object, offset, length, are_read) })
+        let mut cuts = Self::of_trim(object.inode, context.chunk_size, &context.truncations).cuts;
+        cuts.retain(|(cut, _)| *cut == object && (is_masked || !are_read));
+        Some(Self { snapshot, stamp, cuts, ..Self::new(object, offset, length, are_read) })
     }
 
-    pub(crate) fn of_message(message: &PeerMessage) -> Option<Self> {
-        let PeerMessage::Stream { body, .. } = message else { return None };
-        Some(match body {
-            StreamBody::Append { entry, apply: true, .. } => match entry.op {
-                LogOp::Write { object, offset, length, .. } | LogOp::Zero { object, offset, length, .. } => {
-                    Self::new(object, offset, length, false)
-                }
-                LogOp::Trim { inode, .. } => Self::new(GroupObject { inode, chunk: 0 }, 0, 0, true),
-                LogOp::Split { .. } => return None,
-            },
-            StreamBody::ReadBlocks { object, offset, length, .. } => {
-                Self::new(*object, *offset, *length, true)
+    fn of_operation(op: &LogOp) -> Option<Self> {
+        match *op {
+            LogOp::Write { object, offset, length, cut, .. }
+            | LogOp::Zero { object, offset, length, cut, .. } => Some(Self {
+                cuts: Vec::from_iter(cut.map(|size| (object, size))),
+                ..Self::new(object, offset, length, false)
+            }),
+            LogOp::Trim { inode, chunk_size, ref truncations, .. } => {
+                Some(Self::of_trim(inode, chunk_size, truncations))
             }
-            StreamBody::Push(push) => Self::new(push.object, 0, 0, true),
-            _ => return None,
-        })
+            LogOp::Split { .. } => None,
+        }
     }
 
     /// The parts of the live object. A change reads the blocks that it covers in part.
     pub(crate) fn live(&self) -> impl Iterator<Item = Part> {
         let read = if self.are_read && self.snapshot.is_none() { self.bytes.clone() } else { 0..0 };
-        let edges = [self.bytes.start, self.bytes.end].into_iter();
-        let edges = edges.filter(|edge| !self.are_read && !edge.is_multiple_of(BLOCK_BYTES as u32));
-        std::iter::once(read).chain(edges.map(|edge| edge - 1..edge)).map(|bytes| (self.object, bytes))
+        let edges = [self.bytes.start, self.bytes.end].into_iter().filter(|_| !self.are_read);
+        let edges = edges.map(|edge| (self.object, edge)).chain(self.cuts.iter().copied());
+        let edges = edges.filter(|(_, edge)| !edge.is_multiple_of(BLOCK_BYTES as u32));
+        std::iter::once((self.object, read)).chain(edges.map(|(object, edge)| (object, edge - 1..edge)))
     }
 
     /// The object that lists the chunk's versions, if they matter.
@@ -107,12 +128,61 @@ impl Footprint {
     }
 }
 
+impl Replica {
+    pub(crate) fn footprints(&self, message: &PeerMessage) -> Vec<Footprint> {
+        let read = |(object, bytes): Part| Footprint::new(object, bytes.start, bytes.len() as u32, true);
+        match (message, &self.role) {
+            (
+                PeerMessage::Tail { entries, .. }
+                | PeerMessage::Stream { body: StreamBody::Tail { entries, .. }, .. },
+                _,
+            ) => entries.iter().filter_map(|(entry, _)| Footprint::of_operation(&entry.op)).collect(),
+            // A member that lacks more is filled instead.
+            (PeerMessage::Status { head, fill: None, .. }, Role::Primary(_)) => {
+                match self.tail_footprints(head.sequence) {
+                    (tail, true) => tail,
+                    (_, false) => Vec::new(),
+                }
+            }
+            (PeerMessage::Blocks { id, .. }, Role::Primary(primary)) => {
+                Vec::from_iter(primary.repaired_part(*id).map(read))
+            }
+            (PeerMessage::Stream { body, .. }, _) => match body {
+                StreamBody::Append { entry, apply: true, .. } => {
+                    Vec::from_iter(Footprint::of_operation(&entry.op))
+                }
+                StreamBody::FetchTail { after } => self.tail_footprints(after.sequence).0,
+                StreamBody::ReadBlocks { object, offset, length, .. } => {
+                    vec![Footprint::new(*object, *offset, *length, true)]
+                }
+                StreamBody::Push(push) => vec![read((push.object, 0..0))],
+                _ => Vec::new(),
+            },
+            _ => Vec::new(),
+        }
+    }
+
+    /// The writes of the log after a sequence that fit into a window, and whether they are all.
+    fn tail_footprints(&self, after: u64) -> (Vec<Footprint>, bool) {
+        let (mut tail, mut bytes, settings) = (Vec::new(), 0, &self.group.settings);
+        for entry in self.group.copy.log.after(after) {
+            let LogOp::Write { object, offset, length, .. } = entry.op else { continue };
+            bytes += length as usize;
+            if bytes > settings.window_bytes || tail.len() == settings.window_ops {
+                return (tail, false);
+            }
+            tail.push(Footprint::new(object, offset, length, true));
+        }
+        (tail, true)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::pg::versions::Record;
 
-    const CHUNK: GroupObject = GroupObject { inode: protocol::InodeId(7), chunk: 1 };
+    const CHUNK: GroupObject = GroupObject { inode: InodeId(7), chunk: 1 };
 
     #[test]
     fn a_write_reads_only_the_blocks_that_it_covers_in_part() {
@@ -120,6 +190,13 @@ mod tests {
             Vec::from_iter(Footprint::new(CHUNK, offset, length, false).live().flat_map(|part| part.1))
         };
         assert_eq!([read(4096, 8192), read(4096, 10), read(1, 8192)], [vec![], vec![4105], vec![0, 8192]]);
+    }
+
+    #[test]
+    fn a_truncation_reads_the_block_that_it_cuts() {
+        let truncations = [4096, 65_546].map(|size| Truncation { seq: size, size });
+        let trim = Footprint::of_trim(CHUNK.inode, 65_536, &truncations);
+        assert_eq!(Vec::from_iter(trim.live().filter(|part| !part.1.is_empty())), [(CHUNK, 9..10)]);
     }
 
     #[test]

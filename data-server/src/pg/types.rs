@@ -140,6 +140,10 @@ pub trait PgStore {
     fn submit(&mut self, transaction: Transaction) -> Result<Submitted, StoreError>;
     /// Reads up to `len` bytes; `None` if there is no such object.
     fn read(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Piece>, StoreError>;
+    /// Whether to [`read`](Self::read) these bytes now. Otherwise the disk fetches them, and a tick follows.
+    fn is_warm(&mut self, _key: ObjectKey, _bytes: Range<u32>) -> bool {
+        true
+    }
     /// Where bytes are that [`read`](Self::read) would bring, if others can read them there; `None` if not.
     fn place(&mut self, key: ObjectKey, offset: u64, len: usize) -> Result<Option<Placed>, StoreError>;
     /// What is known about an object.

@@ -48,6 +48,7 @@ mod superblock;
 mod tests;
 mod types;
 
+pub(crate) use cold::ColdBlocks;
 pub use config::StoreConfig;
 pub use disk::{Disk, DiskFile, OsDisk};
 pub use handle::{Store, Threads};

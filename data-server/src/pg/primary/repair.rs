@@ -156,6 +156,10 @@ impl Primary {
         repair.asked = asked;
     }
 
+    pub(in crate::pg) fn repaired_part(&self, id: u64) -> Option<crate::pg::Part> {
+        self.repairs.get(&id).map(|repair| (repair.object, repair.offset..repair.offset + repair.length))
+    }
+
     /// Has the members asked again, because their older bytes may be of use now.
     pub(super) fn reopen_repairs(&mut self, object: GroupObject) {
         for repair in self.repairs.values_mut().filter(|repair| repair.object == object) {

@@ -56,6 +56,8 @@ pub(super) struct SimStore {
     pub(super) corrupt_reads: u64,
     pub(super) older_blocks: BTreeMap<(ObjectKey, u32), Bytes>,
     pub(super) busy: bool,
+    /// The objects that a replica has waited for.
+    warm: BTreeSet<ObjectKey>,
     /// When it is full, ordinary writes are refused.
     pub(super) room: Room,
     /// The disk fails for good with this transaction.
@@ -320,6 +322,10 @@ thread_local! {
 }
 
 impl PgStore for SimStore {
+    fn is_warm(&mut self, key: ObjectKey, _: Range<u32>) -> bool {
+        !self.warm.insert(key)
+    }
+
     fn checksum(&mut self, key: ObjectKey, block: u32) -> Result<Option<u32>, StoreError> {
         let object = self.now.objects.get(&key);
         let Some(bytes) = object.and_then(|object| object.data.chunks(BLOCK_BYTES).nth(block as usize))

@@ -59,6 +59,13 @@ pub(super) enum Space {
     Reserve,
 }
 
+/// For requests that walk many chunks: they wait until the manifest and these bytes of the next one are in memory.
+fn check_warm(g: &Group, cx: &mut Context<'_>, chunk: GroupObject, bytes: Range<u32>) -> Judged<()> {
+    let has_manifest = cx.store.is_warm(g.copy.key(manifest_of(chunk)), 0..MANIFEST_BYTES_MAX as u32);
+    let has_bytes = bytes.is_empty() || cx.store.is_warm(g.copy.key(chunk), bytes);
+    if has_manifest && has_bytes { Ok(()) } else { Err(Verdict::Wait) }
+}
+
 impl Primary {
     /// Some bytes of an object; fewer where it ends. They may not be read while a scrub replaces it.
     fn read_part(

@@ -56,6 +56,7 @@ impl Primary {
         chunk: GroupObject,
         pruning: &Pruning,
     ) -> Judged<()> {
+        super::check_warm(g, cx, chunk, 0..0)?;
         let mut stored = self.load_manifest(g, cx, chunk)?;
         let kept = stored.manifest.pruned(pruning);
         if kept == stored.manifest {

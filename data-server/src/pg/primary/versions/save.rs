@@ -105,6 +105,7 @@ impl Primary {
             for (chunk, info) in objects {
                 let cut = truncation::cut(truncations, info.truncate_seq, chunk.chunk, chunk_size);
                 if let Some(size) = cut.filter(|size| u64::from(*size) < info.size) {
+                    super::check_warm(g, cx, chunk, units_around(size..info.size as u32, chunk_size))?;
                     self.refuse_older(g, cx, inode, truncations)?;
                     self.save(
                         g,

@@ -52,6 +52,7 @@ impl Primary {
                 found.stored.until = start;
                 break;
             }
+            super::check_warm(g, cx, chunk, 0..0)?;
             let manifest = self.load_manifest(g, cx, chunk)?.manifest;
             let spans = match question {
                 Question::Data => self.data_at(g, cx, (chunk, &manifest), survey)?,
