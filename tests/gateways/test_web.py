@@ -3,6 +3,7 @@
 import fcntl
 import os
 import socket
+import subprocess
 import time
 
 import pytest
@@ -82,7 +83,8 @@ def test_strangers_read_only_what_policy_and_modes_allow(s3, gateway, bucket, b)
     assert fetch(f"{url}/made/b")[0] == 403
     s3.put_object(Bucket=bucket, Key="p/secret")
     assert fetch(f"{url}/p/secret")[0] == 403
-    for name in ("p/secret", "made/c"):
+    subprocess.run(["setfacl", "-dm", "o::-", directory / "p"], check=True)
+    for name in ("p/secret", "made/c", "p/cat.png", "p/new", "p/deep/new"):
         assert code_of(s3.put_object, Bucket=bucket, Key=name, ACL="public-read") == "NotImplemented"
     renamed = directory.rename(f"{directory}-renamed")
     assert fetch(f"{url}-renamed/p/cat.png")[0] == 403

@@ -2,6 +2,7 @@
 
 use super::{Fault, Tree};
 use crate::state::layers::StoreError;
+use crate::state::protection::default_acl;
 use crate::state::record::Inode;
 use protocol::InodeId;
 use protocol::object::key::Path;
@@ -56,6 +57,11 @@ pub(crate) fn check_modes(tree: Tree<'_>, context: &Context, read: &Read) -> Res
     if let Ok(path) = Path::parse(key) {
         let found = tree.find(bucket, &path)?;
         found.directories.iter().try_for_each(|directory| grants(*directory, SEARCH))?;
+        if matches!(read, Read::Target(..)) {
+            let makes_directory = path.is_marker || found.directories.len() <= path.parents.len();
+            let needed = if makes_directory { READ | SEARCH } else { READ };
+            require(default_acl(tree.0, found.deepest())?.is_none_or(|acl| acl.mode() & needed == needed))?;
+        }
         match &found.last {
             Some((_, inode)) if tree.object(inode)?.is_some() => return require(is_readable(inode)),
             _ => deepest = found.deepest(),
