@@ -57,7 +57,8 @@ impl Image {
     pub(crate) async fn claim_late(&self) {
         let (Some(writer), tenure) = (&self.writer, self.tenure()) else { return };
         if !self.is_claimed.load(Relaxed) && !tenure.is_lost().await {
-            self.is_claimed.fetch_or(writer.step(&tenure.file, Step::Take).await == Ok(true), Relaxed);
+            let is_taken = writer.step(&tenure.file, Step::Take).await == Ok(true);
+            self.is_claimed.fetch_or(is_taken && writer.reach(&tenure.file).await == Ok(true), Relaxed);
         }
     }
 

@@ -21,6 +21,7 @@ pub mod wire;
 use exports::Exports;
 use fs_client::client::{Client, Error, OpenOptions};
 use futures_util::future::BoxFuture;
+use protocol::claim::Step;
 use stats::Stats;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -57,6 +58,8 @@ pub struct Options {
     pub read_only: bool,
     /// A name of at most 128 bytes that no other server has. With it, a server that starts again is still fenced.
     pub name: Option<String>,
+    /// Only DISC says that a client has left. Otherwise closing a connection without a change in progress does too.
+    pub requires_disconnect: bool,
 }
 
 /// Where clients connect.
@@ -103,8 +106,7 @@ struct Shared {
     /// would take too much of that thread.
     runtime: Handle,
     tls: Option<TlsAcceptor>,
-    /// Only DISC says that a client has left. Otherwise closing the connection does too.
-    is_named: bool,
+    requires_disconnect: bool,
     bytes: Arc<Semaphore>,
     stats: Stats,
     is_stopping: watch::Sender<bool>,
@@ -119,14 +121,13 @@ impl Server {
     /// # Errors
     /// It is neither, or the client's user may not read it.
     pub async fn new(client: &Client, path: impl Into<PathBuf>, options: Options) -> Result<Self, Error> {
-        let is_named = options.name.is_some();
         let lasting = options.name.map(|name| format!("{name}{}", protocol::claim::PROCESS_SEPARATOR));
         let name = format!("{}{:016x}", lasting.unwrap_or_default(), RandomState::new().hash_one(()));
         Ok(Self(Arc::new(Shared {
             exports: Exports::new(client, path.into(), options.read_only, name).await?,
             runtime: if options.tls.is_some() { Handle::current() } else { client.runtime().await? },
             tls: options.tls,
-            is_named,
+            requires_disconnect: options.requires_disconnect,
             bytes: Arc::new(Semaphore::new(BYTES_MAX)),
             stats: Stats::default(),
             is_stopping: watch::Sender::new(false),
@@ -201,7 +202,9 @@ impl Server {
 /// # Errors
 /// It is no regular file that the client's user may write, or the cluster's upgrade is not finished.
 pub async fn unfence(client: &Client, image: &Path) -> Result<(), Error> {
-    client.open(image, OpenOptions::new().write(true)).await?.claim(protocol::claim::Step::Unfence).await
+    let file = client.open(image, OpenOptions::new().write(true)).await?;
+    file.claim(Step::Vacate(image.as_os_str().as_encoded_bytes().to_vec())).await?;
+    file.claim(Step::Unfence).await
 }
 
 async fn converse(shared: &Arc<Shared>, socket: Box<dyn Socket>) -> io::Result<()> {

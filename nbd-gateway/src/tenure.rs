@@ -56,15 +56,21 @@ impl Tenure {
 
 impl Writer {
     /// `false` if the cluster cannot record claims: before `upgrade finish`, or while its metadata disks are full.
-    pub(crate) async fn step(&self, file: &File, step: fn(String) -> Step) -> Result<bool, Error> {
+    pub(crate) async fn step(&self, file: &File, step: impl FnOnce(String) -> Step) -> Result<bool, Error> {
         match file.claim(step(self.server.clone())).await {
             Err(error) if [libc::EOPNOTSUPP, libc::ENOSPC].contains(&error.errno()) => Ok(false),
             result => result.map(|()| true),
         }
     }
 
+    /// Compares the file with the last one that this server has claimed at its path, and records it if it is claimed.
+    pub(crate) async fn reach(&self, file: &File) -> Result<bool, Error> {
+        self.step(file, |server| Step::Reach(server, self.path.as_os_str().as_encoded_bytes().to_vec())).await
+    }
+
     /// Waits for the lock.
     pub(crate) async fn begin(&self, file: File) -> Result<(Tenure, Claim), Error> {
+        self.reach(&file).await?;
         self.step(&file, Step::Announce).await?;
         let lock = Some(file.lock(whole_file()).await?);
         let claim = match self.step(&file, Step::Continue).await {
@@ -72,6 +78,7 @@ impl Writer {
             _ if self.step(&file, Step::Take).await? => Claim::New,
             _ => Claim::Unrecorded,
         };
+        self.reach(&file).await?;
         Ok((Tenure { file, lock }, claim))
     }
 

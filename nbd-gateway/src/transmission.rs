@@ -44,9 +44,9 @@ pub(crate) async fn transmit(
     // Requests that have arrived are finished and answered, however the connection ends.
     let receiving = async {
         tokio::select! {
+            biased;
             received = receive(shared, (&image, terms), reader, replies) => {
-                let error = received.inspect_err(|error| tracing::debug!("no further request is read: {error}")).err();
-                has_left = error.is_none_or(|error| !shared.is_named && error.kind() == io::ErrorKind::UnexpectedEof);
+                has_left = received.inspect_err(|error| tracing::debug!("no further request is read: {error}")).is_ok();
             }
             _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
@@ -68,10 +68,15 @@ pub(crate) async fn transmit(
     result.and(timeout(STALL_MAX, writer.shutdown()).await?)
 }
 
+fn is_change(command: Command) -> bool {
+    matches!(command, Command::Write | Command::Zero | Command::Fill)
+}
+
 async fn take(budget: &Arc<Semaphore>, bytes: u32) -> io::Result<OwnedSemaphorePermit> {
     budget.clone().acquire_many_owned(bytes.max(REQUEST_BYTES_MIN)).await.map_err(io::Error::other)
 }
 
+/// Succeeds if the client has left for good.
 async fn receive(
     shared: &Arc<Shared>,
     (image, terms): (&Arc<Image>, Terms),
@@ -80,9 +85,14 @@ async fn receive(
 ) -> io::Result<()> {
     let (mut reader, own_bytes) =
         (BufReader::with_capacity(BUFFER_BYTES, reader), Arc::new(Semaphore::new(BYTES_MAX)));
+    // Each unanswered change has a clone. A client that gives up on one sends it again when it reconnects.
+    let changes = Arc::new(());
     loop {
         let mut header = [0; HEADER_BYTES];
-        reader.read_exact(&mut header).await?;
+        if let Err(error) = reader.read_exact(&mut header).await {
+            let is_closed = error.kind() == io::ErrorKind::UnexpectedEof && Arc::strong_count(&changes) == 1;
+            return if is_closed && !shared.requires_disconnect { Ok(()) } else { Err(error) };
+        }
         let request = terms.decode(&header)?;
         let moved = match request.command {
             Ok(Command::Disconnect) => return Ok(()),
@@ -100,10 +110,11 @@ async fn receive(
             }
             (Bytes::new(), take(&shared.bytes, moved).await?)
         };
-        let budget = [own, common];
+        let (budget, change) = ([own, common], request.command.is_ok_and(is_change).then(|| changes.clone()));
         let (shared, image, replies) = (shared.clone(), image.clone(), replies.clone());
         tokio::spawn(async move {
             let parts = answer(&shared, (&image, terms), &request, payload).await;
+            drop(change);
             // The connection may have ended.
             let _ = replies.send(Reply { parts, _budget: budget });
         });
@@ -178,7 +189,7 @@ async fn persist(
     request: &Request,
     payload: &Bytes,
 ) -> Option<Result<Vec<Bytes>, Errno>> {
-    let is_change = matches!(command, Command::Write | Command::Zero | Command::Fill);
+    let is_change = is_change(command);
     let _changing = if is_change { Some(image.changes.read().await) } else { None };
     if is_change {
         image.awaits_guest.store(false, Relaxed);

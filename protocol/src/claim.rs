@@ -27,6 +27,10 @@ pub enum Step {
     Inherit(String),
     /// No server is fenced any more.
     Unfence,
+    /// It reaches the file by this path. If its guests never left another file there, this is [`Step::Inherit`].
+    Reach(String, Vec<u8>),
+    /// No server has guests of another file at this path any more.
+    Vacate(Vec<u8>),
 }
 
 impl Step {

@@ -29,7 +29,7 @@ def write_blindly(guest, data):
 
 
 def test_a_guest_moves_fifty_times(start, image):
-    servers, rng = [start("nbd", image, "--name", name) for name in "ab"], random.Random(1)
+    servers, rng = [start("nbd", image, "--name", "a"), start("nbd", image)], random.Random(1)
     guest, model = connect(servers[0].url), bytearray(MIB)
     for move in range(1, 51):
         old, new = servers
@@ -104,7 +104,7 @@ def test_zeros_keep_their_space_and_a_shrunk_image_its_size(start, image):
     assert image.stat().st_size == MIB
 
 
-@pytest.mark.parametrize("event", ["moved", "namesake", "replaced", "recreated", "restored"])
+@pytest.mark.parametrize("event", ["moved", "namesake", "replaced", "recreated", "swapped", "restored"])
 def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
     zabfs("snapshot", "create", image.parent, event)
     server = start("nbd", image, "--name", event)
@@ -122,6 +122,12 @@ def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
         image.unlink()
         image.write_bytes(b"new")
         server.start()
+    elif event == "swapped":
+        server.kill()
+        image.parent.rename(f"{image.parent}-old")
+        image.parent.mkdir()
+        image.write_bytes(b"new")
+        server.start()
     elif event == "replaced":
         image.with_name("new").write_bytes(b"new")
         image.with_name("new").rename(image)
@@ -129,6 +135,19 @@ def test_a_guest_that_was_cut_off_counts_as_still_there(start, image, event):
         server.stop()
         zabfs("snapshot", "restore", image.parent, event)
         server.start()
+    with pytest.raises(nbd.Error):
+        connect(server.url)
+    assert "is fenced" in server.log.read_text()
+
+
+def test_a_guest_that_gave_up_on_a_write_counts_as_still_there(start, image):
+    server = start("nbd", image)
+    guest = connect(server.url)
+    stall(server, evicts=False)
+    write_blindly(guest, b"repeated")
+    del guest
+    server.process.send_signal(signal.SIGCONT)
+    connect(start("nbd", image).url).shutdown()
     with pytest.raises(nbd.Error):
         connect(server.url)
     assert "is fenced" in server.log.read_text()

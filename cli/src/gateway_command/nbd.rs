@@ -8,6 +8,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use nbd_gateway::{Listener, Options, Server};
 use protocol::claim::SERVER_BYTES_MAX;
+use protocol::crc32c::crc32c;
 use protocol::text::escape_path;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -33,7 +34,7 @@ pub(crate) struct NbdCommand {
     /// Require client certificates from these authorities (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_ca: Option<PathBuf>,
-    /// A name that no other server has; with it, fences outlast a restart [default with --service: HOST/NAME]
+    /// A name that no other server has, by which it is fenced; with it, only a proper disconnect ends a guest [default: from the host and address]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Let the servers that are fenced from the image PATH take writers again, and return; end their old guests first
@@ -53,7 +54,8 @@ impl NbdCommand {
             "--name has 1 to {SERVER_BYTES_MAX} bytes"
         );
         let mut options = Options::default();
-        options.name = self.name.clone();
+        options.name = self.name.clone().or_else(|| self.default_name());
+        options.requires_disconnect = self.name.is_some();
         (options.tls, options.read_only) =
             (self.flags.tls(self.listen, self.tls_ca.clone())?, self.read_only);
         ensure!(
@@ -68,7 +70,7 @@ impl NbdCommand {
             line.local("--socket", self.socket.as_ref())?;
             line.local("--tls-ca", self.tls_ca.as_ref())?;
             let host = crate::machine::host_name();
-            line.value("--name", Some(options.name.unwrap_or_else(|| format!("{host}/{name}"))));
+            line.value("--name", Some(self.name.clone().unwrap_or_else(|| format!("{host}/{name}"))));
             line.flag("--read-only", self.read_only);
             return self.flags.install("nbd", name, line);
         }
@@ -78,17 +80,22 @@ impl NbdCommand {
                 (Server::new(client, &path, options).await?, Termination::catch());
             let (listener, place) = self.bind()?;
             tracing::info!("{} is served on {place}", escape_path(&path));
-            if self.name.is_none() && !self.read_only {
-                tracing::warn!(
-                    "a restart lifts this server's fences; give it a --name if guests can fail over"
-                );
-            }
             systemd::notify_ready();
             server.serve(listener, termination.received()).await;
             self.socket.as_deref().inspect(|socket| remove_if_stale(socket));
             Ok(())
         })?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// An old guest reconnects to the same address. It cannot find a port that the kernel picks anew.
+    fn default_name(&self) -> Option<String> {
+        let address = match &self.socket {
+            Some(socket) => std::path::absolute(socket).ok()?.into_os_string(),
+            None if self.listen.port() == 0 => return None,
+            None => self.listen.to_string().into(),
+        };
+        Some(format!("{}@{:08x}", crate::machine::host_name(), crc32c(address.as_encoded_bytes())))
     }
 
     fn lift_fences(&self) -> anyhow::Result<ExitCode> {

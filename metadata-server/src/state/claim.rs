@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 const FENCED_MAX: usize = 256;
 const SUPERSEDED_MAX: usize = 16;
 const PROCESS_BYTES_MAX: usize = 17;
-/// Claimed names that a directory remembers.
-const PLACES_MAX: usize = 2048;
+/// Claimed paths that the cluster remembers.
+const PLACES_MAX: usize = 8192;
 
 /// What all processes of a server have in common.
 fn name_of(server: &str) -> &str {
@@ -104,38 +104,48 @@ impl Claim {
     }
 }
 
-/// The same attribute of a directory: the file that each named server has claimed under each name. It tells a server that an
-/// image was replaced while it was down. Both names are kept as checksums, as a mistake only causes a fence.
+/// The same attribute of the root: the file that each named server has claimed at each path. It tells a server that an image
+/// was replaced while it was down. Name and path are kept as checksums, as a mistake only causes a fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Places(Vec<((u32, u32), InodeId)>);
 
 impl Places {
-    /// Takes a step on the `claim` of a file that has this name in the directory.
+    /// Takes a step on the `claim` of a file.
     pub(crate) fn apply(
         &mut self,
-        (name, file): (&[u8], InodeId),
+        file: InodeId,
         claim: &mut Claim,
         session: SessionId,
         step: Step,
     ) -> Result<(), Errno> {
-        let key = |server: &str| (crc32c(name_of(server).as_bytes()), crc32c(name));
-        match &step {
-            Step::Announce(server)
-                if !claim.is_held_by(server)
-                    && self.0.iter().any(|(own, old)| *own == key(server) && *old != file) =>
-            {
-                return Err(Errno::EBUSY);
-            }
-            Step::Release(server) => self.0.retain(|((own, _), old)| (*own, *old) != (key(server).0, file)),
-            Step::Unfence => self.0.retain(|((_, own), old)| *own != crc32c(name) && *old != file),
-            _ => {}
+        let sum = |server: &str| crc32c(name_of(server).as_bytes());
+        if let Step::Vacate(path) = step {
+            self.0.retain(|((_, own), old)| *own != crc32c(&path) || *old == file);
+            return Ok(());
         }
-        claim.apply(session, step)?;
-        if let Some((server, _)) = &claim.holder
-            && server.contains(PROCESS_SEPARATOR)
-            && !self.0.contains(&(key(server), file))
-        {
-            self.0.push((key(server), file));
+        let Step::Reach(server, path) = step else {
+            let is_left = matches!(step, Step::Release(_) | Step::Unfence);
+            claim.apply(session, step)?;
+            let has_guests = |own| {
+                claim
+                    .holder
+                    .iter()
+                    .map(|(server, _)| server)
+                    .chain(&claim.fenced)
+                    .any(|server| sum(server) == own)
+            };
+            self.0.retain(|((own, _), old)| !is_left || *old != file || has_guests(*own));
+            return Ok(());
+        };
+        let key = (sum(&server), crc32c(&path));
+        if self.0.contains(&(key, file)) || !server.contains(PROCESS_SEPARATOR) {
+            return Ok(());
+        }
+        if self.0.extract_if(.., |(own, _)| *own == key).count() > 0 {
+            claim.apply(session, Step::Inherit(server.clone()))?;
+        }
+        if claim.is_held_by(&server) || claim.is_fenced(&server) {
+            self.0.push((key, file));
             self.0.drain(..self.0.len().saturating_sub(PLACES_MAX));
         }
         Ok(())
@@ -174,14 +184,20 @@ mod tests {
 
     #[test]
     fn a_new_file_fences_only_a_server_whose_guest_never_left_the_old_one() {
-        let (mut places, mut claims) = (Places::default(), vec![Claim::default(); 3]);
+        let (mut places, mut claims) = (Places::default(), vec![Claim::default(); 4]);
         let mut step = |file: usize, step: fn(String) -> Step| {
-            places
-                .apply((b"image", InodeId(file as u64)), &mut claims[file], SessionId(1), step("a\0p".into()))
-                .is_ok()
+            let reach = || Step::Reach("a\0p".into(), b"image".into());
+            [reach(), step("a\0p".into()), reach()]
+                .into_iter()
+                .all(|step| places.apply(InodeId(file as u64), &mut claims[file], SessionId(1), step).is_ok())
         };
         assert!(step(0, Step::Take) && step(0, Step::Release) && step(1, Step::Announce));
         assert!(step(1, Step::Take) && !step(2, Step::Announce));
-        assert!(step(2, |_| Step::Unfence) && step(2, Step::Announce));
+        assert!(step(2, |_| Step::Unfence) && step(2, Step::Take));
+        assert_eq!(
+            places.apply(InodeId(3), &mut claims[3], SessionId(2), Step::Vacate(b"image".into())),
+            Ok(())
+        );
+        assert_eq!(places, Places::default());
     }
 }

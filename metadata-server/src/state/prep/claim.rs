@@ -33,17 +33,11 @@ pub(super) fn change(prep: &mut Prep<'_>, session: SessionId, id: InodeId, step:
     }
     let before: Claim = prep.file(id).and_then(|_| load(prep, id))?;
     let (mut claim, step) = (before.clone(), postcard::from_bytes(step).map_err(|_| Errno::EINVAL)?);
-    let prefix = key::prefix1(key::LINK, id.0);
-    let link = prep.draft.scan(&prefix, &key::prefix_end(&prefix), 1)?.pop();
-    if let Some((directory, name)) = link.and_then(|(row, _)| key::parse_link(&row)) {
-        let known: Places = load(prep, directory)?;
-        let mut places = known.clone();
-        places.apply((name.as_bytes(), id), &mut claim, session, step)?;
-        if places != known {
-            store(prep, directory, &places);
-        }
-    } else {
-        claim.apply(session, step)?;
+    let known: Places = load(prep, InodeId::ROOT)?;
+    let mut places = known.clone();
+    places.apply(id, &mut claim, session, step)?;
+    if places != known {
+        store(prep, InodeId::ROOT, &places);
     }
     if claim != before {
         store(prep, id, &claim);
