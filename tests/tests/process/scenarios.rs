@@ -10,6 +10,7 @@ use cluster_tests::harness::{MountCall, Server, Target, log_tails};
 use cluster_tests::programs;
 
 use crate::Row;
+use crate::plan::{Plan, Size};
 use crate::scene::{PATIENCE, Scene, TestCluster};
 
 pub(crate) const TESTS: &[Row] = &[
@@ -185,8 +186,10 @@ impl Stage {
         let script = programs::workspace().join("tests/scenarios").join(file).with_extension("py");
         let mut command = Command::new("python3");
         command.arg("-B").arg(script).arg(case).args([a, b]).args(arguments);
+        // Larger workloads end by the limit of their test.
+        let seconds = if Plan::from_environment()?.size == Size::Ci { 100 } else { 1200 };
         let output =
-            programs::run(&mut command, Duration::from_secs(100) * PATIENCE).context(case.to_owned())?;
+            programs::run(&mut command, Duration::from_secs(seconds) * PATIENCE).context(case.to_owned())?;
         output.success()
     }
 
