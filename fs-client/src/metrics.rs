@@ -87,7 +87,7 @@ impl ZabFs {
                 .counter("zabfs_mount_cache_hits_total", "Reads that the mount's cache answered.")
                 .add(&label, hits);
             metrics
-                .counter("zabfs_mount_cache_misses_total", "Reads that went to the leader.")
+                .counter("zabfs_mount_cache_misses_total", "Reads that went to a server.")
                 .add(&label, misses);
         }
         metrics

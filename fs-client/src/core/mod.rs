@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | [`cache`] | read leases, and what is cached under them here and in the kernel | `meta::caching` |
 //! | [`behind`] | write-behind leases, and the changes that are deferred under them | `meta::behind` |
+//! | [`blocks`] | bytes of chunked files, under any lease that keeps other writers away | `engine::contents::cached` |
 //! | [`detours`] | lookups that were refused, and will be repeated | `fs::kernel::names` |
 //! | [`padding`] | when the kernel may have a larger size without showing zeros | `fs::kernel::pages` |
 //! | [`prefetch`] | when to fetch a directory's other entries | `meta::fetching` |
@@ -14,6 +15,7 @@
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
 pub(crate) mod behind;
+pub(crate) mod blocks;
 pub(crate) mod cache;
 pub(crate) mod detours;
 pub(crate) mod padding;

@@ -112,6 +112,16 @@ impl WriteBuffers {
         self.rounds(inode).map(|round| round.end).fold(drained.max(pending), u64::max)
     }
 
+    /// Whether the file has a write in this range that is buffered or in a round.
+    pub(crate) fn overlaps(&self, inode: InodeId, range: &std::ops::Range<u64>) -> bool {
+        let is_in = |Round { runs, .. }: &Round| {
+            let before_end = &runs[..runs.partition_point(|(start, _)| *start < range.end)];
+            before_end.last().is_some_and(|(start, run)| start + run.len() as u64 > range.start)
+        };
+        self.pending(inode).is_some_and(|pending| pending.extents.overlaps(range))
+            || self.rounds(inode).any(is_in)
+    }
+
     /// Whether a write would begin a second run in the file's buffer.
     pub(crate) fn is_apart(&self, inode: InodeId, offset: u64, length: u64) -> bool {
         self.pending(inode).is_some_and(|pending| pending.extents.is_apart(offset, length))

@@ -20,6 +20,7 @@ mod ranges;
 mod reading;
 mod servers;
 mod snapshot;
+mod transfer;
 mod window;
 mod write_data;
 
@@ -28,6 +29,7 @@ pub use plan::{ChunkedFile, Piece, Shape};
 pub use reading::{ReadBytes, ReadCounts, Source, Stamp};
 pub(crate) use write_data::{CopySource, WriteData};
 
+use crate::core::blocks::Blocks;
 use crate::map_holder::MapHolder;
 use crate::meta::MetaClient;
 use crate::net::Network;
@@ -83,6 +85,9 @@ pub struct DataClient {
     policy: RefCell<ReadPolicy>,
     read_counts: Cell<ReadCounts>,
     ahead: RefCell<ReadAhead>,
+    blocks: RefCell<Blocks>,
+    /// How often all data servers together have started, as of a map.
+    starts: Cell<(MapEpoch, u64)>,
     near: NearReads,
     stamps: RefCell<snapshot::Stamps>,
     /// The newest map epoch that the metadata leader spoke of.
@@ -169,6 +174,8 @@ impl DataClient {
             policy: RefCell::default(),
             read_counts: Cell::default(),
             ahead: RefCell::default(),
+            blocks: RefCell::default(),
+            starts: Cell::default(),
             near: NearReads::default(),
             stamps: RefCell::default(),
             heard: Cell::default(),
@@ -326,6 +333,10 @@ impl DataClient {
         data: Payload,
         request: impl FnOnce(RequestId, ObjectContext) -> DataRequest,
     ) -> Result<i64, DataFailure> {
+        let (mut transfer, is_worth_caching) = self.begin_change(basis, piece);
+        let is_plain = data.channel == protocol::channel_kind::DATA && data.versioning.is_none();
+        let cached = (is_plain && is_worth_caching && data.bytes.len() == piece.length as usize)
+            .then(|| data.bytes.clone());
         let number = self.begin(basis.generation, piece.object).await?;
         let request = request(number.request, self.context(basis, piece.object));
         let target = attempt::Target::Object(piece.object);
@@ -341,7 +352,10 @@ impl DataClient {
             self.note_unsynced(piece.object, written);
         }
         match answer? {
-            (DataReply::Written { allocated, .. }, _) => Ok(allocated),
+            (DataReply::Written { allocated, .. }, _) => {
+                transfer.carried.extend(cached);
+                Ok(allocated)
+            }
             _ => Err(DataFailure::Rejected("a write was answered by something else".to_owned())),
         }
     }

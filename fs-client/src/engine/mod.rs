@@ -26,7 +26,7 @@ mod snapshots;
 pub(crate) mod testing;
 
 pub(crate) use approval::{Approval, rechecking};
-pub(crate) use contents::{Allocation, Contents, CopyRange, Position, Write};
+pub(crate) use contents::{Allocation, Caching, Contents, CopyRange, Position, Write};
 pub(crate) use files::{Files, Lost, OpenFile, OpenMode};
 pub(crate) use locks::{LockClass, Locks, RELEASE_TIMEOUT, Release};
 pub(crate) use namespace::{Listing, Namespace, NewInode, Rename};

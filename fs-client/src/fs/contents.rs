@@ -50,6 +50,7 @@ impl ZabFs {
         handle: u64,
         offset: u64,
         size: u32,
+        caching: engine::Caching,
     ) -> Result<Vec<Bytes>, Errno> {
         let (inode, contents) = (self.inode(node), &self.engine.contents);
         if let Some(pages) = self.pages.find(inode) {
@@ -57,7 +58,7 @@ impl ZabFs {
         }
         // The page cache may name any handle, or one that is closed by now.
         match self.handles.file(handle) {
-            Ok(file) => contents.read(&file.open, offset, size).await,
+            Ok(file) => contents.read(&file.open, offset, size, caching).await,
             Err(_) => contents.read_inode(inode, offset, size).await,
         }
     }

@@ -46,7 +46,7 @@ use crate::backoff::Backoff;
 use crate::core::padding::Sizing;
 use crate::core::removers;
 use crate::data::DataClient;
-use crate::engine::{Engine, EngineConfig};
+use crate::engine::{Caching, Engine, EngineConfig};
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
@@ -390,9 +390,13 @@ impl ZabFs {
                 let opening = Opening { request, flags, kill_suid_gid: false, caller: &interrupt };
                 Box::pin(self.tmpfile((mode, umask), opening)).await
             }
-            Operation::Read { handle, offset, size, lock_owner, .. } => {
+            Operation::Read { handle, offset, size, lock_owner, flags, .. } => {
+                let caching =
+                    if flags as i32 & libc::O_DIRECT == 0 { Caching::Fill } else { Caching::Bypass };
                 match lock_owner {
-                    Some(_) => Box::pin(self.read(node, handle, offset, size)).await.map(Reply::DataParts),
+                    Some(_) => {
+                        Box::pin(self.read(node, handle, offset, size, caching)).await.map(Reply::DataParts)
+                    }
                     // The kernel names one unless it reads for its page cache.
                     None => Box::pin(self.read_pages(request, handle, offset, size, &interrupt)).await,
                 }

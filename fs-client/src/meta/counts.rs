@@ -13,13 +13,15 @@ pub(crate) enum CacheKind {
     Listing,
     Layout,
     Open,
+    Blocks,
 }
 
 impl CacheKind {
-    pub(crate) const ALL: [Self; 5] = [Self::Attributes, Self::Name, Self::Listing, Self::Layout, Self::Open];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Attributes, Self::Name, Self::Listing, Self::Layout, Self::Open, Self::Blocks];
 
     pub(crate) fn name(self) -> &'static str {
-        ["attributes", "name", "listing", "layout", "open"][self as usize]
+        ["attributes", "name", "listing", "layout", "open", "blocks"][self as usize]
     }
 }
 
@@ -31,7 +33,7 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    pub(super) fn hit(&self, kind: CacheKind) {
+    pub(crate) fn hit(&self, kind: CacheKind) {
         self.hits[kind as usize].update(|count| count + 1);
     }
 
@@ -43,6 +45,10 @@ impl Counts {
             Fetch::Open { .. } => CacheKind::Open,
             _ => CacheKind::Attributes,
         };
+        self.miss_of(kind);
+    }
+
+    pub(crate) fn miss_of(&self, kind: CacheKind) {
         self.misses[kind as usize].update(|count| count + 1);
     }
 

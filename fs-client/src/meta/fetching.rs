@@ -3,6 +3,7 @@
 use super::{CacheKind, MetaClient, MetaFailure, Protection};
 use crate::backoff::Backoff;
 use crate::core::behind::Found;
+use crate::core::blocks::Cover;
 use crate::core::cache::Listed;
 use crate::core::prefetch::{Page, Wanted};
 use crate::os;
@@ -222,6 +223,16 @@ impl MetaClient {
     /// Equal numbers before and after something was read from a file mean that it is still current.
     pub(crate) fn tenure(&self, inode: InodeId) -> Option<u64> {
         self.cache.borrow().tenure(os::boottime(), inode)
+    }
+
+    /// The read and write-behind leases on a file. `None` if the session may have lost any lease unnoticed.
+    pub(crate) fn cover(&self, inode: InodeId) -> Option<Cover> {
+        let cache = self.cache.borrow();
+        (cache.has_leased() && os::boottime() < cache.horizon() && self.is_session_valid()).then(|| Cover {
+            read: cache.leased_since(inode),
+            write_behind: self.behind.get().tenure(inode),
+            ..Cover::default()
+        })
     }
 
     /// Takes a lease that tells when the pages which the kernel is about to fill become stale. That is needless once

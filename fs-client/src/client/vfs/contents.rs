@@ -38,8 +38,13 @@ impl<'a> Call<'a> {
             let (end, mut parts) = (offset.saturating_add(length).min(OFFSET_MAX), Vec::new());
             while offset < end {
                 let size = (end - offset).min(ATOMIC_BYTES_MAX as u64);
-                let read =
-                    self.vfs.engine.contents.read(file, offset, size as u32).await.map_err(replaced)?;
+                let read = self
+                    .vfs
+                    .engine
+                    .contents
+                    .read(file, offset, size as u32, crate::engine::Caching::Fill)
+                    .await
+                    .map_err(replaced)?;
                 let got: u64 = read.iter().map(|part| part.len() as u64).sum();
                 parts.extend(read.into_iter().filter(|part| !part.is_empty()));
                 offset = if got < size { end } else { offset + got };

@@ -32,6 +32,13 @@ impl Extents {
         self.runs.last_key_value().map_or(0, |(start, run)| start + run.len() as u64)
     }
 
+    pub(crate) fn overlaps(&self, range: &std::ops::Range<u64>) -> bool {
+        self.runs
+            .range(..range.end)
+            .next_back()
+            .is_some_and(|(start, run)| start + run.len() as u64 > range.start)
+    }
+
     /// Whether they begin at `start` and have no gap.
     pub(crate) fn is_all_from(&self, start: u64) -> bool {
         self.runs.first_key_value().is_some_and(|(first, _)| *first == start)

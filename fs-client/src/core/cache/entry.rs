@@ -59,6 +59,8 @@ pub(super) struct Body {
     pub(super) map_epoch: MapEpoch,
     /// Equal numbers mean that nobody, this session included, has changed the inode in between.
     pub(super) tenure: u64,
+    /// The low bits of the first tenure since another session may have changed it. Its user looks every second.
+    pub(super) since: u32,
     pub(super) view: Option<Box<FileView>>,
     /// Whether it is known to have no extended attributes.
     pub(super) lacks_xattrs: bool,

@@ -299,6 +299,7 @@ fn renewed(before: Option<Body>, item: &Item, stamp: Stamp, tenure: u64) -> Body
         parent,
         map_epoch,
         tenure,
+        since: tenure as u32,
         view: None,
         lacks_xattrs,
         xattrs: None,
@@ -310,6 +311,7 @@ fn renewed(before: Option<Body>, item: &Item, stamp: Stamp, tenure: u64) -> Body
     Body {
         view,
         tenure: before.tenure,
+        since: before.since,
         xattrs: before.xattrs.filter(|_| before.attr == attr),
         listing: before.listing,
         ..fresh

@@ -99,6 +99,11 @@ impl Cache {
         self.body(now, inode).filter(|_| !self.written.contains(&inode)).map(|body| body.tenure)
     }
 
+    /// Equal numbers, each taken before the horizon, mean that no other session has changed the inode in between.
+    pub(crate) fn leased_since(&self, inode: InodeId) -> Option<u64> {
+        self.entries.get(&inode)?.body.as_ref().map(|body| body.since.into())
+    }
+
     pub(crate) fn lacks_xattrs(&self, now: Duration, inode: InodeId) -> bool {
         self.body(now, inode).is_some_and(|body| body.lacks_xattrs)
     }

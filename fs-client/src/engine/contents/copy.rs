@@ -114,7 +114,9 @@ impl Contents {
                 continue;
             }
             let CopyRange { target, kill_privileges, may_buffer, .. } = copy.asked;
-            for data in self.read(source, data, (end - data).min(WRITE_BYTES) as u32).await? {
+            for data in
+                self.read(source, data, (end - data).min(WRITE_BYTES) as u32, super::Caching::Use).await?
+            {
                 let (position, length) = (Position::At(copy.destination(end).start), data.len() as u64);
                 self.write(copy.change, target, Write { position, data, kill_privileges, may_buffer })
                     .await?;

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `read` | reads that show one moment |
+//! | `cached`, `read` | reads from the block cache; reads that show one moment |
 //! | `write`, `write_plan` | writes into the znode or to chunks |
 //! | `commit`, `commits` | telling the leader of written chunks; overwrites that share one commit |
 //! | `stream` | buffered appends that go on while their size is committed |
@@ -10,6 +10,7 @@
 //! | `holes`, `copy` | where a file has data; copies by the data servers |
 
 mod allocate;
+mod cached;
 mod commit;
 mod commits;
 mod copy;
@@ -20,6 +21,7 @@ mod write;
 mod write_plan;
 
 pub(crate) use allocate::Allocation;
+pub(crate) use cached::Caching;
 pub(crate) use copy::CopyRange;
 
 pub(super) use holes::{GROWTH, first_in};

@@ -44,28 +44,13 @@ fn is_outdated(member: Option<MapEpoch>, confirmed: Option<&Confirmed>) -> bool 
 }
 
 impl Contents {
-    /// The bytes in this range, up to the end of the file. Reads in sequence start a read-ahead.
-    pub(crate) async fn read(
-        self: &Rc<Self>,
-        file: &OpenFile,
-        offset: u64,
-        size: u32,
-    ) -> Result<Vec<Bytes>, Errno> {
-        file.check_read()?;
-        if crate::engine::is_alias(file.inode()) {
-            return Box::pin(self.snapshots.read(file.inode(), offset, size)).await;
-        }
-        let run = file.note_read(offset, size);
-        if run > 0 {
-            self.read_ahead(&file.node, (offset.saturating_add(size.into()), size), run).await;
-        }
-        self.read_node(&file.node, offset, size).await
-    }
-
     /// A file was opened whose bytes nobody here has. If it is small, they travel while its reader gets ready.
     pub(crate) fn expect_read(&self, file: &OpenFile) {
         let Some(view) = file.node.view().filter(|view| view.layout == Layout::Chunks) else { return };
-        if file.node.writers.get() == 0 && self.is_leased(&file.node, &view) {
+        if file.node.writers.get() == 0
+            && self.is_leased(&file.node, &view)
+            && !self.data.blocks().has_blocks(file.inode())
+        {
             let chunked =
                 ChunkedFile { pool: view.pool, inode: view.attr.inode, chunk_size: view.chunk_size.max(1) };
             self.data.read_whole_ahead(&self.basis(&view), &chunked, view.attr.size);
@@ -106,7 +91,12 @@ impl Contents {
         Ok((view.attr, fetched.map(|fetched| fetched.parts.concat().into())))
     }
 
-    async fn read_node(self: &Rc<Self>, node: &Node, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
+    pub(super) async fn read_node(
+        self: &Rc<Self>,
+        node: &Node,
+        offset: u64,
+        size: u32,
+    ) -> Result<Vec<Bytes>, Errno> {
         let end = offset.saturating_add(size.into());
         let _reading = self.files.begin_read(node, offset..end).await;
         if let Some((file_size, bytes)) = self.meta.read_leased(node.inode, offset, size) {
@@ -242,7 +232,7 @@ impl Contents {
     }
 
     /// Whether a read lease says that nobody else changes the file now.
-    fn is_leased(&self, node: &Node, view: &FileView) -> bool {
+    pub(super) fn is_leased(&self, node: &Node, view: &FileView) -> bool {
         node.view().is_some_and(|now| now.data_revision == view.data_revision)
             && self.meta.is_view_leased(node.inode, view.data_revision)
     }
@@ -285,7 +275,7 @@ impl Contents {
     }
 
     /// Has the data servers send what somebody who reads in sequence will ask for next.
-    async fn read_ahead(&self, node: &Node, read: (u64, u32), run: u64) {
+    pub(super) async fn read_ahead(&self, node: &Node, read: (u64, u32), run: u64) {
         if let Some(view) = node.view().filter(|view| view.layout == Layout::Chunks) {
             let file = self.data.chunked(&view).await;
             self.data.read_ahead(&self.basis(&view), &file, read, run, view.attr.size, true);

@@ -289,6 +289,7 @@ impl Contents {
             if written.is_err() {
                 // What an extension left past the committed size is cut before the next one begins.
                 node.lease.change(|lease, _| lease.discard());
+                self.data.blocks().forget(node.inode);
                 drop(using);
                 node.lease.left().await;
                 node.forget_view();
@@ -428,6 +429,7 @@ impl Contents {
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         self.files.note_unsynced(view.attr.inode);
+        self.files.observe_blocks(view);
         let written = self.write_pieces(view, offset, parts, generation).await;
         // Again: an fsync that began meanwhile does not cover it.
         self.files.note_unsynced(view.attr.inode);

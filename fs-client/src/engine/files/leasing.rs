@@ -293,6 +293,7 @@ impl Files {
         let (lease, generation) = (&node.lease, self.meta.generation());
         let written_at = lease.written_at.get().filter(|_| change.written);
         let qualifier = lease.qualifier(written_at).filter(|_| change.written || change.appended.is_some());
+        self.review_blocks(node.inode);
         let is_acquisition = lease.core.borrow_mut().sent(os::boottime(), change);
         // Users of an acquisition are still waiting, and a return leaves their place in the queue alone.
         let mut own_ticket = None;

@@ -5,10 +5,12 @@
 //! | `open_file`, `node` | the state of one handle, and of one inode |
 //! | `leasing` | write leases, and the views that they keep current |
 //! | `buffering` | the tasks that drain the [write buffers](crate::core::write_buffers) |
+//! | `covering` | the leases and the memory of the block cache |
 //! | `sync`, `ledger` | making writes durable, and reporting those that were lost |
 //! | `recovery` | lost sessions, and stopping after deferred work was dropped |
 
 mod buffering;
+mod covering;
 mod leasing;
 mod ledger;
 mod node;
@@ -59,6 +61,8 @@ pub(crate) struct Files {
     buffers: RefCell<WriteBuffers>,
     /// The task that drains old buffers is running.
     is_timed: Cell<bool>,
+    /// So is the one that reviews cached blocks.
+    is_reviewing: Cell<bool>,
     ledger: RefCell<Ledger>,
     error_mode: Cell<ErrorMode>,
     rescues: Rescues,
@@ -83,6 +87,7 @@ impl Files {
             last_number: Cell::new(0),
             buffers: RefCell::default(),
             is_timed: Cell::new(false),
+            is_reviewing: Cell::new(false),
             ledger: RefCell::default(),
             error_mode: Cell::default(),
         }

@@ -42,6 +42,8 @@ impl InlineViews {
 /// One inode in use.
 pub(in crate::engine) struct Node {
     pub(in crate::engine) inode: InodeId,
+    /// No other node has had it.
+    pub(super) number: u64,
     this: Weak<Node>,
     inline_views: Rc<InlineViews>,
     /// Exclusive for whatever changes size or layout, shared for overwrites. Reads do not take it.
@@ -78,9 +80,10 @@ pub(in crate::engine) struct Node {
 }
 
 impl Node {
-    fn new(inode: InodeId, this: Weak<Node>, inline_views: Rc<InlineViews>) -> Self {
+    fn new(inode: InodeId, number: u64, this: Weak<Node>, inline_views: Rc<InlineViews>) -> Self {
         Self {
             inode,
+            number,
             this,
             inline_views,
             gate: RwLock::new(()),
@@ -172,13 +175,15 @@ impl Node {
 #[derive(Default)]
 pub(super) struct Nodes {
     table: InodeTable<Node>,
+    made: Cell<u64>,
     inline_views: Rc<InlineViews>,
 }
 
 impl Nodes {
     pub(super) fn get(&self, inode: InodeId) -> Rc<Node> {
         self.table.get_or(inode, || {
-            Rc::new_cyclic(|this| Node::new(inode, this.clone(), self.inline_views.clone()))
+            self.made.update(|made| made + 1);
+            Rc::new_cyclic(|this| Node::new(inode, self.made.get(), this.clone(), self.inline_views.clone()))
         })
     }
 

@@ -5,9 +5,6 @@ use protocol::{Errno, InodeId, mutant};
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Shorter reads of a file that this session may write gain nothing from read-ahead: confirming the bytes takes as long.
-const SEQUENCE_BYTES_MIN: u32 = 64 << 10;
-
 /// What the loss of a session, or of writes, did to an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lost {
@@ -97,13 +94,12 @@ impl OpenFile {
         if self.lost.get() == Lost::File { Err(Errno::ESTALE) } else { Ok(()) }
     }
 
-    /// Notes a read. Bytes that were read in sequence before it; 0 if more of them ahead are of no use.
+    /// Notes a read. Bytes that were read in sequence before it.
     pub(in crate::engine) fn note_read(&self, offset: u64, size: u32) -> u64 {
         let (from, to) = self.sequence.get();
         let from = if to == offset { from } else { offset };
         self.sequence.set((from, offset.saturating_add(size.into())));
-        let is_of_use = size >= SEQUENCE_BYTES_MIN || self.node.writers.get() == 0;
-        if is_of_use { offset - from } else { 0 }
+        offset - from
     }
 
     /// Writes that were not synced are lost, perhaps some of this file.

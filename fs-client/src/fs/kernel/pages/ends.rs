@@ -67,7 +67,9 @@ impl ZabFs {
         let mut parts = Vec::new();
         for _ in 0..CORRECTIONS_MAX {
             let cuts = node.grace.cuts.get();
-            parts = self.read(self.node_id(node.inode), handle, offset, size).await?;
+            parts = self
+                .read(self.node_id(node.inode), handle, offset, size, crate::engine::Caching::Use)
+                .await?;
             if node.grace.cuts.get() == cuts || !node.is_guarded() {
                 break;
             }
