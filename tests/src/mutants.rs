@@ -1,8 +1,10 @@
 //! The known bugs that `scripts/mutants` brings back, and which suite has to notice each.
 //!
 //! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources, or in a patch of
-//! `tests/mutants`, has a row here, in `data`, `leases`, `snapshots` or `objects`, and every row a switch (a test compares).
+//! `tests/mutants`, has a row here or in a submodule, and every row a switch (a test compares).
 
+mod chunks;
+mod clients;
 mod data;
 mod leases;
 mod objects;
@@ -83,6 +85,8 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
     MUTANTS
         .iter()
         .chain(data::MUTANTS)
+        .chain(chunks::MUTANTS)
+        .chain(clients::MUTANTS)
         .chain(leases::MUTANTS)
         .chain(snapshots::MUTANTS)
         .chain(objects::MUTANTS)

@@ -1,14 +1,11 @@
-//! The known bugs of the path of file contents: placement groups, chunk stores, clients, and what the metadata cluster
-//! decides about groups.
+//! The known bugs of placement groups, and of what the metadata cluster decides about them.
 //!
 //! "7.3" is the rule of that number of how groups are replicated (`docs/internals/DATA.md`).
 
-use super::Suite::{Chunks, Client, Contents, Core, Groups, Namespace, Units};
+use super::Suite::{Chunks, Contents, Core, Groups, Namespace, Units};
 use super::{Mutant, Suite, mutant};
 
 const GROUPS: &[Suite] = &[Groups];
-const CHUNKS: &[Suite] = &[Chunks];
-const CLIENT: &[Suite] = &[Client];
 const UNITS: &[Suite] = &[Units];
 const NAMESPACE: &[Suite] = &[Namespace];
 
@@ -165,12 +162,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         GROUPS,
         "a member that may have lost something answers reads",
     ),
-    mutant(
-        "members-asked-before-the-fence-is-shown",
-        "data: ⚠ fencing",
-        CLIENT,
-        "a client that heard of a fenced session reads from a member before it asked the primary",
-    ),
     mutant("fence-not-judged", "data: ⚠ fencing", GROUPS, "operations of fenced sessions are ordered"),
     mutant(
         "forgotten-fences-do-not-count",
@@ -214,12 +205,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: split",
         GROUPS,
         "a split waits for a member that will never execute it",
-    ),
-    mutant(
-        "cut-journal-passes-for-whole",
-        "data 7.1",
-        CHUNKS,
-        "a store that left acknowledged writes out says that it lost none",
     ),
     mutant("low-water-mark-ignored", "data 7.6", GROUPS, "a request below the low-water mark is executed"),
     mutant(
@@ -426,34 +411,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "bytes that only incomplete or new members have are not asked for",
     ),
     mutant(
-        "index-goes-without-space",
-        "data: bounds",
-        CHUNKS,
-        "a store takes more on a disk that others filled up, until its index finds no space",
-    ),
-    mutant(
         "last-copy-is-believed-to-live",
         "data: ⚠ planner",
         UNITS,
         "of two copies that lost their power together, the one whose silence is noticed first is forgotten",
     ),
     mutant(
-        "damaged-index-is-opened-again",
-        "data: rot",
-        CHUNKS,
-        "a server whose index rotted joins and stops again and again",
-    ),
-    mutant(
         "lost-writes-pass-for-synced",
         "data: P2",
         GROUPS,
         "an fsync succeeds although the writes before it went with the power of all replicas",
-    ),
-    mutant(
-        "loss-is-told-to-one-file",
-        "data: P2",
-        CLIENT,
-        "of the files whose writes may be lost only the one that is synced first hears of it",
     ),
     mutant(
         "damaged-copy-replaced-by-a-wrong-one",
@@ -486,101 +453,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "a scrub decides a tie although a replica is missing",
     ),
     mutant("fsync-without-journal", "data: store", &[Contents, Chunks], "a sync leaves the journal out"),
-    mutant("fsync-without-contents", "data: store", CHUNKS, "a sync leaves the extents out"),
-    mutant("failed-data-fsync-ignored", "data: store", CHUNKS, "a failed sync counts as done"),
-    mutant("written-before-the-write", "data: store", CHUNKS, "a transaction counts as written before it is"),
-    mutant(
-        "checkpoint-before-the-journal",
-        "data: store",
-        CHUNKS,
-        "a checkpoint covers what is not durable yet",
-    ),
-    mutant(
-        "checkpoint-before-its-blocks",
-        "data: store",
-        CHUNKS,
-        "a checkpoint is published before its blocks are synced",
-    ),
-    mutant(
-        "checkpoint-takes-others-files",
-        "data: store",
-        CHUNKS,
-        "a checkpoint's sync takes the files that an fsync at the same time answers for",
-    ),
-    mutant(
-        "journal-freed-before-the-checkpoint",
-        "data: store",
-        CHUNKS,
-        "the journal is used again before the checkpoint is durable",
-    ),
-    mutant(
-        "extents-freed-at-once",
-        "data: store",
-        CHUNKS,
-        "freed blocks are used again before the transaction that frees them is durable",
-    ),
-    mutant(
-        "bitmap-forgets-allocations",
-        "data: store",
-        CHUNKS,
-        "a checkpoint forgets which blocks are in use",
-    ),
-    mutant(
-        "damaged-frame-is-a-torn-tail",
-        "data: store",
-        CHUNKS,
-        "damage below the durable end is cut as if it were a torn tail",
-    ),
-    mutant("torn-frame-is-damage", "data: store", CHUNKS, "a torn tail counts as damage"),
-    mutant("torn-frame-replayed", "data: store", CHUNKS, "a frame is replayed whose checksum does not match"),
-    mutant(
-        "frames-of-the-dead-replayed",
-        "data: store",
-        CHUNKS,
-        "frames of an earlier incarnation are replayed",
-    ),
-    mutant(
-        "record-without-its-contents",
-        "data: store",
-        CHUNKS,
-        "a record is replayed whose contents did not reach the disk",
-    ),
-    mutant("unclean-stop-forgotten", "data 7.1", CHUNKS, "an unclean stop is not noticed"),
     mutant(
         "read-not-verified",
         "data: checksums",
         &[Contents, Chunks],
         "a read is not compared with its checksum",
-    ),
-    mutant(
-        "merge-not-verified",
-        "data: checksums",
-        CHUNKS,
-        "a partial write gives a rotten block a valid checksum",
-    ),
-    mutant(
-        "ingest-not-verified",
-        "data: checksums",
-        CHUNKS,
-        "what a client sends is not compared with its checksum",
-    ),
-    mutant(
-        "partial-block-forgets-the-rest",
-        "data: merge",
-        CHUNKS,
-        "a partial write makes the rest of its block zero",
-    ),
-    mutant(
-        "merge-from-a-stale-base",
-        "data: merge",
-        CHUNKS,
-        "a partial write does not see an earlier one of its transaction",
-    ),
-    mutant(
-        "range-delete-takes-the-next",
-        "data: store",
-        CHUNKS,
-        "deleting a range deletes the object behind it",
     ),
     mutant(
         "the-next-fill-hides-the-last",
@@ -595,145 +472,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "the bytes for a repair are asked for once",
     ),
     mutant(
-        "refused-write-keeps-its-space",
-        "data: full",
-        CHUNKS,
-        "a refused write keeps the space it had taken",
-    ),
-    mutant(
         "full-for-ever",
         "data: full",
         GROUPS,
         "a member that was full is never asked whether it has room",
     ),
     mutant("full-servers-are-filled", "data: full", GROUPS, "a full server gets the copies of new groups"),
-    mutant("reserve-for-everybody", "data: full", CHUNKS, "ordinary writes use the reserve"),
-    mutant(
-        "retry-under-a-new-number",
-        "data: P6",
-        CLIENT,
-        "what met a primary that takes over begins again as a new operation",
-    ),
-    mutant(
-        "low-water-mark-runs-ahead",
-        "data: P6",
-        CLIENT,
-        "the low-water mark passes operations that are in flight",
-    ),
-    mutant(
-        "old-writes-under-a-new-session",
-        "data: ⚠ fenced client",
-        CLIENT,
-        "operations of a lost session are sent under the next one",
-    ),
     mutant(
         "spill-over-an-abandoned-one",
         "data: ⚠ spill",
         NAMESPACE,
         "a spill does not cut what an earlier one left in objects",
     ),
-    mutant(
-        "spill-without-a-sync",
-        "data: P2",
-        CLIENT,
-        "bytes leave the znode before data servers have synced them",
-    ),
-    mutant(
-        "extension-without-a-mark",
-        "data: ⚠ extension",
-        CLIENT,
-        "bytes past the size go to data servers without the hold",
-    ),
-    mutant(
-        "writes-go-on-without-their-lock",
-        "data: ⚠ fenced client",
-        CLIENT,
-        "a file whose lock was lost can be changed",
-    ),
-    mutant(
-        "older-superblock-is-believed",
-        "data 7.1",
-        CHUNKS,
-        "rot in the newer superblock hides an unclean stop",
-    ),
-    mutant(
-        "fenced-client-goes-on",
-        "data: ⚠ fenced client",
-        CLIENT,
-        "being fenced is taken for a passing trouble",
-    ),
-    mutant(
-        "lost-writes-are-not-reported",
-        "data: ⚠ fenced client",
-        CLIENT,
-        "unsynced writes of a lost session leave no error behind",
-    ),
-    mutant("fence-not-shown", "data: ⚠ fencing", CLIENT, "operations do not carry the newest fence"),
-    mutant(
-        "write-acknowledged-before-all-groups",
-        "data: P2",
-        CLIENT,
-        "a write is acknowledged when its first chunk is written",
-    ),
-    mutant("fsync-waits-for-one-group", "data: P2", CLIENT, "an fsync waits for one server"),
-    mutant("fsync-forgets-a-group", "data: P2", CLIENT, "a sync leaves groups out that were written to"),
-    mutant(
-        "scattered-sync-forgets-a-group",
-        "data: P2",
-        CLIENT,
-        "groups that part during a sync are not all synced",
-    ),
-    mutant(
-        "sync-asks-who-does-not-lead",
-        "data: P2",
-        CLIENT,
-        "one server is asked to sync groups that it does not lead",
-    ),
-    mutant("failed-sync-is-forgotten", "data: P2", CLIENT, "what a failed sync owes is forgotten"),
-    mutant("failed-fsync-cleans-the-file", "data: P2", CLIENT, "a failed fsync makes the file clean"),
-    mutant(
-        "damage-on-the-way-is-read",
-        "data: checksums",
-        CLIENT,
-        "bytes that were damaged on their way are returned",
-    ),
-    mutant(
-        "near-read-not-verified",
-        "data: checksums",
-        CLIENT,
-        "what lies on the disk by now is returned although it is something else",
-    ),
-    mutant(
-        "answer-of-an-older-map-is-taken",
-        "data 7.5",
-        CLIENT,
-        "what a member read counts although the metadata leader knows a newer map",
-    ),
-    mutant(
-        "bytes-read-ahead-are-not-confirmed",
-        "data 7.5",
-        CLIENT,
-        "what was read ahead is returned although somebody wrote since",
-    ),
-    mutant(
-        "low-water-mark-of-another-group",
-        "data 7.6",
-        CLIENT,
-        "a group is told that older writes are finished, which may still have to be repeated",
-    ),
-    mutant(
-        "pieces-of-different-moments",
-        "P1",
-        CLIENT,
-        "a read of several chunks shows a write and lacks one that had returned before",
-    ),
-    mutant(
-        "end-of-another-moment",
-        "P1",
-        CLIENT,
-        "a read up to the end shows a write and lacks an append that had returned before",
-    ),
-    mutant("older-map-taken", "data: map", CLIENT, "an older map replaces a newer one"),
     mutant(
         "dead-members-dropped-below-min-size",
         "data 7.2",
@@ -833,5 +583,4 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "a manifest drops a version and its bytes stay",
     ),
     mutant("barrier-is-not-durable", "data: versions", GROUPS, "a power cut changes a ready snapshot"),
-    mutant("free-space-is-kept", "data: space", CHUNKS, "a store never gives blocks back to its file system"),
 ];

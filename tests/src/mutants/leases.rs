@@ -1,4 +1,4 @@
-//! Broken rules of `docs/internals/LEASES.md`. Each is the patch of its name in `tests/mutants`, and has to fail its suite.
+//! Broken rules of `docs/internals/LEASES.md`. Each is a switch or the patch of its name in `tests/mutants`, and has to fail its suite.
 
 use super::{Mutant, Suite, mutant};
 
@@ -7,6 +7,12 @@ const LOSSES: &[Suite] = &[Suite::Losses];
 const DATA: &[Suite] = &[Suite::Contents];
 
 pub(super) const MUTANTS: &[Mutant] = &[
+    mutant(
+        "blocks-outlive-their-lease",
+        "caching: blocks",
+        DATA,
+        "cached bytes are read after another mount's write",
+    ),
     mutant(
         "recall-is-not-awaited",
         "caching: recall",
