@@ -135,11 +135,7 @@ impl Behind {
         }
         let mut inodes = inode.map_or_else(|| self.leases.keys().copied().collect(), |inode| vec![inode]);
         inodes.iter().for_each(|inode| self.give_up(*inode, true));
-        match inode.map(|inode| (inode, self.leases.get(&inode).map(|lease| lease.attr.kind))) {
-            Some((file, Some(FileKind::File))) => self.policy.pause_briefly(now, file),
-            Some((inode, _)) => self.policy.pause(now, inode),
-            None => {}
-        }
+        inode.into_iter().for_each(|inode| self.policy.pause_briefly(now, inode));
         inodes.retain(|inode| self.is_buffered(*inode));
         inodes
     }

@@ -9,9 +9,9 @@ use std::time::Duration;
 pub(super) const DIRECTORY_STREAK: u32 = 3;
 pub(super) const FILE_STREAK: u32 = 2;
 const STREAK_GAP: Duration = Duration::from_secs(5);
-/// After a refusal or a recall nothing is asked for this long.
+/// After a refusal nothing is asked for this long.
 const PAUSE: Duration = Duration::from_secs(1);
-/// For a file the pause begins with this and grows: its reader may have been an occasional one.
+/// After a recall the pause begins with this and grows: the visitor may have been an occasional one.
 const FIRST_PAUSE: Duration = Duration::from_millis(150);
 /// Each entry without a lease earns this many siblings, and each use of one earns [`HIT_CREDIT`]: in the directory's order
 /// the groups double, and random access wastes a few leases per change.
@@ -67,9 +67,9 @@ impl Policy {
         *self.streak(inode) = Streak { paused_until: now + PAUSE, pause: PAUSE, ..Streak::default() };
     }
 
-    /// The lease on a file is recalled.
-    pub(super) fn pause_briefly(&mut self, now: Duration, file: InodeId) {
-        *self.streak(file) =
+    /// The lease is recalled.
+    pub(super) fn pause_briefly(&mut self, now: Duration, inode: InodeId) {
+        *self.streak(inode) =
             Streak { paused_until: now + FIRST_PAUSE, pause: FIRST_PAUSE, ..Streak::default() };
     }
 

@@ -128,7 +128,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
             && leases.table.recalled(id, session) == Parts::NONE
             && leases.queues.ahead(id, None).is_none()
-            && !leases.contention.is_used_in_turn(now, id, inode.attr.kind)
+            && !leases.contention.is_used_in_turn(now, id)
             && holder(state, id)?.is_none()
             && writers(state, &inode)?.iter().all(|writer| *writer == session)
             && !self.core.machine.open.is_running_elsewhere(session, id)

@@ -1,14 +1,14 @@
 //! Inodes on which a lease was recalled a moment ago: another one would only be recalled too. Pure.
 
 use protocol::lease::Parts;
-use protocol::{FileKind, InodeId, SessionId};
+use protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 
 /// For how many milliseconds a conflict counts.
 pub(super) const CONTENDED_MS: u64 = 1_000;
 /// Likewise for write-behind leases, whose recall costs a commit.
 const IN_TURN_MS: u64 = 2_000;
-/// A file is leased again so long after another session's visit, unless that has begun within [`CALM_MS`] of the last.
+/// An inode is leased again so long after another session's visit, unless that has begun within [`CALM_MS`] of the last.
 const VISIT_MS: u64 = 100;
 const CALM_MS: u64 = 400;
 /// Most inodes that are tracked; further conflicts are not.
@@ -20,8 +20,9 @@ struct Mark {
     name: u64,
     body: u64,
     exclusive: u64,
+    /// Until then a change of the user is a turn.
     write_behind: u64,
-    /// For a file these two take the place of `write_behind`: it is being visited, or is visited often.
+    /// No write-behind lease is granted while it is being visited, or is visited often.
     visited: u64,
     frequented: u64,
     /// The session that read or changed it last.
@@ -94,11 +95,8 @@ impl Contention {
         }
     }
 
-    pub(super) fn is_used_in_turn(&self, now: u64, inode: InodeId, kind: FileKind) -> bool {
-        self.marks.get(&inode).is_some_and(|mark| match kind {
-            FileKind::File => now < mark.visited.max(mark.frequented),
-            _ => now < mark.write_behind,
-        })
+    pub(super) fn is_used_in_turn(&self, now: u64, inode: InodeId) -> bool {
+        self.marks.get(&inode).is_some_and(|mark| now < mark.visited.max(mark.frequented))
     }
 
     /// An inode stays contended while sessions change it in turn.
@@ -145,9 +143,10 @@ mod tests {
         for (now, is_frequent) in [(1_000, false), (2_000, false), (2_300, true)] {
             contention.note_turn(now, file);
             contention.note_use(now + 50, file, Some(SessionId(now)));
-            let is_withheld = |after, kind| contention.is_used_in_turn(now + after, file, kind);
-            assert!(is_withheld(149, FileKind::File) && is_withheld(900, FileKind::Directory));
-            assert_eq!(is_withheld(150, FileKind::File), is_frequent);
+            assert_eq!(
+                [149, 150].map(|after| contention.is_used_in_turn(now + after, file)),
+                [true, is_frequent]
+            );
         }
     }
 
