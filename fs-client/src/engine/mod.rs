@@ -34,7 +34,7 @@ pub(crate) use observer::Observer;
 pub(crate) use snapshots::{Snapshots, check_live, is_alias};
 
 use crate::backoff::Backoff;
-use crate::core::behind::Dropped;
+use crate::core::behind::{Dropped, Replacement};
 use crate::core::write_lease::Recall;
 use crate::data::DataClient;
 use crate::interrupt::Interrupt;
@@ -272,6 +272,16 @@ impl BufferOwner for Engine {
 
     fn drain_writes(self: Rc<Self>) -> LocalFuture<()> {
         Box::pin(async move { self.files.drain_all().await })
+    }
+
+    fn sync_replacements(
+        self: Rc<Self>,
+        files: Vec<Replacement>,
+        generation: u64,
+    ) -> LocalFuture<Result<(), String>> {
+        Box::pin(async move {
+            self.files.sync_replacements(&files, generation).await.map_err(|failure| failure.to_string())
+        })
     }
 
     fn lose_changes(self: Rc<Self>, dropped: Dropped) {

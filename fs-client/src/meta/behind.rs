@@ -311,6 +311,11 @@ impl MetaClient {
         }
     }
 
+    /// See [`Behind::defer_sync`].
+    pub(crate) fn defer_sync(&self, inode: InodeId, losses: u64) -> bool {
+        self.behind.change(|core| core.defer_sync(inode, losses))
+    }
+
     /// Gives back the right to stage files, so that the session's end leaves the leader nothing to look for.
     pub(crate) async fn end_staging(&self) {
         let _ = self.commit_batch(self.behind.change(Behind::end_staging)).await;
@@ -366,6 +371,20 @@ impl MetaClient {
     /// Returns when the batch is committed or the session is lost.
     async fn send_batch(self: &Rc<Self>, mut batch: Batch, extras: Extras) {
         let (generation, mut backoff, mut ticket) = (self.generation(), Backoff::short(), None);
+        let replacements = self.behind.get().replacements();
+        if !replacements.is_empty() {
+            let synced = match self.buffer_owner() {
+                Some(owner) => owner.sync_replacements(replacements, generation).await,
+                None => Err("the client ends".to_owned()),
+            };
+            if self.generation() != generation {
+                return;
+            } else if let Err(why) = synced {
+                return self
+                    .break_stream(&format!("a file that replaces another was not synced ({why})"))
+                    .await;
+            }
+        }
         if !batch.returns.is_empty() {
             let returned: std::collections::BTreeSet<_> =
                 batch.returns.iter().map(|(inode, _)| *inode).collect();
@@ -389,14 +408,20 @@ impl MetaClient {
                 Err(_) if self.generation() != generation => return,
                 Err(failure) => {
                     assert!(simulation::machine().is_none(), "a batch was refused: {failure}");
-                    // Later changes build on these, so none may arrive.
-                    self.lose_session(&format!("the leader did not take deferred changes ({failure})"));
-                    while self.generation() == generation && !self.closing.get() {
-                        sleep(backoff.step()).await;
-                    }
-                    return;
+                    return self
+                        .break_stream(&format!("the leader did not take deferred changes ({failure})"))
+                        .await;
                 }
             }
+        }
+    }
+
+    /// Ends the session. Later changes build on the batch in flight, so none may arrive.
+    async fn break_stream(&self, why: &str) {
+        let (generation, mut backoff) = (self.generation(), Backoff::short());
+        self.lose_session(why);
+        while self.generation() == generation && !self.closing.get() {
+            sleep(backoff.step()).await;
         }
     }
 

@@ -3,7 +3,7 @@
 use super::link::SessionLink;
 use super::{Attachment, MetaClient, start_in_order};
 use crate::backoff::Backoff;
-use crate::core::behind::Dropped;
+use crate::core::behind::{Dropped, Replacement};
 use crate::core::cache::{Name, Recalled, Stale, StaleName, Targets, Usage};
 use crate::core::unleased::Timeout;
 use crate::os;
@@ -55,6 +55,13 @@ pub(crate) trait BufferOwner {
 
     /// Drains all buffered writes.
     fn drain_writes(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>>;
+
+    /// Makes staged files durable, as part of the session `generation`.
+    fn sync_replacements(
+        self: Rc<Self>,
+        files: Vec<Replacement>,
+        generation: u64,
+    ) -> crate::simulation::LocalFuture<Result<(), String>>;
 
     /// Drops all buffered writes, and reports these changes as lost.
     fn lose_changes(self: Rc<Self>, dropped: Dropped);

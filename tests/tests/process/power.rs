@@ -200,7 +200,8 @@ fn replacements_survive(scene: &Scene) -> anyhow::Result<()> {
         File::open(directory.join("file"))?.sync_all()?;
         saved.push(directory);
     }
-    for directory in &saved {
+    // Only the later saves are staged, and leave their sync to a batch.
+    for directory in saved.iter().flat_map(|directory| [directory; 10]) {
         fs::write(directory.join("next"), &new)?;
         fs::rename(directory.join("next"), directory.join("file"))?;
         File::open(directory)?.sync_all()?;

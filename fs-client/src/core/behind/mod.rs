@@ -39,7 +39,7 @@ mod xattrs;
 pub(crate) use extents::Extents;
 pub(crate) use loss::{Dropped, DroppedChange, Place, Unsent};
 pub(crate) use predict::{Prediction, Verdict};
-pub(crate) use staging::Staged;
+pub(crate) use staging::{Replacement, Staged};
 pub(crate) use stream::Step;
 pub(crate) use xattrs::Xattrs;
 

@@ -49,7 +49,37 @@ pub(crate) struct Staged {
     pub(crate) batch: u64,
 }
 
+/// A staged file that replaces another.
+#[derive(Clone, Copy)]
+pub(crate) struct Replacement {
+    pub(crate) pool: PoolId,
+    pub(crate) inode: InodeId,
+    /// How often data servers had reported lost writes, none of which were its own.
+    pub(crate) losses: u64,
+}
+
 impl Behind {
+    /// Has a file synced before the batch that stages it, and so before every later change. `false` if no such batch waits.
+    pub(crate) fn defer_sync(&mut self, inode: InodeId, losses: u64) -> bool {
+        let Some(pool) = self.served(inode).and_then(|lease| lease.pool) else { return false };
+        let stream = &mut self.stream;
+        let mut waiting =
+            stream.sealed.iter_mut().skip(stream.is_in_flight.into()).chain([&mut stream.open]).rev();
+        let Some(batch) = waiting.find(|batch| batch.staged.iter().any(|(staged, _)| *staged == inode))
+        else {
+            return false;
+        };
+        if batch.replacements.iter().all(|known| known.inode != inode) {
+            batch.replacements.push(Replacement { pool, inode, losses });
+        }
+        true
+    }
+
+    /// Of the batch that is about to leave.
+    pub(crate) fn replacements(&self) -> Vec<Replacement> {
+        self.stream.sealed.front().map(|first| first.replacements.clone()).unwrap_or_default()
+    }
+
     /// The lease of a file that this session has created, and that never had a byte.
     fn fresh(&self, inode: InodeId) -> Option<(&Lease, PoolId)> {
         let lease = self.served(inode).filter(|lease| lease.is_fresh && lease.attr.nlink > 0)?;

@@ -37,6 +37,8 @@ pub(super) struct Pending {
     pub(super) staged: Vec<(InodeId, Bytes)>,
     pub(super) staged_bytes: usize,
     pub(super) unwritten: usize,
+    /// Those staged files that have to be durable before it leaves.
+    pub(super) replacements: Vec<super::Replacement>,
     /// It is sent for the terms in its answer, if for nothing else.
     pub(super) wants_terms: bool,
     bytes: usize,

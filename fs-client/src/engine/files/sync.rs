@@ -13,6 +13,8 @@
 //! its way; the fsync still asks, and finds most of the work done. Nothing is promised by asking early.
 
 use super::{DirectoryErrors, Files, Lost, Node, OpenFile};
+use crate::core::behind::Replacement;
+use crate::data::{ChunkedFile, DataFailure};
 use crate::engine::Change;
 use protocol::{Attr, Errno, FileKind, FileView, InodeId, Layout, mutant};
 use std::cell::Cell;
@@ -228,17 +230,19 @@ impl Files {
         });
     }
 
-    /// Before a file replaces another: a power cut must not take the bytes of both.
+    /// Before a file replaces another: a power cut must not take the bytes of both. Returns whether the sync is deferred, which
+    /// holds back only the changes of this session.
     pub(in crate::engine) async fn sync_before_replacing(
         self: &Rc<Self>,
         attr: &Attr,
         generation: u64,
-    ) -> Result<(), Errno> {
+    ) -> Result<bool, Errno> {
         let node = self.nodes.get(attr.inode);
         self.settle_returned(attr.inode).await;
         let losses = self.data.losses();
         let is_inline = attr.kind != FileKind::File || self.meta.read_leased(attr.inode, 0, 0).is_some();
-        if !is_inline {
+        let is_deferred = !is_inline && self.meta.defer_sync(attr.inode, losses);
+        if !is_inline && !is_deferred {
             match self.sync_node(&node, generation).await {
                 Err(Errno::ENOENT) => {}
                 synced => synced?,
@@ -246,7 +250,25 @@ impl Files {
         }
         self.tell_losses();
         let has_lost = self.ledger.borrow_mut().take_loss(attr.inode) || self.data.losses() != losses;
-        if has_lost { Err(Errno::EIO) } else { Ok(()) }
+        if has_lost { Err(Errno::EIO) } else { Ok(is_deferred) }
+    }
+
+    /// The deferred syncs of one batch. No further write to these files is sent before that is committed.
+    pub(in crate::engine) async fn sync_replacements(
+        &self,
+        files: &[Replacement],
+        generation: u64,
+    ) -> Result<(), DataFailure> {
+        let first_chunk = |&Replacement { pool, inode, .. }| {
+            self.data.groups_of(&ChunkedFile { pool, inode, chunk_size: 1 }, 0..1)
+        };
+        self.data.sync(generation, files.iter().flat_map(first_chunk).collect()).await?;
+        // Data servers report a loss once, perhaps to the sync of another file.
+        if files.iter().any(|file| file.losses != self.data.losses()) {
+            return Err(DataFailure::LostWrites);
+        }
+        files.iter().for_each(|file| _ = self.ledger.borrow_mut().begin_sync(file.inode));
+        Ok(())
     }
 }
 

@@ -153,31 +153,37 @@ impl Namespace {
         let whiteout = rename.whiteout.map(|owner| self.map_owner(owner));
         let qualifier = whiteout
             .map_or(Qualifier::Removal(rename.removal), |(uid, gid)| Qualifier::Whiteout { uid, gid });
-        let send = async |mode| {
+        let send = async |mode, binding| {
             self.check_binding(change)?;
             let ((parent, name), (new_parent, new_name)) = (from.clone(), to.clone());
             let op = WriteOp::Rename { parent, name, new_parent, new_name, mode };
             let rename = change.request(op, Some(qualifier));
-            Ok(self.meta.write_unless(change.binding, rename, &give_up).await?.is_some())
+            Ok(self.meta.write_unless(binding, rename, &give_up).await?.is_some())
         };
         // Only a rename that replaces has to wait for disks, and another client may have made the target just now.
         match mode {
-            RenameMode::NoReplace => return send(*mode).await,
-            RenameMode::Replace if !rename.expects_target => match send(RenameMode::NoReplace).await {
-                Err(Errno::EEXIST) => {}
-                sent => return sent,
-            },
+            RenameMode::NoReplace => return send(*mode, change.binding).await,
+            RenameMode::Replace if !rename.expects_target => {
+                match send(RenameMode::NoReplace, change.binding).await {
+                    Err(Errno::EEXIST) => {}
+                    sent => return sent,
+                }
+            }
             RenameMode::Replace | RenameMode::Exchange => {}
         }
+        let mut binding = change.binding;
         for (parent, name) in moved {
             let generation = self.meta.generation();
             match self.meta.lookup(*parent, name.clone()).await.map_err(Errno::from) {
                 // The rename meets the same error. After another one it might succeed, without the sync.
                 Err(Errno::ENOENT) => {}
-                found => self.files.sync_before_replacing(&found?, generation).await?,
+                found => {
+                    let is_deferred = self.files.sync_before_replacing(&found?, generation).await?;
+                    binding = binding.or(is_deferred.then_some(generation));
+                }
             }
         }
-        send(*mode).await
+        send(*mode, binding).await
     }
 
     /// A caller that may have held a lock must not go on in the next session.
