@@ -6,6 +6,7 @@ A pattern prepares, yields, does ROUNDS rounds, and yields again. A budget has r
 import json
 import multiprocessing
 import os
+import sqlite3
 import subprocess
 from collections import namedtuple
 from collections.abc import Callable
@@ -101,6 +102,24 @@ def replace(a, _):
         (a / "new").write_bytes(b"settings")
         (a / "new").rename(a / "settings")
     yield
+
+
+@budget(requests=15 * ROUNDS, commits=ROUNDS // 2)
+def replace_chunked(a, _):
+    yield
+    for _ in range(ROUNDS):
+        (a / "new").write_bytes(b"x" * 30_000)
+        (a / "new").rename(a / "state")
+    yield
+
+
+@budget(requests=15 * ROUNDS)
+def query(a, _):
+    database = sqlite3.connect(a / "db")
+    yield database.executescript("create table t (filler); insert into t values (randomblob(30000))")
+    for _ in range(ROUNDS):
+        database.execute("select count(*) from t").fetchall()
+    yield database.close()
 
 
 @budget(requests=3 * ROUNDS, commits=ROUNDS // 4)

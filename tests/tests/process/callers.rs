@@ -10,6 +10,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("callers::a_rename_succeeds_once_and_its_target_is_usable", (120, 600), renames),
     ("callers::after_eintr_nothing_has_happened", (90, 90), signals),
     ("callers::everyday_patterns_stay_within_their_budgets", (120, 900), budgets),
+    ("callers::the_only_user_of_a_file_reads_it_from_memory", (120, 120), blocks),
 ];
 
 fn renames(scene: &Scene) -> anyhow::Result<()> {
@@ -31,5 +32,20 @@ fn budgets(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "session_timeout=10")?;
     let sight = if scene.is_contained() { "unseen" } else { "seen" };
     print!("{}", stage.play_in("budgets", "budgets", "all_patterns", &[&command(&stage)?, sight])?);
+    Ok(())
+}
+
+fn blocks(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "session_timeout=10")?;
+    for mode in ["full", "strict"] {
+        for case in [
+            "own_writes_are_read_back_from_memory",
+            "small_reads_in_sequence_are_widened",
+            "two_mounts_use_a_database_in_turn",
+        ] {
+            stage.play_in(&format!("{mode}-{case}"), "blocks", case, &[])?;
+        }
+        stage.mounts.reverse();
+    }
     Ok(())
 }
