@@ -76,6 +76,9 @@ pub(super) struct Vfs {
 }
 
 impl Vfs {
+    /// Less than a mount has, as the program has buffers of its own.
+    const BLOCK_BYTES_MAX: usize = 48 << 20;
+
     pub(super) fn new(
         data: Rc<DataClient>,
         Settings { root, read_only, name, cache, outlasts_silence }: Settings,
@@ -85,6 +88,7 @@ impl Vfs {
         let engine =
             Engine::start(meta.clone(), data, EngineConfig { read_only, name, outlasts_silence }, None);
         engine.set_cache_options(&CacheOptions { mode: Some(cache), ..CacheOptions::default() });
+        engine.files.block_bytes_max.set(Self::BLOCK_BYTES_MAX);
         Rc::new(Self {
             engine,
             meta,

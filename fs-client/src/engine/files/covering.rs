@@ -31,7 +31,8 @@ impl Files {
     /// Blocks get what metadata leaves, less a quarter for the allocator.
     fn size_blocks(&self) {
         let usage = self.meta.cache_usage();
-        self.data.blocks().set_bytes_max(usage.bytes_max.saturating_sub(usage.bytes) / 4 * 3);
+        let left = usage.bytes_max.saturating_sub(usage.bytes) / 4 * 3;
+        self.data.blocks().set_bytes_max(left.min(self.block_bytes_max.get()));
     }
 
     /// Comes before a lease ends, so that another one can take its blocks over.

@@ -63,6 +63,8 @@ pub(crate) struct Files {
     is_timed: Cell<bool>,
     /// So is the one that reviews cached blocks.
     is_reviewing: Cell<bool>,
+    /// The block cache stays below this, whatever metadata leaves.
+    pub(crate) block_bytes_max: Cell<usize>,
     ledger: RefCell<Ledger>,
     error_mode: Cell<ErrorMode>,
     rescues: Rescues,
@@ -88,6 +90,7 @@ impl Files {
             buffers: RefCell::default(),
             is_timed: Cell::new(false),
             is_reviewing: Cell::new(false),
+            block_bytes_max: Cell::new(usize::MAX),
             ledger: RefCell::default(),
             error_mode: Cell::default(),
         }
