@@ -104,24 +104,6 @@ def replace(a, _):
     yield
 
 
-@budget(requests=15 * ROUNDS, commits=ROUNDS // 2)
-def replace_chunked(a, _):
-    yield
-    for _ in range(ROUNDS):
-        (a / "new").write_bytes(b"x" * 30_000)
-        (a / "new").rename(a / "state")
-    yield
-
-
-@budget(requests=15 * ROUNDS)
-def query(a, _):
-    database = sqlite3.connect(a / "db")
-    yield database.executescript("create table t (filler); insert into t values (randomblob(30000))")
-    for _ in range(ROUNDS):
-        database.execute("select count(*) from t").fetchall()
-    yield database.close()
-
-
 @budget(requests=3 * ROUNDS, commits=ROUNDS // 4)
 def append_alone(a, _):
     path = log(a)
@@ -154,6 +136,25 @@ def append_after_a_reader_elsewhere(a, b):
     path = log(a)
     yield (b / "log").read_bytes()
     yield append(path)
+
+
+@budget(requests=15 * ROUNDS, commits=ROUNDS // 2)
+def replace_chunked(a, _):
+    paths = files(a)
+    yield log(a)
+    for path in paths:
+        (a / "new").write_bytes(b"x" * 30_000)
+        (a / "new").rename(path)
+    yield
+
+
+@budget(requests=15 * ROUNDS, self_calls=5)
+def query(a, _):
+    database = sqlite3.connect(a / "db")
+    yield database.executescript("create table t (filler); insert into t values (randomblob(30000))")
+    for _ in range(ROUNDS):
+        database.execute("select count(*) from t").fetchall()
+    yield database.close()
 
 
 def total(directory, name="request_duration_seconds_count"):

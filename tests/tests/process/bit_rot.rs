@@ -38,6 +38,8 @@ fn flipped_bytes(scene: &Scene) -> anyhow::Result<()> {
     let victim = Server::data(1);
     println!("{} bytes flipped", flip_bytes_of(&cluster, victim)?);
     for round in 0..2 {
+        // An earlier mount would read from its block cache.
+        let mnt = scene.mount(&cluster, &format!("reader-{round}"))?;
         for number in 0..FILES {
             let found = fs::read(mnt.join(format!("f{number}")))?;
             ensure!(found == bytes(number, FILE_BYTES), "file {number} in round {round}");
