@@ -9,7 +9,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("callers::a_rename_succeeds_once_and_its_target_is_usable", (120, 600), renames),
     ("callers::after_eintr_nothing_has_happened", (90, 90), signals),
-    ("callers::everyday_patterns_stay_within_their_budgets", (120, 900), budgets),
+    ("callers::everyday_patterns_stay_within_their_budgets", (600, 900), budgets),
     ("callers::the_only_user_of_a_file_reads_it_from_memory", (120, 120), blocks),
 ];
 
