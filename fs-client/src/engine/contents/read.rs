@@ -13,6 +13,7 @@
 //! Data of a member that is not primary counts only if that member's map was as new as the leader's, asked since the
 //! read began: then no write that was acknowledged before can be missing. Otherwise the primary is asked.
 
+use super::cached::{CachedRead, Caching};
 use super::write_plan::shows_several;
 use super::{Contents, ROUNDS_MAX};
 use crate::backoff::Backoff;
@@ -44,6 +45,22 @@ fn is_outdated(member: Option<MapEpoch>, confirmed: Option<&Confirmed>) -> bool 
 }
 
 impl Contents {
+    /// The bytes in this range, up to the end of the file. Reads in sequence start a read-ahead.
+    pub(crate) async fn read(
+        self: &Rc<Self>,
+        file: &OpenFile,
+        offset: u64,
+        size: u32,
+        caching: Caching,
+    ) -> Result<Vec<Bytes>, Errno> {
+        file.check_read()?;
+        if crate::engine::is_alias(file.inode()) {
+            return Box::pin(self.snapshots.read(file.inode(), offset, size)).await;
+        }
+        let read = CachedRead { contents: self, node: &file.node, offset, size, caching };
+        read.run(file.note_read(offset, size)).await
+    }
+
     /// A file was opened whose bytes nobody here has. If it is small, they travel while its reader gets ready.
     pub(crate) fn expect_read(&self, file: &OpenFile) {
         let Some(view) = file.node.view().filter(|view| view.layout == Layout::Chunks) else { return };
