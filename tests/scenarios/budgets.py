@@ -154,7 +154,8 @@ def query(a, _):
     yield database.executescript("create table t (filler); insert into t values (randomblob(30000))")
     for _ in range(ROUNDS):
         database.execute("select count(*) from t").fetchall()
-    yield database.close()
+    database.close()
+    yield
 
 
 def total(directory, name="request_duration_seconds_count"):
