@@ -56,7 +56,7 @@ impl<'a> Call<'a> {
     ) -> LocalBoxFuture<'a, Result<Rc<OpenFile>, Errno>> {
         Box::pin(async move {
             let mode = OpenMode { writes, appends: false, purpose: Purpose::Access };
-            Ok(self.register(self.vfs.engine.open(inode, mode, None).await?))
+            Ok(self.register(self.vfs.engine.open(inode, mode, None).await?.into_upload()))
         })
     }
 
@@ -68,7 +68,13 @@ impl<'a> Call<'a> {
         Box::pin(async move {
             let new = NewInode::new(FileKind::File, (0o666, 0o022), owner);
             Ok(self.register(
-                self.vfs.engine.namespace.create_unnamed(self.change()?, directory, new, true).await?.1,
+                self.vfs
+                    .engine
+                    .namespace
+                    .create_unnamed(self.change()?, directory, new, true)
+                    .await?
+                    .1
+                    .into_upload(),
             ))
         })
     }

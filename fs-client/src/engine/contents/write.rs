@@ -429,7 +429,9 @@ impl Contents {
         generation: u64,
     ) -> (i64, Result<(), DataFailure>) {
         self.files.note_unsynced(view.attr.inode);
-        self.files.observe_blocks(view);
+        if !self.files.node(view.attr.inode).is_upload.get() {
+            self.files.observe_blocks(view);
+        }
         let written = self.write_pieces(view, offset, parts, generation).await;
         // Again: an fsync that began meanwhile does not cover it.
         self.files.note_unsynced(view.attr.inode);

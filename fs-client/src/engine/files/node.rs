@@ -61,6 +61,8 @@ pub(in crate::engine) struct Node {
     pub(in crate::engine) lease: Lease,
     /// Members answered the last read in a primary's place: that is right only if the metadata leader is asked, too.
     pub(in crate::engine) members_answer: Cell<bool>,
+    /// Its writes do not start to fill the block cache.
+    pub(in crate::engine) is_upload: Cell<bool>,
     /// Handles that may write.
     pub(in crate::engine) writers: Cell<u32>,
     /// Open handles of this session.
@@ -94,6 +96,7 @@ impl Node {
             flags: Cell::default(),
             lease: Lease::new(inode),
             members_answer: Cell::new(false),
+            is_upload: Cell::new(false),
             writers: Cell::new(0),
             opened: Cell::new(0),
             privileges: Privileges::default(),

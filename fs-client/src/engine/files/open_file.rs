@@ -71,6 +71,12 @@ impl OpenFile {
         self.writes
     }
 
+    /// What is written through it will not be read back before its lease ends.
+    pub(crate) fn into_upload(self: Rc<Self>) -> Rc<Self> {
+        self.node.is_upload.update(|is_upload| is_upload || self.writes);
+        self
+    }
+
     pub(crate) fn is_open(&self) -> bool {
         self.is_open.get()
     }
