@@ -77,13 +77,12 @@ impl PgStore for Access<'_> {
 
     fn is_warm(&mut self, key: ObjectKey, bytes: Range<u32>) -> bool {
         let (Some(awaited), place) = (self.awaited, (key, bytes.start)) else { return true };
-        if let Some(has_ended) = awaited.borrow().get(&place) {
+        if let Some(has_ended) = awaited.get(&place) {
             return *has_ended;
         }
         let Some(blocks) = self.store.cold_blocks(key, bytes.start.into(), bytes.len() as u64) else {
             return true;
         };
-        awaited.borrow_mut().insert(place, false);
         self.cold.push((place, blocks));
         false
     }

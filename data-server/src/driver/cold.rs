@@ -7,7 +7,6 @@ use crate::store::{ColdBlocks, ObjectKey};
 use protocol::PgId;
 use protocol::data::IO_MAX;
 use protocol::replication::{GroupObject, PeerMessage};
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -25,11 +24,14 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// An object, and an offset in it.
 pub(super) type Place = (ObjectKey, u32);
 /// What groups wait for in the middle of a request, and whether that wait has ended. Unreadable blocks stay cold.
-pub(super) type Awaited = RefCell<BTreeMap<Place, bool>>;
+pub(super) type Awaited = BTreeMap<Place, bool>;
 
 impl Driver {
     pub(super) fn resume_when_warm(self: &Rc<Self>, pg: PgId, cold: Vec<(Place, ColdBlocks)>) {
         for (place, blocks) in cold {
+            if self.awaited.borrow_mut().insert(place, false).is_some() {
+                continue;
+            }
             let driver = self.clone();
             tokio::task::spawn_local(async move {
                 driver.wait_on_thread(move || blocks.wait()).await;

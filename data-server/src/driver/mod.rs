@@ -138,7 +138,7 @@ pub struct Driver {
     write_room: WriteRoom,
     /// For reads that wait for the disk.
     cold_reads: Arc<Semaphore>,
-    awaited: cold::Awaited,
+    awaited: RefCell<cold::Awaited>,
     /// For copies that read their sources.
     copies: Semaphore,
     /// See [`DiskRoom::file_system`].
@@ -368,8 +368,9 @@ impl Driver {
             return false;
         }
         let began = std::time::Instant::now();
+        let awaited = self.awaited.borrow();
         let mut access =
-            Access { ratios: self.ratios.get(), awaited: Some(&self.awaited), ..Access::new(&self.store) };
+            Access { ratios: self.ratios.get(), awaited: Some(&awaited), ..Access::new(&self.store) };
         let outputs = {
             let mut groups = self.groups.borrow_mut();
             let Some(replica) = groups.get_mut(&pg) else { return false };
@@ -406,7 +407,9 @@ impl Driver {
             let written = self.store.progress().borrow().written;
             self.watermark.borrow_mut().raise(written);
         }
-        self.resume_when_warm(pg, access.cold);
+        let cold = access.cold;
+        drop(awaited);
+        self.resume_when_warm(pg, cold);
         for output in outputs {
             if self.ending.borrow().is_none() {
                 self.carry_out(pg, output);
