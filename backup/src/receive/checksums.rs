@@ -1,4 +1,4 @@
-//! Checksums of the bytes that a redo log is about to overwrite.
+//! Checksums of the files that a redo log is about to patch.
 //!
 //! After an interruption, each piece of a patched file has its old bytes, its new ones, or zeros. Anything else is an edit.
 
@@ -22,6 +22,8 @@ const PAGE_BYTES: u64 = 4096;
 const PIECE_BYTES: u64 = 1 << 20;
 /// So many written bytes need one byte of checksums.
 pub(super) const BYTES_PER_CHECKSUM_BYTE: u64 = PAGE_BYTES / 8;
+/// The same for bytes that stay.
+pub(super) const KEPT_BYTES_PER_CHECKSUM_BYTE: u64 = PIECE_BYTES / 8;
 
 /// One pass over a log, before it is applied.
 pub(super) enum Checksums {
@@ -78,8 +80,6 @@ pub(super) struct PatchedFile {
     pub(super) item: u64,
     file: File,
     size: u64,
-    /// Bytes that the log leaves alone have checksums up to this offset.
-    covered: u64,
     new_sizes: Vec<u64>,
     holes: RangeSet<u64>,
     written: RangeSet<u64>,
@@ -88,10 +88,10 @@ pub(super) struct PatchedFile {
 
 impl PatchedFile {
     /// `None` for anything but a readable regular file.
-    pub(super) fn open(file: &Handle, item: u64, covered: u64) -> Option<Self> {
+    pub(super) fn open(file: &Handle, item: u64) -> Option<Self> {
         let file = file.open(OFlags::RDONLY).ok()?;
         let (size, [holes, written]) = (file.metadata().ok()?.len(), Default::default());
-        Some(Self { item, file, size, covered, new_sizes: Vec::new(), holes, written, is_edited: false })
+        Some(Self { item, file, size, new_sizes: Vec::new(), holes, written, is_edited: false })
     }
 
     /// Takes the file's next step. Returns whether an edit has been found.
@@ -125,7 +125,7 @@ impl PatchedFile {
     fn examine_rest(&mut self, sums: &mut Checksums) -> Result<()> {
         let mut cleared = std::mem::take(&mut self.holes);
         cleared.extend(Some(self.cut()..u64::MAX).filter(|tail| !tail.is_empty()));
-        let kept: Vec<_> = (&cleared | &self.written).gaps(&(0..self.covered)).collect();
+        let kept: Vec<_> = (&cleared | &self.written).gaps(&(0..u64::MAX)).collect();
         self.written.iter().for_each(|range| cleared.remove(range.clone()));
         for range in cleared.into_iter().chain(kept) {
             self.examine(sums, range, None)?;

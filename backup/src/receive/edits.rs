@@ -1,7 +1,6 @@
 //! Finding the files that were edited in an interrupted target, before its redo log overwrites them.
 //!
 //! An edit is newer than the log. So is a file that the log was patching, and [checksums](super::checksums) tell the two apart.
-//! They lack most of a large file, so a note also names the furthest file that was patched, and has the time of the last write.
 
 use super::checksums::{CHECKSUMS, Checksums, PatchedFile};
 use super::staging::{COMMIT, Checkpoint, FIRST_NEW};
@@ -10,20 +9,10 @@ use crate::mirror::verdict::has_time;
 use crate::step::{Phase, Position, Step, TreePath};
 use anyhow::{Result, ensure};
 use protocol::EntryName;
-use rustix::fs::{FileType, OFlags, Stat};
+use rustix::fs::{FileType, Stat};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-
-const NOTE: &[u8] = b"patching";
-/// A write follows its note within so many seconds.
-const WRITE_LAG: i64 = 2;
-/// The note is not synced, so a power failure may lose so many seconds of it.
-const CRASH_LAG: i64 = 60;
-/// So many bytes at the beginning of a patched file have checksums, even where they do not change.
-const COVERED_BYTES: u64 = 4 << 20;
 
 /// Most files that an error names.
 const NAMED_MAX: usize = 20;
@@ -57,25 +46,8 @@ pub(super) struct Edits<'a> {
     pub(super) unpatched: BTreeMap<u64, TreePath>,
     from: Position,
     item: (Position, TreePath),
-    /// Only a whole log has one.
-    note: Option<File>,
-    furthest: u64,
-    /// The second of the last write before the interruption.
-    last_write: i64,
-}
-
-/// The second in which the machine started.
-fn boot_time() -> Option<i64> {
-    std::fs::read_to_string("/proc/stat")
-        .ok()?
-        .lines()
-        .find_map(|line| line.strip_prefix("btime ")?.parse().ok())
-}
-
-/// Gives the note its space, before the log is committed.
-pub(super) fn create_note(staging: &Handle) -> Result<()> {
-    staging.remove(NOTE)?;
-    Ok(staging.create(NOTE)?.write_all_at(&[0; 8], 0)?)
+    /// Only a whole log is replayed after an interruption.
+    is_whole: bool,
 }
 
 impl<'a> Edits<'a> {
@@ -86,25 +58,17 @@ impl<'a> Edits<'a> {
         is_resumed: bool,
         are_kept: bool,
     ) -> Result<Self> {
-        let (scratch, mut furthest) = (top.child(INCOMPLETE)?, [0; 8]);
-        let stat = |name| scratch.child(name).and_then(|file| file.stat()).ok();
-        let (commit, last_write) = (
-            stat(COMMIT).filter(|_| is_resumed),
-            stat(NOTE).or(stat(COMMIT)).map_or(0, |found| found.st_mtime),
-        );
-        let note = scratch.find(NOTE)?.map(|note| note.open(OFlags::RDWR)).transpose()?;
-        note.iter().for_each(|note| _ = note.read_at(&mut furthest, 0));
+        let scratch = top.child(INCOMPLETE)?;
+        let commit = scratch.find(COMMIT)?.map(|file| file.stat()).transpose()?;
         Ok(Self {
             log,
             scratch,
-            commit,
+            commit: commit.filter(|_| is_resumed),
             are_kept,
             unpatched: BTreeMap::new(),
             from,
             item: Default::default(),
-            note,
-            furthest: u64::from_le_bytes(furthest),
-            last_write,
+            is_whole: commit.is_some(),
         })
     }
 
@@ -115,11 +79,10 @@ impl<'a> Edits<'a> {
             Step::Item(next, path) => {
                 let begins_updates = next.phase == Phase::Update && position.phase < Phase::Update;
                 self.item = (*next, path.clone());
-                // All at once, since the first write changes the note.
                 if begins_updates && self.commit.is_some() {
                     self.check_updates(tree)?;
                 }
-                if begins_updates && self.note.is_some() { self.check_contents(tree) } else { Ok(()) }
+                if begins_updates && self.is_whole { self.check_contents(tree) } else { Ok(()) }
             }
             Step::Expect { size, mtime, .. } if self.commit.is_some() => {
                 let found = find(tree, path)?.map(|file| file.stat()).transpose()?;
@@ -129,11 +92,6 @@ impl<'a> Edits<'a> {
                 Ok(())
             }
             _ if *position < self.from => Ok(()),
-            Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => {
-                self.furthest = self.furthest.max(position.item);
-                self.note.iter().for_each(|note| _ = note.write_at(&self.furthest.to_le_bytes(), 0));
-                Ok(())
-            }
             _ if self.commit.is_none() || !self.are_kept => Ok(()),
             Step::Unstage(number) if self.scratch.find(number.to_string().as_bytes())?.is_none() => Ok(()),
             Step::Make(crate::step::Node::Directory) => {
@@ -152,8 +110,6 @@ impl<'a> Edits<'a> {
     }
 
     fn check_updates(&mut self, tree: &mut Tree) -> Result<()> {
-        let has_crashed = boot_time().is_some_and(|boot| boot > self.last_write);
-        let (furthest, lag) = if has_crashed { (u64::MAX, CRASH_LAG) } else { (self.furthest, WRITE_LAG) };
         let (mut position, mut path) = <(Position, TreePath)>::default();
         let (has_begun, mut patched) = (self.scratch.find(CHECKSUMS)?.is_some(), None);
         self.log.steps(&self.scratch, |step| {
@@ -162,12 +118,8 @@ impl<'a> Edits<'a> {
                 Step::Resize(_) | Step::Write { .. } | Step::Hole { .. } => patched = Some(position.item),
                 Step::Attributes(wanted) if position.phase == Phase::Update && position >= self.from => {
                     let is_edited = |found: Stat| {
-                        let has_checksums =
-                            patched == Some(position.item) && found.st_size as u64 <= COVERED_BYTES;
-                        let is_own = has_begun
-                            && (has_checksums
-                                || (position.item <= furthest && found.st_mtime <= self.last_write + lag));
-                        !is_own
+                        let has_checksums = has_begun && patched == Some(position.item);
+                        !has_checksums
                             && !has_time(&found, wanted.mtime)
                             && self.commit.is_some_and(|log| is_written_since(&log, &found))
                     };
@@ -175,7 +127,7 @@ impl<'a> Edits<'a> {
                     if self.scratch.find(marker.as_bytes())?.is_some() {
                         self.unpatched.insert(position.item, path.clone());
                     } else if find(tree, &path)?.map(|file| file.stat()).transpose()?.is_none_or(is_edited) {
-                        // The note moves on, so a later run could not tell.
+                        // A later run would look for checksums, and it gets none.
                         self.scratch.create(marker.as_bytes())?;
                         self.scratch.sync()?;
                         self.unpatched.insert(position.item, path.clone());
@@ -211,7 +163,6 @@ impl<'a> Edits<'a> {
                         patched = PatchedFile::open(
                             if is_recording { file.unlock()? } else { &file },
                             position.item,
-                            COVERED_BYTES,
                         )
                     }
                     None if is_recording => {}

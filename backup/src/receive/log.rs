@@ -1,6 +1,6 @@
 //! A redo log: steps in a file of the target, in the format of a stream.
 
-use super::checksums::BYTES_PER_CHECKSUM_BYTE;
+use super::checksums::{BYTES_PER_CHECKSUM_BYTE, KEPT_BYTES_PER_CHECKSUM_BYTE};
 use crate::local::Handle;
 use crate::step::{Step, Transfer};
 use crate::stream::{Reader, Writer};
@@ -32,6 +32,12 @@ impl Log {
     /// Names the file that the current item changes. Overwriting its data needs no space.
     pub(crate) fn overwrite(&mut self, file: &Handle) {
         self.old = file.open(OFlags::RDONLY).ok();
+    }
+
+    /// Counts the checksums of a file that will be patched.
+    pub(super) fn count_checksums(&mut self, file: &Handle) -> Result<()> {
+        self.growth += file.stat()?.st_blocks as u64 * 512 / KEPT_BYTES_PER_CHECKSUM_BYTE;
+        Ok(())
     }
 
     pub(crate) fn append(&mut self, step: Step) -> Result<()> {

@@ -79,7 +79,7 @@ impl Patch {
 
 /// Compares the whole file with its checksums. The first call records them.
 fn is_edited(scratch: &Handle, log: &[u8], file: &Handle) -> Result<bool> {
-    let Some(mut file) = PatchedFile::open(file, 0, u64::MAX) else { return Ok(false) };
+    let Some(mut file) = PatchedFile::open(file, 0) else { return Ok(false) };
     let (mut sums, mut is_edited) = (Checksums::open(scratch)?, false);
     Log::read(scratch, log, |step| file.shows_edit(&mut sums, &step).map(|found| is_edited = found))?;
     sums.close(scratch).map(|()| is_edited)

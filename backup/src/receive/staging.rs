@@ -162,6 +162,9 @@ impl Staging {
                     && let Ok(old) = applier.tree.get(path)
                 {
                     self.log.overwrite(&old);
+                    if position.offset == 0 {
+                        self.log.count_checksums(&old)?;
+                    }
                 }
                 Ok(())
             }
@@ -200,7 +203,6 @@ impl Staging {
         log.end()?;
         checkpoint.segments += 1;
         if is_whole {
-            super::edits::create_note(&directory)?;
             state::write_record(disk, &directory, COMMIT, &checkpoint)?;
         }
         state::write_record(disk, &directory, JOURNAL, &(&checkpoint.transfer, start))?;

@@ -274,3 +274,23 @@ fn a_completion_names_new_files_that_were_edited_or_removed() -> Result<()> {
     assert_eq!(std::fs::read(target.path().join("edited"))?, b"own");
     Ok(())
 }
+
+#[test]
+fn a_completion_names_a_large_file_that_was_edited_far_from_its_patch() -> Result<()> {
+    use std::os::unix::fs::FileExt as _;
+    const FAR: u64 = 1 << 30;
+    let (target, end) = (tempfile::tempdir()?, Step::Write { offset: FAR, bytes: "old".into() });
+    let image = vec![Step::Make(Node::File), write("old"), end, attributes(0o644)];
+    assert_eq!(receive(target.path(), (first().0, steps(vec![(Phase::Add, "image", image)]))), Ok(()));
+    let mut receiver = Receiver::open(target.path())?;
+    receiver.begin(second().0)?;
+    steps(vec![(Phase::Update, "image", vec![write("new"), attributes(0o644)])])
+        .into_iter()
+        .try_for_each(|step| receiver.apply(step))?;
+    receiver.commit(true)?;
+    drop(receiver);
+    std::fs::File::options().write(true).open(target.path().join("image"))?.write_all_at(b"own", FAR)?;
+    let error = Receiver::open(target.path())?.complete().expect_err("the target is not the snapshot");
+    assert_eq!(error.downcast::<Unpatched>()?.0, [path("image")]);
+    Ok(())
+}
