@@ -121,8 +121,10 @@ pub(super) struct Purger {
     leaves_something: bool,
     /// What data servers are being asked about.
     under_way: BTreeMap<u64, Item>,
-    /// Items that are done, and whose way out of the queue is not committed.
+    /// Transactions that take items out of the queue, and are not committed.
     ending: usize,
+    /// Deleted files that are done meanwhile. They leave the queue in one transaction.
+    deleted: Vec<(InodeId, Purge)>,
     next_number: u64,
     /// Read from the queues, not yet worked on.
     items: VecDeque<Item>,
@@ -177,7 +179,22 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// An item has left the queue, or stays there.
     pub(super) fn purge_ended(&mut self) {
         self.core.purger.ending = self.core.purger.ending.saturating_sub(1);
-        self.purge_next();
+        self.finish_deleted();
+        if self.core.purger.is_busy {
+            self.purge_next();
+        }
+    }
+
+    fn finish_deleted(&mut self) {
+        let deleted = std::mem::take(&mut self.core.purger.deleted);
+        if !deleted.is_empty() && self.core.is_leader() {
+            let change = |prep: &mut Prep<'_>| {
+                deleted.iter().try_for_each(|(inode, purge)| prep.finish_purge(*inode, purge))
+            };
+            self.core.purger.ending += 1;
+            let next = self.change(change, super::dispatch::done);
+            self.go_on(Asker::Purger, next);
+        }
     }
 
     /// Goes on with the next items that can be worked on, or ends the pass.
@@ -185,7 +202,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let mut passed = 0;
         while self.core.is_leader()
             && passed < PASSED_MAX
-            && self.core.purger.under_way.len() + self.core.purger.ending < UNDER_WAY_MAX
+            && self.core.purger.under_way.len() + self.core.purger.deleted.len() + self.core.purger.ending
+                < UNDER_WAY_MAX
             && let Some(item) = self.next_item()
         {
             let requests = match &item {
@@ -378,6 +396,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Item::Measure(inode) => self.end_in(*inode, &replies),
         });
         match result {
+            Ok(_)
+                if let Item::Cut(inode, purge) = &item
+                    && purge.deleted
+                    && self.core.purger.ending > 0 =>
+            {
+                self.core.purger.deleted.push((*inode, purge.clone()))
+            }
             // If this fails the item stays in the queue.
             Ok(end) => {
                 let change = |prep: &mut Prep<'_>| match &item {
