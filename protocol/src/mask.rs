@@ -18,6 +18,19 @@ use bytes::Bytes;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteMask(Bytes);
 
+fn padded(tail: &[u8]) -> [u8; 8] {
+    std::array::from_fn(|index| tail.get(index).copied().unwrap_or(0))
+}
+
+/// One bit for each byte that differs.
+fn changed_bits(old: [u8; 8], new: [u8; 8]) -> u8 {
+    const LOW: u64 = 0x7f7f_7f7f_7f7f_7f7f;
+    let difference = u64::from_le_bytes(old) ^ u64::from_le_bytes(new);
+    // The sum carries into the top bit of each byte that is not zero, and the product gathers those in the top byte.
+    let tops = (((difference & LOW) + LOW) | difference) & !LOW;
+    ((tops >> 7).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8
+}
+
 impl WriteMask {
     /// Selects the bytes in which `after` differs from `before`.
     ///
@@ -25,10 +38,10 @@ impl WriteMask {
     /// If their lengths differ.
     pub fn of_changes(before: &[u8], after: &[u8]) -> Self {
         assert_eq!(before.len(), after.len(), "a mask compares two versions of one range");
-        let bits = |(before, after): (&[u8], &[u8])| {
-            before.iter().zip(after).rev().fold(0, |bits, (old, new)| bits << 1 | u8::from(old != new))
-        };
-        Self(before.chunks(8).zip(after.chunks(8)).map(bits).collect())
+        let ((old, old_tail), (new, new_tail)) = (before.as_chunks(), after.as_chunks());
+        let mut bits: Vec<u8> = old.iter().zip(new).map(|(old, new)| changed_bits(*old, *new)).collect();
+        bits.extend((!new_tail.is_empty()).then(|| changed_bits(padded(old_tail), padded(new_tail))));
+        Self(bits.into())
     }
 
     /// The payload that carries `data` with this mask.
@@ -44,12 +57,12 @@ impl WriteMask {
 
     /// The range after `data` is written over `current`, which reads as zeros beyond its end.
     pub fn merge(&self, current: &[u8], data: &[u8]) -> Bytes {
-        let mut merged = current.to_vec();
-        merged.resize(data.len(), 0);
-        for ((merged, data), bits) in merged.chunks_mut(8).zip(data.chunks(8)).zip(self.0.iter()) {
-            for (bit, (byte, new)) in merged.iter_mut().zip(data).enumerate() {
-                if bits >> bit & 1 == 1 {
-                    *byte = *new;
+        let mut merged = data.to_vec();
+        let bits = self.0.iter().copied().chain(std::iter::repeat(0));
+        for ((start, word), bits) in (0..).step_by(8).zip(merged.chunks_mut(8)).zip(bits) {
+            if bits != u8::MAX {
+                for (bit, byte) in word.iter_mut().enumerate().filter(|(bit, _)| bits >> bit & 1 == 0) {
+                    *byte = current.get(start + bit).copied().unwrap_or(0);
                 }
             }
         }
@@ -67,6 +80,14 @@ mod tests {
         assert_eq!(mask.encode(b"a.......b."), &b"a.......b.\x01\x01"[..]);
         assert_eq!(mask.merge(b"0123456789", b"a.......b."), &b"a1234567b9"[..]);
         assert_eq!(mask.merge(b"012", b"a.......b."), &b"a12\0\0\0\0\0b\0"[..], "the object is shorter");
+    }
+
+    #[test]
+    fn any_difference_sets_its_own_bit_and_no_other() {
+        for [bits, difference] in (0..=u16::MAX).map(u16::to_le_bytes) {
+            let new = std::array::from_fn(|index| 0xa5 ^ ((bits >> index & 1_u8) * difference));
+            assert_eq!(changed_bits([0xa5; 8], new), if difference == 0 { 0 } else { bits });
+        }
     }
 
     #[test]

@@ -43,7 +43,11 @@ impl WriteData {
     /// Writes only the bytes that differ from `baseline`.
     pub(crate) fn difference(bytes: Bytes, baseline: Bytes) -> Self {
         assert_eq!(bytes.len(), baseline.len(), "a difference compares two versions of one range");
-        let has_unchanged = bytes.iter().zip(&baseline).any(|(new, old)| new == old);
+        // Without an early exit, the inner loop becomes vector code.
+        let has_unchanged = bytes
+            .chunks(256)
+            .zip(baseline.chunks(256))
+            .any(|(new, old)| new.iter().zip(old).fold(false, |any, (new, old)| any | (new == old)));
         Self { bytes, baseline: has_unchanged.then_some(baseline), source: None }
     }
 

@@ -54,7 +54,7 @@ pub(crate) struct Rollback {
 }
 
 impl Baseline {
-    fn new(bytes: &[u8], filled_at: u64) -> Self {
+    fn new(bytes: Vec<u8>, filled_at: u64) -> Self {
         Self { bytes: (bytes != ZEROS).then(|| bytes.into()), filled_at }
     }
 
@@ -80,9 +80,17 @@ impl Baselines {
 
     /// The kernel fills `length` bytes of its pages at `offset` with `parts`, and with zeros behind them.
     pub(in crate::fs) fn fill(&mut self, inode: InodeId, offset: u64, length: usize, parts: &[Bytes]) {
-        let mut data = parts.concat();
-        data.resize(length.next_multiple_of(PAGE), 0);
-        for (at, page) in (offset..).step_by(PAGE).zip(data.chunks(PAGE)) {
+        let (mut rest, mut parts): (&[u8], _) = (&[], parts.iter());
+        for at in (offset..offset + length as u64).step_by(PAGE) {
+            let mut page = Vec::with_capacity(PAGE);
+            while page.len() < PAGE {
+                if rest.is_empty() {
+                    rest = parts.next().map_or(&ZEROS[..], |part| part);
+                }
+                let (taken, later) = rest.split_at(rest.len().min(PAGE - page.len()));
+                page.extend_from_slice(taken);
+                rest = later;
+            }
             self.clock += 1;
             self.put((inode, at), Baseline::new(page, self.clock));
         }
@@ -96,7 +104,7 @@ impl Baselines {
             let (part, later) = rest.split_at(rest.len().min(PAGE - within));
             if part.len() == PAGE {
                 self.clock += 1;
-                self.put((inode, at), Baseline::new(part, self.clock));
+                self.put((inode, at), Baseline::new(part.to_vec(), self.clock));
             } else {
                 self.patch((inode, at - within as u64), within, part);
             }
@@ -178,7 +186,7 @@ impl Baselines {
         let Some(old) = self.pages.get(&key) else { return };
         let mut page = old.bytes().to_vec();
         page[within..within + part.len()].copy_from_slice(part);
-        self.put(key, Baseline::new(&page, old.filled_at));
+        self.put(key, Baseline::new(page, old.filled_at));
     }
 
     fn put(&mut self, key: (InodeId, u64), baseline: Baseline) {
