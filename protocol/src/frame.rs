@@ -176,6 +176,11 @@ impl FrameDecoder {
         self.input.bytes + self.assembling.as_ref().map_or(0, |assembly| PREFIX_BYTES + assembly.buffer.len())
     }
 
+    /// Bytes that the frame being assembled still lacks.
+    pub(crate) fn missing(&self) -> usize {
+        self.assembling.as_ref().map_or(0, |assembly| assembly.frame_len - assembly.buffer.len())
+    }
+
     fn advance(&mut self) -> Result<Option<Frame>, FrameError> {
         if self.assembling.is_none() {
             let Some((frame_len, header_len)) = self.take_prefix()? else { return Ok(None) };

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::JoinHandle;
 
 use super::connection::Connection;
 use super::{Lost, TransportError};
@@ -12,6 +13,8 @@ use crate::frame::{Frame, FrameBuffer, FrameDecoder, FrameError};
 
 /// Chunks taken from a stream at once.
 const CHUNKS: usize = 32;
+/// A frame that lacks so many bytes is assembled on its connection's network thread.
+const MOVED_BYTES_MIN: usize = 64 << 10;
 
 /// Frames in both directions. Channels that [`RpcClient`](super::rpc::RpcClient) opens have a second stream for
 /// large frames, which only [`serve_rpc`](super::rpc::serve_rpc) knows how to use.
@@ -144,13 +147,26 @@ impl Drop for FrameSender {
 
 /// Receives frames. Dropping it tells the peer to stop sending.
 pub struct FrameReceiver {
-    raw: RawReceiver,
+    /// `None` while the `assembly` has it.
+    raw: Option<RawReceiver>,
+    assembly: Option<Assembly>,
     connection: Connection,
+}
+
+type Received = Result<Option<Frame>, RawError>;
+
+/// A task that receives the rest of one frame.
+struct Assembly(JoinHandle<(RawReceiver, Received)>);
+
+impl Drop for Assembly {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 impl FrameReceiver {
     pub(super) fn new(raw: RawReceiver, connection: Connection) -> Self {
-        FrameReceiver { raw, connection }
+        FrameReceiver { raw: Some(raw), assembly: None, connection }
     }
 
     /// The connection it runs on.
@@ -174,12 +190,37 @@ impl FrameReceiver {
 
     /// The next frame with its header still encoded.
     pub async fn recv_frame(&mut self) -> Result<Option<Frame>, TransportError> {
-        match self.raw.recv().await {
+        match self.assemble().await {
             Ok(frame) => Ok(frame.inspect(|frame| self.connection.traffic().note(frame.payload.len()))),
             Err(RawError::Frame(error)) => Err(self.malformed(error)),
             Err(RawError::Lost(error)) => Err(self.connection.explain(error).into()),
             Err(RawError::Reset) => Err(TransportError::ChannelReset),
         }
+    }
+
+    async fn assemble(&mut self) -> Received {
+        while let Some(raw) = &mut self.raw {
+            if let Some(frame) = raw.decoder.next_frame().map_err(RawError::Frame)? {
+                return Ok(Some(frame));
+            }
+            if raw.decoder.missing() >= MOVED_BYTES_MIN
+                && let Some(runtime) = self.connection.traffic().runtime()
+            {
+                self.assembly = self.raw.take().map(|mut raw| {
+                    Assembly(runtime.spawn(async move {
+                        let received = raw.recv().await;
+                        (raw, received)
+                    }))
+                });
+            } else if !raw.read_more().await? {
+                return Ok(None);
+            }
+        }
+        let ended = (&mut self.assembly.as_mut().ok_or(RawError::Reset)?.0).await;
+        self.assembly = None;
+        let (raw, received) = ended.map_err(|_| RawError::Reset)?;
+        self.raw = Some(raw);
+        received
     }
 
     /// Closes the connection because of a malformed frame.
@@ -216,13 +257,23 @@ impl RawReceiver {
             if let Some(frame) = self.decoder.next_frame().map_err(RawError::Frame)? {
                 return Ok(Some(frame));
             }
-            let mut chunks: [Bytes; CHUNKS] = Default::default();
-            match self.stream.read_chunks(&mut chunks).await {
-                Ok(Some(count)) => chunks.into_iter().take(count).for_each(|chunk| self.decoder.push(chunk)),
-                Ok(None) => return self.decoder.finish().map(|()| None).map_err(RawError::Frame),
-                Err(quinn::ReadError::ConnectionLost(error)) => return Err(RawError::Lost(error)),
-                Err(_) => return Err(RawError::Reset),
+            if !self.read_more().await? {
+                return Ok(None);
             }
+        }
+    }
+
+    /// `false` at the end of the stream.
+    async fn read_more(&mut self) -> Result<bool, RawError> {
+        let mut chunks: [Bytes; CHUNKS] = Default::default();
+        match self.stream.read_chunks(&mut chunks).await {
+            Ok(Some(count)) => {
+                chunks.into_iter().take(count).for_each(|chunk| self.decoder.push(chunk));
+                Ok(true)
+            }
+            Ok(None) => self.decoder.finish().map(|()| false).map_err(RawError::Frame),
+            Err(quinn::ReadError::ConnectionLost(error)) => Err(RawError::Lost(error)),
+            Err(_) => Err(RawError::Reset),
         }
     }
 }

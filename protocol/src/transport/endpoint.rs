@@ -15,7 +15,7 @@ use super::probe::Pace;
 use super::refusals::Refusals;
 use super::socket::QuietRuntime;
 use super::verify::{Verifier, sentence};
-use super::workers::Traffic;
+use super::workers::{Load, Traffic};
 use super::{
     ALPN, Resolver, TransportConfig, TransportError, close_code, is_own_address, link, reachability,
 };
@@ -75,6 +75,7 @@ struct Inner {
     accepted: Mutex<mpsc::Receiver<Connection>>,
     refusals: Arc<Refusals>,
     desk: Arc<Desk>,
+    load: Load,
     accepting: Option<AbortHandle>,
 }
 
@@ -99,25 +100,23 @@ impl Endpoint {
             config: Arc::new(config),
             refusals: Arc::new(Refusals::default()),
             desk: Arc::default(),
+            load: Load::default(),
         };
         let server_config = if serves {
             Some(acceptor.server_config(local).map_err(|why| TransportError::Config(why.to_string()))?)
         } else {
             None
         };
-        let quic = quinn::Endpoint::new(
-            tokens::endpoint_config(&identity)?,
-            server_config,
-            socket,
-            Arc::new(QuietRuntime),
-        )
-        .map_err(failed)?;
+        let (load, endpoint_config) = (acceptor.load.clone(), tokens::endpoint_config(&identity)?);
+        let quic = load
+            .attach(|| quinn::Endpoint::new(endpoint_config, server_config, socket, Arc::new(QuietRuntime)))
+            .map_err(failed)?;
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
         let (config, refusals, desk) =
             (acceptor.config.clone(), acceptor.refusals.clone(), acceptor.desk.clone());
         let accepting = serves.then(|| tokio::spawn(acceptor.run(quic.clone(), sender)).abort_handle());
         let accepted = Mutex::new(accepted);
-        let inner = Inner { quic, identity, config, local, accepted, refusals, desk, accepting };
+        let inner = Inner { quic, identity, config, local, accepted, refusals, desk, load, accepting };
         Ok(Endpoint { inner: Arc::new(inner), resolver: Resolver::default() })
     }
 
@@ -282,7 +281,7 @@ impl Inner {
         config: quinn::ClientConfig,
     ) -> BoxFuture<'_, Result<Connection, TransportError>> {
         Box::pin(async move {
-            let traffic = Traffic::default();
+            let traffic = Traffic::new(&self.load);
             let connecting = traffic
                 .attach(|| self.quic.connect_with(config, address, "zabfs"))
                 .map_err(|error| TransportError::Connect { address, why: error.to_string() })?;
@@ -334,6 +333,7 @@ struct Acceptor {
     config: Arc<TransportConfig>,
     refusals: Arc<Refusals>,
     desk: Arc<Desk>,
+    load: Load,
 }
 
 /// What a handshake has led to.
@@ -382,7 +382,7 @@ impl Acceptor {
 
     async fn verify(&self, incoming: quinn::Incoming) -> Result<Arrival, Unverified> {
         let config = self.server_config(incoming.remote_address()).map_err(|error| error.to_string())?;
-        let traffic = Traffic::default();
+        let traffic = Traffic::new(&self.load);
         let connecting =
             traffic.attach(|| incoming.accept_with(Arc::new(config))).map_err(|error| error.to_string())?;
         let quic = connecting.await.map_err(|error| Unverified::of(&error))?;

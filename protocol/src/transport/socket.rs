@@ -11,7 +11,7 @@ use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -19,6 +19,7 @@ use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::runtime::{self, Handle};
 
 use super::awake::Awake;
 use super::batch::{Batch, sends};
@@ -113,15 +114,29 @@ impl Runtime for QuietRuntime {
 }
 
 #[allow(unsafe_code, reason = "only this registers for one direction alone")]
-fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
+fn register(socket: Arc<UdpSocket>, interest: Interest) -> io::Result<AsyncFd<Arc<UdpSocket>>> {
     // SAFETY: a `UdpSocket` owns its open descriptor, always the same one, and lives as long as what is returned.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
+}
+
+/// The socket's registration with the runtime that receives. With any other, each packet would wake two threads.
+#[derive(Debug)]
+struct Reader {
+    ready: AsyncFd<Arc<UdpSocket>>,
+    runtime: runtime::Id,
+}
+
+impl Reader {
+    fn new(socket: &Arc<UdpSocket>) -> io::Result<Self> {
+        Ok(Self { ready: register(socket.clone(), Interest::READABLE)?, runtime: Handle::current().id() })
+    }
 }
 
 /// See the module.
 #[derive(Debug)]
 struct Socket {
-    socket: AsyncFd<UdpSocket>,
+    socket: Arc<UdpSocket>,
+    reader: Mutex<Reader>,
     state: UdpSocketState,
     /// The last packet did not fit into the socket's buffer.
     is_full: AtomicBool,
@@ -134,15 +149,23 @@ struct Socket {
 impl Socket {
     fn new(socket: UdpSocket) -> io::Result<Arc<Self>> {
         let state = UdpSocketState::new((&socket).into())?;
-        let socket = register(socket, Interest::READABLE)?;
+        let socket = Arc::new(socket);
+        let reader = Mutex::new(Reader::new(&socket)?);
         let (is_full, awake, unbatched) = Default::default();
-        Ok(Arc::new_cyclic(|this| Self { socket, state, is_full, awake, unbatched, this: this.clone() }))
+        Ok(Arc::new_cyclic(|this| Self {
+            socket,
+            reader,
+            state,
+            is_full,
+            awake,
+            unbatched,
+            this: this.clone(),
+        }))
     }
 
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         // If only its first part fits, quinn repeats all of it, and the receiver drops the duplicates.
-        let result =
-            sends(transmit).try_for_each(|send| self.state.send(self.socket.get_ref().into(), &send));
+        let result = sends(transmit).try_for_each(|send| self.state.send((&*self.socket).into(), &send));
         if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Ordering::Relaxed);
             self.unbatched.store(UNBATCHED_WHEN_FULL, Ordering::Relaxed);
@@ -171,9 +194,15 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        let reader = &mut *self.reader.lock().unwrap_or_else(PoisonError::into_inner);
+        if reader.runtime != Handle::current().id()
+            && let Ok(moved) = Reader::new(&self.socket)
+        {
+            *reader = moved;
+        }
         loop {
-            let mut guard = ready!(self.socket.poll_read_ready(cx))?;
-            match self.state.recv(self.socket.get_ref().into(), buffers, meta) {
+            let mut guard = ready!(reader.ready.poll_read_ready(cx))?;
+            match self.state.recv((&*self.socket).into(), buffers, meta) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => guard.clear_ready(),
                 Ok(received) => {
                     self.awake.note();
@@ -189,7 +218,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.get_ref().local_addr()
+        self.socket.local_addr()
     }
 
     fn may_fragment(&self) -> bool {
@@ -209,7 +238,7 @@ impl AsyncUdpSocket for Socket {
 struct Room {
     socket: Arc<Socket>,
     /// Registered for room, while there is none.
-    waiting: Option<AsyncFd<UdpSocket>>,
+    waiting: Option<AsyncFd<Arc<UdpSocket>>>,
 }
 
 impl UdpPoller for Room {
@@ -219,8 +248,8 @@ impl UdpPoller for Room {
             return Poll::Ready(Ok(()));
         }
         if self.waiting.is_none() {
-            let again = self.socket.socket.get_ref().try_clone()?;
-            self.waiting = Some(register(again, Interest::WRITABLE)?);
+            let again = self.socket.socket.try_clone()?;
+            self.waiting = Some(register(again.into(), Interest::WRITABLE)?);
         }
         if let Some(waiting) = &self.waiting {
             ready!(waiting.poll_write_ready(cx))?.retain_ready();
