@@ -55,13 +55,13 @@ impl Driver {
     pub(super) async fn warm_up(&self, pg: PgId, footprint: Option<Footprint>) {
         let Some(footprint) = footprint else { return };
         for part in footprint.live() {
-            self.warm_part(pg, part).await;
+            self.warm_part(pg, part, footprint.is_read_once()).await;
         }
         let Some(manifest) = footprint.manifest() else { return };
-        self.warm_part(pg, (manifest, 0..IO_MAX)).await;
+        self.warm_part(pg, (manifest, 0..IO_MAX), false).await;
         let stored = self.store.read(key_of(pg, manifest), 0, IO_MAX as usize).ok().flatten();
         for part in footprint.versioned(&stored.map(|piece| piece.data).unwrap_or_default()) {
-            self.warm_part(pg, part).await;
+            self.warm_part(pg, part, false).await;
         }
     }
 
@@ -73,7 +73,7 @@ impl Driver {
         }
     }
 
-    async fn warm_part(&self, pg: PgId, (object, bytes): Part) {
+    async fn warm_part(&self, pg: PgId, (object, bytes): Part, is_read_once: bool) {
         let (key, length) = (key_of(pg, object), bytes.len() as u32);
         self.warm_index(key, 1).await;
         if length == 0 {
@@ -92,7 +92,10 @@ impl Driver {
                 }
             }
         }
-        self.wait_on_thread(move || blocks.wait()).await;
+        self.wait_on_thread(move || {
+            if is_read_once { blocks.fetch(key, bytes.start.into(), bytes.len()) } else { blocks.wait() }
+        })
+        .await;
     }
 
     async fn wait_on_thread(&self, read: impl FnOnce() + Send + 'static) {

@@ -37,6 +37,11 @@ impl Footprint {
         }
     }
 
+    /// Whether the group reads exactly these bytes, in one call.
+    pub(crate) fn is_read_once(&self) -> bool {
+        self.are_read && self.snapshot.is_none() && self.stamp.is_none() && self.cuts.is_empty()
+    }
+
     fn of_trim(inode: InodeId, chunk_size: u32, truncations: &[Truncation]) -> Self {
         let chunk_size = u64::from(chunk_size.max(1));
         let cut = |Truncation { size, .. }: &Truncation| {

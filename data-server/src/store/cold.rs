@@ -1,6 +1,11 @@
 //! Blocks that a read would have to wait for.
 
-use super::{core::Core, object::Run, types::BLOCK_BYTES};
+use super::{
+    core::Core,
+    direct::DirectReads,
+    object::Run,
+    types::{BLOCK_BYTES, ObjectKey},
+};
 use std::sync::Arc;
 
 /// Runs of blocks that were not in memory. The last block of a run stands for all of it.
@@ -20,7 +25,19 @@ impl ColdBlocks {
         self.runs.iter().all(|run| !self.core.extents.are_cold(run.end() - 1, 1))
     }
 
-    /// Returns when they are.
+    /// Returns when one read of exactly their range needs no disk.
+    pub(crate) fn fetch(&self, key: ObjectKey, offset: u64, len: usize) {
+        if self
+            .core
+            .version(key, offset, len)
+            .and_then(|version| DirectReads::fetch(&self.core, version))
+            .is_none()
+        {
+            self.wait();
+        }
+    }
+
+    /// Returns when they are in memory.
     pub(crate) fn wait(&self) {
         self.request();
         for run in &self.runs {

@@ -104,6 +104,7 @@ pub(super) struct Core {
     writer: u64,
     pub(super) index: Index,
     pub(super) extents: ExtentFiles,
+    pub(super) direct_reads: Mutex<super::direct::DirectReads>,
     journal_file: Arc<dyn DiskFile>,
     /// Of the journal; whoever writes has it.
     pages: Mutex<Pages>,
@@ -216,6 +217,7 @@ impl Core {
             writer: start.writer,
             index,
             extents,
+            direct_reads: Mutex::default(),
             journal_file,
             pages: Mutex::new(pages),
             state: Mutex::new(state),

@@ -14,6 +14,8 @@ use std::{
     sync::Arc,
 };
 
+use super::types::BLOCK_BYTES;
+use bytes::Bytes;
 use rustix::{
     buffer::spare_capacity,
     fs::{Advice, AtFlags, FallocateFlags, StatxFlags},
@@ -50,6 +52,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
         read_over_zeros(self, offset, len, out)
     }
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+    /// Reads whole blocks past the page cache. After any error the caller reads them in the ordinary way.
+    fn read_direct(&self, _offset: u64, _len: usize) -> io::Result<Bytes> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves the blocks up to `len` and extends the file to it, so that later writes there cannot run out of space.
     fn allocate(&self, len: u64) -> io::Result<()>;
@@ -166,6 +172,14 @@ impl Disk for OsDisk {
 struct OsFile(File);
 
 impl OsFile {
+    /// For one call: the store's size is limited by the number of its open files.
+    fn direct(&self) -> io::Result<File> {
+        OpenOptions::new()
+            .read(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+
     fn fallocate(&self, flags: FallocateFlags, offset: u64, len: u64) -> Result<(), Errno> {
         loop {
             match rustix::fs::fallocate(&self.0, flags, offset, len) {
@@ -206,6 +220,20 @@ impl DiskFile for OsFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_all_at(data, offset)
+    }
+
+    #[allow(unsafe_code, reason = "zeroing the buffer first would cost as much as the copy that this saves")]
+    fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let mut buffer = Vec::<u8>::with_capacity(len + BLOCK_BYTES);
+        let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+        buffer.resize(start, 0);
+        let (read, _) = rustix::io::pread(self.direct()?, &mut buffer.spare_capacity_mut()[..len], offset)?;
+        if read.len() < len {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        // SAFETY: the kernel has filled the `len` bytes that follow the first `start`.
+        unsafe { buffer.set_len(start + len) };
+        Ok(Bytes::from(buffer).slice(start..))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

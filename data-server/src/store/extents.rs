@@ -422,7 +422,7 @@ impl ExtentFiles {
 }
 
 /// Name of an extent file.
-fn file_name(number: usize) -> String {
+pub(super) fn file_name(number: usize) -> String {
     format!("extents.{number:05}")
 }
 

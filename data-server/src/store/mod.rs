@@ -27,6 +27,7 @@ mod cold;
 mod config;
 mod contents;
 mod core;
+mod direct;
 mod disk;
 mod extents;
 mod handle;

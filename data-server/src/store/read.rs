@@ -15,7 +15,8 @@ use protocol::mutant;
 use super::{
     contents::BlockError,
     core::Core,
-    extents::ExtentFiles,
+    direct::Version,
+    extents::{ExtentFiles, locked},
     layer::{Found, Layered},
     object::{Extent, Object, Run},
     prep::group_end,
@@ -49,6 +50,11 @@ impl Core {
         loop {
             look += 1;
             let Some(snapshot) = self.snapshot(key, offset, len as u64)? else { return Ok(None) };
+            if let Some(version) = Version::of(key, &snapshot.object, offset, len)
+                && let Some(piece) = locked(&self.direct_reads).take(&version)
+            {
+                return Ok(Some(piece));
+            }
             match snapshot.read(&self.extents, offset, len as u64) {
                 // Not after an error of the disk: a bad sector may hold the caller up for seconds, each time.
                 Err((_, BlockError::Mismatch)) if look < LOOKS => {}
@@ -70,6 +76,13 @@ impl Core {
     ) -> Result<Option<Placed>, StoreError> {
         let Some(snapshot) = self.snapshot(key, offset, len as u64)? else { return Ok(None) };
         Ok(snapshot.place(&self.extents, offset, len as u64))
+    }
+
+    /// `None` unless the range suits a direct read.
+    pub(super) fn version(&self, key: ObjectKey, offset: u64, len: usize) -> Option<Version> {
+        let snapshot =
+            self.snapshot(key, offset, len as u64).ok()?.filter(|snapshot| snapshot.in_memory.is_empty())?;
+        Version::of(key, &snapshot.object, offset, len)
     }
 
     /// The blocks of a range that would have to come from the disk.

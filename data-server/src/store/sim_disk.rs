@@ -280,6 +280,11 @@ impl DiskFile for SimFile {
         Ok(())
     }
 
+    fn read_direct(&self, offset: u64, len: usize) -> io::Result<bytes::Bytes> {
+        let mut out = vec![0; len];
+        self.read_at(offset, &mut out).map(|()| out.into())
+    }
+
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         check(&self.faults)?;
         let told = locked(&self.faults).lie_about(&self.name);

@@ -11,6 +11,7 @@ mod churn;
 mod crash;
 mod damage;
 mod decoders;
+mod direct;
 mod model;
 mod spare;
 mod threads;
