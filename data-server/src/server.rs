@@ -240,6 +240,9 @@ async fn start_store(
         let (record, starts) = session::next_start(&store, since_1970.as_nanos() as u64)?;
         let last = starts.iter().nth_back(1).map(|last| Watermark::of(&store, *last));
         if !store.was_clean() && last.as_ref().is_some_and(|mark| !mark.is_reached(&store)) {
+            tracing::warn!(
+                "the store may lack writes of its last run, as a disk image does; its replicas count as uncertain"
+            );
             note_loss(&store).await?;
         }
         let clean = nothing_lost(&store, boot_id).await?;
