@@ -112,7 +112,11 @@ impl Driver {
         let mut data = Vec::with_capacity((source.bytes.end - source.bytes.start) as usize);
         for chunk in source.chunks() {
             let end = data.len() + source.within(chunk).len();
-            data.extend_from_slice(&self.read_chunk(source, chunk).await?);
+            let bytes = self.read_chunk(source, chunk).await?;
+            if bytes.len() as u64 == source.bytes.end - source.bytes.start {
+                return Ok(bytes);
+            }
+            data.extend_from_slice(&bytes);
             data.resize(end, 0);
         }
         Ok(data.into())

@@ -148,7 +148,7 @@ impl WriteBuffers {
         &mut self,
         now: Duration,
         inode: InodeId,
-        (offset, data): (u64, &[u8]),
+        (offset, data): (u64, &Bytes),
         written_at: Option<Timestamp>,
     ) -> bool {
         assert!(!data.is_empty() && self.has_room(data.len()), "a write is admitted before it is buffered");
@@ -164,7 +164,7 @@ impl WriteBuffers {
             is_wanted: false,
         });
         let before = pending.extents.cost();
-        pending.extents.write(offset, data);
+        pending.extents.adopt(offset, data);
         pending.written_at = written_at;
         self.bytes = self.bytes + pending.extents.cost() - before;
         is_oldest
@@ -219,7 +219,7 @@ impl WriteBuffers {
         let round = self.files.get_mut(&inode).and_then(|buffer| buffer.round.as_mut());
         let round = round.expect("a round is sent after it has begun");
         assert!(round.runs.is_empty() && round.cost == extents.cost(), "a round is sent once, and whole");
-        round.runs = extents.into_runs().map(|(offset, run)| (offset, Bytes::from(run))).collect();
+        round.runs = extents.into_runs().collect();
         round.runs.clone()
     }
 
@@ -231,7 +231,7 @@ impl WriteBuffers {
             |pending: &mut Pending| pending.extents.cost() >= ROUND_BYTES && pending.extents.is_all_from(end);
         let Pending { extents, first, since, written_at, .. } = buffer.pending.take_if(goes_on)?;
         let (cost, end) = (extents.cost(), extents.end());
-        let runs: Runs = extents.into_runs().map(|(offset, run)| (offset, Bytes::from(run))).collect();
+        let runs: Runs = extents.into_runs().collect();
         let parts = runs.iter().map(|(_, run)| run.clone()).collect();
         buffer.next = Some(Round { first, since, cost, end, written_at, runs });
         Some(parts)
@@ -298,12 +298,12 @@ mod tests {
     /// A round of "ab" at offset 0 that is on its way, and "cd" behind it in the buffer.
     fn in_round() -> (WriteBuffers, u64) {
         let mut buffers = WriteBuffers::default();
-        assert!(buffers.push(NOW, FILE, (0, b"ab"), None));
+        assert!(buffers.push(NOW, FILE, (0, &"ab".into()), None));
         assert!(buffers.begin_round(FILE, 0).is_none(), "a small write lingers");
         let mark = buffers.flush(FILE).expect("buffered");
         let (extents, _) = buffers.begin_round(FILE, 0).expect("due");
         buffers.send_round(FILE, extents);
-        assert!(!buffers.push(NOW, FILE, (2, b"cd"), None));
+        assert!(!buffers.push(NOW, FILE, (2, &"cd".into()), None));
         (buffers, mark)
     }
 
@@ -324,9 +324,9 @@ mod tests {
     #[test]
     fn size_and_age_make_a_round_due() {
         let mut buffers = WriteBuffers::default();
-        buffers.push(NOW, FILE, (0, b"x"), None);
+        buffers.push(NOW, FILE, (0, &"x".into()), None);
         assert_eq!((buffers.overdue(NOW), buffers.overdue(NOW + LINGER)), (vec![], vec![FILE]));
-        buffers.push(NOW, FILE, (1, &vec![0; ROUND_BYTES]), None);
+        buffers.push(NOW, FILE, (1, &vec![0; ROUND_BYTES].into()), None);
         assert!(buffers.begin_round(FILE, 0).is_some() && !buffers.has_room(BYTES_MAX - ROUND_BYTES));
     }
 
@@ -334,14 +334,14 @@ mod tests {
     fn a_continued_round_keeps_its_bytes_until_it_is_committed() {
         let (mut buffers, mark) = in_round();
         assert_eq!(buffers.continue_round(FILE, 2), None, "the next is too small");
-        buffers.push(NOW, FILE, (4, &vec![0; ROUND_BYTES]), None);
+        buffers.push(NOW, FILE, (4, &vec![0; ROUND_BYTES].into()), None);
         assert_eq!(buffers.continue_round(FILE, 1), None, "more of the round is to be written");
         let (runs, end) = (buffers.continue_round(FILE, 2).expect("it goes on"), ROUND_BYTES as u64 + 4);
         assert_eq!((runs.concat().len(), buffers.size(FILE, 0)), (ROUND_BYTES + 2, end));
         assert!(!buffers.is_drained(FILE, mark) && buffers.unsent(FILE)[0] == (0, Bytes::from("ab")));
         assert_eq!(buffers.advance_round(FILE), Some(NOW));
         assert!(buffers.is_drained(FILE, mark) && !buffers.is_drained(FILE, mark + 1));
-        buffers.push(NOW, FILE, (end + 1, &vec![0; ROUND_BYTES]), None);
+        buffers.push(NOW, FILE, (end + 1, &vec![0; ROUND_BYTES].into()), None);
         assert_eq!(buffers.continue_round(FILE, end), None, "it would leave a hole");
     }
 
@@ -358,7 +358,7 @@ mod tests {
         let (mut buffers, _) = in_round();
         buffers.lose(FILE);
         assert_eq!((buffers.size(FILE, 1), buffers.unsent(FILE)), (1, vec![]));
-        assert!(buffers.push(NOW, FILE, (0, b"x"), None), "the lease has to be kept for it");
+        assert!(buffers.push(NOW, FILE, (0, &"x".into()), None), "the lease has to be kept for it");
         buffers.end_round(FILE);
         assert_eq!(buffers.size(FILE, 0), 1);
     }

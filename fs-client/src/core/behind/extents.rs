@@ -1,5 +1,6 @@
 //! The buffered writes of one file.
 
+use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// Runs that one write touches are joined up to this size.
@@ -11,10 +12,47 @@ pub(super) const FIRST_BYTES_MAX: usize = 4 << 20;
 /// What a run counts for beside its bytes, which also limits the number of tiny ones.
 const RUN_OVERHEAD: usize = 512;
 
+#[derive(Debug)]
+enum Run {
+    Owned(Vec<u8>),
+    /// The writer's own buffer, which is copied only if it is changed.
+    Shared(Bytes),
+}
+
+impl std::ops::Deref for Run {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Owned(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
+
+impl Run {
+    fn edit(&mut self, edit: impl FnOnce(&mut Vec<u8>)) {
+        match self {
+            Self::Owned(bytes) => edit(bytes),
+            Self::Shared(bytes) => {
+                *self = Self::Owned(bytes.to_vec());
+                self.edit(edit);
+            }
+        }
+    }
+
+    fn into_bytes(self) -> Bytes {
+        match self {
+            Self::Owned(bytes) => bytes.into(),
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
+
 /// Runs of bytes by offset. They do not overlap.
 #[derive(Debug, Default)]
 pub(crate) struct Extents {
-    runs: BTreeMap<u64, Vec<u8>>,
+    runs: BTreeMap<u64, Run>,
     bytes: usize,
 }
 
@@ -47,7 +85,7 @@ impl Extents {
 
     /// Their length, if they are one run from the start of the file.
     pub(crate) fn whole_length(&self) -> Option<usize> {
-        self.runs.get(&0).filter(|_| self.runs.len() == 1).map(Vec::len)
+        self.runs.get(&0).filter(|_| self.runs.len() == 1).map(|run| run.len())
     }
 
     /// Whether a write would begin a second run.
@@ -63,6 +101,17 @@ impl Extents {
         }
     }
 
+    /// The same without a copy, if the write becomes a full run of its own.
+    pub(crate) fn adopt(&mut self, offset: u64, data: &Bytes) {
+        let is_own_run = data.len() >= GROWN_BYTES_MAX && offset >= FIRST_BYTES_MAX as u64;
+        if is_own_run && !self.overlaps(&(offset..offset + data.len() as u64)) {
+            self.runs.insert(offset, Run::Shared(data.clone()));
+            self.bytes += data.len();
+        } else {
+            self.write(offset, data);
+        }
+    }
+
     /// Overwrites what is buffered in place, and fills the gaps.
     fn fill(&mut self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
@@ -72,16 +121,16 @@ impl Extents {
             let taken = match before {
                 Some((at, run)) if at < run.len() as u64 => {
                     let overlap = data.len().min(run.len() - at as usize);
-                    run[at as usize..][..overlap].copy_from_slice(&data[..overlap]);
+                    run.edit(|run| run[at as usize..][..overlap].copy_from_slice(&data[..overlap]));
                     overlap
                 }
                 Some((at, run)) if at == run.len() as u64 && run.len() + gap <= grown_max(offset - at) => {
-                    run.extend_from_slice(&data[..gap]);
+                    run.edit(|run| run.extend_from_slice(&data[..gap]));
                     self.bytes += gap;
                     gap
                 }
                 _ => {
-                    self.runs.insert(offset, data[..gap].to_vec());
+                    self.runs.insert(offset, Run::Owned(data[..gap].to_vec()));
                     self.bytes += gap;
                     gap
                 }
@@ -97,20 +146,20 @@ impl Extents {
             if (next - first) as usize + run.len() > RUN_BYTES_MAX {
                 first = next;
             } else if let Some(run) = self.runs.remove(&next) {
-                let joined = self.runs.entry(first).or_default();
+                let joined = self.runs.get_mut(&first).expect("a run begins there");
                 debug_assert_eq!(first + joined.len() as u64, next);
-                joined.extend(run);
+                joined.edit(|joined| joined.extend_from_slice(&run));
             }
         }
     }
 
     /// A copy of them, in ascending order.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, bytes::Bytes)> {
-        self.runs.iter().map(|(offset, run)| (*offset, bytes::Bytes::copy_from_slice(run)))
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, Bytes)> {
+        self.runs.iter().map(|(offset, run)| (*offset, Bytes::copy_from_slice(run)))
     }
 
     /// In ascending order.
-    pub(crate) fn into_runs(self) -> impl Iterator<Item = (u64, Vec<u8>)> {
-        self.runs.into_iter()
+    pub(crate) fn into_runs(self) -> impl Iterator<Item = (u64, Bytes)> {
+        self.runs.into_iter().map(|(offset, run)| (offset, run.into_bytes()))
     }
 }

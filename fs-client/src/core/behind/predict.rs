@@ -523,7 +523,7 @@ impl Behind {
             lease.is_fresh = false;
             let contents = lease.inline.as_mut().expect("it takes them");
             contents.resize(contents.len().max(end), 0);
-            for (offset, run) in extents.into_runs() {
+            for (offset, run) in extents.into_runs().map(|(offset, run)| (offset, Vec::from(run))) {
                 start = start.min(offset as usize);
                 contents[offset as usize..][..run.len()].copy_from_slice(&run);
             }

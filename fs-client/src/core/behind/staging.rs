@@ -110,7 +110,7 @@ impl Behind {
         let has_room = self.stream.staged_bytes() + length <= STAGED_BYTES_MAX;
         let ticket =
             ticket.filter(|_| length <= self.stageable_bytes(inode) && has_room && is_served(pool))?;
-        let bytes = Bytes::from(std::mem::take(extents).into_runs().next().expect("it is one run").1);
+        let bytes = std::mem::take(extents).into_runs().next().expect("it is one run").1;
         let (end, allocated) = (length as u64, length.next_multiple_of(BLOCK_BYTES) as u64);
         let time = written_at.filter(|at| *at > ctime).unwrap_or_else(|| self.clock.next(now));
         self.make_room(CHANGE_BYTES);

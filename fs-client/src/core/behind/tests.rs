@@ -251,7 +251,18 @@ fn a_write_across_buffered_runs_is_sent_in_one_piece() {
     for (offset, data) in [(0, &b"aa"[..]), (3, b"b"), (5, b"cc"), (9, b"d"), (1, b"xxxxx")] {
         extents.write(offset, data);
     }
-    assert_eq!(extents.into_runs().collect::<Vec<_>>(), [(0, b"axxxxxc".to_vec()), (9, b"d".to_vec())]);
+    assert_eq!(extents.into_runs().collect::<Vec<_>>(), [(0, "axxxxxc".into()), (9, "d".into())]);
 }
 
 mod terms;
+
+#[test]
+fn a_large_write_is_copied_only_when_it_is_overwritten() {
+    let (mut extents, data) = (Extents::default(), bytes::Bytes::from(vec![1; 1 << 20]));
+    extents.adopt(8 << 20, &data);
+    extents.adopt(9 << 20, &data);
+    extents.adopt((10 << 20) - 1, &"xy".into());
+    let runs: Vec<_> = extents.into_runs().collect();
+    assert_eq!(runs[0].1.as_ptr(), data.as_ptr());
+    assert!(runs[1..] == [(9 << 20, [&data[1..], b"xy"].concat().into())]);
+}

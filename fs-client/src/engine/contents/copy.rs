@@ -16,7 +16,9 @@ use std::rc::Rc;
 use tokio::time::Instant;
 
 /// Bytes that are copied in parallel and committed together.
-const WRITE_BYTES: u64 = 8 << 20;
+const WRITE_BYTES: u64 = 16 << 20;
+/// The same for those that pass through the client.
+const READ_BYTES: u64 = 8 << 20;
 /// Smaller holes are filled: skipping one costs several round trips.
 const HOLE_BYTES_MIN: u64 = 64 << 10;
 
@@ -115,7 +117,7 @@ impl Contents {
             }
             let CopyRange { target, kill_privileges, may_buffer, .. } = copy.asked;
             for data in
-                self.read(source, data, (end - data).min(WRITE_BYTES) as u32, super::Caching::Use).await?
+                self.read(source, data, (end - data).min(READ_BYTES) as u32, super::Caching::Use).await?
             {
                 let (position, length) = (Position::At(copy.destination(end).start), data.len() as u64);
                 self.write(copy.change, target, Write { position, data, kill_privileges, may_buffer })

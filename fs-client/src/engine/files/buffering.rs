@@ -71,7 +71,7 @@ impl Files {
     pub(in crate::engine) async fn buffer(
         self: &Rc<Self>,
         node: &Node,
-        (position, data): (Position, &[u8]),
+        (position, data): (Position, &Bytes),
         generation: u64,
     ) -> Result<bool, Errno> {
         let (inode, length, buffers) = (node.inode, data.len() as u64, || self.buffers.borrow());
@@ -111,7 +111,7 @@ impl Files {
         Ok(false)
     }
 
-    fn push(self: &Rc<Self>, inode: InodeId, offset: u64, data: &[u8]) {
+    fn push(self: &Rc<Self>, inode: InodeId, offset: u64, data: &Bytes) {
         let (now, written_at) = (os::boottime(), self.meta.write_time());
         if self.buffers.borrow_mut().push(now, inode, (offset, data), written_at) {
             self.meta.set_buffered(inode, Some(now));
