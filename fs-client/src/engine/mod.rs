@@ -197,7 +197,7 @@ impl Engine {
         self.locks.forget(file.number());
         self.closings.send_modify(|closings| *closings += 1);
         let (engine, file) = (self.clone(), file.clone());
-        spawn_local(async move {
+        let mut closing = Box::pin(async move {
             engine.observer.wait_for_writes(file.inode()).await;
             // Its error was reported by the flush before, or is by the file's next sync.
             let _ = engine.files.flush(&file).await;
@@ -206,7 +206,12 @@ impl Engine {
             }
             engine.files.finish_close(&file).await;
             engine.closings.send_modify(|closings| *closings -= 1);
-        })
+        });
+        // At once if it can: the next request may remove the file, which is deferred only if that is closed.
+        match closing.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())) {
+            std::task::Poll::Ready(()) => spawn_local(async {}),
+            std::task::Poll::Pending => spawn_local(closing),
+        }
     }
 
     /// Waits until the leader has confirmed every close.
