@@ -79,8 +79,24 @@ pub(crate) fn status_field(thread: u32, field: &str) -> Option<String> {
 pub(crate) fn command_of(thread: u32) -> String {
     match machine() {
         Some(machine) => machine.status_field(thread, "Name:").unwrap_or_default(),
-        None => Caller::of(thread).read("comm").unwrap_or_default().trim_end().to_owned(),
+        None => recent_command_of(thread),
     }
+}
+
+/// A database takes locks for each query, and reading `/proc` would cost more than they do.
+fn recent_command_of(thread: u32) -> String {
+    const KEPT_FOR: std::time::Duration = std::time::Duration::from_millis(2);
+    thread_local! {
+        static LAST: std::cell::RefCell<(u32, std::time::Duration, String)> = Default::default();
+    }
+    LAST.with_borrow_mut(|(known, until, name)| {
+        let now = crate::os::boottime();
+        if *known != thread || now >= *until {
+            (*known, *until) = (thread, now + KEPT_FOR);
+            *name = Caller::of(thread).read("comm").unwrap_or_default().trim_end().to_owned();
+        }
+        name.clone()
+    })
 }
 
 /// Process id of a thread; the thread's own if it cannot be seen.

@@ -26,6 +26,7 @@ use super::mount::Mount;
 use super::notify::write_all;
 use super::operation::{Operation, RequestHeader};
 use super::parse::{self, Request, expects_reply};
+use super::polling::Polling;
 use super::reply::{Opened, Reply};
 use super::waiting::{Finished, Pending, Signalled, Suspect, Waiting};
 use super::{Filesystem, Interrupt, submounts};
@@ -90,6 +91,7 @@ pub struct Dispatcher<F> {
     setxattr_ext: bool,
     timeout: Option<Duration>,
     next_patrol: Instant,
+    polling: Polling,
 }
 
 /// What operations that became tasks need to answer.
@@ -125,6 +127,7 @@ impl<F: Filesystem> Dispatcher<F> {
             setxattr_ext: mount.granted().setxattr_ext(),
             timeout,
             next_patrol: Instant::now() + PATROL_EVERY,
+            polling: Polling::default(),
         })
     }
 
@@ -156,6 +159,15 @@ impl<F: Filesystem> Dispatcher<F> {
                         readable.retain_ready();
                         tokio::task::yield_now().await;
                     }
+                    Batch::Drained
+                        if self.polling.goes_on(Instant::now())
+                            && protocol::transport::keeps_processors_awake() =>
+                    {
+                        readable.retain_ready();
+                        tokio::task::yield_now().await;
+                        // The caller may be waiting for this processor.
+                        std::thread::yield_now();
+                    }
                     Batch::Drained => readable.clear_ready(),
                     Batch::Ended(ended) => return Ok(ended),
                 }
@@ -172,7 +184,10 @@ impl<F: Filesystem> Dispatcher<F> {
         for _ in 0..BATCH {
             let mut buffer = self.buffer.take().unwrap_or_else(|| self.buffers.take());
             match self.device.get_ref().read(buffer.space()) {
-                Ok(length) => self.buffer = self.receive(buffer, length),
+                Ok(length) => {
+                    self.polling.note_request(Instant::now());
+                    self.buffer = self.receive(buffer, length);
+                }
                 Err(failure) => {
                     self.buffer = Some(buffer);
                     match failure.raw_os_error() {

@@ -52,6 +52,7 @@ pub mod mountinfo;
 pub mod notify;
 pub mod operation;
 pub mod parse;
+mod polling;
 pub mod reply;
 pub(crate) mod spare;
 mod stats;

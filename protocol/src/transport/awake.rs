@@ -31,6 +31,11 @@ pub fn let_processors_sleep() {
     IS_ALLOWED.store(false, Ordering::Relaxed);
 }
 
+/// Whether this process may spend power on the speed of small requests.
+pub fn keeps_processors_awake() -> bool {
+    IS_ALLOWED.load(Ordering::Relaxed)
+}
+
 /// Of one socket.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Awake(Arc<Mutex<State>>);

@@ -43,7 +43,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 pub use address::{AddressError, Host, HostPort};
-pub use awake::let_processors_sleep;
+pub use awake::{keeps_processors_awake, let_processors_sleep};
 pub use channel::{Channel, FrameReceiver, FrameSender};
 pub use connection::Connection;
 pub use endpoint::{Endpoint, EndpointStats, Expect};
