@@ -95,6 +95,9 @@ impl ZabFs {
             .set(counts.recalls());
         metrics.gauge("zabfs_mount_read_leases", "Read leases that it holds.").set(usage.leases as u64);
         metrics.gauge("zabfs_mount_cache_bytes", "Memory of its cache.").set(usage.bytes as u64);
+        metrics
+            .gauge("zabfs_mount_block_cache_bytes", "Memory of its block cache.")
+            .set(self.engine.files.block_bytes() as u64);
         let deferred = self.meta.behind_usage().map_or(0, |usage| usage.changes as u64);
         metrics
             .gauge("zabfs_mount_deferred_changes", "Acknowledged changes that are not committed.")

@@ -73,6 +73,10 @@ impl Blocks {
         self.shelf.shrink_to(bytes);
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.shelf.bytes
+    }
+
     pub(crate) fn bytes_max(&self) -> usize {
         self.bytes_max
     }

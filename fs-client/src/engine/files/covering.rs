@@ -28,6 +28,10 @@ impl Files {
         is_cached
     }
 
+    pub(crate) fn block_bytes(&self) -> usize {
+        self.data.blocks().bytes()
+    }
+
     /// Blocks get what metadata leaves, less a quarter for the allocator.
     fn size_blocks(&self) {
         let usage = self.meta.cache_usage();
