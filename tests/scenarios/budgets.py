@@ -4,6 +4,7 @@ A pattern prepares, yields, does ROUNDS rounds, and yields again. A budget has r
 """
 
 import json
+import mmap
 import multiprocessing
 import os
 import sqlite3
@@ -156,6 +157,36 @@ def query(a, _):
         database.execute("select count(*) from t").fetchall()
     database.close()
     yield
+
+
+@budget(requests=4 * ROUNDS, commits=ROUNDS // 4, self_calls=5)
+def fill_holes_and_seek(a, _):
+    path = log(a)
+    os.truncate(path, 1 << 24)
+    with open(path, "r+b", buffering=0, opener=lambda name, flags: os.open(name, flags | os.O_DIRECT)) as file:
+        yield
+        for number in range(ROUNDS):
+            os.pwrite(file.fileno(), b"x" * 4096, (number + 100) * 8192)
+            file.seek(0, os.SEEK_END)
+    assert path.stat().st_blocks >= 8 * ROUNDS
+    yield
+
+
+@budget(requests=50, commits=20, self_calls=5, grace_periods=5)
+def write_a_mapping(a, _):
+    with open(a / "mapped", "w+b") as file:
+        yield file.truncate(4 << 20)
+        with mmap.mmap(file.fileno(), 0) as mapping:
+            mapping.write(b"x" * (4 << 20))
+    yield
+
+
+@budget(requests=12 * ROUNDS, commits=ROUNDS)
+def create_after_a_listing_elsewhere(a, b):
+    for name in "abcd":
+        (a / name).touch()
+    yield os.listdir(b)
+    yield files(a)
 
 
 def total(directory, name="request_duration_seconds_count"):

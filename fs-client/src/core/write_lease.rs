@@ -244,7 +244,7 @@ impl WriteLease {
         self.mode == WriteMode::Exclusive && end <= self.reach
     }
 
-    /// A write returns without a commit.
+    /// A write returns without a commit. One that fills a hole is an `append` that ends at 0.
     pub(crate) fn defer(&mut self, now: Duration, append: Option<Appended>) {
         assert_eq!(self.mode, WriteMode::Exclusive, "others could see the file without this write");
         let deferred = &mut self.deferred;
@@ -253,7 +253,8 @@ impl WriteLease {
         if let Some(mut append) = append {
             assert!(append.end <= self.reach, "a crash would lose this append");
             append.allocated += deferred.appended.map_or(0, |before| before.allocated);
-            (deferred.appended, deferred.end) = (Some(append), append.end);
+            append.end = append.end.max(deferred.appended.map_or(0, |before| before.end));
+            (deferred.appended, deferred.end) = (Some(append), deferred.end.max(append.end));
         }
     }
 
@@ -265,6 +266,11 @@ impl WriteLease {
 
     pub(crate) fn is_committed(&self, writes: u64) -> bool {
         self.deferred.committed >= writes
+    }
+
+    /// Whether the lease is exclusive and unused, and all writes are committed.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.mode == WriteMode::Exclusive && self.users.is_empty() && self.is_committed(self.deferred.written)
     }
 
     pub(crate) fn recall(&mut self, recall: Recall) {

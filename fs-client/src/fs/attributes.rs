@@ -26,8 +26,26 @@ const BLOCK_SIZE: u32 = 4096;
 impl ZabFs {
     /// Attributes at a moment when the kernel believes the size.
     pub(super) async fn stat(self: &Rc<Self>, request: RequestHeader) -> Result<Attr, Errno> {
+        self.stat_through(request, None).await
+    }
+
+    /// The kernel names a handle for `lseek` and `read`. Those of a writer need only the size, and so no commit.
+    pub(super) async fn stat_through(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        handle: Option<u64>,
+    ) -> Result<Attr, Errno> {
         self.await_moves(request).await;
-        let mut attr = self.attr(request.node).await?;
+        let mut attr = match handle.and_then(|handle| self.handles.file(handle).ok()) {
+            Some(file)
+                if file.open.may_write()
+                    && !file.is_in_view()
+                    && self.engine.files.held_size(file.inode()).is_some() =>
+            {
+                Box::pin(self.engine.namespace.attr_for_size(file.inode())).await?
+            }
+            _ => self.attr(request.node).await?,
+        };
         self.sizes().note_size(request.node, attr.size);
         self.count_mapped_blocks(&mut attr);
         if self.is_correcting_size(request) {

@@ -87,8 +87,17 @@ impl MetaClient {
         self.cache.borrow().usage()
     }
 
-    /// For how long the kernel may use these attributes.
-    pub(crate) fn lend_attr(&self, now: Duration, attr: &Attr) -> Duration {
+    /// For how long the kernel may use these attributes. `is_settled`: they show all writes of this session.
+    pub(crate) fn lend_attr(
+        &self,
+        now: Duration,
+        attr: &Attr,
+        is_settled: impl FnOnce() -> bool,
+    ) -> Duration {
+        let is_written = self.cache.borrow().is_written(attr.inode);
+        if is_written && !is_settled() {
+            return Duration::ZERO;
+        }
         self.lend_leased_attr(now, attr).unwrap_or_else(|| self.cache.borrow_mut().lend_attr(now, attr))
     }
 

@@ -38,7 +38,7 @@ impl Cache {
 
     /// For how long the kernel may use the attributes.
     pub(crate) fn cover_attr(&mut self, now: Duration, inode: InodeId) -> Duration {
-        if now >= self.horizon || self.written.contains(&inode) || self.changing_inodes.contains_key(&inode) {
+        if now >= self.horizon || self.changing_inodes.contains_key(&inode) {
             return Duration::ZERO;
         }
         self.cover(inode).attr_until = self.horizon + CONSUMED_WITHIN;

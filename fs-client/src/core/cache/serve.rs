@@ -175,11 +175,15 @@ impl Cache {
         Some(entry.has_pages && tenure.is_some())
     }
 
+    /// Whether this session has a write lease, under which mtime changes without a word to this cache.
+    pub(crate) fn is_written(&self, inode: InodeId) -> bool {
+        self.written.contains(&inode)
+    }
+
     /// For how long the kernel may use these attributes.
     pub(crate) fn lend_attr(&mut self, now: Duration, attr: &Attr) -> Duration {
         let inode = attr.inode;
-        // Writes change mtime without a word to this cache.
-        if self.written.contains(&inode) || self.body(now, inode).is_none_or(|body| body.attr != *attr) {
+        if self.body(now, inode).is_none_or(|body| body.attr != *attr) {
             return Duration::ZERO;
         }
         let until = self.horizon + CONSUMED_WITHIN;

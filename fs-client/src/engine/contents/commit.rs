@@ -42,6 +42,10 @@ impl Contents {
             }
         };
         assert_eq!(view.attr.inode, inode, "a write is committed under a view of its own file");
+        if allocated < 0 {
+            // The count stops at zero, so what is freed has to be counted first.
+            self.files.settle_writes(node).await;
+        }
         let basis = Basis { generation: job.generation, truncate_seq: view.truncate_seq() };
         let commits = may_share.then(|| self.commits.get_or(inode, Rc::default));
         let _slot = match commits.as_ref().map(|commits| (commits, commits.join(basis, end))) {

@@ -171,7 +171,12 @@ impl Contents {
     /// Leaves out what lies behind the end of the file, which another client may have cut since the pages were read. False if
     /// nothing is left.
     async fn crop(&self, node: &Node, job: &mut Job) -> Result<bool, Errno> {
-        let size = self.files.fetch_view(node, 0).await?.attr.size;
+        let size =
+            match node.view().filter(|view| node.resizes.get() == 0 && self.files.is_surely_held(node, view))
+            {
+                Some(view) => view.attr.size,
+                None => self.files.fetch_view(node, 0).await?.attr.size,
+            };
         job.range.length = job.range.length.min(size.saturating_sub(job.range.offset));
         job.data = job.data.slice(0..job.range.length as usize);
         Ok(!job.data.is_empty())
@@ -264,8 +269,11 @@ impl Contents {
         if let Err(failure) = written {
             return Round::after(failure);
         }
-        if allocated == 0 && self.files.may_defer(node, view) {
-            self.files.defer(node, None);
+        // A crash may leave too few blocks counted, but never none: `tar --sparse` would take the file for one hole.
+        let may_count_later =
+            allocated == 0 || allocated > 0 && node.view().is_some_and(|now| now.attr.blocks > 0);
+        if may_count_later && self.files.may_defer(node, view) {
+            self.files.defer(node, (allocated > 0).then(|| Appended::new(view.truncate_seq(), 0, allocated)));
             return Ok(Round::Done);
         }
         self.commit(node, job, Commit::Chunks { view, end }).await

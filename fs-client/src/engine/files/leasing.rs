@@ -211,7 +211,7 @@ impl Files {
     }
 
     /// Returns when every write that returned so far is committed. `false` if they all were.
-    pub(super) async fn settle_writes(&self, node: &Node) -> bool {
+    pub(in crate::engine) async fn settle_writes(&self, node: &Node) -> bool {
         let writes = node.lease.change(|core, _| core.flush());
         let is_open = !node.lease.get().is_committed(writes);
         node.lease.wait_for(|core| core.is_committed(writes).then_some(())).await;
@@ -223,6 +223,19 @@ impl Files {
         let Some(node) = self.nodes.find(inode) else { return false };
         node.lease.is_observed.set(true);
         self.drain(inode).await | self.settle_writes(&node).await
+    }
+
+    /// Whether the committed attributes show all that was written under the file's write lease.
+    pub(crate) fn is_settled(&self, inode: InodeId) -> bool {
+        self.nodes.find(inode).is_some_and(|node| node.lease.get().is_settled())
+            && self.buffers.borrow().size(inode, 0) == 0
+    }
+
+    /// The file's size, if this session knows it without committing its writes.
+    pub(crate) fn held_size(&self, inode: InodeId) -> Option<u64> {
+        let node = self.nodes.find(inode).filter(|node| node.resizes.get() == 0)?;
+        let view = node.view().filter(|view| self.may_defer(&node, view))?;
+        Some(self.size(inode, view.attr.size))
     }
 
     /// The data is being synced. A program that calls `stat` between syncs will again: the commit is on its way by then.
@@ -335,7 +348,7 @@ impl Files {
         if change.written {
             tracing::warn!(inode = %node.inode, %failure, "times or the size were not committed");
         }
-        if change.appended.is_some() {
+        if change.appended.is_some_and(|appended| appended.end > 0) {
             self.note_losses([node.inode]);
         }
     }

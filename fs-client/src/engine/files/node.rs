@@ -76,7 +76,7 @@ pub(in crate::engine) struct Node {
     /// Rung when a round of its buffered writes has ended.
     pub(super) round_ended: Notify,
     /// Synchronous changes of the size that are under way. The end of the file is not known meanwhile, so no write is buffered.
-    pub(super) resizes: Cell<u32>,
+    pub(in crate::engine) resizes: Cell<u32>,
     /// The bytes that reads are under way for. A round lands run by run, so no overwrite of them is buffered.
     pub(super) reads: RefCell<Vec<Range<u64>>>,
 }

@@ -68,6 +68,17 @@ impl Namespace {
         Ok(self.meta.attr(inode).await?)
     }
 
+    /// As [`attr`](Self::attr), but the times and blocks may lack this session's last writes.
+    pub(crate) async fn attr_for_size(&self, inode: InodeId) -> Result<Attr, Errno> {
+        if self.files.held_size(inode).is_some()
+            && let Ok(attr) = self.meta.attr(inode).await
+            && let Some(size) = self.files.held_size(inode)
+        {
+            return Ok(Attr { size, ..attr });
+        }
+        self.attr(inode).await
+    }
+
     pub(crate) async fn parent(&self, directory: InodeId) -> Result<InodeId, Errno> {
         if is_alias(directory) {
             return Box::pin(self.contents.snapshots.parent(directory)).await;

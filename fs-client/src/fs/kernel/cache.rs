@@ -171,7 +171,16 @@ impl ZabFs {
         if self.pages.find(attr.inode).is_some_and(must_ask) || self.may_revert(attr) {
             UNCACHED
         } else {
-            self.meta.lend_attr(os::boottime(), attr)
+            // The kernel drops them itself at the end of each later write.
+            let is_settled = || {
+                self.engine.files.is_settled(attr.inode)
+                    && self.waiting.changes_to(self.node_id(attr.inode)).is_empty()
+                    && self
+                        .pages
+                        .find(attr.inode)
+                        .is_none_or(|node| node.write_backs.finished() == node.write_backs.begun())
+            };
+            self.meta.lend_attr(os::boottime(), attr, is_settled)
         }
     }
 }

@@ -51,7 +51,7 @@ impl ZabFs {
             let _ = timeout(PROOF_TIMEOUT, Box::pin(self.outwait_creator(request.node))).await;
         }
         self.names.lending.note_acl_copy(request.node, false);
-        let mut attr = self.stat(request).await?;
+        let mut attr = self.stat_through(request, handle).await?;
         let shown = Attr { inode: self.file_of(request.node), ..attr };
         if handle.is_none() && self.settle_permissions(request, &shown).await? {
             attr = self.stat(request).await?;
