@@ -9,6 +9,8 @@ import multiprocessing
 import os
 import sqlite3
 import subprocess
+import time
+import uuid
 from collections import namedtuple
 from collections.abc import Callable
 
@@ -183,10 +185,17 @@ def write_a_mapping(a, _):
 
 @budget(requests=12 * ROUNDS, commits=ROUNDS)
 def create_after_a_listing_elsewhere(a, b):
-    for name in "abcd":
-        (a / name).touch()
+    def is_deferred():
+        (a / uuid.uuid4().hex).touch()
+        return total(a, "deferred_changes") > 0
+
+    wait_until("the mount defers", is_deferred)
     yield os.listdir(b)
-    yield files(a)
+    for number in range(ROUNDS):
+        (a / str(number)).write_bytes(b"x")
+        # The pause after a recall ends by time, so a fast machine would fit every file into it.
+        time.sleep(0.005)
+    yield
 
 
 def total(directory, name="request_duration_seconds_count"):
