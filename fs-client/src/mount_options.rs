@@ -16,7 +16,7 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 19] = [
+const FIXED_AT_MOUNT: [&str; 21] = [
     "errors",
     "rescue_dir",
     "fuseblk",
@@ -27,6 +27,8 @@ const FIXED_AT_MOUNT: [&str; 19] = [
     "memory",
     "kernel_cache",
     "nokernel_cache",
+    "write_through",
+    "nowrite_through",
     "timeout",
     "session_timeout",
     "subtree",
@@ -61,7 +63,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, nosnapdir, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through, nosnapdir, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -243,6 +245,8 @@ pub struct CacheOptions {
     pub errors: ErrorMode,
     /// Directories have no `.snap`.
     pub hides_snapshots: bool,
+    /// With `cache=full`, descriptors for reading and writing use the page cache.
+    pub write_through: bool,
 }
 
 impl Default for CacheOptions {
@@ -253,6 +257,7 @@ impl Default for CacheOptions {
             mode: None,
             errors: ErrorMode::default(),
             hides_snapshots: false,
+            write_through: false,
         }
     }
 }
@@ -269,6 +274,8 @@ impl CacheOptions {
                 self.mode =
                     Some(mode.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?);
             }
+            ("write_through", None) => self.write_through = true,
+            ("nowrite_through", None) => self.write_through = false,
             ("snapdir", None) => self.hides_snapshots = false,
             ("nosnapdir", None) => self.hides_snapshots = true,
             ("errors", Some("remount-ro")) => self.errors = ErrorMode::RemountRo,
@@ -496,6 +503,7 @@ mod tests {
                 mode: None,
                 errors: ErrorMode::default(),
                 hides_snapshots: false,
+                write_through: false,
             })
         );
         assert_eq!(
@@ -506,6 +514,7 @@ mod tests {
                 mode: Some(CacheMode::Full),
                 errors: ErrorMode::default(),
                 hides_snapshots: false,
+                write_through: false,
             })
         );
         assert!(cache("memory=1").is_err_and(|error| error.to_string().contains("at least 64 MiB")));

@@ -205,3 +205,8 @@ pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, o
     fs.replied();
     reply
 }
+
+/// Switches `-o write_through` for the descriptors that are opened from now on.
+pub fn set_write_through(fs: &ZabFs, is_on: bool) {
+    fs.set_write_through(is_on);
+}

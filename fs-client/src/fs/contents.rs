@@ -80,7 +80,7 @@ impl ZabFs {
         }
         self.outlast_changes(node).await;
         let position = if appends { Position::End } else { Position::At(write.offset) };
-        let may_buffer = !is_cached && !has(libc::O_DIRECT | libc::O_DSYNC);
+        let may_buffer = (!is_cached || file.writes_through.get()) && !has(libc::O_DIRECT | libc::O_DSYNC);
         let asked =
             engine::Write { position, data: write.data, kill_privileges: write.kill_suid_gid, may_buffer };
         let written = self.engine.contents.write(change, &file.open, asked).await;
@@ -182,7 +182,12 @@ impl ZabFs {
         if file.dropped_pages.take() {
             self.revert_pages(&file.pages).await;
         }
-        self.engine.files.sync(&file.open).await.map(|()| Reply::Done)
+        let synced = self.engine.files.sync(&file.open).await;
+        if synced.is_err() && file.writes_through.get() {
+            // They have the bytes that were lost.
+            self.revert_pages(&file.pages).await;
+        }
+        synced.map(|()| Reply::Done)
     }
 
     pub(super) async fn fsyncdir(&self, handle: u64) -> Answer {

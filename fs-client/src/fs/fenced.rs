@@ -196,6 +196,7 @@ impl ZabFs {
     fn opened_in_view(&self, opened: Opened) -> Opened {
         let Ok(file) = self.handles.file(opened.handle) else { return opened };
         file.is_cached.set(false);
+        file.writes_through.set(false);
         file.reads_pages.set(false);
         file.count_reader();
         Opened { flags: FILE_FLAGS, ..opened }

@@ -28,6 +28,8 @@ pub(crate) struct FileHandle {
     pub(crate) users: Cell<[u32; 2]>,
     /// Reads and writes go through the kernel's page cache.
     pub(crate) is_cached: Cell<bool>,
+    /// That is due to `-o write_through`, so other mounts may use the file.
+    pub(super) writes_through: Cell<bool>,
     /// At least `read` goes through the page cache.
     pub(super) reads_pages: Cell<bool>,
     /// It counts among the file's cached readers.
@@ -54,6 +56,7 @@ impl FileHandle {
             flags: flags as i32,
             users: Cell::default(),
             is_cached: Cell::new(false),
+            writes_through: Cell::new(false),
             reads_pages: Cell::new(false),
             is_reader: Cell::new(false),
             is_seen: Cell::new(false),
@@ -81,7 +84,7 @@ impl FileHandle {
 
     /// Brings the file's count of cached readers up to date.
     pub(super) fn count_reader(&self) {
-        let is_reader = self.reads_pages.get() && !self.is_cached.get();
+        let is_reader = self.reads_pages.get() && (!self.is_cached.get() || self.writes_through.get());
         let step = i32::from(is_reader) - i32::from(self.is_reader.replace(is_reader));
         self.pages.readers.update(|count| count.strict_add_signed(step));
     }

@@ -37,7 +37,7 @@ impl ZabFs {
         if wanted.lock.kind == LockKind::Unlock {
             let release = self.engine.locks.unlock(&file.open, class(&wanted), request(&wanted));
             let unlocking = self.unlocking(&[file.users.get()[0], header.pid], Some(&interrupt));
-            return self.unlock(&file.pages, release, &unlocking).await.map(|()| Reply::Done);
+            return self.unlock(&file.pages, release, unlocking).await.map(|()| Reply::Done);
         }
         let claimant = (!wanted.flock).then(|| Claimant::new(&file.pages));
         let taken =
@@ -66,7 +66,9 @@ impl ZabFs {
         let asked = locks.begin(&file.open, (class(wanted), wanted.owner), wait, interrupt).await?;
         if wanted.lock.kind == LockKind::Read && asked.is_conversion {
             // It may replace an exclusive lock, and let readers in.
-            self.flush_before_unlocking(Some(pages), &self.unlocking(&users, Some(interrupt))).await;
+            let mut unlocking = self.unlocking(&users, Some(interrupt));
+            unlocking.is_exclusive = pages.exclusive_owners.contains(class(wanted), wanted.owner);
+            self.flush_before_unlocking(Some(pages), &unlocking).await;
         }
         claim().await?;
         let request = request_on(pages, wanted);
@@ -78,10 +80,11 @@ impl ZabFs {
             self.refresh_after_locking(Some(pages), &users, interrupt).await;
         }
         if claimed.is_err() || locks.is_unwanted(&asked) {
-            self.unlock(pages, locks.give_back(&asked, request), &self.unlocking(&users, None)).await?;
+            self.unlock(pages, locks.give_back(&asked, request), self.unlocking(&users, None)).await?;
             return claimed.and(Err(Errno::EINTR));
         }
         locks.confirm(&asked, request)?;
+        pages.exclusive_owners.note_grant(class(wanted), request);
         file.users.set(users);
         Ok(())
     }
@@ -91,10 +94,11 @@ impl ZabFs {
         self: &Rc<Self>,
         pages: &Rc<FilePages>,
         release: Release,
-        unlocking: &Unlocking,
+        mut unlocking: Unlocking,
     ) -> Result<(), Errno> {
+        unlocking.is_exclusive = pages.exclusive_owners.note_release(release.class, release.request);
         self.outlast_changes(self.node_id(pages.inode)).await;
-        self.flush_before_unlocking(Some(pages), unlocking).await;
+        self.flush_before_unlocking(Some(pages), &unlocking).await;
         let released = release.send().await;
         if release.class == LockClass::Range {
             self.release_idle_claim(pages).await;

@@ -58,7 +58,7 @@ use handles::Handles;
 use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
-use kernel::pages::PageCache;
+use kernel::pages::{PageCache, WriteThrough};
 pub(crate) use kernel::permissions::Right;
 use kernel::permissions::{reads_acl, sizing_of};
 use open::Opening;
@@ -166,9 +166,14 @@ impl ZabFs {
     /// Applies a mount's cache options; to be called before it serves.
     pub fn set_cache_options(&self, options: &CacheOptions) {
         self.engine.set_cache_options(options);
+        self.set_write_through(options.write_through);
         if !options.kernel {
             self.names.lending.switch_off();
         }
+    }
+
+    pub(crate) fn set_write_through(&self, is_on: bool) {
+        self.pages.writes_through.set(is_on);
     }
 
     pub(crate) fn set_behavior(&self, behavior: Behavior) {
@@ -344,6 +349,7 @@ impl ZabFs {
         self.check_running(request.pid, &operation)?;
         let node = request.node;
         let growth = self.note_growth(request, &operation);
+        let through = WriteThrough::of(self, &operation);
         self.note_act(request, &operation);
         if self.state.behavior.get().relatime {
             Box::pin(self.note_access(node, &operation)).await;
@@ -414,7 +420,12 @@ impl ZabFs {
                     let size = offset.saturating_add(write.data.len() as u64);
                     Box::pin(self.admit_size(node, size, &interrupt)).await?;
                 }
-                let reply = Box::pin(self.write(node, write, &interrupt)).await?;
+                let (end, writing) =
+                    (end.filter(|_| through.is_none()), Box::pin(self.write(node, write, &interrupt)));
+                let reply = match through {
+                    Some(through) => Box::pin(through.run(writing, &interrupt)).await?,
+                    None => writing.await?,
+                };
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;
                 }
@@ -504,7 +515,11 @@ impl Filesystem for ZabFs {
         interrupt: Interrupt,
     ) -> Reply {
         let (sizing, is_acl, caller) = (sizing_of(&operation), reads_acl(&operation), interrupt.clone());
+        let through = WriteThrough::of(&self, &operation);
         let answer = self.clone().answer(request, operation, interrupt).await;
+        if let (Some(refused), Err(_)) = (through, &answer) {
+            refused.drop_pages();
+        }
         if let Ok(reply) = &answer {
             self.note_permissions(
                 request,

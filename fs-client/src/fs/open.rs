@@ -1,7 +1,7 @@
 //! Opening, creating and closing.
 
 use super::handles::{DirectoryHandle, FileHandle, Handle};
-use super::kernel::pages::{FilePages, WHOLE_FILE};
+use super::kernel::pages::{FilePages, WHOLE_FILE, WriteThrough};
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, ZabFs};
 use crate::engine::{Change, NewInode, OpenFile, OpenMode, Release};
@@ -213,6 +213,8 @@ impl ZabFs {
         let file = FileHandle::new(open, node, flags);
         file.users.set([request.pid; 2]);
         file.is_seen.set(self.note_opener(&file.pages, request));
+        file.writes_through.set(WriteThrough::suits(self, &file));
+        let is_cached = is_cached || file.writes_through.get();
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
         let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
@@ -290,7 +292,7 @@ impl ZabFs {
     ) -> JoinHandle<()> {
         let (fs, pages, unlocking) = (self.clone(), pages.clone(), self.unlocking(users, None));
         tokio::task::spawn_local(async move {
-            if let Err(errno) = fs.unlock(&pages, release, &unlocking).await {
+            if let Err(errno) = fs.unlock(&pages, release, unlocking).await {
                 tracing::warn!(%errno, "a lock of a closed file was not released");
             }
         })

@@ -235,6 +235,14 @@ impl MetaClient {
         })
     }
 
+    /// The kernel gets pages of the file. Returns whether a lease will tell when they become stale.
+    pub(crate) fn use_pages(&self, inode: InodeId) -> bool {
+        if self.copies().is_some_and(|copies| copies.attr(inode).is_some()) {
+            self.cache.borrow_mut().cover_pages(inode);
+        }
+        self.cache.borrow_mut().use_pages(inode)
+    }
+
     /// Takes a lease that tells when the pages which the kernel is about to fill become stale. That is needless once
     /// `is_dropped` says that an invalidation waits for them. `false` if it gets none.
     pub(crate) async fn lease_pages(
@@ -245,10 +253,7 @@ impl MetaClient {
     ) -> Result<bool, MetaFailure> {
         let mut backoff = Backoff::short();
         for attempt in 0.. {
-            if self.copies().is_some_and(|copies| copies.attr(inode).is_some()) {
-                self.cache.borrow_mut().cover_pages(inode);
-            }
-            if self.cache.borrow_mut().use_pages(inode) || is_dropped() {
+            if self.use_pages(inode) || is_dropped() {
                 break;
             }
             if attempt > 1 {

@@ -14,6 +14,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "cached bytes are read after another mount's write",
     ),
     mutant(
+        "refills-outlive-a-write",
+        "caching: pages",
+        &[Suite::Overloaded],
+        "a page that was filled during a cached write keeps the old bytes",
+    ),
+    mutant(
         "recall-is-not-awaited",
         "caching: recall",
         SIM,

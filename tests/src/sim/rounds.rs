@@ -64,6 +64,7 @@ impl World {
             self.demand_current_sizes()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
+                self.demand_current_pages()?;
                 self.demand_synced_commits()?;
             }
             self.demand_revoked_timeouts()?;
@@ -92,6 +93,7 @@ impl World {
             self.demand_current_sizes()?;
             if self.shape.caching == super::Caching::Full {
                 self.demand_exact_ends()?;
+                self.demand_current_pages()?;
             }
             if self.rng.chance(300) {
                 self.demand_revoked_timeouts()?;

@@ -11,6 +11,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("callers::after_eintr_nothing_has_happened", (90, 90), signals),
     ("callers::everyday_patterns_stay_within_their_budgets", (600, 900), budgets),
     ("callers::the_only_user_of_a_file_reads_it_from_memory", (120, 120), blocks),
+    ("callers::with_write_through_writers_use_the_page_cache", (120, 900), write_through),
 ];
 
 fn renames(scene: &Scene) -> anyhow::Result<()> {
@@ -48,4 +49,13 @@ fn blocks(scene: &Scene) -> anyhow::Result<()> {
         stage.mounts.reverse();
     }
     Ok(())
+}
+
+fn write_through(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "session_timeout=10,write_through")?;
+    if !scene.is_contained() {
+        stage.play("write_through", "a_writer_reads_without_requests", &[])?;
+        stage.play("blocks", "two_mounts_use_a_database_in_turn", &[])?;
+    }
+    stage.play("write_through", "threads_share_a_growing_file", &[])
 }

@@ -63,6 +63,8 @@ pub(crate) struct Padding {
     lowering: Option<(u64, Moment)>,
     /// The fills that are not answered.
     fills: Vec<Range<u64>>,
+    /// Covers those that have ended since the last write through the page cache.
+    filled: Option<Range<u64>>,
     readers: BTreeMap<u32, Reader>,
     swept: u32,
 }
@@ -114,6 +116,14 @@ impl Padding {
     pub(crate) fn end_fill(&mut self, bytes: &Range<u64>) {
         let index = self.fills.iter().position(|other| other == bytes);
         self.fills.swap_remove(index.expect("a fill ends once"));
+        let before = self.filled.as_ref().unwrap_or(bytes);
+        self.filled = Some(before.start.min(bytes.start)..before.end.max(bytes.end));
+    }
+
+    /// A write through the page cache has taken effect. Returns whether a fill may have read its bytes since the last one.
+    pub(crate) fn take_fills(&mut self, bytes: &Range<u64>) -> bool {
+        self.filled.take().is_some_and(|filled| filled.start < bytes.end && bytes.start < filled.end)
+            || self.is_filling(bytes.clone())
     }
 
     /// Whether a fill has locked a page with some of these bytes.

@@ -62,7 +62,7 @@ pub(crate) struct Acquisition<'a> {
 /// A release that later requests of its owner, and tests by others, wait for until it is dropped.
 pub(crate) struct Release {
     pub(crate) class: LockClass,
-    request: LockRequest,
+    pub(crate) request: LockRequest,
     pending: UnderWay,
 }
 

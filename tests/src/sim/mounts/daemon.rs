@@ -158,6 +158,12 @@ impl Daemon {
         if let FrontEnd::Library(client) = &self.front_end { Some(client.clone()) } else { None }
     }
 
+    pub(super) fn set_write_through(&self, is_on: bool) {
+        if let FrontEnd::Mount(fs) = &self.front_end {
+            simulation::set_write_through(fs, is_on);
+        }
+    }
+
     pub(super) fn session(&self) -> Option<Session> {
         self.meta.session()
     }

@@ -225,6 +225,13 @@ impl Host {
         self.mounted.iter().for_each(|mounted| mounted.kernel.scheduler.is_overloaded.set(is_overloaded));
     }
 
+    pub(super) fn set_write_through(&self, is_on: bool) {
+        if let Some(Mounted { kernel, daemon, .. }) = &self.mounted {
+            kernel.writes_through.set(is_on);
+            daemon.set_write_through(is_on);
+        }
+    }
+
     pub(super) fn session(&self) -> Option<Session> {
         self.mounted.as_ref()?.daemon.session()
     }

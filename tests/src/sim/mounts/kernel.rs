@@ -178,6 +178,8 @@ pub(super) struct Kernel {
     pub(super) mount: u32,
     /// The mount has `cache=full`.
     pub(super) is_full: bool,
+    /// It also has `write_through`.
+    pub(super) writes_through: Cell<bool>,
     pub(super) clock: Rc<Clock>,
     pub(super) executor: Executor,
     pub(super) scheduler: Scheduler,
@@ -204,6 +206,7 @@ impl Kernel {
             env,
             mount,
             is_full,
+            writes_through: Cell::new(false),
             clock,
             executor: Executor::default(),
             scheduler: Scheduler::default(),

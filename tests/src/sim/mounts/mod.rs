@@ -49,6 +49,7 @@ mod timeouts;
 mod views;
 mod waits;
 mod workloads;
+mod write_through;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -48,6 +48,8 @@ struct Log {
     pause_ms: u64,
     /// The mount cannot see some of those who change the size.
     has_unseen: Cell<bool>,
+    /// Another mount cuts the file while the reader's has `write_through`, so a read may have to be repeated (CACHING.md).
+    is_cut_beside_cached_writes: Cell<bool>,
 }
 
 impl World {
@@ -61,6 +63,7 @@ impl World {
             is_finished: Cell::new(false),
             pause_ms: 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms + 1,
             has_unseen: Cell::new(false),
+            is_cut_beside_cached_writes: Cell::new(false),
         });
         let made = log.clone();
         self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
@@ -82,6 +85,8 @@ impl World {
         self.run_until(self.time + 8 * log.pause_ms)?;
         self.host(ids[1]).set_overloaded(env.chance(750));
         log.has_unseen.set(env.chance(350));
+        let writes_through = env.chance(250);
+        self.host(ids[1]).set_write_through(writes_through);
         let place = |process: Process| match log.has_unseen.get() && env.chance(750) {
             true => Process { caller: Caller { pid: 0, ..process.caller }, ..process },
             false => process,
@@ -92,10 +97,12 @@ impl World {
         }
         self.step_mount(ids[1])?;
         let resizing = ids[usize::from(env.chance(250))];
+        log.is_cut_beside_cached_writes.set(writes_through && resizing != ids[1]);
         self.host(resizing).spawn(|process| take_part(place(process), log.clone(), Part::Resizer));
         self.step_mount(resizing)?;
         self.wait_for_idle_mounts()?;
         self.host(ids[1]).set_overloaded(false);
+        self.host(ids[1]).set_write_through(false);
         Ok(())
     }
 }
@@ -103,8 +110,11 @@ impl World {
 async fn take_part(process: Process, log: Rc<Log>, part: Part) {
     let (Process { kernel, caller, status, .. }, _active) = (&process, process.activate());
     let losses = status.losses();
-    let writes = matches!(part, Part::Resizer | Part::Appender | Part::Overwriter);
-    let flags = if writes { libc::O_RDWR } else { libc::O_RDONLY };
+    let flags = match part {
+        Part::Resizer | Part::Overwriter => libc::O_RDWR,
+        Part::Appender => libc::O_RDWR | libc::O_APPEND,
+        _ => libc::O_RDONLY,
+    };
     let work = async {
         let file = kernel.open(*caller, &log.path, flags).await?;
         let result = match part {
@@ -208,7 +218,9 @@ impl Log {
         while !self.is_finished.get() {
             let settled = self.settled.get();
             let words = match kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await {
-                Err(Errno::EINTR) if self.has_unseen.get() => continue,
+                Err(Errno::EINTR) if self.has_unseen.get() || self.is_cut_beside_cached_writes.get() => {
+                    continue;
+                }
                 bytes => words_of(&bytes?),
             };
             let sizes = self.sizes.borrow()[settled..].to_vec();

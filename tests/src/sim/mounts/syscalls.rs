@@ -621,7 +621,9 @@ impl Kernel {
         let is_direct = opened.flags & fopen::DIRECT_IO != 0;
         self.env
             .exercise(Invariant::WritersAreDirect, self.is_full && flags & libc::O_ACCMODE != libc::O_RDONLY);
-        if !is_direct && (flags & libc::O_ACCMODE != libc::O_RDONLY || !self.is_full) {
+        let may_cache =
+            flags & libc::O_ACCMODE == libc::O_RDONLY || self.writes_through.get() && flags == libc::O_RDWR;
+        if !(is_direct || may_cache && self.is_full) {
             self.env.fail(Invariant::WritersAreDirect, &format!("mount {} gave {opened:?}", self.mount));
         }
         File { dentry, handle: opened.handle, flags, is_direct, has_flock: Cell::new(false) }
@@ -667,6 +669,7 @@ impl Kernel {
         }
         let (inode, length) = (&file.dentry.inode, data.len() as u64);
         let _lock = match offset {
+            _ if !file.is_direct => (None, None),
             Some(offset) if offset + length <= inode.stat.get().size => (Some(inode.lock.read().await), None),
             _ => (None, Some(inode.lock.write().await)),
         };
@@ -675,6 +678,9 @@ impl Kernel {
             (file.handle, offset.unwrap_or(inode.stat.get().size), Some(caller.pid.into()));
         let write =
             Write { handle, offset, data, flags, lock_owner, from_cache: false, kill_suid_gid: false };
+        if !file.is_direct {
+            return self.write_through(caller, file, write).await;
+        }
         self.drop_written_pages(caller, inode, offset..offset + length).await;
         let reply = self.request(caller, inode.node, Operation::Write(write)).await;
         self.drop_written_pages(caller, inode, offset..offset + length).await;

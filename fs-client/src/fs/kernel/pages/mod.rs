@@ -25,10 +25,12 @@ mod sizes;
 mod unseen;
 mod views;
 mod write_back;
+mod write_through;
 
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
+pub(in crate::fs) use write_through::WriteThrough;
 
 use crate::callers;
 use crate::core::padding::Sizes;
@@ -75,6 +77,8 @@ pub(in crate::fs) struct PageCache {
     page_room: write_back::PageRoom,
     sizes: RefCell<Sizes>,
     grace_periods: Cell<u64>,
+    /// `-o write_through`
+    pub(in crate::fs) writes_through: Cell<bool>,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
 }
@@ -110,6 +114,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) cached_pages: CachedPages,
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
+    pub(in crate::fs) exclusive_owners: write_through::ExclusiveOwners,
 }
 
 /// The mapped pages of one mount.
@@ -142,6 +147,8 @@ pub(crate) struct Unlocking {
     generation: u64,
     /// The request that waits for the release. There is none if a descriptor was closed.
     caller: Option<Interrupt>,
+    /// The lock may have been exclusive.
+    pub(in crate::fs) is_exclusive: bool,
 }
 
 /// Whether the kernel may have pages of one file.
@@ -340,7 +347,7 @@ impl ZabFs {
     ) {
         let refreshing = async {
             let generation = self.meta.generation();
-            self.invalidate_all(generation, &self.covered_by_lock(locked, users).await).await;
+            self.invalidate_all(generation, &self.covered_by_lock(locked, users, false).await).await;
         };
         tokio::select! {
             biased;
@@ -351,7 +358,12 @@ impl ZabFs {
 
     /// Begins the release of a lock that the processes `users` relied on.
     pub(crate) fn unlocking(&self, users: &[u32], caller: Option<&Interrupt>) -> Unlocking {
-        Unlocking { users: users.to_vec(), generation: self.meta.generation(), caller: caller.cloned() }
+        Unlocking {
+            users: users.to_vec(),
+            generation: self.meta.generation(),
+            caller: caller.cloned(),
+            is_exclusive: true,
+        }
     }
 
     /// Before a release: what was stored under the lock is in the files, and so are all pages that are on their way.
@@ -362,7 +374,7 @@ impl ZabFs {
         locked: Option<&Rc<FilePages>>,
         unlocking: &Unlocking,
     ) {
-        let covered = self.covered_by_lock(locked, &unlocking.users).await;
+        let covered = self.covered_by_lock(locked, &unlocking.users, unlocking.is_exclusive).await;
         let is_flushed = Cell::new(false);
         let mut flushing = pin!(async {
             self.invalidate_all(unlocking.generation, &covered).await;
@@ -402,9 +414,11 @@ impl ZabFs {
     }
 
     /// Whether the kernel's pages of a file are clean, and a lease says that nobody has changed it since they were filled.
-    fn is_current(&self, node: &FilePages) -> bool {
+    fn is_current(&self, node: &FilePages, ends_exclusive: bool) -> bool {
         let pages = &node.cached_pages;
-        let is_clean = node.mappers.get() == 0 && node.write_backs.finished() == node.write_backs.begun();
+        let may_stay_dirty = self.pages.writes_through.get() && node.readers.get() > 0 && !ends_exclusive;
+        let is_clean = (node.mappers.get() == 0 || may_stay_dirty)
+            && node.write_backs.finished() == node.write_backs.begun();
         let is_settled = !pages.are_stale() && !pages.are_being_invalidated();
         is_clean
             && is_settled
@@ -413,7 +427,12 @@ impl ZabFs {
     }
 
     /// The cached files that a lock may protect: `locked` and those that the processes `users` map shared.
-    async fn covered_by_lock(&self, locked: Option<&Rc<FilePages>>, users: &[u32]) -> Vec<Rc<FilePages>> {
+    async fn covered_by_lock(
+        &self,
+        locked: Option<&Rc<FilePages>>,
+        users: &[u32],
+        ends_exclusive: bool,
+    ) -> Vec<Rc<FilePages>> {
         if locked.is_some_and(|node| node.sharing.is_claimed()) {
             return Vec::new();
         }
@@ -422,7 +441,9 @@ impl ZabFs {
         let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
             .into_iter()
             .filter(|node| {
-                node.cached_pages.are_there() && !node.sharing.is_claimed() && !self.is_current(node)
+                node.cached_pages.are_there()
+                    && !node.sharing.is_claimed()
+                    && !self.is_current(node, ends_exclusive)
             })
             .partition(|node| locked.is_some_and(|locked| Rc::ptr_eq(locked, node)));
         if !others.is_empty() {

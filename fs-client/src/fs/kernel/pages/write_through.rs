@@ -1,0 +1,112 @@
+//! `-o write_through`: descriptors for reading and writing that use the page cache.
+//!
+//! The kernel copies such a `write` into its pages, and then sends it. It may keep the last page locked until the answer. So the
+//! answer never waits for an invalidation: pages that may be wrong are dropped behind it, and reads wait for that.
+
+use super::FilePages;
+use super::sharing::Usage;
+use crate::engine::LockClass;
+use crate::fs::{FileHandle, ZabFs};
+use crate::fuse::{Interrupt, Operation};
+use protocol::meta::LockRequest;
+use protocol::mutant;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+use tokio::task::{JoinHandle, spawn_local};
+
+/// A write whose bytes are in the page cache already.
+pub(in crate::fs) struct WriteThrough<'a> {
+    fs: &'a Rc<ZabFs>,
+    node: Rc<FilePages>,
+    range: Range<u64>,
+    /// `fcntl` has set `O_APPEND`, so the bytes may belong elsewhere.
+    is_append: bool,
+}
+
+impl<'a> WriteThrough<'a> {
+    /// Whether a new descriptor uses the page cache for both directions.
+    pub(in crate::fs) fn suits(fs: &ZabFs, file: &FileHandle) -> bool {
+        fs.pages.writes_through.get()
+            && file.may_map()
+            && file.flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_DSYNC) == 0
+            && file.pages.sharing.usage.get() == Usage::Ordinary
+            && fs.meta.writes_behind()
+            && !fs.names.lending.is_off()
+            && file.is_seen.get()
+            && !fs.bounds(fs.node_id(file.inode())).is_some_and(|given| given.has_unseen_user)
+            && fs
+                .meta
+                .cover(file.inode())
+                .is_some_and(|cover| cover.read.is_some() || cover.write_behind.is_some())
+    }
+
+    pub(in crate::fs) fn of(fs: &'a Rc<ZabFs>, operation: &Operation) -> Option<Self> {
+        let Operation::Write(write) = operation else { return None };
+        let file = fs.handles.file(write.handle).ok()?;
+        (file.writes_through.get() && !write.from_cache).then(|| Self {
+            fs,
+            node: file.pages.clone(),
+            range: write.offset..write.offset.saturating_add(write.data.len() as u64),
+            is_append: write.flags as i32 & libc::O_APPEND != 0,
+        })
+    }
+
+    /// Runs the engine's part. Returns when the caller may raise the size.
+    pub(in crate::fs) async fn run<T>(self, writing: impl Future<Output = T>, caller: &Interrupt) -> T {
+        let Self { fs, node, range, is_append } = &self;
+        let is_leased = fs.meta.use_pages(node.inode);
+        let written = writing.await;
+        // A page that was evicted after the copy comes back without it.
+        let is_refilled = node.padding().take_fills(range) && !mutant!("refills-outlive-a-write");
+        if node.padding().below(range.end).is_some() {
+            tokio::select! {
+                biased;
+                _ = self.drop_pages() => {}
+                () = fs.outwait_holders(node) => {}
+                () = caller.abandoned() => {}
+            }
+        } else if is_refilled || *is_append || !is_leased {
+            self.drop_pages();
+        }
+        written
+    }
+
+    /// In the background.
+    pub(in crate::fs) fn drop_pages(&self) -> JoinHandle<()> {
+        let (fs, node, end) = (self.fs.clone(), self.node.clone(), self.range.end);
+        let start = node.padding().below(self.range.start).unwrap_or(self.range.start);
+        let dropping = fs.invalidate(node.clone(), start..if self.is_append { u64::MAX } else { end });
+        node.cached_pages.stale.update(|count| count + 1);
+        spawn_local(async move {
+            let _ = dropping.await;
+            node.cached_pages.end_stale();
+            fs.clear_padding(&node, end).await;
+        })
+    }
+}
+
+/// The owners that may hold an exclusive lock on one file. The others have stored nothing under their locks.
+#[derive(Default)]
+pub(in crate::fs) struct ExclusiveOwners(RefCell<BTreeSet<(LockClass, u64)>>);
+
+impl ExclusiveOwners {
+    pub(in crate::fs) fn note_grant(&self, class: LockClass, request: LockRequest) {
+        if request.exclusive {
+            self.0.borrow_mut().insert((class, request.owner));
+        }
+    }
+
+    /// Returns whether an exclusive lock may end.
+    pub(in crate::fs) fn note_release(&self, class: LockClass, request: LockRequest) -> bool {
+        match (request.start, request.end) {
+            (0, u64::MAX) => self.0.borrow_mut().remove(&(class, request.owner)),
+            _ => self.contains(class, request.owner),
+        }
+    }
+
+    pub(in crate::fs) fn contains(&self, class: LockClass, owner: u64) -> bool {
+        self.0.borrow().contains(&(class, owner))
+    }
+}
