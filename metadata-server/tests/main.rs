@@ -4,4 +4,5 @@ mod core;
 mod namespace;
 mod namespace_model;
 mod quorum;
+mod recording;
 mod service;
