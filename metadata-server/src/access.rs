@@ -1,7 +1,7 @@
 //! The driver of access control: it signs certificates, and keeps the endpoint in step with the replicated state.
 
+use crate::cluster::{access, machines};
 use crate::node::Node;
-use crate::state::access;
 use crate::state::layers::View;
 use bytes::Bytes;
 use protocol::access::{
@@ -169,7 +169,7 @@ async fn call_back(endpoint: Endpoint, connection: Connection, responder: Respon
 
 /// Signs the certificate that the sender's machine has reserved for this key. A server that lags leaves it to the others.
 fn sign(state: &dyn View, connection: &Connection, key: &[u8]) -> Result<Reply, MetaError> {
-    let reserved = crate::state::fleet::reserved(state, &connection.peer().name, key).map_err(refused)?;
+    let reserved = machines::reserved(state, &connection.peer().name, key).map_err(refused)?;
     let holder = reserved.ok_or(MetaError::NotLeader { leader: None })?;
     let certificate = authority(state)?.certify(&holder, key).map_err(refused)?;
     Ok(Reply::Fleet(fleet::Reply::Certified(holder, certificate)))

@@ -18,6 +18,7 @@
 
 mod access;
 pub mod backup;
+mod cluster;
 pub mod config;
 pub mod core;
 mod damage;
@@ -31,6 +32,7 @@ pub mod quorum;
 pub mod server;
 pub mod state;
 mod superseded;
+mod tree;
 pub mod trims;
 
 pub use config::MetadataServerConfig;

@@ -3,14 +3,17 @@
 use super::BackupError;
 use super::fork::Fork;
 use super::succession::Succession;
+use crate::cluster::{history, machines};
 use crate::disk_layer::{DiskLayer, StateFile};
 use crate::quorum::CheckpointJob;
 use crate::state::history::Aftermath;
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, StoreError, View, Writes};
 use crate::state::machine::Machine;
-use crate::state::prep::{Prep, PrepError, load};
+use crate::state::prep::{PrepError, load};
 use crate::state::record::Inode;
+use crate::tree::files::Prep;
+use crate::tree::znode;
 use bytes::Bytes;
 use protocol::map::Generation;
 use protocol::meta::BackupHead;
@@ -89,12 +92,12 @@ impl<S: Storage> Builder<S> {
         let raise = |number| succession.raise(number, backup, now);
         let generation =
             self.transact(|prep| prep.begin_generation(succession.generation(backup), lost, raise))?;
-        self.transact(|prep| prep.begin_aftermath(&aftermath))?;
+        self.transact(|prep| history::begin_aftermath(prep, &aftermath))?;
         if !hosts.is_empty() {
-            self.transact(|prep| hosts.iter().try_for_each(|host| prep.maintain(host, true)))?;
+            self.transact(|prep| hosts.iter().try_for_each(|host| machines::maintain(prep, host, true)))?;
         }
         let (sessions, files) = (self.end_sessions()?, self.cut_files(|file| fork.foreign_from(&map, file))?);
-        self.transact(|prep| prep.set_reprieve(succession.reprieve_s))?;
+        self.transact(|prep| history::set_reprieve(prep, succession.reprieve_s))?;
         self.checkpoint()?;
         Ok(Built { zxid: self.zxid, revision: self.machine.progress().revision, generation, sessions, files })
     }
@@ -142,11 +145,11 @@ impl<S: Storage> Builder<S> {
         }
         for table in [key::ZNODE_SESSION, key::ORPHANING] {
             while let Some(session) = self.numbers(table, 0, 1)?.first().copied() {
-                self.transact(|prep| prep.end_ephemerals(SessionId(session)))?;
+                self.transact(|prep| znode::end_ephemerals(prep, SessionId(session)))?;
             }
         }
         // Watchers have seen events that the backup lacks, and are told of a gap.
-        while !self.transact(|prep| prep.trim_events(0))? {}
+        while !self.transact(|prep| znode::trim_events(prep, 0))? {}
         Ok(ended)
     }
 

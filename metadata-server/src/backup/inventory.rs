@@ -2,7 +2,7 @@
 
 use super::BackupError;
 use super::format::BackupReader;
-use crate::state::access::{AuthorityRow, authority_key};
+use crate::cluster::access::{AuthorityRow, authority_key};
 use crate::state::history::History;
 use crate::state::key;
 use bytes::Buf as _;

@@ -1,13 +1,15 @@
 //! The leader serves access control: joins, tokens, revocation and eviction. Signing is the driver's job.
 
+use super::broadcast::Broadcast;
 use super::flow::{Asker, Flow, Next, Step};
 use super::journal::Kind;
-use super::{Broadcast, ClientId, Core, Now, Turn};
-use crate::state::access::{self, TokenFault, TokenRow, holder_key, token_key};
+use super::{ClientId, Core, Now, Turn, fleet};
+use crate::cluster::access::{self, Servers, TokenFault, TokenRow, holder_key, token_key};
+use crate::cluster::machines;
 use crate::state::layers::{Disk, StoreError};
-use crate::state::prep::access::Servers;
-use crate::state::prep::{Prep, load};
+use crate::state::prep::load;
 use crate::state::record::SessionKind;
+use crate::tree::files::Prep;
 use protocol::access::{
     AccessRefusals, Holder, JoinRequest, Reply, Request, machine_of, revoked_message, revoking_names,
 };
@@ -40,7 +42,7 @@ impl<D: Disk, T> Core<D, T> {
         self.turn(quorum, now).resume_request(asker, Step::BeginAccess(Box::new(request)));
     }
 
-    /// A machine without a certificate asks to join. [`Action::Admit`](super::Action::Admit) answers it exactly once.
+    /// A machine without a certificate asks to join. [`Action::Admit`](crate::core::Action::Admit) answers it exactly once.
     pub fn handle_join(&mut self, number: u64, request: JoinRequest, quorum: &mut impl Broadcast, now: Now) {
         self.handle_rejoin(number, request, Vec::new(), quorum, now);
     }
@@ -78,8 +80,7 @@ impl<D: Disk, T> Core<D, T> {
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn begin_access(&mut self, client: ClientId, request: Request) -> Flow {
         let is_admin = self.core.clients.get(&client).is_some_and(|client| client.peer.role == Role::Admin);
-        if !is_admin && !matches!(&request, Request::Fleet(request) if super::fleet::is_for_machines(request))
-        {
+        if !is_admin && !matches!(&request, Request::Fleet(request) if fleet::is_for_machines(request)) {
             self.core.refused.set(self.core.refused.get() + 1);
             return Err(MetaError::Refused(
                 "only administrators manage tokens, certificates and sessions".into(),
@@ -91,18 +92,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.check_not_revoked(client)?;
         match request {
             Request::Fleet(request) => self.begin_fleet(client, request),
-            Request::Enable(enabling) => self.change(|prep| prep.enable_joining(&enabling), done),
+            Request::Enable(enabling) => self.change(|prep| access::enable_joining(prep, &enabling), done),
             Request::CreateToken(hash, terms) => {
                 tracing::info!("an administrator creates the token {}: {terms:?}", hash.id());
-                self.change(|prep| prep.create_token(&hash, &terms), done)
+                self.change(|prep| access::create_token(prep, &hash, &terms), done)
             }
             Request::DeleteToken(id) if id.len() <= NAME_BYTES_MAX => {
-                self.change(|prep| prep.delete_token(&id), done)
+                self.change(|prep| access::delete_token(prep, &id), done)
             }
             Request::Revoke { name, unlisted } => self.revoke(client, &name, unlisted),
             Request::Unrevoke(name) => {
                 let text = format!("the certificate {name} is accepted again");
-                self.change_and_note(|prep| prep.unrevoke(&name), |()| (Kind::Access, text), done)
+                self.change_and_note(|prep| access::unrevoke(prep, &name), |()| (Kind::Access, text), done)
             }
             Request::Evict(session) => {
                 let result = self.evict(session).map(done);
@@ -164,8 +165,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let servers = self.servers();
         let admit = |prep: &mut Prep<'_>| match certificates {
-            [] => prep.join(request, token, servers),
-            _ => prep.rejoin(request, token, certificates),
+            [] => access::join(prep, request, token, servers),
+            _ => machines::rejoin(prep, request, token, certificates),
         };
         let event = |holders: &Vec<Holder>| {
             let names: Vec<&str> = holders.iter().map(|holder| holder.name.as_str()).collect();
@@ -216,13 +217,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .then(|| format!("'{name}' is the certificate of this request; use another one"))
         };
         let known = access::holders_on(&self.core.machine.proposed(), name);
-        let restored_at = crate::state::fleet::restored_at(&self.core.machine.proposed());
+        let restored_at = machines::restored_at(&self.core.machine.proposed());
         let is_unknown = self.core.stored(restored_at)? > 0
             && self.core.stored(known)?.iter().all(|holder| holder.revoked);
         let is_its =
             |certificate: &str| certificate == name || (is_unknown && machine_of(certificate) == Some(name));
         let has_session = self.core.leader.clocks.values().any(|clock| is_its(&clock.session.certificate));
-        self.change(|prep| prep.revoke(name, unlisted || has_session, objection), Step::Revoked)
+        self.change(|prep| access::revoke(prep, name, unlisted || has_session, objection), Step::Revoked)
     }
 
     /// The revocation is committed. Sessions that cannot be ended now expire, as their connections are closed.

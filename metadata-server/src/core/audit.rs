@@ -4,8 +4,8 @@
 use super::Turn;
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, View};
-use crate::state::trash::{Kept, Trashed};
-use crate::state::usage::{Quota, Usage};
+use crate::tree::quota::{Quota, Usage};
+use crate::tree::trash::{Kept, Trashed};
 use protocol::InodeId;
 use serde::de::DeserializeOwned;
 

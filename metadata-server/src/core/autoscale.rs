@@ -1,10 +1,11 @@
 //! The default pool gets more placement groups as data servers are added.
 
 use super::{Core, Turn};
-use crate::state::balance::waits_for;
+use crate::cluster::placement::waits_for;
+use crate::cluster::pools::{self, pg_num_max};
+use crate::cluster::settings::values;
 use crate::state::layers::Disk;
-use crate::state::prep::pool::pg_num_max;
-use crate::state::prep::{DEFAULT_POOL, settings};
+use crate::state::prep::DEFAULT_POOL;
 use crush::CrushMap;
 use protocol::map::Pool;
 use protocol::settings::{PG_AUTOSCALE, Setting};
@@ -44,7 +45,7 @@ impl<D: Disk, T> Core<D, T> {
     /// `None` if no administrator has chosen, and the cluster is older than the setting.
     fn autoscales(&self) -> Option<bool> {
         let setting = Setting::named(PG_AUTOSCALE).expect("it is in the table");
-        let values = settings::values(&self.machine.committed()).ok()?;
+        let values = values::values(&self.machine.committed()).ok()?;
         values.is_set(setting).then(|| values.get(setting) == "on")
     }
 }
@@ -56,7 +57,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if self.core.autoscales() != Some(true) || waits_for(self.core.machine.map()).is_some() {
             return false;
         }
-        let (_, result) = self.propose(|prep| prep.split_default_pool(pg_num));
+        let (_, result) = self.propose(|prep| pools::split_default_pool(prep, pg_num));
         match &result {
             Ok(()) => tracing::info!(
                 "the default pool grows to {pg_num} placement groups for {servers} data servers"

@@ -1,8 +1,10 @@
 //! The chores of a leader: what it does ten times a second without being asked.
 
 use super::Turn;
+use crate::cluster::map;
 use crate::state::key;
 use crate::state::layers::{Disk, View};
+use crate::tree::sessions;
 use protocol::SessionId;
 
 /// How often clocks are looked at, in milliseconds.
@@ -81,7 +83,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let rows = self.core.machine.proposed().scan(&[key::ENDING], &[key::ENDING + 1], RELEASES_MAX);
         let Ok(rows) = self.core.stored(rows) else { return };
         for session in rows.iter().filter_map(|(row, _)| key::number_at(row, 1)).map(SessionId) {
-            if let (_, Err(error)) = self.propose(|prep| prep.go_on_ending(session)) {
+            if let (_, Err(error)) = self.propose(|prep| sessions::go_on_ending(prep, session)) {
                 tracing::debug!("what session {session} owned is released later: {error}");
             }
             if self.core.is_turn_over() {
@@ -99,7 +101,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let spared = core.servers_in_maintenance();
         for server in overdue.into_iter().filter(|server| !spared.contains(server)) {
             tracing::warn!("data server {server} stays away: its groups are copied to others");
-            if let (_, Err(error)) = self.propose(|prep| prep.set_in(server, false, true)) {
+            if let (_, Err(error)) = self.propose(|prep| map::set_in(prep, server, false, true)) {
                 tracing::warn!("data server {server} cannot be taken out now: {error}; trying again");
             }
         }

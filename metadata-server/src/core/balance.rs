@@ -1,19 +1,18 @@
 //! The balancer: orders of administrators, and what the leader does by itself.
 
 use super::flow::{Asker, Flow, Next, Step};
-use super::{Core, Turn};
-use crate::state::balance::{Proposal, auto_moves, propose_with, waits_for, worst};
+use super::{Core, Turn, dispatch};
+use crate::cluster::placement::{self, AUTO, Proposal, auto_moves, propose_with, waits_for, worst};
+use crate::cluster::pools::PLACED_AT_ONCE;
 use crate::state::key;
 use crate::state::layers::Disk;
-use crate::state::prep::balance::AUTO;
 use crate::state::prep::load;
+use crate::tree::files::Prep;
 use crush::CrushMap;
 use protocol::meta::{
     BALANCE_MOVES_MAX, BalanceOrder, BalanceReport, BalanceStatus, MetaError, MetaReply, Shares,
 };
 use std::borrow::Cow;
-
-use crate::state::prep::pool::PLACED_AT_ONCE;
 
 /// How often the leader looks whether it should balance by itself, in milliseconds.
 pub(super) const BALANCE_INTERVAL_MS: u64 = 5_000;
@@ -31,12 +30,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             BalanceOrder::Apply { .. } => self.settle(Step::Balance { nonce, order }),
             BalanceOrder::Clear => {
                 tracing::info!("an administrator drops all overrides");
-                self.change(|prep| prep.clear_overrides(), report)
+                self.change(|prep| placement::clear_overrides(prep), report)
             }
             BalanceOrder::Auto(auto) => {
                 tracing::info!("an administrator switches the balancer {}", if auto { "on" } else { "off" });
-                let set = |prep: &mut crate::state::prep::Prep<'_>| {
-                    prep.set_auto_balance(auto);
+                let set = |prep: &mut Prep<'_>| {
+                    placement::set_auto_balance(prep, auto);
                     Ok(())
                 };
                 self.change(set, report)
@@ -69,7 +68,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         tracing::info!("an administrator balances: {} placement groups change", updates.len());
         let again = Step::Balance { nonce, order: BalanceOrder::Plan { moves_max: 0 } };
         let done = |is_new| if is_new { Step::Say(Ok(MetaReply::Balanced(report))) } else { again };
-        self.change(|prep| prep.balance(nonce, &updates), done)
+        self.change(|prep| placement::balance_once(prep, nonce, &updates), done)
     }
 
     /// Moves a few replicas if the administrator wants that done, all copies are there and where they should be, and the
@@ -89,7 +88,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         tracing::info!("the balancer changes where {} placement groups should be", updates.len());
         self.core.planner.busy();
-        let next = self.change(|prep| prep.set_overrides(&updates).map(drop), |()| super::dispatch::done(()));
+        let next =
+            self.change(|prep| placement::set_overrides(prep, &updates).map(drop), |()| dispatch::done(()));
         self.go_on(Asker::Planner, next);
     }
 

@@ -2,17 +2,19 @@
 
 use super::change::Change;
 use super::flow::{Flow, Next, Step};
-use super::lease::{Effects, Fetching};
+use super::lease::effects::Effects;
+use super::lease::grant::Fetching;
 use super::object::ObjectRead;
 use super::{ClientId, Turn};
-use crate::state::guard::{READ, is_allowed};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
-use crate::state::prep::lease::write_mode;
-use crate::state::prep::znode::inline_limit;
-use crate::state::prep::{data, load};
+use crate::state::prep::load;
 use crate::state::record::Inode;
-use crate::state::snapshot::coverage::data_stamp;
+use crate::tree::files;
+use crate::tree::guard::{READ, is_allowed};
+use crate::tree::leases::write_mode;
+use crate::tree::snapshot::data_stamp;
+use crate::tree::znode::inline_limit;
 use protocol::call::{Call, Reply, Request};
 use protocol::lease::{LeaseChange, SESSION_LEASES_MAX, WriteGrant, WriteMode};
 use protocol::meta::{MetaError, MetaReply, MetaRequest, WriteOp};
@@ -167,7 +169,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             grant.mode = write_mode(&state, &inode, session)?;
             grant.reach = if grant.mode == WriteMode::Exclusive { inode.reach } else { 0 };
             grant.inline_limit = inline_limit(&state, &inode)?;
-            grant.view = Some(data::view(&state, &inode)?);
+            grant.view = Some(files::view(&state, &inode)?);
         }
         Ok(grant)
     }

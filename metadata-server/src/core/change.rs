@@ -4,30 +4,31 @@ use super::call::Changed;
 use super::coordination::needs_space;
 use super::flow::{Flow, Next, Step};
 use super::inquiries::Verdict;
-use super::lease::{Effects, Subjects};
-use super::{ClientId, Turn};
+use super::lease::behind::Subjects;
+use super::lease::effects::Effects;
+use super::{ClientId, Turn, dispatch};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::batch::Offer;
-use crate::state::prep::lease::{Allowed, write_mode};
 use crate::state::prep::load;
-use crate::state::prep::znode::Caller;
-use crate::state::read::{may_open, opened};
 use crate::state::record::{Inode, encode};
+use crate::tree::coordination::{coordinate, has_followed_steps};
+use crate::tree::files::read::{may_open, opened};
+use crate::tree::leases::{self, Allowed, Offer, write_mode};
+use crate::tree::object::change_objects;
+use crate::tree::sessions;
+use crate::tree::znode::{self, Caller};
 use protocol::batch::Batch;
 use protocol::call::{Notice, QueueTicket, Reply};
-use protocol::coordination;
 use protocol::lease::{LeaseChange, WriteMode};
 use protocol::locks::LockTable;
 use protocol::meta::{
     LockRequest, LockResource, MetaError, MetaReply, MetaResponse, Push, REPLIES_MAX, WriteOp,
 };
-use protocol::object;
 use protocol::precondition::Precondition;
 use protocol::qualifier::Qualifier;
 use protocol::terms::Extras;
 use protocol::znode::{DATA_BYTES_MAX, Id, Op};
-use protocol::{Errno, FileView, InodeId, SessionId};
+use protocol::{Errno, FileView, InodeId, SessionId, coordination, object};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use zab::{Zxid, mutant};
@@ -243,27 +244,26 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 }
                 Change::Lease(change, _, qualifier) => {
                     prep.qualifier = qualifier;
-                    prep.change_lease(session, change, allowed).map(|()| MetaReply::Done)?
+                    leases::change_lease(prep, session, change, allowed).map(|()| MetaReply::Done)?
                 }
                 Change::Znodes(ops, _) => {
                     prep.check_open(session)?;
                     let caller = Caller { session, ids: &[Id::superuser()], reply_bytes_max: DATA_BYTES_MAX };
-                    MetaReply::Bytes(encode(&prep.change_znodes(caller, ops, growth_max)?).into())
+                    MetaReply::Bytes(encode(&znode::change_znodes(prep, caller, ops, growth_max)?).into())
                 }
                 Change::Batch(batch, _, extras) => {
-                    let outcome = prep.execute_batch(session, (batch, extras), offer)?;
-                    is_watched = prep.has_followed_steps()?;
+                    let outcome = leases::execute_batch(prep, session, (batch, extras), offer)?;
+                    is_watched = has_followed_steps(prep)?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }
                 Change::Objects(context, op, _) => {
-                    let outcome = prep.change_objects(session, context, op)?;
+                    let outcome = change_objects(prep, session, context, op)?;
                     let grows = !op.only_removes() || prep.has_filled_trash;
                     growth_max.filter(|_| grows).map_or(Ok(()), |most| prep.check_room(most))?;
                     MetaReply::Bytes(encode(&outcome).into())
                 }
                 Change::Coordination(op, _) => {
-                    prep.scope = scope;
-                    let reply = prep.coordinate(session, op)?;
+                    let reply = coordinate(prep, session, scope.as_deref(), op)?;
                     growth_max.filter(|_| needs_space(op)).map_or(Ok(()), |most| prep.check_room(most))?;
                     reply
                 }
@@ -272,7 +272,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let fills_trash = |_: &i64| change.op().is_some() && prep.has_filled_trash;
             most.or(growth_max.filter(fills_trash)).map_or(Ok(()), |most| prep.check_room(most))?;
             prep.remember_reply(session, sequence, &reply, finished.iter().copied());
-            prep.release_pins(session, needless)?;
+            sessions::release_pins(prep, session, needless)?;
             Ok(reply)
         });
         if is_watched {
@@ -289,7 +289,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         (zxid, result)
     }
 
-    /// Turns the refusal of a lock into a retry while the holders' mounts are [asked](super::inquiries).
+    /// Turns the refusal of a lock into a retry while the holders' mounts are [asked](crate::core::inquiries).
     fn inquire(
         &mut self,
         session: SessionId,
@@ -435,11 +435,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     prep.execute(session, &WriteOp::ReleaseHold { inode, dirty: false })?;
                 }
                 if unpin {
-                    prep.release_pins(session, [inode])?;
+                    sessions::release_pins(prep, session, [inode])?;
                 }
                 Ok(())
             },
-            super::dispatch::done,
+            dispatch::done,
         )
     }
 }

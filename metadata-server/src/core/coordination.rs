@@ -1,15 +1,14 @@
 //! The leader serves coordination: rights of certificates, reads, and notices.
 
 use super::flow::{Flow, Next};
-use super::lease::Subjects;
+use super::lease::behind::Subjects;
 use super::scope::Basis;
 use super::{Action, ClientId, Turn};
-use crate::state::coordination;
 use crate::state::key;
 use crate::state::layers::Disk;
-use crate::state::prep::coordination::is_log_due;
 use crate::state::prep::load;
 use crate::state::record::Dentry;
+use crate::tree::coordination::{self, is_log_due, read};
 use protocol::call::{Notice, Reply};
 use protocol::coordination::transaction::{STEPS_MAX, Step};
 use protocol::coordination::watch::{Cursor, normalize};
@@ -51,7 +50,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if let (Read::Changes(Cursor { user, .. }), Some(scope)) = (&mut read, self.core.scope(client)) {
             user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
         }
-        let reading = coordination::read(&self.core.machine.committed(), self.revision().0, session, &read);
+        let reading = read::read(&self.core.machine.committed(), self.revision().0, session, &read);
         let mut reading = reading.map_err(|error| self.refuse_read(error))?;
         if let Reading::Lock(report) = &mut reading {
             self.core.leader.mounts.hide_stale(report);
@@ -90,7 +89,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let is_due = is_log_due(&self.core.machine.proposed(), self.core.machine.time(self.now.wall));
         if self.core.stored(is_due) == Ok(true) {
             // If it is refused, the next tick tries again.
-            let _ = self.propose(|prep| prep.tend_log());
+            let _ = self.propose(|prep| coordination::tend_log(prep));
         }
     }
 }

@@ -2,10 +2,12 @@
 
 use super::flow::{Flow, Next, Step};
 use super::{ClientId, Turn};
+use crate::cluster::map::{self, Registration};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::{NewSession, Registration, load};
+use crate::state::prep::{NewSession, load};
 use crate::state::record::SessionKind;
+use crate::tree::sessions;
 use protocol::history::store::has_passed;
 use protocol::meta::{
     ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaResponse,
@@ -61,9 +63,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         };
         let tickets = self.core.config.tickets;
         let (zxid, result) = self.propose(|prep| {
-            prep.begin_tickets(tickets)?;
-            let session = prep.open_session(new)?;
-            prep.register(&Registration { server, session, said: &said })?;
+            map::begin_tickets(prep, tickets)?;
+            let session = sessions::open_session(prep, new)?;
+            map::register(prep, &Registration { server, session, said: &said })?;
             Ok(session)
         });
         // It asks again and again.

@@ -3,12 +3,15 @@
 use super::change::Change;
 use super::flow::{Attaching, Chore, Flow, Next, Opening, Step};
 use super::journal::Kind;
-use super::lease::Subjects;
+use super::lease::behind::Subjects;
 use super::scope::Basis;
 use super::{ClientId, Turn};
+use crate::cluster::{map, placement, pools};
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
-use crate::state::read::{ReadError, read};
+use crate::tree::files::ReadError;
+use crate::tree::files::read::read;
+use crate::tree::sessions;
 use protocol::access::rights::Rights;
 use protocol::map::PgChange;
 use protocol::meta::{MetaError, MetaReply, MetaRequest, Push, ReadOp, Space};
@@ -75,7 +78,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             MetaRequest::CloseSession => {
                 let session = self.session(client)?;
-                let (zxid, ended) = self.propose_for(Some(session), |prep| prep.end_session(session, false));
+                let (zxid, ended) =
+                    self.propose_for(Some(session), |prep| sessions::end_session(prep, session, false));
                 Ok(Next::Applied(zxid, ended.map_or_else(|error| Step::Say(Err(error)), |_| Step::Closed)))
             }
             MetaRequest::Read(op) => self.confirm_read(client, Step::Read(op)),
@@ -102,7 +106,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::LeaveDataServer { why: Some(why) } if self.session(client).is_err() => {
                 let server = self.data_server(client);
                 tracing::warn!("data server {server} stays away: {why}");
-                self.change(|prep| prep.note_failure(server, &why, |info| !info.up), done)
+                self.change(|prep| map::note_failure(prep, server, &why, |info| !info.up), done)
             }
             MetaRequest::LeaveDataServer { why } => {
                 let (session, server) = (self.session(client)?, self.data_server(client));
@@ -110,7 +114,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     None => tracing::info!("data server {server} was stopped"),
                     Some(why) => tracing::warn!("data server {server} leaves: {why}"),
                 }
-                self.change(|prep| prep.leave(server, session, why.as_deref()), |()| Step::Closed)
+                self.change(|prep| map::leave(prep, server, session, why.as_deref()), |()| Step::Closed)
             }
             MetaRequest::ProposePg { pg, version, change } => {
                 let server = self.data_server(client);
@@ -118,24 +122,26 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 if change == PgChange::Resign {
                     self.check_successor(server, pg)?;
                 }
-                self.change(|prep| prep.change_group(server, pg, version, &change), done)
+                self.change(|prep| map::change_group(prep, server, pg, version, &change), done)
             }
             MetaRequest::SubscribeMap { known } => self.confirm_read(client, Step::Subscribe(known)),
             MetaRequest::SetIn { server, in_cluster } => {
-                self.change(|prep| prep.set_in(server, in_cluster, false), done)
+                self.change(|prep| map::set_in(prep, server, in_cluster, false), done)
             }
-            MetaRequest::RemoveDataServer { server } => self.change(|prep| prep.remove_server(server), done),
+            MetaRequest::RemoveDataServer { server } => {
+                self.change(|prep| map::remove_server(prep, server), done)
+            }
             MetaRequest::SetClass { server, class } => {
-                self.change(|prep| prep.set_class(server, class.as_deref()), done)
+                self.change(|prep| placement::set_class(prep, server, class.as_deref()), done)
             }
             MetaRequest::SetFullRatios(ratios) => {
                 tracing::info!("an administrator changes when data servers are full: {ratios:?}");
-                self.change(|prep| prep.set_full_ratios(ratios), done)
+                self.change(|prep| map::set_full_ratios(prep, ratios), done)
             }
             MetaRequest::ChangePool { nonce, change } => {
                 tracing::info!("an administrator changes the pools: {change:?}");
                 let changed = |warnings| Step::Say(Ok(MetaReply::PoolChanged(warnings)));
-                self.change(|prep| prep.change_pool(nonce, &change), changed)
+                self.change(|prep| pools::change_pool(prep, nonce, &change), changed)
             }
             MetaRequest::ScrubStatus => {
                 let groups = self.core.leader.led_groups(self.core.machine.map());
@@ -148,7 +154,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let declared = |report| Step::Say(Ok(MetaReply::DeclaredLost(report)));
                 let event =
                     |_: &_| (Kind::Repair, format!("the store of data server {server} is declared lost"));
-                self.change_and_note(|prep| prep.declare_lost(nonce, server), event, declared)
+                self.change_and_note(|prep| map::declare_lost(prep, nonce, server), event, declared)
             }
             MetaRequest::Salvage { nonce, or_empty } => {
                 tracing::warn!("an administrator has groups go on that lost all their members");
@@ -156,18 +162,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let salvaged = |report| Step::Say(Ok(MetaReply::Salvaged(report)));
                 let event =
                     |_: &_| (Kind::Repair, "placement groups without members are salvaged".to_owned());
-                self.change_and_note(|prep| prep.salvage(nonce, or_empty, &reports), event, salvaged)
+                self.change_and_note(|prep| map::salvage(prep, nonce, or_empty, &reports), event, salvaged)
             }
             MetaRequest::Balance { nonce, order } => self.balance(nonce, order),
             MetaRequest::GetCrush => {
-                self.change(|prep| prep.crush_text(), |text| Step::Say(Ok(MetaReply::Crush(text))))
+                self.change(|prep| placement::crush_text(prep), |text| Step::Say(Ok(MetaReply::Crush(text))))
             }
             MetaRequest::SetCrush { text, dry_run } => {
                 if !dry_run {
                     tracing::info!("an administrator sets a CRUSH map of {} bytes", text.len());
                 }
                 let set = |change| Step::Say(Ok(MetaReply::CrushSet(change)));
-                self.change(|prep| prep.set_crush(&text, dry_run), set)
+                self.change(|prep| placement::set_crush(prep, &text, dry_run), set)
             }
             MetaRequest::Sync => self.confirm(Step::Synced),
             // Scheduled backups of an outdated state would push the newer ones out.

@@ -4,6 +4,7 @@
 
 use super::flow::{Flow, Next, Step};
 use super::{ClientId, Core, Turn};
+use crate::cluster::map;
 use crate::state::layers::Disk;
 use protocol::call::Reply;
 use protocol::failover::{PrimaryLease, Reinstatement, UNRESPONSIVE_MS};
@@ -146,7 +147,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             true => Step::Say(Ok(MetaReply::Done)),
             false => Step::Answer(Reply::NotReinstated(asked)),
         };
-        self.change(|prep| prep.reinstate(from, asked), answer)
+        self.change(|prep| map::reinstate(prep, from, asked), answer)
     }
 
     pub(super) fn failover_warnings(&self) -> Vec<String> {

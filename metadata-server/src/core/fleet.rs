@@ -3,9 +3,10 @@
 use super::flow::{Flow, Next, Step};
 use super::journal::Kind;
 use super::{ClientId, Core, Turn};
+use crate::cluster::settings::values;
+use crate::cluster::{history, machines};
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::{adoption, settings};
-use crate::state::{fleet, usage};
+use crate::tree::quota::read;
 use protocol::fleet::{Adoption, DISKS_MAX, EVENTS_PAGE_MAX, Hosts, Orders, Reply, Request, Usage};
 use protocol::identity::{NAME_BYTES_MAX, Role};
 use protocol::meta::MetaError;
@@ -32,26 +33,26 @@ fn done<V>(_: V) -> Step {
 
 /// Whether backups are scheduled, and none has been made for too long.
 fn is_backup_late(state: &dyn View, now: i64) -> Result<bool, StoreError> {
-    let Some(interval) = retention_seconds(settings::values(state)?.of(BACKUP_INTERVAL)) else {
+    let Some(interval) = retention_seconds(values::values(state)?.of(BACKUP_INTERVAL)) else {
         return Ok(false);
     };
-    let backups = fleet::backups(state)?;
+    let backups = machines::backups(state)?;
     Ok(now - backups.scheduled.max(backups.last.unwrap_or(0)) > 2 * interval.cast_signed() + BACKUP_GRACE_S)
 }
 
 impl<D: Disk, T> Core<D, T> {
     /// The first page of quotas.
     pub(crate) fn quotas(&self) -> Vec<protocol::quota::Report> {
-        usage::read::list(&self.machine.committed(), InodeId(0)).unwrap_or_default().0
+        read::list(&self.machine.committed(), InodeId(0)).unwrap_or_default().0
     }
 
     /// When the last backup was made, whether the next is late, and how many certificates expire soon.
     pub(crate) fn fleet_figures(&self, now: i64) -> (Option<i64>, bool, usize) {
         let state = self.machine.committed();
         (
-            fleet::backups(&state).ok().and_then(|backups| backups.last),
+            machines::backups(&state).ok().and_then(|backups| backups.last),
             is_backup_late(&state, now).unwrap_or(false),
-            fleet::expiring(&state, now).map_or(0, |expiring| expiring.len()),
+            machines::expiring(&state, now).map_or(0, |expiring| expiring.len()),
         )
     }
 }
@@ -65,24 +66,24 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let asker = (role != Role::Admin).then_some(name.as_str());
         match request {
             Request::CheckIn(Some(certificate)) if certificate.holder.name == name => {
-                self.change(|prep| prep.check_in(&certificate), done)
+                self.change(|prep| machines::check_in(prep, &certificate), done)
             }
             Request::CheckIn(_) => Err(MetaError::Refused("only joined machines check in".into())),
             Request::Reserve(role, key) => {
                 let servers = self.servers();
-                self.change(|prep| prep.reserve_certificate(&name, role, &key, servers), done)
+                self.change(|prep| machines::reserve_certificate(prep, &name, role, &key, servers), done)
             }
-            Request::TakeOut(server) => self.change(|prep| prep.take_out(server, asker), done),
-            Request::Retire(server) => self.change(|prep| prep.retire(server, asker), done),
+            Request::TakeOut(server) => self.change(|prep| machines::take_out(prep, server, asker), done),
+            Request::Retire(server) => self.change(|prep| machines::retire(prep, server, asker), done),
             Request::Leave => {
                 let members = self.metadata_members().members.iter().map(|member| member.id.0).collect();
                 let machine = access::machine_of(&name).unwrap_or(&name);
                 let event = |names: &Vec<String>| {
                     (Kind::Machine, format!("{machine} has left; revoked: {}", names.join(", ")))
                 };
-                self.change_and_note(|prep| prep.release_machine(&name, &members), event, done)
+                self.change_and_note(|prep| machines::release_machine(prep, &name, &members), event, done)
             }
-            Request::BackedUp => self.change(|prep| prep.note_backup(), done),
+            Request::BackedUp => self.change(|prep| machines::note_backup(prep), done),
             Request::Adopt(Adoption { ref certificate, .. }) | Request::Store(_, ref certificate)
                 if certificate.len() > NAME_BYTES_MAX =>
             {
@@ -92,7 +93,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let machine = access::machine_of(&adoption.owner).unwrap_or_default();
                 let text = format!("{machine} has taken over the disk of data server {}", adoption.server);
                 self.change_and_note(
-                    |prep| prep.adopt_store(&adoption, asker),
+                    |prep| machines::adopt_store(prep, &adoption, asker),
                     |()| (Kind::Machine, text),
                     done,
                 )
@@ -102,7 +103,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 if !present.iter().take(DISKS_MAX).all(is_up) {
                     return Err(MetaError::Refused("its data may be on a disk that is not back yet".into()));
                 }
-                self.change(|prep| prep.forget_retired(server, asker), done)
+                self.change(|prep| history::forget_retired(prep, server, asker), done)
             }
             Request::Stop(what) => self.prepare_shutdown(role, what),
             Request::Events { .. } | Request::Usage | Request::Store(..) if is_limited => {
@@ -129,27 +130,26 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Request::Orders => {
                     let mut orders = Orders::default();
                     (orders.settings, orders.restored_at) =
-                        (settings::values(&state)?, fleet::restored_at(&state)?);
+                        (values::values(&state)?, machines::restored_at(&state)?);
                     Reply::Orders(orders)
                 }
                 Request::Hosts => {
                     let (mut hosts, servers) = (Hosts::default(), &self.core.machine.map().data_servers);
-                    hosts.metadata = fleet::metadata_hosts(&state)?;
+                    hosts.metadata = machines::metadata_hosts(&state)?;
                     hosts.data = servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
                     Reply::Hosts(hosts)
                 }
                 Request::Store(server, name) => {
-                    Reply::Store(adoption::store_state(&state, self.core.machine.map(), *server, name)?)
+                    Reply::Store(machines::store_state(&state, self.core.machine.map(), *server, name)?)
                 }
-                Request::Expiries(after) => Reply::Expiries(fleet::expiry_page(&state, after.as_deref())?),
+                Request::Expiries(after) => Reply::Expiries(machines::expiry_page(&state, after.as_deref())?),
                 Request::Events { after, limit } => {
-                    Reply::Events(fleet::events(&state, *after, EVENTS_PAGE_MAX.min(*limit))?)
+                    Reply::Events(machines::events(&state, *after, EVENTS_PAGE_MAX.min(*limit))?)
                 }
                 Request::Usage => {
-                    let (mut usage, (quotas, next)) =
-                        (Usage::default(), usage::read::list(&state, InodeId(0))?);
+                    let (mut usage, (quotas, next)) = (Usage::default(), read::list(&state, InodeId(0))?);
                     (usage.quotas, usage.has_more_quotas, usage.trash) = (quotas, next.is_some(), trash);
-                    usage.last_backup = fleet::backups(&state)?.last;
+                    usage.last_backup = machines::backups(&state)?.last;
                     Reply::Usage(usage)
                 }
                 _ => return Ok(None),
@@ -162,7 +162,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     pub(super) fn fleet_warnings(&self) -> Vec<String> {
         let (state, now) = (self.core.machine.committed(), self.now.wall.seconds);
-        let expiring = fleet::expiring(&state, now).unwrap_or_default().into_iter().take(EXPIRING_SAID_MAX);
+        let expiring =
+            machines::expiring(&state, now).unwrap_or_default().into_iter().take(EXPIRING_SAID_MAX);
         let expiring = expiring.map(|(name, expires)| {
             format!(
                 "the certificate {name} expires within {} days, and has not been renewed: start its machine's servers or a \

@@ -1,16 +1,18 @@
 //! How a request goes on: it is answered, or it waits for something and takes another step then.
 
 use super::call::Changed;
-use super::lease::Fetching;
+use super::lease::grant::Fetching;
+use super::object::ObjectRead;
 use super::scope::Basis;
 use super::{Action, ClientId, Core, Output, Turn};
-use crate::state::guard::{READ, WRITE};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
-use crate::state::prep::batch::Outcome;
 use crate::state::prep::load;
-use crate::state::prep::mend::Mended;
-use crate::state::protection::access_acl;
+use crate::tree::check::Mended;
+use crate::tree::files::access_acl;
+use crate::tree::guard::{READ, WRITE};
+use crate::tree::leases::Outcome;
+use crate::tree::trash::Viewer;
 use protocol::call::{Reply, Response};
 use protocol::meta::{
     BalanceOrder, ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest,
@@ -112,11 +114,11 @@ pub(super) enum Step {
     ShowSettings,
     ReadQuota(protocol::quota::Request),
     ReadSnapshot(protocol::snapshot::Request),
-    ReadObjects(Box<super::object::ObjectRead>),
+    ReadObjects(Box<ObjectRead>),
     ReadAccessKeys(protocol::object::KeyRequest),
     /// For this user, at and below this path, after this entry.
     ListTrash {
-        user: crate::state::trash::Viewer,
+        user: Viewer,
         path: Vec<u8>,
         after: u64,
         is_survey: bool,

@@ -1,17 +1,17 @@
 //! Questions and repairs of `zabfs fsck`.
 
-use super::Turn;
 use super::flow::{Flow, Next, Step};
 use super::journal::Kind;
-use crate::state::examine::{Found, examine, find};
+use super::{Turn, dispatch};
+use crate::state::found::{Found, find};
 use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::lease::writers;
-use crate::state::prep::mend::{Mended, fsck_file};
-use crate::state::prep::staging::may_be_staged;
-use crate::state::read::read;
 use crate::state::record::Inode;
+use crate::tree::check::examine::examine;
+use crate::tree::check::{self, Mended, fsck_file, mend};
+use crate::tree::files::read::read;
+use crate::tree::leases::{may_be_staged, writers};
 use protocol::meta::{FSCK_NAMES_MAX, FsckAnswer, FsckRequest, MetaError, MetaReply, ReadOp, Space};
 use protocol::{EntryName, InodeId, SessionId};
 
@@ -38,23 +38,23 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     Step::Mended(inode, names_again, Box::new(mended))
                 };
                 let event = |_: &Mended| (Kind::Repair, format!("fsck has repaired inode {inode}"));
-                self.change_and_note(move |prep| prep.mend(inode, &names), event, mended)
+                self.change_and_note(move |prep| mend::mend(prep, inode, &names), event, mended)
             }
             FsckRequest::Objects { inode, file, mend } => {
                 tracing::warn!("objects of inode {inode} are repaired: {mend:?}");
                 let event =
                     |(): &()| (Kind::Repair, format!("fsck has repaired the objects of inode {inode}"));
                 self.change_and_note(
-                    move |prep| prep.mend_objects(inode, file, &mend),
+                    move |prep| check::mend_objects(prep, inode, file, &mend),
                     event,
-                    super::dispatch::done,
+                    dispatch::done,
                 )
             }
             FsckRequest::Counts { revision, inodes, pools, next_inode } => {
                 tracing::warn!("counts are repaired: inodes by {inodes}, of pools by {pools:?}");
                 self.change(
-                    move |prep| prep.mend_counts(revision, inodes, &pools, next_inode),
-                    super::dispatch::done,
+                    move |prep| check::mend_counts(prep, revision, inodes, &pools, next_inode),
+                    dispatch::done,
                 )
             }
         }

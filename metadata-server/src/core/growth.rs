@@ -1,10 +1,9 @@
 //! A cluster that machines join grows to three voters and three replicas by itself.
 
 use super::Turn;
-use crate::state::access;
+use crate::cluster::access::{self, POOL_GROWN};
 use crate::state::layers::Disk;
 use crate::state::prep::DEFAULT_POOL;
-use crate::state::prep::access::POOL_GROWN;
 use protocol::map::{ClusterMap, PgConfig};
 use std::collections::BTreeSet;
 use zab::MembershipChange;
@@ -40,7 +39,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.promote_observer(authority.first_id);
         let Some(from) = authority.pool else { return };
         let to = grown_pool(self.core.machine.map(), from);
-        if to != from && self.propose(|prep| prep.grow_pool(from, to)).1.is_ok() {
+        if to != from && self.propose(|prep| access::grow_pool(prep, from, to)).1.is_ok() {
             tracing::info!("the default pool grows to size {} and min_size {}", to.0, to.1);
         }
     }

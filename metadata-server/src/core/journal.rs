@@ -6,11 +6,13 @@
 
 use super::flow::{Flow, Next, Step};
 use super::{Core, Turn};
-use crate::state::fleet;
+use crate::cluster::machines;
+use crate::cluster::settings::{cluster_version, values};
 use crate::state::layers::{Disk, StoreError};
-use crate::state::prep::version::cluster_version;
-use crate::state::prep::{Prep, PrepError, maintenance, settings};
+use crate::state::prep::PrepError;
 use crate::state::record::SessionKind;
+use crate::tree::files::Prep;
+use crate::tree::sessions;
 use protocol::SessionId;
 use protocol::fleet::Event;
 use protocol::meta::{ClusterStatus, MetaError};
@@ -136,7 +138,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Ends and fences a session. That of a client gets an event.
     pub(super) fn end_session_and_note(&mut self, id: SessionId, why: &str) -> Result<(), MetaError> {
-        self.propose_for(Some(id), |prep| prep.end_session(id, true)).1?;
+        self.propose_for(Some(id), |prep| sessions::end_session(prep, id, true)).1?;
         let session = self.core.leader.clocks.get(&id).map(|clock| &clock.session);
         if let Some(info) = session.filter(|one| one.kind == SessionKind::Client).map(|one| &one.info) {
             let text = format!("session {id} ({} on {}) has ended: {why}", info.mountpoint, info.host);
@@ -158,7 +160,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             if cluster_version(&state)? < FLEET {
                 return Ok(None);
             }
-            Ok(Some(self.conditions()?.since(fleet::journal(&state)?.said, self.now.wall.seconds)))
+            Ok(Some(self.conditions()?.since(machines::journal(&state)?.said, self.now.wall.seconds)))
         };
         let found = read();
         let Ok(Some((changes, said))) = self.core.stored(found) else { return };
@@ -172,7 +174,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             )
         });
         let events: Vec<Event> = notes.events.iter().cloned().chain(dropped).chain(changes).collect();
-        if !events.is_empty() && self.propose(|prep| prep.record_events(&events, said)).1.is_ok() {
+        if !events.is_empty() && self.propose(|prep| machines::record_events(prep, &events, said)).1.is_ok() {
             let notes = &mut self.core.leader.notes;
             (notes.events, notes.dropped) = (Vec::new(), 0);
         }
@@ -180,10 +182,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn conditions(&self) -> Result<Conditions, StoreError> {
         let (state, status, mut all) = (self.core.machine.committed(), self.status(), Conditions::default());
-        self.describe_servers(&status, &fleet::metadata_hosts(&state)?, &mut all);
+        self.describe_servers(&status, &machines::metadata_hosts(&state)?, &mut all);
         describe_groups(&status, &mut all);
-        let values = settings::values(&state)?;
-        let said = fleet::journal(&self.core.machine.proposed())?.said;
+        let values = values::values(&state)?;
+        let said = machines::journal(&self.core.machine.proposed())?.said;
         for setting in SETTINGS {
             if values.is_set(setting) || said.contains_key(&(Kind::Setting.word(), setting.name.to_owned())) {
                 all.say(Kind::Setting, setting.name.to_owned(), format!("is {}", values.get(setting)), false);
@@ -202,10 +204,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             format!("is {}", cluster_version(&state)?),
             false,
         );
-        for host in maintenance::hosts(&state)?.into_keys() {
+        for host in machines::hosts(&state)?.into_keys() {
             all.say(Kind::Machine, format!("the maintenance of {host}"), "has begun", false);
         }
-        if let revision @ 1.. = fleet::restored_at(&state)? {
+        if let revision @ 1.. = machines::restored_at(&state)? {
             all.say(
                 Kind::Repair,
                 "the metadata".into(),

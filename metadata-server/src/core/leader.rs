@@ -2,10 +2,23 @@
 //!
 //! Pure bookkeeping with time as an argument, in milliseconds of the server's monotonic clock.
 
+use super::ClientId;
+use super::audit::Audit;
+use super::downloads::Downloads;
+use super::failover::Failovers;
+use super::health::complaints::Complaints;
+use super::health::disks::Disks;
+use super::health::recalls::Recalls;
+use super::history::Lineage;
 use super::inquiries::Inquiries;
+use super::journal::Notes;
 use super::lease::Leases;
+use super::monitor::Activities;
+use super::scarcity::Scarcity;
+use super::snapshot::Snapshots;
+use super::stale::Mounts;
 use super::znode::Znodes;
-use crate::state::planner::Positions;
+use crate::cluster::placement::Positions;
 use crate::state::record::{Session, SessionKind};
 use protocol::lease::HORIZON_MS;
 use protocol::map::{ClusterMap, DataServerInfo};
@@ -83,7 +96,7 @@ pub struct LeaderMemory {
     pub clocks: BTreeMap<SessionId, Clock>,
     /// What data servers last reported.
     pub reports: BTreeMap<DataServerId, DataServerReport>,
-    pub(super) snapshots: super::snapshot::Snapshots,
+    pub(super) snapshots: Snapshots,
     /// How fast data servers copy.
     rates: BTreeMap<DataServerId, Rate>,
     /// Positions of groups as data servers registered.
@@ -97,26 +110,26 @@ pub struct LeaderMemory {
     /// What clients may cache.
     pub leases: Leases,
     pub(super) inquiries: Inquiries,
-    pub(super) failovers: super::failover::Failovers,
-    pub(super) activities: super::monitor::Activities,
-    pub(super) mounts: super::stale::Mounts,
-    pub(super) scarcity: super::scarcity::Scarcity,
-    pub(super) audit: super::audit::Audit,
+    pub(super) failovers: Failovers,
+    pub(super) activities: Activities,
+    pub(super) mounts: Mounts,
+    pub(super) scarcity: Scarcity,
+    pub(super) audit: Audit,
     pub(super) znodes: Znodes,
     /// Connections that have read the change log to its end.
-    pub(super) watchers: BTreeSet<super::ClientId>,
-    /// When the cluster is next checked for [growth](super::growth).
+    pub(super) watchers: BTreeSet<ClientId>,
+    /// When the cluster is next checked for [growth](crate::core::growth).
     pub(super) grow_at: u64,
-    /// What the [journal](super::journal) has still to get.
-    pub(super) notes: super::journal::Notes,
-    /// How far the round of [chores](super::background) has come.
+    /// What the [journal](crate::core::journal) has still to get.
+    pub(super) notes: Notes,
+    /// How far the round of [chores](crate::core::background) has come.
     pub(super) next_chore: usize,
-    pub(super) recalls: super::health::Recalls,
-    pub(super) disks: super::health::Disks,
-    pub(super) complaints: super::health::Complaints,
-    pub(super) downloads: super::downloads::Downloads,
-    pub(super) lineage: super::history::Lineage,
-    /// When a [shutdown](super::shutdown) is next looked at.
+    pub(super) recalls: Recalls,
+    pub(super) disks: Disks,
+    pub(super) complaints: Complaints,
+    pub(super) downloads: Downloads,
+    pub(super) lineage: Lineage,
+    /// When a [shutdown](crate::core::shutdown) is next looked at.
     pub(super) shutdown_at: u64,
     last_tick: u64,
 }

@@ -104,18 +104,22 @@ mod turns;
 mod upgrade;
 mod znode;
 
-pub(crate) use broadcast::refusals;
 pub use broadcast::{AtPeer, Broadcast};
 pub use lease::LEASES_MAX_DEFAULT;
 pub use purge::{DataCalls, Trim, TrimFailed, UNDER_WAY_MAX};
 pub use turns::TURN_ROWS_DEFAULT;
-pub use znode::Overrun;
+pub use znode::forwarded::Overrun;
+
+pub(crate) use broadcast::refusals;
 
 use crate::state::key::Key;
 use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::machine::Machine;
+use crate::state::rows::Changes;
+use crate::tree::files::Paused;
 use flow::{Asker, Step};
 use leader::LeaderMemory;
+use lease::recall::Blocked;
 use placement::Planner;
 use protocol::access::{AccessRefusals, Scope};
 use protocol::call::{Call, Notice, Response};
@@ -127,11 +131,12 @@ use protocol::version::{self, Version};
 use protocol::{MetadataServerId, Revision, SessionId, Timestamp};
 use purge::Purger;
 use read_at::Behind;
-use room::Room;
+use room::{REFUSED, Room};
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use turns::Turns;
 use zab::{Role, Zxid};
 
 /// Number of a connection within this process.
@@ -291,7 +296,7 @@ pub struct Core<D, T> {
     /// Reads at a revision that is not here yet.
     behind: VecDeque<Behind<T>>,
     tick_at: u64,
-    turns: turns::Turns<T>,
+    turns: Turns<T>,
     planner: Planner,
     purger: Purger,
     room: Room,
@@ -316,9 +321,9 @@ struct Turn<'a, D, T> {
     quorum: &'a mut dyn Broadcast,
     now: Now,
     /// The lease that the request at hand was refused for.
-    blocked: Option<lease::Blocked>,
+    blocked: Option<Blocked>,
     /// The preparation that the work at hand goes on with.
-    resumed: Option<Box<crate::state::prep::Paused>>,
+    resumed: Option<Box<Paused>>,
 }
 
 impl<D: Disk, T> Core<D, T> {
@@ -343,7 +348,7 @@ impl<D: Disk, T> Core<D, T> {
             next_read: 0,
             behind: VecDeque::new(),
             tick_at: 0,
-            turns: turns::Turns::default(),
+            turns: Turns::default(),
             planner: Planner::default(),
             purger: Purger::default(),
             room: Room::default(),
@@ -597,7 +602,7 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     /// As [`checkpoint`](Self::checkpoint), without a copy of the rows. The caller frees them.
-    pub(crate) fn checkpoint_rows(&mut self) -> Option<(Arc<crate::state::rows::Changes>, Zxid)> {
+    pub(crate) fn checkpoint_rows(&mut self) -> Option<(Arc<Changes>, Zxid)> {
         let zxid = self.checkpoint_zxid()?;
         Some((self.machine.freeze_rows(), zxid))
     }
@@ -628,10 +633,9 @@ impl<D: Disk, T> Core<D, T> {
         let has_room = free >= self.config.space_reserve;
         match (self.room.note_disk(has_room), has_room) {
             (true, true) => tracing::info!("the disk of this metadata server has room again"),
-            (true, false) => tracing::warn!(
-                "the disk of this metadata server is nearly full: while it leads, {}",
-                room::REFUSED
-            ),
+            (true, false) => {
+                tracing::warn!("the disk of this metadata server is nearly full: while it leads, {}", REFUSED)
+            }
             _ => {}
         }
     }

@@ -1,17 +1,18 @@
 //! The leader keeps the mounts' activity reports, and answers monitoring and maintenance requests.
 
+use super::broadcast::Broadcast;
 use super::flow::{Flow, Next, Step};
-use super::{ClientId, Core, Turn};
-use crate::state::coordination;
+use super::stale::Mounts;
+use super::{ClientId, Core, Now, Turn};
+use crate::cluster::machines;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::maintenance;
-use crate::state::read::{ReadError, read};
-use protocol::call;
+use crate::tree::files::ReadError;
+use crate::tree::files::read::read;
 use protocol::coordination::{Read, Reading};
 use protocol::identity::Role;
 use protocol::meta::{ClusterStatus, LockResource, MetaError, MetaReply, ReadOp, Space};
 use protocol::monitor::{self, Activity, BusyFile, Load, Lock, Overview, Query, Reply, Request};
-use protocol::{DataServerId, InodeId, SessionId};
+use protocol::{DataServerId, InodeId, SessionId, call};
 use std::collections::BTreeMap;
 
 /// A report counts for this long, in milliseconds. A mount that turns idle says so sooner.
@@ -86,7 +87,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Maintain { host, on } => {
                 let done = |()| Step::Answer(call::Reply::Monitor(Reply::Done));
-                self.change(|prep| prep.maintain(&host, on), done)
+                self.change(|prep| machines::maintain(prep, &host, on), done)
             }
             Request::StaleSessions => answer(Reply::StaleSessions(self.stale_sessions()?)),
             Request::ZooKeeper => answer(Reply::ZooKeeper(self.zookeeper_overview()?)),
@@ -106,7 +107,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let activities = &self.core.leader.activities;
         let mut overview = activities.summarize(self.now.ms);
         overview.now = self.now.wall;
-        overview.maintenance = maintenance::hosts(&state)?;
+        overview.maintenance = machines::hosts(&state)?;
         overview.map = query.map_unless.filter(|known| *known != map.epoch).map(|_| map.clone());
         if query.files {
             let files = overview.files.insert(activities.busiest_files(self.now.ms));
@@ -122,18 +123,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// One warning for each host in maintenance, so that none is forgotten.
     pub(super) fn maintenance_warnings(&self) -> Vec<String> {
-        let hosts = maintenance::hosts(&self.core.machine.committed()).unwrap_or_default();
+        let hosts = machines::hosts(&self.core.machine.committed()).unwrap_or_default();
         hosts.keys().map(|host| monitor::maintenance_warning(host)).collect()
     }
 }
 
 impl<D: Disk, T> Core<D, T> {
     /// The status that a client would get.
-    pub(crate) fn cluster_status(
-        &mut self,
-        quorum: &mut dyn super::Broadcast,
-        now: super::Now,
-    ) -> ClusterStatus {
+    pub(crate) fn cluster_status(&mut self, quorum: &mut dyn Broadcast, now: Now) -> ClusterStatus {
         self.turn(quorum, now).status()
     }
 
@@ -154,7 +151,7 @@ impl<D: Disk, T> Core<D, T> {
 
     /// The data servers whose hosts are in maintenance, or are about to be.
     pub(crate) fn servers_in_maintenance(&mut self) -> Vec<DataServerId> {
-        let hosts = maintenance::hosts(&self.machine.proposed());
+        let hosts = machines::hosts(&self.machine.proposed());
         let hosts = self.stored(hosts).unwrap_or_default();
         let servers = self.machine.map().data_servers.iter();
         servers.filter(|(_, info)| hosts.contains_key(&info.host)).map(|(id, _)| *id).collect()
@@ -174,8 +171,8 @@ fn path(state: &dyn View, inode: InodeId) -> Result<Option<Vec<u8>>, ReadError> 
 }
 
 /// Of the first page of locks, those with the longest queues; and whether there are more.
-fn locks(state: &dyn View, mounts: &super::stale::Mounts) -> Result<(Vec<Lock>, bool), ReadError> {
-    let ask = |read| coordination::read(state, 0, SessionId(0), &read);
+fn locks(state: &dyn View, mounts: &Mounts) -> Result<(Vec<Lock>, bool), ReadError> {
+    let ask = |read| crate::tree::coordination::read::read(state, 0, SessionId(0), &read);
     let Reading::Locks(resources) = ask(Read::Locks(None))? else { return Ok(Default::default()) };
     let mut locks = Vec::new();
     for resource in resources {

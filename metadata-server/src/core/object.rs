@@ -1,16 +1,15 @@
 //! The leader serves [objects](protocol::object): it has mounts commit what they defer, and then reads.
 
 use super::flow::{Flow, Next, Step};
-use super::lease::{Deferrals, Subjects};
+use super::lease::behind::Subjects;
+use super::lease::subtree::Deferrals;
 use super::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::object::list::{Listing, list};
-use crate::state::object::read::Reader;
-use crate::state::object::{Tree, public, split};
-use crate::state::prep::batch::holder;
-use crate::state::prep::lease::writers;
 use crate::state::prep::load;
+use crate::tree::leases::{holder, writers};
+use crate::tree::object::list::list;
+use crate::tree::object::{self, Listing, Reader, Tree, split};
 use protocol::call::{QueueTicket, Reply};
 use protocol::meta::{MetaError, Push};
 use protocol::object::key::UPLOADS_NAME;
@@ -108,7 +107,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         is_public: bool,
     ) -> Result<Result<Reading, Refusal>, MetaError> {
         if let Read::Public(asked) = read {
-            let allowed = split(public::check_policy(Tree(&self.core.machine.committed()), context, asked));
+            let allowed = split(object::check_policy(Tree(&self.core.machine.committed()), context, asked));
             return match self.core.stored(allowed)? {
                 Ok(read) => self.read_settled(session, context, &read, true),
                 Err(refusal) => Ok(Err(refusal)),
@@ -132,7 +131,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
         }
         if is_public {
-            let allowed = split(public::check_modes(Tree(&self.core.machine.committed()), context, read));
+            let allowed = split(object::check_modes(Tree(&self.core.machine.committed()), context, read));
             if let Err(refusal) = self.core.stored(allowed)? {
                 return Ok(Err(refusal));
             }
@@ -195,12 +194,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.check_objects_exist()?;
         let done = |()| Step::Answer(Reply::AccessKeys(Vec::new()));
         match request {
-            KeyRequest::Add(new) => self.change(|prep| prep.add_access_key(&new, None), done),
+            KeyRequest::Add(new) => self.change(|prep| object::add_access_key(prep, &new, None), done),
             KeyRequest::AddWithTerms(..) if self.core.machine.cluster_version() < version::GATEWAYS => Err(MetaError::Refused(
                 "imported and append-only keys need every server upgraded; run 'zabfs upgrade finish' then".into(),
             )),
-            KeyRequest::AddWithTerms(new, terms) => self.change(|prep| prep.add_access_key(&new, Some(&terms)), done),
-            KeyRequest::Delete(id) => self.change(|prep| prep.delete_access_key(&id), done),
+            KeyRequest::AddWithTerms(new, terms) => self.change(|prep| object::add_access_key(prep, &new, Some(&terms)), done),
+            KeyRequest::Delete(id) => self.change(|prep| object::delete_access_key(prep, &id), done),
             request => self.confirm_read(client, Step::ReadAccessKeys(request)),
         }
     }

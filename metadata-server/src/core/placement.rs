@@ -1,17 +1,16 @@
-//! When the [planner](crate::state::planner) looks at the map: in passes over all groups, a turn's worth at a time.
-
-use std::collections::BTreeMap;
-
-use crush::CrushMap;
-use protocol::meta::Shares;
-use protocol::{DataServerId, MapEpoch, PgId, PoolId};
+//! When the [planner](crate::cluster::placement::planner) looks at the map: in passes over all groups, a turn's worth at a time.
 
 use super::balance::{BALANCE_INTERVAL_MS, SharesOfMap};
 use super::flow::Asker;
-use super::{Core, Turn};
-use crate::state::balance::Placements;
+use super::{Core, Turn, dispatch};
+use crate::cluster::map;
+use crate::cluster::placement::{self, Placements, PlanInput, Sick, Slice, plan_slice};
 use crate::state::layers::Disk;
-use crate::state::planner::{PlanInput, Sick, Slice, plan_slice};
+use crate::tree::files::Prep;
+use crush::CrushMap;
+use protocol::meta::Shares;
+use protocol::{DataServerId, MapEpoch, PgId, PoolId};
+use std::collections::BTreeMap;
 
 /// While groups are not settled, a planner that nobody wakes looks this often, in milliseconds.
 const PLAN_INTERVAL_MS: u64 = 1_000;
@@ -144,11 +143,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
         tracing::debug!("{groups} placement groups get a new configuration, {overrides} overrides go");
         // The next plan has to see this one.
         self.core.planner.busy();
-        let decide = |prep: &mut crate::state::prep::Prep<'_>| {
-            prep.set_overrides(&plan.overrides)?;
-            prep.update_groups(&plan.groups)
+        let decide = |prep: &mut Prep<'_>| {
+            placement::set_overrides(prep, &plan.overrides)?;
+            map::update_groups(prep, &plan.groups)
         };
-        let next = self.change(decide, |_| super::dispatch::done(()));
+        let next = self.change(decide, |_| dispatch::done(()));
         self.note_failover(unresponsive.into_keys().collect());
         self.go_on(Asker::Planner, next);
     }

@@ -2,19 +2,18 @@
 
 use super::Turn;
 use super::flow::{Flow, Next, Step};
-use super::lease::Effects;
+use super::lease::effects::Effects;
+use crate::cluster::settings::{self, cluster_version};
 use crate::state::layers::{Disk, growth};
-use crate::state::prep::{Prep, PrepError};
+use crate::state::parts::{self, WHOLE_BYTES_MAX};
+use crate::state::prep::PrepError;
 use crate::state::txn::Txn;
+use crate::tree::files::Prep;
 use protocol::meta::{MetaError, Push};
 use protocol::settings::PG_AUTOSCALE;
-use protocol::version::AUTOSCALING;
+use protocol::version::{AUTOSCALING, LARGE_TRANSACTIONS};
 use protocol::{Errno, SessionId};
 use zab::{ProposeError, Zxid};
-
-use crate::state::parts::{self, WHOLE_BYTES_MAX};
-use crate::state::prep::version::cluster_version;
-use protocol::version::LARGE_TRANSACTIONS;
 
 /// A draft has a further herald for so many bytes.
 const HERALD_BYTES: usize = 4 << 20;
@@ -57,7 +56,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.propose_within(u64::MAX, asking, decide)
     }
 
-    /// As [`propose_for`](Self::propose_for). If the preparation [pauses](super::turns), the result is *overloaded*, and the
+    /// As [`propose_for`](Self::propose_for). If the preparation [pauses](crate::core::turns), the result is *overloaded*, and the
     /// caller has to see to it that it is called again first.
     pub(super) fn propose_in_slices<V>(
         &mut self,
@@ -195,8 +194,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (size, version) = (self.core.config.pool_size, self.core.version.newest);
         let (zxid, result) = self.propose(|prep| {
             prep.bootstrap(size)?;
-            prep.raise_version(version)?;
-            if version >= AUTOSCALING { prep.configure(PG_AUTOSCALE, Some("on")) } else { Ok(()) }
+            settings::raise_version(prep, version)?;
+            if version >= AUTOSCALING { settings::configure(prep, PG_AUTOSCALE, Some("on")) } else { Ok(()) }
         });
         Some(result.map(|()| zxid))
     }

@@ -7,14 +7,14 @@
 
 use super::flow::Asker;
 use super::placement::START_SMALL_AFTER_MS;
-use super::{Action, Output, Turn};
+use super::{Action, Output, Turn, dispatch};
 use crate::state::history::Reprieve;
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::data::chunk_size;
-use crate::state::prep::{Prep, load};
+use crate::state::prep::load;
 use crate::state::record::{Inode, Purge};
-use crate::state::snapshot::Coverage;
+use crate::tree::files::{Prep, chunk_size};
+use crate::tree::snapshot::Coverage;
 use protocol::data::{DataReply, DataRequest, ObjectContext};
 use protocol::data_call::{DataCall, Versioning};
 use protocol::map::{ClusterMap, Member};
@@ -192,7 +192,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 deleted.iter().try_for_each(|(inode, purge)| prep.finish_purge(*inode, purge))
             };
             self.core.purger.ending += 1;
-            let next = self.change(change, super::dispatch::done);
+            let next = self.change(change, dispatch::done);
             self.go_on(Asker::Purger, next);
         }
     }
@@ -410,7 +410,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     Item::Measure(inode) => prep.finish_measure(*inode, end),
                 };
                 self.core.purger.ending += 1;
-                let next = self.change(change, super::dispatch::done);
+                let next = self.change(change, dispatch::done);
                 self.go_on(Asker::Purger, next);
             }
             Err(error) => {

@@ -1,20 +1,19 @@
 //! The leader serves the calls about totals and quotas, and does the background work on totals.
 
 use super::flow::{Flow, Next, Step};
-use super::lease::Deferrals;
+use super::lease::subtree::Deferrals;
 use super::scope::Basis;
 use super::{ClientId, Turn};
-use crate::state::examine::{Found, find};
-use crate::state::guard::{READ, is_allowed};
+use crate::state::found::{Found, find};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::read::{self, ReadError};
-use crate::state::usage::read::{allowances, list};
-use crate::state::usage::{Ledger, Phase, Quota, fold};
-use protocol::call;
+use crate::tree::files::{ReadError, read};
+use crate::tree::guard::{READ, is_allowed};
+use crate::tree::quota::read::{allowances, list};
+use crate::tree::quota::{self, Ledger, Phase, Quota, fold};
 use protocol::meta::{MetaError, Space};
 use protocol::quota::{Capacity, LimitsChange, Reply, Report, Request};
-use protocol::{Errno, InodeId};
+use protocol::{Errno, InodeId, call};
 
 /// This many pending rows are moved into the totals. Fewer cost a reader little, and an idle cluster writes nothing.
 const PENDING_MAX: usize = 64;
@@ -82,7 +81,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn propagate_and_retry(&mut self) -> Flow {
-        self.change(|prep| prep.propagate(), |()| Step::Say(Err(MetaError::Busy)))
+        self.change(|prep| quota::propagate(prep), |()| Step::Say(Err(MetaError::Busy)))
     }
 
     fn capacity(&mut self, client: ClientId, inode: InodeId) -> Flow {
@@ -116,7 +115,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if change != LimitsChange::REMOVE {
             self.recall_below(directory, Deferrals::All)?;
         }
-        match self.propose(|prep| prep.set_quota(directory, change)) {
+        match self.propose(|prep| quota::set_quota(prep, directory, change)) {
             (_, Err(MetaError::Busy)) if change != LimitsChange::REMOVE => self.propagate_and_retry(),
             (zxid, Err(error)) => Ok(Next::Applied(zxid, Step::Say(Err(error)))),
             (zxid, Ok(())) => Ok(Next::Applied(zxid, Step::Answer(call::Reply::Quota(Reply::Done)))),
@@ -135,9 +134,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let found = look(&self.core.machine.proposed());
         let Ok((phase, pending)) = self.core.stored(found) else { return };
         if phase != Phase::Clearing && pending == PENDING_MAX {
-            let _ = self.propose(|prep| prep.propagate());
+            let _ = self.propose(|prep| quota::propagate(prep));
         }
-        if phase != Phase::Complete && self.propose(|prep| prep.count_tree()).1 == Ok(true) {
+        if phase != Phase::Complete && self.propose(|prep| quota::count_tree(prep)).1 == Ok(true) {
             tracing::info!("the tree is counted: directories have their totals");
         }
     }

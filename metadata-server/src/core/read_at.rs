@@ -3,10 +3,11 @@
 //! not see, unless it passes on the answer to a `Sync`.
 
 use super::flow::{Asker, Flow, Next};
-use super::lease::Subjects;
+use super::lease::behind::Subjects;
 use super::{Core, Turn};
 use crate::state::layers::Disk;
-use crate::state::read::{ReadError, read};
+use crate::tree::files::ReadError;
+use crate::tree::files::read::read;
 use protocol::meta::{MetaError, MetaReply, MetaResponse, ReadAnswer, ReadOp};
 use protocol::{Errno, Revision, SessionId};
 use zab::Role;

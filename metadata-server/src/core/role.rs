@@ -10,14 +10,12 @@ use crate::state::machine::Applied;
 use crate::state::open::OpenTable;
 use crate::state::prep::load;
 use crate::state::record::{Session, SessionKind};
-use protocol::SessionId;
 use protocol::call::Notice;
-use protocol::identity;
 use protocol::map::MapDelta;
 use protocol::meta::{MetaError, Push};
-use zab::{Role, Zxid, mutant};
-
+use protocol::{SessionId, identity};
 use std::cell::LazyCell;
+use zab::{Role, Zxid, mutant};
 
 impl<D: Disk, T> Core<D, T> {
     pub(super) fn change_role(&mut self, role: Role, now: Now) {

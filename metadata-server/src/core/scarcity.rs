@@ -3,7 +3,7 @@
 use super::Turn;
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::batch::holders;
+use crate::tree::leases::holders;
 use protocol::call::Notice;
 use protocol::meta::{MetaError, Space};
 use protocol::terms::STAGED_BYTES_MAX;

@@ -5,8 +5,8 @@
 
 use super::change::Change;
 use super::{ClientId, Core, Turn};
-use crate::state::guard::{Denial, Guard, Verdict, is_allowed};
 use crate::state::layers::{Disk, View};
+use crate::tree::guard::{Denial, Guard, Verdict, is_allowed};
 use protocol::Errno;
 use protocol::access::Scope;
 use protocol::meta::MetaError;

@@ -4,8 +4,10 @@ use super::flow::{Attaching, Flow, Next, Opening, Step};
 use super::{ClientId, Output, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::{NewSession, Prep, load};
+use crate::state::prep::{NewSession, load};
 use crate::state::record::SessionKind;
+use crate::tree::files::Prep;
+use crate::tree::sessions;
 use protocol::meta::{MetaError, MetaReply, MetaResponse};
 use protocol::{MapEpoch, SessionId};
 use zab::mutant;
@@ -32,8 +34,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let new = NewSession { nonce, timeout_ms, certificate, info, kind: SessionKind::Client };
         let scope = self.core.scope(client);
         let open = |prep: &mut Prep<'_>| {
-            let session = prep.open_session(new)?;
-            scope.iter().for_each(|scope| prep.set_scope(session, scope));
+            let session = sessions::open_session(prep, new)?;
+            scope.iter().for_each(|scope| sessions::set_scope(prep, session, scope));
             Ok(session)
         };
         self.change(open, Step::Opened)
@@ -93,7 +95,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.core.charge(open.len());
         self.bind(client, *session);
         self.reset_leases(*session, self.core.clients.get(&client).is_some_and(|client| client.makes_calls));
-        let unseen = self.core.machine.prepare(self.now.wall, |prep| prep.opened_by_replies(*session));
+        let unseen =
+            self.core.machine.prepare(self.now.wall, |prep| sessions::opened_by_replies(prep, *session));
         let unseen = unseen.map(|(_, unseen)| unseen).unwrap_or_default();
         self.core.machine.open.assert_all(*session, open, unseen);
         self.settle(Step::Attached(*session))
@@ -116,14 +119,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn drop_needless_pins(&mut self, session: SessionId) -> Flow {
         self.end_return(session)?;
         let machine = &self.core.machine;
-        let pins = machine.prepare(self.now.wall, |prep| prep.pins(session));
+        let pins = machine.prepare(self.now.wall, |prep| sessions::pins(prep, session));
         let pins = pins.map(|(_, pins)| pins).unwrap_or_default();
         let needless: Vec<_> = pins.into_iter().filter(|i| !machine.open.is_open(session, *i)).collect();
         if needless.is_empty() {
             return self.session_reply(session).map(Next::Reply);
         }
         // More may be left than one transaction can take.
-        self.change(|prep| prep.release_pins(session, needless), |_| Step::Attached(session))
+        self.change(|prep| sessions::release_pins(prep, session, needless), |_| Step::Attached(session))
     }
 
     /// From now on this connection alone speaks for the session.
@@ -189,7 +192,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         let (_, result) = self.propose(|prep| {
             prep.forget_replies(session, finished.iter().copied());
-            prep.release_pins(session, needless)
+            sessions::release_pins(prep, session, needless)
         });
         if result.is_ok() {
             self.forgot_replies(session, &finished);

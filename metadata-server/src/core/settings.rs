@@ -2,8 +2,9 @@
 
 use super::flow::{Flow, Next, Step};
 use super::{ClientId, Turn};
+use crate::cluster::settings;
+use crate::cluster::settings::values::values;
 use crate::state::layers::Disk;
-use crate::state::prep::settings::values;
 use protocol::call::Reply;
 use protocol::meta::{MetaError, MetaReply};
 
@@ -28,6 +29,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
             let limit = format!("the name and value of a setting have at most {TEXT_BYTES_MAX} bytes each");
             return Err(MetaError::Refused(limit));
         }
-        self.change(|prep| prep.configure(name, value), |()| Step::Say(Ok(MetaReply::Done)))
+        self.change(|prep| settings::configure(prep, name, value), |()| Step::Say(Ok(MetaReply::Done)))
     }
 }

@@ -1,6 +1,7 @@
 //! Mistakes in how a cluster is set up: addresses that cannot reach each other, and too few failure domains.
 
-use super::{Broadcast, Core, Now, Turn};
+use super::broadcast::Broadcast;
+use super::{Core, Now, Turn};
 use crate::state::layers::Disk;
 use crush::CrushMap;
 use protocol::map::Pool;

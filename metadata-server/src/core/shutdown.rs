@@ -2,11 +2,12 @@
 //!
 //! No machine knows whether the others stop too, so each one asks.
 
+use super::fleet::reply;
 use super::flow::{Flow, Step};
 use super::{Core, Turn};
+use crate::cluster::machines::{self, CLUSTER_S, MACHINE_S, Shutdown};
 use crate::state::layers::Disk;
-use crate::state::prep::batch::holders;
-use crate::state::prep::shutdown::{CLUSTER_S, MACHINE_S, Shutdown};
+use crate::tree::leases::holders;
 use protocol::call::Notice;
 use protocol::fleet::{self, Reply};
 use protocol::identity::Role;
@@ -49,18 +50,16 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 .leader
                 .leases
                 .pause_write_behind_until(self.now.ms + MACHINE_S.unsigned_abs() * 1000),
-            fleet::Shutdown::Machine => self.propose(|prep| prep.begin_shutdown(now, false)).1?,
+            fleet::Shutdown::Machine => self.propose(|prep| machines::begin_shutdown(prep, now, false)).1?,
             _ if asker != Role::Admin => return refuse("only administrators stop the cluster"),
             _ if !is_upgraded => return refuse("run 'zabfs upgrade finish' first, or unmount everything"),
-            fleet::Shutdown::Cluster => self.propose(|prep| prep.begin_shutdown(now, true)).1?,
+            fleet::Shutdown::Cluster => self.propose(|prep| machines::begin_shutdown(prep, now, true)).1?,
             _ => {
-                return self
-                    .end_shutdown()
-                    .and_then(|()| self.settle(Step::Answer(super::fleet::reply(Reply::Done))));
+                return self.end_shutdown().and_then(|()| self.settle(Step::Answer(reply(Reply::Done))));
             }
         }
         let mounts = self.recall_deferred_work()?;
-        self.settle(Step::Answer(super::fleet::reply(Reply::Deferring(mounts))))
+        self.settle(Step::Answer(reply(Reply::Deferring(mounts))))
     }
 
     /// A stale session is not asked: that would end it.
@@ -82,7 +81,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     fn end_shutdown(&mut self) -> Result<(), MetaError> {
         self.propose(|prep| {
-            prep.end_shutdown();
+            machines::end_shutdown(prep);
             Ok(())
         })
         .1

@@ -11,15 +11,14 @@
 //! stopped trusting it, and any leader may end it at once.
 
 use super::flow::{Flow, Next, Step};
-use super::lease::ASSUMED_HANDLE;
+use super::lease::recall::ASSUMED_HANDLE;
 use super::{ClientId, Core, Output, Turn};
+use crate::cluster::settings::{cluster_version, stale_seconds};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::load;
-use crate::state::prep::settings::stale_seconds;
-use crate::state::prep::stale::{grace, is_awaited};
-use crate::state::prep::version::cluster_version;
 use crate::state::record::Inode;
+use crate::tree::sessions::{self, grace, is_awaited};
 use protocol::call::Reply;
 use protocol::coordination::LockReport;
 use protocol::locks::LockTable;
@@ -116,9 +115,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         match self.core.stored(found)? {
             (..STALE_SESSIONS, _) => Ok(Next::Answer(Reply::Announced(false))),
             (_, Some(_)) => self.settle(Step::Answer(Reply::Announced(true))),
-            (_, None) => {
-                self.change(|prep| prep.grant_grace(session), |()| Step::Answer(Reply::Announced(true)))
-            }
+            (_, None) => self.change(
+                |prep| sessions::grant_grace(prep, session),
+                |()| Step::Answer(Reply::Announced(true)),
+            ),
         }
     }
 
@@ -139,7 +139,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return Ok(false);
         }
         let open = self.core.machine.open.inodes_of(session, ASSUMED_HANDLE);
-        let Some(since) = self.propose_for(Some(session), |prep| prep.make_stale(session, open)).1?.0 else {
+        let Some(since) =
+            self.propose_for(Some(session), |prep| sessions::make_stale(prep, session, open)).1?.0
+        else {
             // The next tick goes on.
             self.core.leader.expiry_failed(session);
             return Ok(true);
@@ -166,7 +168,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if !self.core.leader.mounts.is_stale(session) {
             return Ok(());
         }
-        match self.propose(|prep| prep.grant_grace(session)).1 {
+        match self.propose(|prep| sessions::grant_grace(prep, session)).1 {
             // The caller says so, once that is applied.
             Err(MetaError::SessionExpired) => return Ok(()),
             proposed => proposed?,

@@ -1,13 +1,15 @@
 //! The cluster as one server sees it.
 
+use super::Turn;
 use super::data_server::EMPTIED;
-use super::{Turn, room};
+use super::room::REFUSED;
+use crate::cluster::map::{awaits_newer_copy, stands_in_for};
+use crate::cluster::placement;
+use crate::cluster::pools::{failure_domain, rule_name};
+use crate::state::key;
 use crate::state::layers::Disk;
-use crate::state::prep::pool::{failure_domain, rule_name};
-use crate::state::prep::stand_in::{awaits_newer_copy, stands_in_for};
 use crate::state::prep::{DEFAULT_POOL, load};
 use crate::state::record::{Inode, SessionKind};
-use crate::state::{key, planner};
 use crush::CrushMap;
 use protocol::map::Pool;
 use protocol::meta::{
@@ -76,7 +78,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     }
                 })
                 .collect(),
-            groups: planner::states(map).into_iter().collect(),
+            groups: placement::states(map).into_iter().collect(),
             recovering: core.leader.recovering(map),
             space,
             sessions: self.client_sessions(),
@@ -179,7 +181,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             })
         };
         let own = self.core.room.is_short().then(|| {
-            format!("the disk of metadata server {} is nearly full: {}", self.core.config.id, room::REFUSED)
+            format!("the disk of metadata server {} is nearly full: {}", self.core.config.id, REFUSED)
         });
         self.core.leader.reports.iter().filter_map(warning).chain(own).collect()
     }
@@ -275,7 +277,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 class: spread.and_then(|spread| spread.class).map(str::to_owned),
                 chunk_size: pool.chunk_size,
                 inline_limit: pool.inline_limit,
-                groups: planner::states_of(map, *id).into_iter().collect(),
+                groups: placement::states_of(map, *id).into_iter().collect(),
                 objects: 0,
                 bytes: 0,
                 available: self.core.leader.space(map, *id, ratios).map(|space| space.free),

@@ -1,25 +1,23 @@
 //! The leader serves the calls about the trash, and removes what has expired.
 
-use super::Core;
 use super::flow::{Flow, Next, Step};
-use super::lease::{Deferrals, Subjects};
+use super::lease::behind::Subjects;
+use super::lease::subtree::Deferrals;
 use super::scope::Basis;
-use super::{ClientId, Turn};
-use crate::state::guard::nearest_directory;
+use super::{ClientId, Core, Turn};
+use crate::cluster::settings::{cluster_version, trash_limit};
 use crate::state::history::Reprieve;
 use crate::state::key;
-use crate::state::layers::Disk;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::settings::trash_limit;
-use crate::state::prep::version::cluster_version;
-use crate::state::prep::{Prep, PrepError};
-use crate::state::trash::{Ledger, Page, Viewer, due, list};
+use crate::state::layers::{Disk, StoreError, View};
+use crate::state::prep::PrepError;
+use crate::tree::files::Prep;
+use crate::tree::guard::nearest_directory;
+use crate::tree::trash::{self, Ledger, Page, Viewer, due, list};
 use protocol::Errno;
 use protocol::call::{self, QueueTicket};
 use protocol::coordination::watch::{is_within, normalize};
 use protocol::meta::MetaError;
-use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request};
-use protocol::trash::{Size, Survey};
+use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request, Size, Survey};
 use protocol::version::REMOVALS;
 
 impl<D: Disk, T> Turn<'_, D, T> {
@@ -45,7 +43,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.guard(client, Basis::Proposed, |guard| guard.restore(id, parent))?;
                 let growth_max = self.core.room.growth_max();
                 let restore = |prep: &mut Prep<'_>| -> Result<Reply, PrepError> {
-                    prep.restore_from_trash(&user, (id, inode), parent, &name)?;
+                    trash::restore_from_trash(prep, &user, (id, inode), parent, &name)?;
                     growth_max.map_or(Ok(()), |most| prep.check_room(most)).map(|()| Reply::Done)
                 };
                 match self.check_change(session, Subjects::inode(parent)) {
@@ -55,7 +53,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Action::Purge(mut ids) => {
                 self.retain_in_scope(client, &mut ids, |guard, id| Ok(guard.has_trash_entry(*id)?))?;
-                self.propose(|prep| prep.purge_trash(&user, &ids))
+                self.propose(|prep| trash::purge_trash(prep, &user, &ids))
             }
             _ => return Err(MetaError::Refused("this server does not know the request".into())),
         };
@@ -123,9 +121,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         };
         let found = look(&machine.proposed());
         let _ = match self.core.stored(found) {
-            Ok((true, ..)) => self.propose(|prep| prep.expire_trash()),
-            Ok((_, true, _)) => self.propose(|prep| prep.count_trash()),
-            Ok((.., Some(limit))) => self.propose(|prep| prep.shrink_trash(limit)),
+            Ok((true, ..)) => self.propose(|prep| trash::expire_trash(prep)),
+            Ok((_, true, _)) => self.propose(|prep| trash::count_trash(prep)),
+            Ok((.., Some(limit))) => self.propose(|prep| trash::shrink_trash(prep, limit)),
             _ => return,
         };
     }

@@ -3,19 +3,17 @@
 //! Work is counted in rows. A tick has one budget, and so has everything that is handed in between two ticks. Once that is
 //! spent, requests are held in order of arrival, and the next tick is due at once. Heartbeats are never held.
 //!
-//! A preparation that takes more than a budget [pauses](crate::state::prep::Paused). Until it is done, nothing else is
+//! A preparation that takes more than a budget [pauses](crate::tree::files::Paused). Until it is done, nothing else is
 //! proposed, and nothing changes which files are open.
-
-use std::collections::VecDeque;
-
-use protocol::call::{Call, Request};
-use protocol::meta::MetaRequest;
 
 use super::flow::{Asker, Step};
 use super::precedence::Precedence;
 use super::{Core, Turn};
 use crate::state::layers::Disk;
-use crate::state::prep::Paused;
+use crate::tree::files::Paused;
+use protocol::call::{Call, Request};
+use protocol::meta::MetaRequest;
+use std::collections::VecDeque;
 
 /// A budget that takes a server about 10 ms.
 pub const TURN_ROWS_DEFAULT: u64 = 16_384;

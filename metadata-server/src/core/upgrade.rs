@@ -2,8 +2,8 @@
 
 use super::flow::{Flow, Next, Step};
 use super::{Client, ClientId, Core, Turn};
+use crate::cluster::settings::{self, cluster_version};
 use crate::state::layers::Disk;
-use crate::state::prep::version::cluster_version;
 use crate::state::record::SessionKind;
 use protocol::identity::Role;
 use protocol::meta::MetaError;
@@ -60,7 +60,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             return self.show_versions(client);
         }
         tracing::info!("the cluster rises from protocol version {} to {}", versions.cluster, versions.target);
-        self.change(|prep| prep.raise_version(versions.target), |()| Step::ShowVersions)
+        self.change(|prep| settings::raise_version(prep, versions.target), |()| Step::ShowVersions)
     }
 
     pub(super) fn show_versions(&mut self, client: ClientId) -> Flow {

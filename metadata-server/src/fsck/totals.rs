@@ -5,7 +5,7 @@
 use super::Part;
 use crate::state::key;
 use crate::state::record::Inode;
-use crate::state::usage::{LINKS_MAX, Ledger, Phase, Quota, Usage};
+use crate::tree::quota::{LINKS_MAX, Ledger, Phase, Quota, Usage};
 use protocol::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
 

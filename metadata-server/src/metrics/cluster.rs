@@ -1,6 +1,6 @@
 //! The leader's status as metrics.
 
-use crate::state::snapshot::Ledger;
+use crate::tree::snapshot::Ledger;
 use protocol::DataServerId;
 use protocol::meta::{ClusterStatus, DataServerStatus, FullRatios, PoolStatus, RecoveryStatus};
 use protocol::metrics::Metrics;

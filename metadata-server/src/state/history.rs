@@ -5,7 +5,7 @@
 use super::key::{self, Key};
 use super::layers::{StoreError, View};
 use super::prep::load;
-use super::record::Purge;
+use super::record::{Counters, Purge};
 use protocol::attr::TRUNCATIONS_MAX;
 use protocol::history::Mark;
 use protocol::map::{Generation, PgConfig};
@@ -53,6 +53,14 @@ pub(crate) struct Term {
     /// From the leader's clock, and greater than that of the term before.
     pub(crate) id: u64,
     pub(crate) inode: u64,
+}
+
+impl Term {
+    /// The term that begins with the transaction `revision`.
+    pub(crate) fn beginning(state: &dyn View, revision: u64, id: u64) -> Result<Self, StoreError> {
+        let counters: Counters = load(state, &key::system("counters"))?.unwrap_or_default();
+        Ok(Self { revision, id, inode: counters.next_inode })
+    }
 }
 
 /// One row of the system table.

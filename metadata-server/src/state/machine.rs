@@ -1,16 +1,17 @@
 //! The state machine of one server: layers, progress, and the committed cluster map kept decoded.
 
-use super::coordination::Announcements;
 use super::key::{self, Key};
-use super::layers::{Disk, Layers, StoreError, View, Writes};
+use super::layers::{Disk, Layers, StoreError, View, Work, Writes};
 use super::open::OpenTable;
 use super::parts::{Entry, Parts};
-use super::prep::{Paused, settings};
-use super::prep::{Prep, PrepError, load, version};
+use super::prep::{PrepError, load};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::rows::Changes;
 use super::txn::{Row, Txn, Wire};
-use super::znode::{CommitRows, EventLog};
+use crate::cluster::settings::{self, values};
+use crate::tree::coordination::Announcements;
+use crate::tree::files::{Paused, Prep};
+use crate::tree::znode::{CommitRows, EventLog};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::map::{ClusterMap, DataServerInfo, MapDelta, PgConfig, Pool};
@@ -23,7 +24,7 @@ use std::sync::{Arc, LazyLock};
 use zab::mutant;
 
 /// Seconds that one leader's clock may be ahead of the next one's before the first is taken for wrong.
-pub(super) const AHEAD_MAX_S: i64 = 24 * 3600;
+pub(crate) const AHEAD_MAX_S: i64 = 24 * 3600;
 /// A clock that shows an earlier second since 1970 was never set: there was no zabfs before November 2025.
 const RIGHT_CLOCKS_FROM_S: i64 = 1_761_955_200;
 
@@ -117,7 +118,7 @@ impl<D: Disk> Machine<D> {
             )));
         }
         let progress: Progress = load(&state, &key::system("progress"))?.unwrap_or_default();
-        let (map, version) = (load_map(&state)?, version::cluster_version(&state)?);
+        let (map, version) = (load_map(&state)?, settings::cluster_version(&state)?);
         let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
         let (under_way, election_timeout) = (VecDeque::new(), settings::election_timeout_ms(&state)?);
@@ -177,7 +178,7 @@ impl<D: Disk> Machine<D> {
         &self.events
     }
 
-    pub(crate) fn work(&self) -> &super::layers::Work {
+    pub(crate) fn work(&self) -> &Work {
         self.layers.work()
     }
 
@@ -379,7 +380,7 @@ impl<D: Disk> Machine<D> {
     fn note_settings(&mut self, rows: &[Row<'_>]) -> Result<(), postcard::Error> {
         static ROWS: LazyLock<[Key; 3]> = LazyLock::new(|| {
             use protocol::settings::{ELECTION_TIMEOUT, ZOOKEEPER_MAX_BUFFER};
-            [version::row(), settings::row(ELECTION_TIMEOUT), settings::row(ZOOKEEPER_MAX_BUFFER)]
+            [settings::row(), values::row(ELECTION_TIMEOUT), values::row(ZOOKEEPER_MAX_BUFFER)]
         });
         let [version, timeout, buffer] = &*ROWS;
         for &(row, value) in rows {

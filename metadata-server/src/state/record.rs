@@ -1,12 +1,13 @@
 //! Values of the replicated state. Encoded with postcard behind the format version in the system table.
 
+use super::rows::Blocks;
 use protocol::attr::TRUNCATIONS_MAX;
 use protocol::meta::ClientInfo;
 use protocol::{Attr, DataServerId, FileKind, InodeId, PoolId, SessionId, Timestamp, Truncation};
 use serde::{Deserialize, Deserializer, Serialize};
 use zab::mutant;
 
-/// Version of everything in this file and in [`super::key`]. A server refuses a newer one. 2: the system table may have a
+/// Version of everything in this file and in [`crate::state::key`]. A server refuses a newer one. 2: the system table may have a
 /// generation, which one that knows version 1 would not heed. 3: files may have another chunk size than their pool, and the
 /// CRUSH map may be an administrator's. 4: there may be shared-write leases. 5: there may be znodes. 6: there may be
 /// settings and write-behind leases. 7: there may be rows of coordination. 8: there may be rows of access control.
@@ -76,7 +77,7 @@ pub struct Inode {
 }
 
 /// Rows end before this field if they were written when there was none.
-pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     from: D,
 ) -> Result<T, D::Error> {
     Ok(T::deserialize(from).unwrap_or_default())
@@ -224,7 +225,7 @@ pub fn encode<T: Serialize>(value: &T) -> bytes::Bytes {
 
 /// Encodes a row that lives no longer than its transaction is under way. Such values share an allocation.
 pub(crate) fn encode_row<T: Serialize>(value: &T) -> bytes::Bytes {
-    thread_local!(static BLOCKS: std::cell::RefCell<super::rows::Blocks> = Default::default());
+    thread_local!(static BLOCKS: std::cell::RefCell<Blocks> = Default::default());
     encode_with(value, |encoded| BLOCKS.with_borrow_mut(|blocks| blocks.copy(encoded)))
 }
 

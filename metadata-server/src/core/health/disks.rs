@@ -1,13 +1,11 @@
 //! Data servers whose syncs take far longer than those of their peers. The planner has groups do without them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use protocol::DataServerId;
-use protocol::text::escape;
-
 use super::REPORT_MS;
 use crate::core::Turn;
 use crate::state::layers::Disk;
+use protocol::DataServerId;
+use protocol::text::escape;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// An outlier's syncs take so many milliseconds at least, and [`SLOW_TIMES`] as long as the median of the others.
 const SLOW_MS: u32 = 250;
@@ -77,7 +75,7 @@ impl Disks {
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
-    pub(in crate::core) fn watch_disks(&mut self) {
+    pub(crate) fn watch_disks(&mut self) {
         let disks = &mut self.core.leader.disks;
         if disks.records.is_empty() {
             return;
@@ -97,7 +95,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
     }
 
-    pub(in crate::core) fn disk_warnings(&self) -> Vec<String> {
+    pub(crate) fn disk_warnings(&self) -> Vec<String> {
         let disks = &self.core.leader.disks;
         let effect = if disks.avoided.is_empty() {
             "synced writes wait for it"

@@ -6,21 +6,19 @@
 //! | `disks` | data servers whose disks are far slower than the others' |
 //! | `recalls` | mounts that keep what others wait for |
 
-mod complaints;
-mod disks;
-mod recalls;
-
-use protocol::health::Report;
-use protocol::meta::{MetaError, MetaReply};
+pub(super) mod complaints;
+pub(super) mod disks;
+pub(super) mod recalls;
 
 use super::flow::{Flow, Next};
+use super::journal::Kind;
 use super::{ClientId, Turn};
 use crate::state::layers::Disk;
-pub(super) use complaints::{Complaints, Subject};
-pub(super) use disks::Disks;
+use complaints::Subject;
 use protocol::DataServerId;
+use protocol::health::Report;
+use protocol::meta::{MetaError, MetaReply};
 use protocol::text::escape;
-pub(super) use recalls::Recalls;
 
 /// A report holds for so many milliseconds.
 const REPORT_MS: u64 = 3_000;
@@ -55,7 +53,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn complain(&mut self, subject: Subject, warning: String) {
         if self.core.leader.complaints.note(self.now.ms, subject, warning.clone()) {
             tracing::warn!("{warning}");
-            self.note(super::journal::Kind::Repair, warning);
+            self.note(Kind::Repair, warning);
         }
     }
 

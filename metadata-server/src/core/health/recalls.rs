@@ -6,19 +6,17 @@
 //! A late mount is first *condemned*: its session is not renewed any more. It ends once the mount has stopped trusting its
 //! leases, and, if it has a lock, its session. So an eviction breaks no promise that a timeout would keep.
 
-use std::collections::{BTreeMap, VecDeque};
-
-use protocol::meta::ClientInfo;
-use protocol::text::escape;
-use protocol::{InodeId, SessionId};
-
 use super::REPORT_MS;
+use crate::cluster::settings::recall_timeout_ms;
 use crate::core::{Core, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
-use crate::state::prep::settings::recall_timeout_ms;
-use crate::state::prep::stale::{grace, has_claims, has_lock_waiters};
+use crate::tree::sessions::{grace, has_claims, has_lock_waiters};
 use protocol::lease::HORIZON_MS;
+use protocol::meta::ClientInfo;
+use protocol::text::escape;
+use protocol::{InodeId, SessionId};
+use std::collections::{BTreeMap, VecDeque};
 
 /// Queued callers are woken so often, in milliseconds, so that they ask again.
 const ASK_EVERY_MS: u64 = 1_000;
@@ -151,7 +149,7 @@ impl<D: Disk, T> Core<D, T> {
 }
 
 impl<D: Disk, T> Turn<'_, D, T> {
-    pub(in crate::core) fn watch_recalls(&mut self) {
+    pub(crate) fn watch_recalls(&mut self) {
         if self.now.ms >= self.core.leader.recalls.look_at {
             self.judge_recalls();
         }
@@ -234,7 +232,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Some(format!("the mount {} on host {} (session {holder})", escape(mountpoint), escape(host)))
     }
 
-    pub(in crate::core) fn recall_warnings(&self) -> Vec<String> {
+    pub(crate) fn recall_warnings(&self) -> Vec<String> {
         let recalls = &self.core.leader.recalls;
         let timeout = recall_timeout_ms(&self.core.machine.committed()).ok().flatten();
         let warning = |(holder, delay): (SessionId, u64)| {

@@ -6,9 +6,11 @@
 
 mod clones;
 
+use super::broadcast::Broadcast;
 use super::flow::{Flow, Next, Step};
-use super::health::Subject;
-use super::{Broadcast, ClientId, Core, Now, Turn};
+use super::health::complaints::Subject;
+use super::{ClientId, Core, Now, Turn};
+use crate::cluster::history;
 use crate::state::history::{Aftermath, History, Reprieve, Witness};
 use crate::state::layers::{Disk, StoreError};
 use clones::{Claim, Claims};
@@ -109,7 +111,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             && self.core.machine.cluster_version() >= ACCIDENTS
         {
             let term = self.now.wall.seconds.cast_unsigned() << 30 | u64::from(self.now.wall.nanoseconds);
-            let (_, proposed) = self.propose(|prep| prep.begin_term(term));
+            let (_, proposed) = self.propose(|prep| history::begin_term(prep, term));
             self.core.leader.lineage.has_term = proposed.is_ok();
         }
     }
@@ -182,13 +184,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let (server, done) = (self.data_server(client), |()| Step::Say(Ok(MetaReply::Done)));
         let map = self.core.machine.map();
         match testimony {
-            Testimony::Advanced(mark) => self.change(|prep| prep.advance_start(server, *mark), done),
+            Testimony::Advanced(mark) => {
+                self.change(|prep| history::advance_start(prep, server, *mark), done)
+            }
             // Once every group has gone on, it is too late to wait.
             Testimony::Roster(servers)
                 if map.generation.number > 0
                     && map.pgs.values().any(|group| group.certain().count() == 0) =>
             {
-                self.change(|prep| prep.await_later_servers(servers), done)
+                self.change(|prep| history::await_later_servers(prep, servers), done)
             }
             _ => Ok(Next::Reply(MetaReply::Done)),
         }
@@ -199,7 +203,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let lineage = &mut self.core.leader.lineage;
         if (lineage.has_term || lineage.outdated.is_some()) && !lineage.accepted_by.contains(&server) {
             let outdated = lineage.outdated.take();
-            let (_, recorded) = self.propose(|prep| prep.record_acceptance(server));
+            let (_, recorded) = self.propose(|prep| history::record_acceptance(prep, server));
             self.core.leader.lineage.outdated = outdated;
             self.core.leader.lineage.accepted_by.extend(recorded.map(|()| server));
         }
@@ -208,7 +212,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     fn become_outdated(&mut self, witness: Witness, own: Mark) -> Result<(), MetaError> {
         if self.core.leader.lineage.outdated.is_none() {
             let why = witness.describe(own);
-            self.propose(|prep| prep.record_witness(witness)).1?;
+            self.propose(|prep| history::record_witness(prep, witness)).1?;
             tracing::error!("{why}");
             self.core.leader.lineage.outdated = Some(why);
             self.core.attached.clear();
@@ -261,14 +265,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let absent: BTreeSet<_> = down.map(|info| info.host.clone()).collect();
         let found = Aftermath::load(&self.core.machine.proposed());
         if let Some(host) = self.core.stored(found).unwrap_or_default().awaited.difference(&absent).next() {
-            _ = self.propose(|prep| prep.end_awaiting(host));
+            _ = self.propose(|prep| history::end_awaiting(prep, host));
         }
         let found = Reprieve::load(&self.core.machine.proposed());
         let led = self.now.ms.saturating_sub(self.core.leader.since) / 1000;
         if let Ok(Some(Reprieve { until, seconds, .. })) = self.core.stored(found)
             && (self.now.wall.seconds >= until || led >= seconds.into())
         {
-            _ = self.propose(|prep| prep.set_reprieve(0));
+            _ = self.propose(|prep| history::set_reprieve(prep, 0));
         }
     }
 }

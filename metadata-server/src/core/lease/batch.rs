@@ -2,19 +2,18 @@
 //!
 //! A grant recalls nothing: it is made only if no other session uses the inode.
 
+use crate::cluster::machines::Shutdown;
 use crate::core::flow::{Flow, Next};
 use crate::core::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::batch::{Granted, Outcome, holder};
-use crate::state::prep::coordination::has_watcher;
-use crate::state::prep::lease::writers;
 use crate::state::prep::load;
-use crate::state::prep::shutdown::Shutdown;
-use crate::state::protection::{default_acl, flags};
 use crate::state::record::{Dentry, Inode};
-use crate::state::snapshot::Coverage;
-use crate::state::znode::{Tree, export};
+use crate::tree::coordination::has_watcher;
+use crate::tree::files::{default_acl, flags};
+use crate::tree::leases::{Granted, Outcome, holder, writers};
+use crate::tree::snapshot::Coverage;
+use crate::tree::znode::{Tree, export};
 use protocol::batch::{Batch, Batched, GRANTS_MAX, Grant};
 use protocol::call::Reply;
 use protocol::inode_flags::Flags;

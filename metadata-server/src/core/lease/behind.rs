@@ -3,14 +3,15 @@
 //! The state lacks the holder's newest changes, so not even an error may be derived from it. Requests are therefore checked
 //! by the inodes that they name, and transactions once more by their keys.
 
-use super::effects::Transition;
-use super::{Blocked, Effects, Obstacle};
+use super::effects::{Effects, Transition};
+use super::queue::Obstacle;
+use super::recall::Blocked;
 use crate::core::{Core, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View, Writes};
-use crate::state::prep::batch::{creator, holder, holders};
 use crate::state::prep::load;
 use crate::state::record::Dentry;
+use crate::tree::leases::{creator, holder, holders};
 use protocol::lease::{Fetch, Parts};
 use protocol::meta::{MetaError, ReadOp, WriteOp};
 use protocol::{EntryName, InodeId, SessionId};

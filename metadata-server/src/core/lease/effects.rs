@@ -1,10 +1,10 @@
 //! What a transaction invalidates, derived from its keys: no kind of request can bypass a lease. Pure.
 
-use crate::state::examine::{Found, find};
+use crate::state::found::{Found, find};
 use crate::state::key;
 use crate::state::layers::{StoreError, View, Writes};
-use crate::state::prep::lease::writers;
 use crate::state::record::Inode;
+use crate::tree::leases::writers;
 use protocol::lease::Parts;
 use protocol::{EntryName, InodeId, SessionId};
 use std::collections::BTreeMap;

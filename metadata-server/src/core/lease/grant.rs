@@ -1,19 +1,21 @@
 //! Granting, renewing and releasing read leases.
 
+use super::HOLD_BACK;
+use super::behind::Subjects;
 use super::contention::CONTENDED_MS;
+use super::effects::Effects;
 use super::recall::ASSUMED_HANDLE;
-use super::{Effects, HOLD_BACK, Subjects};
 use crate::core::flow::{Flow, Next, Step};
 use crate::core::scope::Basis;
 use crate::core::{ClientId, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::lease::writers;
-use crate::state::prep::{data, load};
-use crate::state::protection::flags;
-use crate::state::read::{self, ReadError};
+use crate::state::prep::load;
 use crate::state::record::{Dentry, Inode};
-use crate::state::restore::Origin;
+use crate::tree::files::{self, ReadError, flags, read};
+use crate::tree::leases::writers;
+use crate::tree::sessions;
+use crate::tree::snapshot::Origin;
 use protocol::call::{QueueTicket, Reply};
 use protocol::handle::Purpose;
 use protocol::lease::{
@@ -117,7 +119,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
         // The mount repeats a release whose pins did not fit into one transaction.
         self.change(
-            |prep| prep.release_pins(session, unpinned).map(|()| prep.is_release_full()),
+            |prep| sessions::release_pins(prep, session, unpinned).map(|()| prep.is_release_full()),
             |is_full| Step::Say(if is_full { Err(MetaError::Overloaded) } else { Ok(MetaReply::Done) }),
         )
     }
@@ -301,7 +303,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Returns the number of inline bytes.
     fn add_view(&self, item: &mut Item, inode: &Inode) -> Result<usize, StoreError> {
-        let view = data::view(&self.core.machine.committed(), inode)?;
+        let view = files::view(&self.core.machine.committed(), inode)?;
         let bytes = if let Layout::Inline(bytes) = &view.layout { bytes.len() } else { 0 };
         item.view = Some(Box::new(view));
         Ok(bytes)

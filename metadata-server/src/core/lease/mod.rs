@@ -17,28 +17,22 @@
 //! or its holder's horizon has passed.
 
 mod batch;
-mod behind;
+pub(super) mod behind;
 mod contention;
-mod effects;
-mod grant;
+pub(super) mod effects;
+pub(super) mod grant;
 mod queue;
-mod recall;
-mod subtree;
+pub(super) mod recall;
+pub(super) mod subtree;
 mod table;
 mod terms;
 mod timed;
-
-pub(super) use behind::Subjects;
-pub(super) use effects::Effects;
-pub(super) use grant::Fetching;
-use queue::Obstacle;
-pub(super) use recall::{ASSUMED_HANDLE, Blocked};
-pub(super) use subtree::Deferrals;
 
 use contention::Contention;
 use protocol::{InodeId, SessionId};
 use queue::Queues;
 use std::collections::VecDeque;
+use subtree::Paused;
 use table::Table;
 use timed::Timed;
 use zab::Zxid;
@@ -59,7 +53,7 @@ pub struct Leases {
     unblocking: VecDeque<(Zxid, InodeId)>,
     /// No write-behind lease is granted before.
     write_behind_from: u64,
-    paused: subtree::Paused,
+    paused: Paused,
     timed: Timed,
 }
 

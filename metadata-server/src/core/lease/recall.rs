@@ -1,7 +1,8 @@
 //! Holding back what conflicts with a lease, recalling that lease, and waking the caller.
 
-use super::effects::Transition;
-use super::{Effects, HOLD_BACK, Obstacle};
+use super::HOLD_BACK;
+use super::effects::{Effects, Transition};
+use super::queue::Obstacle;
 use crate::core::{Action, Turn};
 use crate::state::layers::{Disk, StoreError, Writes};
 use protocol::call::{Notice, QueueTicket, Queued, Reply};

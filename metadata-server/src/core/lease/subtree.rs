@@ -1,12 +1,13 @@
 //! Has mounts commit what they defer below a directory, and keeps a leased file from changing its quota.
 
 use crate::core::Turn;
+use crate::state::found::row;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::batch::holder;
 use crate::state::record::{Dentry, Inode};
-use crate::state::usage::read::{deferring_sessions, reservations};
-use crate::state::usage::{Ancestors, Ledger, is_within, row};
+use crate::tree::leases::holder;
+use crate::tree::quota::read::{deferring_sessions, reservations};
+use crate::tree::quota::{Ancestors, Ledger, is_within};
 use protocol::meta::{MetaError, Push, RenameMode, WriteOp};
 use protocol::{InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,11 +4,11 @@
 use crate::core::Turn;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::batch::Reserved;
-use crate::state::prep::usage::allowance::allowances_of;
-use crate::state::prep::{load, staging};
+use crate::state::prep::load;
 use crate::state::record::Inode;
-use crate::state::usage::{Ledger, nearest_quotas};
+use crate::tree::description;
+use crate::tree::leases::{self, Reserved};
+use crate::tree::quota::{Ledger, allowances_of, nearest_quotas};
 use protocol::batch::{Batched, Grant};
 use protocol::terms::{CAPABILITY_XATTR, GrantTerms, Staging, Terms, XATTR_BYTES_MAX, XATTRS_MAX};
 use protocol::ticket::Ticket;
@@ -38,7 +38,7 @@ fn describe_grant(
         false => state.scan(&prefix, &key::prefix_end(&prefix), XATTRS_MAX + 1)?,
     };
     let xattrs = rows.iter().map(|(row, value)| (&row[prefix.len()..], &value[..]));
-    let xattrs = xattrs.filter(|(name, _)| !crate::state::description::is_internal_xattr(name));
+    let xattrs = xattrs.filter(|(name, _)| !description::is_internal_xattr(name));
     let bytes: usize = xattrs.clone().map(|(name, value)| name.len() + value.len()).sum();
     if rows.len() <= XATTRS_MAX
         && bytes <= XATTR_BYTES_MAX.min(*bytes_left)
@@ -68,7 +68,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             terms.grants.push(describe_grant(&state, ledger, grant, &mut bytes_left)?);
         }
         terms.allowances = allowances_of(&state, session)?;
-        let right = load::<staging::Staging>(&state, &key::staging(session))?;
+        let right = load::<leases::Staging>(&state, &key::staging(session))?;
         if let Some(right) = right.filter(|right| self.may_stage(right.pool)) {
             let reserved = load::<Reserved>(&state, &key::reserved(session))?.unwrap_or_default();
             let numbers = reserved.unused().take_while(|number| *number < right.below);

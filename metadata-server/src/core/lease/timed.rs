@@ -1,9 +1,8 @@
 //! Leases that end after [`LEASE_MS`] and are never recalled. The server grants none: they remain for programs that keep
 //! a [`LeaderMemory`](crate::core::leader::LeaderMemory) of their own.
 
-use protocol::InodeId;
-use protocol::SessionId;
 use protocol::meta::LEASE_MS;
+use protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 
 /// No leases on an inode for so long after one was in somebody's way.

@@ -3,7 +3,7 @@
 //! Usually every pool passes at once. If one does not, a search of each snapshot's tree finds the pools that it can do without.
 
 use crate::state::layers::{StoreError, View};
-use crate::state::snapshot::pools::PoolSearch;
+use crate::tree::snapshot::PoolSearch;
 use protocol::{InodeId, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,12 @@
 //! The sizes of files to which stale sessions have appended without a commit. Those bytes may be synced, so a snapshot needs them.
 
 use crate::core::Turn;
-use crate::core::purge::TrimFailed;
+use crate::core::purge::{self, TrimFailed};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::load;
-use crate::state::prep::stale::grace;
 use crate::state::record::Inode;
+use crate::tree::sessions::grace;
 use protocol::data::DataReply;
 use protocol::meta::MetaError;
 use protocol::{InodeId, Timestamp};
@@ -60,7 +60,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 && under_way.values().all(|other| *other != silence)
                 && let Ok(requests) = self.measure_requests(*file)
             {
-                let number = self.ask_data_servers(crate::core::purge::refined(requests, None));
+                let number = self.ask_data_servers(purge::refined(requests, None));
                 self.core.leader.snapshots.ends.under_way.insert(number, silence);
             }
         }

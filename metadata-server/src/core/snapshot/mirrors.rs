@@ -1,7 +1,7 @@
 //! The mirrors that are late, for the health and the metrics.
 
 use crate::state::layers::{StoreError, View};
-use crate::state::snapshot::mirrors::Mirrored;
+use crate::tree::snapshot::Mirrored;
 use protocol::snapshot::MIRRORS_MAX;
 use protocol::text::escape;
 

@@ -1,4 +1,4 @@
-//! The leader serves the calls about [snapshots](crate::state::snapshot), and does their background work.
+//! The leader serves the calls about [snapshots](crate::tree::snapshot), and does their background work.
 //!
 //! | module | job |
 //! |---|---|
@@ -24,26 +24,31 @@ use super::flow::{Flow, Next, Step};
 use super::purge::{Calls, TrimFailed};
 use super::{ClientId, Core, Turn};
 use crate::state::layers::Disk;
-use crate::state::prep::batch::holder;
-use crate::state::prep::snapshot::Wanted;
-use crate::state::prep::stale::grace;
-use crate::state::snapshot::Ledger;
+use crate::tree::description;
+use crate::tree::leases::holder;
+use crate::tree::sessions::grace;
+use crate::tree::snapshot::{self, Ledger, Wanted};
+use ends::Ends;
+use mirrors::LateMirrors;
 use protocol::data::{DataReply, DataRequest};
 use protocol::data_call::{DataCall, Versioning};
 use protocol::meta::MetaError;
 use protocol::snapshot::{Reply, Request};
 use protocol::split::Extent;
 use protocol::{call, channel_kind, version};
+use reclaim::Reclaim;
+use schedule::Schedules;
 use std::collections::BTreeMap;
+use take::Taking;
 
 /// Leader memory about snapshots. A new leader finds its work in the state.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    taking: take::Taking,
-    ends: ends::Ends,
-    schedules: schedule::Schedules,
-    reclaim: reclaim::Reclaim,
-    mirrors: mirrors::LateMirrors,
+    taking: Taking,
+    ends: Ends,
+    schedules: Schedules,
+    reclaim: Reclaim,
+    mirrors: LateMirrors,
 }
 
 fn answer(reply: Reply) -> Step {
@@ -76,28 +81,27 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.create_snapshot(&Wanted { root: directory, name, nonce, period: None, is_held })
             }
             Request::Delete { snapshot, force } => {
-                self.change(|prep| prep.delete_snapshot(snapshot, force), done)
+                self.change(|prep| snapshot::delete_snapshot(prep, snapshot, force), done)
             }
             Request::Hold { snapshot, is_held } => {
-                self.change(|prep| prep.hold_snapshot(snapshot, is_held), done)
+                self.change(|prep| snapshot::hold_snapshot(prep, snapshot, is_held), done)
             }
             Request::Schedule { directory, keep } => {
-                self.change(|prep| prep.schedule_snapshots(directory, &keep), done)
+                self.change(|prep| snapshot::schedule_snapshots(prep, directory, &keep), done)
             }
             Request::HoldFor { .. } | Request::ChangeMirror { .. }
                 if self.core.machine.cluster_version() < version::SAFE_BACKUPS =>
             {
                 self.say(Reply::NeedsUpgrade)
             }
-            Request::HoldFor { snapshot, holder, is_held } => {
-                self.change(|prep| prep.hold_snapshot_for(snapshot, (holder, session), is_held), done)
-            }
+            Request::HoldFor { snapshot, holder, is_held } => self
+                .change(|prep| snapshot::hold_snapshot_for(prep, snapshot, (holder, session), is_held), done),
             Request::ChangeMirror { place, change } => {
-                self.change(|prep| prep.change_mirror(&place, &change), done)
+                self.change(|prep| snapshot::change_mirror(prep, &place, &change), done)
             }
             Request::Restore(step) => self.restore_step(session, &step.0, &step.1),
             Request::SetProperties { inode, properties } => {
-                self.change(|prep| prep.set_properties(inode, properties), done)
+                self.change(|prep| description::set_properties(prep, inode, properties), done)
             }
             Request::Locate { parent, .. } => {
                 let found = holder(&self.core.machine.committed(), parent);

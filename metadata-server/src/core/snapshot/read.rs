@@ -3,15 +3,15 @@
 use crate::core::flow::Flow;
 use crate::core::scope::Basis;
 use crate::core::{ClientId, Turn};
-use crate::state::description::properties;
-use crate::state::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
 use crate::state::key;
 use crate::state::layers::{Disk, View};
 use crate::state::prep::load;
-use crate::state::read::{ReadError, directory, inode};
 use crate::state::record::Dentry;
-use crate::state::snapshot::read::{self, Shown};
-use crate::state::snapshot::{At, compare, gates, mirrors};
+use crate::tree::description;
+use crate::tree::files::ReadError;
+use crate::tree::files::read::{directory, inode};
+use crate::tree::guard::{Guard, READ, SEARCH, Verdict, is_allowed};
+use crate::tree::snapshot::{self, At, Shown, read};
 use protocol::meta::{DirEntry, MetaError};
 use protocol::snapshot::{DESCRIBED_MAX, Page, Reply, Request};
 use protocol::{Errno, InodeId};
@@ -32,7 +32,7 @@ fn enter<'a>(
     {
         return Ok(None);
     }
-    let attr = gates::narrow(state, &at, inode(&at, directory)?.attr)?;
+    let attr = snapshot::narrow(state, &at, inode(&at, directory)?.attr)?;
     Ok(Some((at, attr)))
 }
 
@@ -87,15 +87,15 @@ fn reply(
         Request::Enter { snapshot, directory } => {
             Reply::Found(*snapshot, enter(state, guard, *snapshot, *directory)?.ok_or(Errno::ESTALE)?.1)
         }
-        Request::Mirrors { after } => Reply::Mirrors(mirrors::page(state, after, now)?),
+        Request::Mirrors { after } => Reply::Mirrors(snapshot::page(state, after, now)?),
         Request::Confirm(snapshot) => read::at(state, *snapshot).map(|_| Reply::Done)?,
         Request::Read { snapshot, op } => Reply::Read(Box::new(read::one(&read::at(state, *snapshot)?, op)?)),
         Request::Entries { snapshot, directory, after } => {
             Reply::Entries(read::entries(&read::at(state, *snapshot)?, *directory, *after)?)
         }
-        Request::Changes { between, after } => Reply::Inodes(compare::changes(state, *between, *after)?),
+        Request::Changes { between, after } => Reply::Inodes(snapshot::changes(state, *between, *after)?),
         Request::ChangedEntries { between, directory, after } => {
-            Reply::ChangedEntries(compare::changed_entries(state, *between, *directory, after.as_ref())?)
+            Reply::ChangedEntries(snapshot::changed_entries(state, *between, *directory, after.as_ref())?)
         }
         Request::Describe { snapshot, inodes } if inodes.len() <= DESCRIBED_MAX => {
             let at = read::at(state, *snapshot)?;
@@ -105,9 +105,9 @@ fn reply(
         }
         Request::Properties { snapshot, inode: id } => {
             let at = read::at(state, *snapshot)?;
-            Reply::Properties(properties::of(state, &at, &inode(&at, *id)?)?, at.has_all_tables()?)
+            Reply::Properties(description::of(state, &at, &inode(&at, *id)?)?, at.has_all_tables()?)
         }
-        Request::Usage { between, after } => Reply::Usage(compare::usage(state, *between, *after)?),
+        Request::Usage { between, after } => Reply::Usage(snapshot::usage(state, *between, *after)?),
         _ => return Err(Errno::EINVAL.into()),
     })
 }
@@ -134,7 +134,7 @@ fn check(state: &dyn View, guard: &Guard<'_>, request: &Request) -> Verdict {
 
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
-    pub(in crate::core) fn read_snapshot(&mut self, client: ClientId, request: &Request) -> Flow {
+    pub(crate) fn read_snapshot(&mut self, client: ClientId, request: &Request) -> Flow {
         let now = self.core.machine.time(self.now.wall).seconds;
         let guarded = self.guard(client, Basis::Committed, |guard| {
             check(guard.state(), guard, request).map(|()| reply(guard.state(), Some(guard), request, now))
@@ -148,7 +148,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.say(reply)
     }
 
-    pub(in crate::core) fn snapshot_overview(&mut self) -> Result<protocol::monitor::Snapshots, MetaError> {
+    pub(crate) fn snapshot_overview(&mut self) -> Result<protocol::monitor::Snapshots, MetaError> {
         let found =
             read::overview(&self.core.machine.committed(), self.core.machine.time(self.now.wall).seconds);
         found.map_err(|error| self.refuse_read(error))

@@ -4,13 +4,12 @@
 
 use crate::core::Turn;
 use crate::core::purge::{TrimFailed, groups};
+use crate::state::found::row;
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, StoreError, View};
 use crate::state::prep::load;
-use crate::state::prep::snapshot::outdated_writers;
 use crate::state::record::Inode;
-use crate::state::snapshot::{Cover, Coverage, rows};
-use crate::state::usage::row;
+use crate::tree::snapshot::{self, Cover, Coverage, outdated_writers, rows};
 use protocol::data_call::{Pruning, Versioning};
 use protocol::meta::{MetaError, Push};
 use protocol::snapshot::State;
@@ -97,7 +96,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             self.core.leader.snapshots.reclaim.cursor = Some(([&row[..], &[0]].concat(), InodeId(0)));
             let left = rows::changed(&self.core.machine.proposed(), snapshot, InodeId(0), 1);
             return if self.core.stored(left)?.is_empty() {
-                self.propose(|prep| prep.finish_reclaim(snapshot)).1
+                self.propose(|prep| snapshot::finish_reclaim(prep, snapshot)).1
             } else {
                 Ok(())
             };
@@ -105,7 +104,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let plain: Vec<_> =
             items.iter().filter(|(_, work)| matches!(work, Work::History)).map(|(id, _)| *id).collect();
         if !plain.is_empty()
-            && let (_, Ok(Some(unfinished))) = self.propose(|prep| prep.reclaim_inodes(snapshot, &plain))
+            && let (_, Ok(Some(unfinished))) =
+                self.propose(|prep| snapshot::reclaim_inodes(prep, snapshot, &plain))
         {
             reached = InodeId(unfinished.0 - 1).max(after);
         }
@@ -153,7 +153,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         };
         match result {
             Ok(()) => {
-                _ = self.propose(|prep| prep.reclaim_pruned(snapshot, &pruning));
+                _ = self.propose(|prep| snapshot::reclaim_pruned(prep, snapshot, &pruning));
                 _ = self.reclaim();
             }
             Err(why) => tracing::debug!("versions of inode {} are pruned later: {why}", pruning.inode),

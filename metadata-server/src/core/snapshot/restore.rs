@@ -1,11 +1,11 @@
-//! The leader's part in a step of a [restore](crate::state::restore): one transaction, and the recalls that make its checks true.
+//! The leader's part in a step of a [restore](crate::tree::snapshot::restore): one transaction, and the recalls that make its checks true.
 
 use super::answer;
 use crate::core::Turn;
 use crate::core::flow::{Flow, Next, Step};
 use crate::state::key;
 use crate::state::layers::Disk;
-use crate::state::prep::snapshot::Restorer;
+use crate::tree::snapshot::Restorer;
 use protocol::SessionId;
 use protocol::meta::MetaError;
 use protocol::snapshot::Reply;

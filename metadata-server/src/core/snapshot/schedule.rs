@@ -1,13 +1,11 @@
 //! Taking the snapshots that schedules ask for. Their names come from their slots, so a change of leader takes none twice.
 
 use crate::core::Turn;
+use crate::state::found::row;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::snapshot::Wanted;
 use crate::state::record::Inode;
-use crate::state::snapshot::rows::{self, Scheduled};
-use crate::state::snapshot::{Ledger, Record, read};
-use crate::state::usage::row;
+use crate::tree::snapshot::{self, Ledger, Record, Scheduled, Wanted, read, rows};
 use protocol::meta::MetaError;
 use protocol::snapshot::{Period, Retention, SCHEDULES_MAX};
 use protocol::text::escape;
@@ -111,12 +109,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
             (_, false, _) if has_snapshots => Err(MetaError::Refused(
                 "its directory was removed; restore that, or end the schedule with '--keep none'".into(),
             )),
-            (_, false, _) => {
-                self.propose(|prep| prep.schedule_snapshots(root, &Retention::default())).1.map(|()| None)
-            }
+            (_, false, _) => self
+                .propose(|prep| snapshot::schedule_snapshots(prep, root, &Retention::default()))
+                .1
+                .map(|()| None),
             // Somebody has taken one of that name.
             (.., Some(protocol::snapshot::State::Ready)) => {
-                self.propose(|prep| prep.fill_slot(root, period, slot)).1.map(|()| None)
+                self.propose(|prep| snapshot::fill_slot(prep, root, period, slot)).1.map(|()| None)
             }
             (.., Some(_)) => Ok(Some("data servers have not synced the last one".into())),
             (.., None) => {
@@ -125,7 +124,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         }
     }
 
-    pub(in crate::core) fn snapshot_warnings(&self) -> Vec<String> {
+    pub(crate) fn snapshot_warnings(&self) -> Vec<String> {
         let (own, state) = (&self.core.leader.snapshots.schedules, self.core.machine.committed());
         let warning = |root: &InodeId| {
             let path = read::last_path(&state, *root).unwrap_or_default();

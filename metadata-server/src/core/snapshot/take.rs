@@ -12,13 +12,13 @@ use super::barriers::Barriers;
 use crate::core::Turn;
 use crate::core::flow::{Flow, Next, Step};
 use crate::core::purge::TrimFailed;
+use crate::state::found::row;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::prep::snapshot::{PENDING_MAX, Wanted, take_silent};
 use crate::state::prep::{PrepError, load};
 use crate::state::record::Inode;
-use crate::state::snapshot::{Ledger, Record, leases, read, rows, rows_below};
-use crate::state::usage::{Ancestors, row};
+use crate::tree::quota::Ancestors;
+use crate::tree::snapshot::{self, Ledger, PENDING_MAX, Record, Wanted, read, rows, rows_below, take_silent};
 use protocol::call::Notice;
 use protocol::data_call::Versioning;
 use protocol::meta::{MetaError, Push};
@@ -50,7 +50,7 @@ struct Attempt {
     paused_at: Option<u64>,
     /// Sessions that were in the way and silent, for people.
     silent: BTreeMap<SessionId, String>,
-    /// The [sizes](super::ends) of the files that they have appended to.
+    /// The [sizes](crate::core::snapshot::ends) of the files that they have appended to.
     ends: BTreeMap<InodeId, u64>,
 }
 
@@ -130,7 +130,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             .collect();
         let most = self.core.room.growth_max();
         self.propose(|prep| {
-            prep.take_snapshot(wanted, silent, &attempt.ends)
+            snapshot::take_snapshot(prep, wanted, silent, &attempt.ends)
                 .and_then(|()| most.map_or(Ok(()), |most| prep.check_room(most)))
         })
         .1?;
@@ -143,7 +143,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         root: InodeId,
         attempt: &mut Attempt,
     ) -> Result<Option<SessionId>, MetaError> {
-        let found = leases::deferring(&self.core.machine.proposed(), root);
+        let found = snapshot::deferring(&self.core.machine.proposed(), root);
         let (deferring, now) = (self.core.stored(found)?, self.now.ms);
         let mut awaited = None;
         for (session, is_stale) in deferring {
@@ -157,7 +157,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if awaited.is_some() {
             return Ok(awaited);
         }
-        let found = leases::writing(&self.core.machine.proposed(), root);
+        let found = snapshot::writing(&self.core.machine.proposed(), root);
         let mut writing = self.core.stored(found)?;
         let mut silent: BTreeSet<_> =
             writing.iter().filter(|(session, _)| self.note_silence(*session, attempt)).copied().collect();
@@ -219,7 +219,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// *Busy* while a snapshot waits for the write leases around this file to end.
-    pub(in crate::core) fn check_writers_go_on(&mut self, file: InodeId) -> Result<(), MetaError> {
+    pub(crate) fn check_writers_go_on(&mut self, file: InodeId) -> Result<(), MetaError> {
         let (attempts, now) = (&self.core.leader.snapshots.taking.attempts, self.now.ms);
         if !attempts.values().any(|attempt| attempt.pauses(now)) {
             return Ok(());
@@ -229,7 +229,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(attempts.get(&directory).is_some_and(|attempt| attempt.pauses(now)))
             });
             row::<Inode>(state, &key::inode(file))?
-                .map_or(Ok(false), |file| leases::is_below(state, &mut paused, &file))
+                .map_or(Ok(false), |file| snapshot::is_below(state, &mut paused, &file))
         };
         let found = is_paused(&self.core.machine.proposed());
         if self.core.stored(found)? { Err(MetaError::Busy) } else { Ok(()) }
@@ -268,7 +268,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         for id in self.core.leader.snapshots.taking.barriers.ready() {
             let record = Record::load(&self.core.machine.proposed(), id);
             if self.core.stored(record)?.is_some_and(|record| record.state == State::Pending) {
-                _ = self.propose(|prep| prep.confirm_snapshot(id));
+                _ = self.propose(|prep| snapshot::confirm_snapshot(prep, id));
             }
         }
         Ok(())

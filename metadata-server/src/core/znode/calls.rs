@@ -3,7 +3,7 @@
 use crate::core::flow::{Flow, Next, Step};
 use crate::core::{Action, ClientId, Turn};
 use crate::state::layers::Disk;
-use crate::state::znode::event_page;
+use crate::tree::znode::{self, event_page};
 use protocol::call::{Notice, QueueTicket, Reply};
 use protocol::meta::MetaError;
 use protocol::monitor;
@@ -15,7 +15,7 @@ const REPORT_LIFETIME_MS: u64 = 3_000;
 
 impl<D: Disk, T> Turn<'_, D, T> {
     /// Once a read of committed state is linearizable.
-    pub(in crate::core) fn read_znode(&mut self, client: ClientId, read: &Read) -> Flow {
+    pub(crate) fn read_znode(&mut self, client: ClientId, read: &Read) -> Flow {
         let session = self.session(client)?;
         let reading = self.core.znode_host(self.quorum).read(session, &[Id::superuser()], read);
         let reading = reading.and_then(|reading| match &reading {
@@ -31,7 +31,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Likewise.
-    pub(in crate::core) fn read_events(&mut self, client: ClientId, after: Option<u64>) -> Flow {
+    pub(crate) fn read_events(&mut self, client: ClientId, after: Option<u64>) -> Flow {
         let page = event_page(
             &self.core.machine.committed(),
             self.core.machine.event_log(),
@@ -46,14 +46,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// The transaction that was just applied has events.
-    pub(in crate::core) fn announce_events(&mut self) {
+    pub(crate) fn announce_events(&mut self) {
         let watchers = std::mem::take(&mut self.core.leader.znodes.watchers);
         self.core.outputs.extend(
             watchers.into_iter().map(|client| Action::Notice { client, notice: Notice::ZnodeEvents }),
         );
     }
 
-    pub(in crate::core) fn export(
+    pub(crate) fn export(
         &mut self,
         client: ClientId,
         step: &export::Step,
@@ -67,7 +67,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         if matches!(step, export::Step::Begin(_)) && !self.end_write_behind()? {
             return Err(MetaError::Busy);
         }
-        let (zxid, export) = self.propose(|prep| prep.change_export(step));
+        let (zxid, export) = self.propose(|prep| znode::change_export(prep, step));
         let step = match (self.queue_or_leave(session, ticket, export.as_ref().err()), export) {
             (Some(queued), _) => Step::Answer(queued),
             (None, Ok(export)) => Step::Answer(Reply::Export(export)),
@@ -77,8 +77,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// The sessions, and what the servers have reported lately.
-    pub(in crate::core) fn zookeeper_overview(&mut self) -> Result<Option<monitor::ZooKeeper>, MetaError> {
-        let export = crate::state::znode::export(&self.core.machine.committed());
+    pub(crate) fn zookeeper_overview(&mut self) -> Result<Option<monitor::ZooKeeper>, MetaError> {
+        let export = znode::export(&self.core.machine.committed());
         let (mut overview, now) = (monitor::ZooKeeper::default(), self.now.ms);
         self.core.leader.znodes.figures.retain(|_, (at, _)| now <= *at + REPORT_LIFETIME_MS);
         let figures = self.core.leader.znodes.figures.iter();
@@ -87,8 +87,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         Ok(self.core.stored(export)?.map(|_| overview))
     }
 
-    pub(in crate::core) fn show_export(&mut self) -> Flow {
-        let export = crate::state::znode::export(&self.core.machine.committed());
+    pub(crate) fn show_export(&mut self) -> Flow {
+        let export = znode::export(&self.core.machine.committed());
         let export = self.core.stored(export)?.map(|row| export::Export::new(row.directory, row.is_served));
         Ok(Next::Answer(Reply::Export(export)))
     }

@@ -1,10 +1,11 @@
 //! The leader executes forwarded requests, ends sessions, sweeps and trims the event log.
 
 use super::lanes::{HANDSHAKES, SWEEPS, Work};
-use crate::core::{Broadcast, Core, Now, Turn};
+use crate::core::broadcast::Broadcast;
+use crate::core::{Core, Now, Turn};
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError, View};
-use crate::state::znode::{EVENT_BYTES_MAX, export, milliseconds};
+use crate::tree::znode::{self, EVENT_BYTES_MAX, export, milliseconds};
 use protocol::call::Reply;
 use protocol::meta::MetaError;
 use protocol::znode::forward::{Answer, Batch, Request, Tag};
@@ -111,7 +112,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// Runs one item of each lane in turn, while there is budget.
-    pub(in crate::core) fn run_lanes(&mut self, is_bulk: bool) {
+    pub(crate) fn run_lanes(&mut self, is_bulk: bool) {
         while self.core.may_work()
             && let Some(lane) = self.core.leader.znodes.lanes.next_ready(is_bulk)
         {
@@ -120,7 +121,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// `false` if the paused preparation is no lane's.
-    pub(in crate::core) fn resume_lane(&mut self) -> bool {
+    pub(crate) fn resume_lane(&mut self) -> bool {
         self.core.leader.znodes.lanes.unfinished.take().map(|lane| self.run_item(lane)).is_some()
     }
 
@@ -162,11 +163,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(is_answered)
             }
             Work::End(session) => {
-                let (is_done, _) = self.propose_in_slices(None, |prep| prep.end_ephemerals(*session)).1?;
+                let (is_done, _) =
+                    self.propose_in_slices(None, |prep| znode::end_ephemerals(prep, *session)).1?;
                 self.core.leader.znodes.clocks.remove(*session);
                 Ok(is_done)
             }
-            Work::Sweep => self.propose(|prep| prep.sweep_znodes()).1,
+            Work::Sweep => self.propose(|prep| znode::sweep_znodes(prep)).1,
         }
     }
 
@@ -174,8 +176,8 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let is_refused = matches!(request, Request::Open { .. }) && self.core.leader.znodes.clocks.is_full();
         let growth_max = self.core.room.growth_max();
         let (_, answer) = self.propose_in_slices(None, |prep| match is_refused {
-            true => Ok(Some(prep.put_receipt(tag, Answer::Expired))),
-            false => prep.execute_forwarded(tag, request, growth_max),
+            true => Ok(Some(znode::put_receipt(prep, tag, Answer::Expired))),
+            false => znode::execute_forwarded(prep, tag, request, growth_max),
         });
         let (answer, clocks) = (answer?.0, &mut self.core.leader.znodes.clocks);
         match (request, &answer) {
@@ -192,7 +194,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     /// The leader's periodic work.
-    pub(in crate::core) fn tend_znodes(&mut self) {
+    pub(crate) fn tend_znodes(&mut self) {
         for session in self.core.leader.znodes.clocks.expire(self.now.ms) {
             tracing::info!("ZooKeeper session {:#x} was silent for its timeout and ends", session.0);
             self.enqueue(session, Work::End(session));
@@ -210,7 +212,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         };
         if export.event_bytes > most {
             // If it is refused, the next tick tries again.
-            let _ = self.propose(|prep| prep.trim_events(kept));
+            let _ = self.propose(|prep| znode::trim_events(prep, kept));
         }
         let due = self.due_work();
         for (lane, work) in self.core.stored(due).unwrap_or_default() {

@@ -1,8 +1,9 @@
 //! Committed state, as the ZooKeeper port of any server reads it.
 
-use crate::core::{Broadcast, Core};
+use crate::core::Core;
+use crate::core::broadcast::Broadcast;
 use crate::state::layers::{Disk, StoreError};
-use crate::state::znode::{self, Reader};
+use crate::tree::znode::{self, Reader, census, read};
 use protocol::SessionId;
 use protocol::version::FULL_ZOOKEEPER;
 use protocol::znode::{Error, Id, PAGE_NAMES_MAX, Read, Reading};
@@ -66,7 +67,7 @@ impl<D: Disk, T> Host for CoreHost<'_, D, T> {
             page_names: self.page_names(),
             config: &|| config_text(&self.quorum.membership().0),
         };
-        self.stored(znode::read(&self.core.machine.committed(), &reader, read))?
+        self.stored(read::read(&self.core.machine.committed(), &reader, read))?
     }
 
     fn terms(&self) -> Terms {
@@ -79,11 +80,11 @@ impl<D: Disk, T> Host for CoreHost<'_, D, T> {
 
     fn is_closed(&self, path: &str) -> bool {
         self.core.machine.cluster_version() >= FULL_ZOOKEEPER
-            && self.stored(znode::is_closed(&self.core.machine.committed(), path)).unwrap_or(false)
+            && self.stored(read::is_closed(&self.core.machine.committed(), path)).unwrap_or(false)
     }
 
     fn census(&self) -> Option<Census> {
-        let mut census = self.stored(znode::census(&self.core.machine.committed())).ok()?;
+        let mut census = self.stored(census::census(&self.core.machine.committed())).ok()?;
         census.voters = self.quorum.membership().0.voters.len() as u64;
         for peer in self.quorum.peers() {
             census.learners += u64::from(peer.connected);

@@ -10,17 +10,15 @@
 
 mod calls;
 mod clocks;
-mod forwarded;
+pub(super) mod forwarded;
 mod host;
 mod lanes;
-
-pub use forwarded::Overrun;
 
 use super::ClientId;
 use crate::state::key;
 use crate::state::layers::{StoreError, View};
 use crate::state::prep::load;
-use crate::state::znode::ZnodeSession;
+use crate::tree::znode::ZnodeSession;
 use clocks::Clocks;
 use lanes::Lanes;
 use protocol::znode::forward::{Figures, Tag};
