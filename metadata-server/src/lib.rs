@@ -29,6 +29,7 @@ mod metrics;
 pub mod node;
 mod paced_file;
 pub mod quorum;
+mod replica;
 pub mod server;
 pub mod state;
 mod superseded;

@@ -1,6 +1,25 @@
 //! The cluster: data servers, pools, placement, machines and access. It knows no file.
+//!
+//! A feature keeps its leader memory private. Its functions get a [`Context`](context::Context), and any other feature's memory
+//! only as an argument. Its `prep` functions change rows through a [`Transaction`](interface::Transaction).
+//!
+//! | module | job |
+//! |---|---|
+//! | `map` | data servers, their sessions and reports, and the configurations of placement groups |
+//! | `pools` | pools, and the number of their groups |
+//! | `placement` | the CRUSH map, the planner and the balancer |
+//! | `failover`, `health` | silent data servers; slow and unreachable ones |
+//! | `machines`, `access` | joined machines and metadata servers; tokens and certificates |
+//! | `settings`, `history` | settings and upgrades; rollbacks and restores |
+//! | `status` | the status, its warnings, and the journal of events |
+//! | `context`, `half` | what features share; the owner of their memories |
+//! | `interface` | all that crosses to and from the namespace |
 
 pub(crate) mod access;
+mod context;
+pub(crate) mod failover;
+pub(crate) mod half;
+pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod interface;
 pub(crate) mod machines;
@@ -8,3 +27,9 @@ pub(crate) mod map;
 pub(crate) mod placement;
 pub(crate) mod pools;
 pub(crate) mod settings;
+pub(crate) mod status;
+
+pub(crate) use context::{Context, Flow, Step};
+pub(crate) use half::Features;
+
+pub(crate) use interface::Transaction;

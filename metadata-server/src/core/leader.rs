@@ -1,91 +1,19 @@
-//! Leader memory: what a leader knows beyond the replicated state, and a new one learns again.
+//! The session clocks and data servers' reports of a leader, for programs that keep them without a [`Core`](super::Core).
 //!
-//! Pure bookkeeping with time as an argument, in milliseconds of the server's monotonic clock.
+//! Pure bookkeeping with time as an argument, in milliseconds of the server's monotonic clock. A core calls the same functions.
 
-use super::ClientId;
-use super::audit::Audit;
-use super::downloads::Downloads;
-use super::failover::Failovers;
-use super::health::complaints::Complaints;
-use super::health::disks::Disks;
-use super::health::recalls::Recalls;
-use super::history::Lineage;
-use super::inquiries::Inquiries;
-use super::journal::Notes;
-use super::lease::Leases;
-use super::monitor::Activities;
-use super::scarcity::Scarcity;
-use super::snapshot::Snapshots;
-use super::stale::Mounts;
-use super::znode::Znodes;
+pub use crate::replica::clocks::Clock;
+
+use crate::cluster::map::{self, Rates};
 use crate::cluster::placement::Positions;
-use crate::state::record::{Session, SessionKind};
-use protocol::lease::HORIZON_MS;
-use protocol::map::{ClusterMap, DataServerInfo};
+use crate::replica::{expired, expiry_failed, inherit_clocks, note_heard, start_clock};
+use crate::state::{Session, SessionKind};
+use crate::tree::leases::Leases;
+use protocol::map::ClusterMap;
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
 use protocol::replication::Holding;
 use protocol::{DataServerId, PgId, PoolId, SessionId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use zab::mutant;
-
-/// A pause of the server's own clock longer than this is not counted against anybody: the server, not its
-/// clients, was away.
-const TICK_GAP_MS: u64 = 1_000;
-/// Rates of copying are measured over this many milliseconds.
-const RATE_WINDOW_MS: u64 = 10_000;
-/// Sessions are given this much longer than they count themselves.
-const EXPIRY_MARGIN_MS: u64 = 500;
-
-/// One session's clock.
-#[derive(Debug)]
-pub struct Clock {
-    /// The replicated record.
-    pub session: Session,
-    /// When it was last heard of.
-    pub heard: u64,
-    /// Its expiry has been proposed, or it is stale.
-    pub expiring: bool,
-    /// Sequences whose replies are stored.
-    pub replies: BTreeSet<u64>,
-}
-
-impl Clock {
-    /// Whether a client with this certificate opened the session with `nonce`. The nonces of data servers' sessions
-    /// are no secret, so they prove nothing.
-    pub fn is_of(&self, certificate: &str, nonce: u128) -> bool {
-        let session = &self.session;
-        session.kind == SessionKind::Client && session.nonce == nonce && session.certificate == certificate
-    }
-}
-
-/// What a data server had copied at each of its last reports: milliseconds, objects, bytes. At most one entry per
-/// report within the window.
-#[derive(Debug, Default)]
-struct Rate(VecDeque<(u64, u64, u64)>);
-
-impl Rate {
-    fn note(&mut self, now: u64, objects: u64, bytes: u64) {
-        if self.0.back().is_some_and(|last| objects < last.1 || bytes < last.2) {
-            // A new start of the server counts from zero.
-            self.0.clear();
-        }
-        self.0.push_back((now, objects, bytes));
-        while self.0.len() > 2 && self.0.front().is_some_and(|first| now - first.0 > RATE_WINDOW_MS) {
-            self.0.pop_front();
-        }
-    }
-
-    /// Objects and bytes per second.
-    fn per_second(&self) -> (u64, u64) {
-        let (Some(first), Some(last)) = (self.0.front(), self.0.back()) else { return (0, 0) };
-        let ms = (last.0 - first.0).max(1);
-        ((last.1 - first.1) * 1000 / ms, (last.2 - first.2) * 1000 / ms)
-    }
-}
-
-/// Most sessions that end in one tick. A rack of clients dies at once, and a leader that is busy with them for as long as an
-/// election timeout is replaced by one that begins anew.
-const EXPIRED_AT_ONCE: usize = 16;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -96,9 +24,8 @@ pub struct LeaderMemory {
     pub clocks: BTreeMap<SessionId, Clock>,
     /// What data servers last reported.
     pub reports: BTreeMap<DataServerId, DataServerReport>,
-    pub(super) snapshots: Snapshots,
     /// How fast data servers copy.
-    rates: BTreeMap<DataServerId, Rate>,
+    rates: Rates,
     /// Positions of groups as data servers registered.
     pub positions: Positions,
     /// Data servers that hold data of another life of the cluster.
@@ -109,90 +36,40 @@ pub struct LeaderMemory {
     pub down_since: BTreeMap<DataServerId, u64>,
     /// What clients may cache.
     pub leases: Leases,
-    pub(super) inquiries: Inquiries,
-    pub(super) failovers: Failovers,
-    pub(super) activities: Activities,
-    pub(super) mounts: Mounts,
-    pub(super) scarcity: Scarcity,
-    pub(super) audit: Audit,
-    pub(super) znodes: Znodes,
-    /// Connections that have read the change log to its end.
-    pub(super) watchers: BTreeSet<ClientId>,
-    /// When the cluster is next checked for [growth](crate::core::growth).
-    pub(super) grow_at: u64,
-    /// What the [journal](crate::core::journal) has still to get.
-    pub(super) notes: Notes,
-    /// How far the round of [chores](crate::core::background) has come.
-    pub(super) next_chore: usize,
-    pub(super) recalls: Recalls,
-    pub(super) disks: Disks,
-    pub(super) complaints: Complaints,
-    pub(super) downloads: Downloads,
-    pub(super) lineage: Lineage,
-    /// When a [shutdown](crate::core::shutdown) is next looked at.
-    pub(super) shutdown_at: u64,
     last_tick: u64,
 }
 
 impl LeaderMemory {
     /// A new leader's: every session was just heard of, as nobody knows better.
     pub fn new(now: u64, sessions: impl IntoIterator<Item = (SessionId, Session)>) -> Self {
-        let mut memory = Self { since: now, last_tick: now, ..Self::default() };
-        for (id, session) in sessions {
-            let silent = if mutant!("new-leader-counts-its-absence") { session.timeout_ms } else { 0 };
-            memory.add(now.saturating_sub(u64::from(silent)), id, session);
+        let clocks = inherit_clocks(now, sessions);
+        Self {
+            since: now,
+            last_tick: now,
+            leases: Leases::inheriting(now, &clocks),
+            clocks,
+            ..Self::default()
         }
-        let clients = memory.clocks.iter().filter(|(_, clock)| clock.session.kind == SessionKind::Client);
-        let horizon = |clock: &Clock| now + HORIZON_MS.min(clock.session.timeout_ms.into());
-        memory.leases = Leases::inheriting(now, clients.map(|(id, clock)| (*id, horizon(clock))));
-        memory
     }
 
     /// A session was opened.
     pub fn add(&mut self, now: u64, id: SessionId, session: Session) {
-        self.clocks.insert(id, Clock { session, heard: now, expiring: false, replies: BTreeSet::new() });
+        start_clock(&mut self.clocks, now, id, session)
     }
 
     /// A session was heard of.
     pub fn heard(&mut self, now: u64, id: SessionId) {
-        if let Some(clock) = self.clocks.get_mut(&id) {
-            clock.heard = clock.heard.max(now);
-        }
+        note_heard(&mut self.clocks, now, id)
     }
 
     /// Sessions to expire now; each is named once until [`Self::expiry_failed`].
     pub fn expired(&mut self, now: u64) -> Vec<SessionId> {
-        let gap = now.saturating_sub(self.last_tick);
-        if gap > TICK_GAP_MS && !mutant!("servers-pause-counts") {
-            for clock in self.clocks.values_mut() {
-                clock.heard += gap;
-            }
-        }
-        self.last_tick = now;
-        let is_due = |clock: &Clock| {
-            let limit = u64::from(clock.session.timeout_ms) + EXPIRY_MARGIN_MS;
-            let limit = if mutant!("sessions-end-early") { limit / 2 } else { limit };
-            !clock.expiring && now.saturating_sub(clock.heard) > limit
-        };
-        let due = self.clocks.iter().filter(|(_, clock)| is_due(clock));
-        let mut due: Vec<(bool, SessionId)> =
-            due.map(|(id, clock)| (clock.session.kind == SessionKind::Client, *id)).collect();
-        // Data servers first: everybody waits for their groups.
-        due.sort_unstable();
-        let expired: Vec<SessionId> = due.into_iter().take(EXPIRED_AT_ONCE).map(|(_, id)| id).collect();
-        for id in &expired {
-            if let Some(clock) = self.clocks.get_mut(id) {
-                clock.expiring = true;
-            }
-        }
-        expired
+        expired(&mut self.clocks, &mut self.last_tick, now)
     }
 
     /// An expiry could not be proposed: try again at the next tick.
     pub fn expiry_failed(&mut self, id: SessionId) {
-        if let Some(clock) = self.clocks.get_mut(&id) {
-            clock.expiring = false;
-        }
+        expiry_failed(&mut self.clocks, id)
     }
 
     /// The newest session that the client with this certificate opened with `nonce`.
@@ -202,11 +79,7 @@ impl LeaderMemory {
 
     /// A data server said how far its groups are. One that it is in and does not name is empty there.
     pub fn note_positions(&mut self, server: DataServerId, said: &[(PgId, Holding)], map: &ClusterMap) {
-        let own = (server, PgId::from_u64(0))..=(server, PgId::from_u64(u64::MAX));
-        self.positions.extract_if(own, |_, _| true).for_each(drop);
-        let member_of = map.pgs.iter().filter(|(_, config)| config.member(server).is_some());
-        self.positions.extend(member_of.map(|(pg, _)| ((server, *pg), Holding::default())));
-        self.positions.extend(said.iter().map(|(pg, position)| ((server, *pg), *position)));
+        map::store_positions(&mut self.positions, server, said, map)
     }
 
     /// The live session of a data server.
@@ -217,160 +90,63 @@ impl LeaderMemory {
 
     /// Data servers that have been down for `limit` milliseconds and still take part in placement.
     pub fn overdue(&mut self, now: u64, map: &ClusterMap, limit: u64) -> Vec<DataServerId> {
-        let mut overdue = Vec::new();
-        for (id, info) in &map.data_servers {
-            if info.up {
-                self.down_since.remove(id);
-            } else if now.saturating_sub(*self.down_since.entry(*id).or_insert(now)) >= limit
-                && info.reweight > 0
-            {
-                overdue.push(*id);
-            }
-        }
-        overdue
+        map::overdue(&mut self.down_since, now, map, limit)
     }
 
     /// Data servers that were heard after this leadership began, and after every other that is down was noticed to be. (Who is
     /// up may be dead, and not known to be.)
     pub fn outlived(&self, map: &ClusterMap) -> BTreeSet<DataServerId> {
-        self.outlived_since(map, self.since)
-    }
-
-    /// Those of them that were also heard after `since`.
-    pub(super) fn outlived_since(&self, map: &ClusterMap, since: u64) -> BTreeSet<DataServerId> {
-        let down = map.data_servers.iter().filter(|(_, info)| !info.up);
-        let noticed: Option<Vec<u64>> = down.map(|(id, _)| self.down_since.get(id).copied()).collect();
-        // One that is not noticed yet is at the next tick.
-        let Some(noticed) = noticed else { return BTreeSet::new() };
-        let last = noticed.into_iter().fold(since.max(self.since), u64::max);
-        let was_heard = |info: &DataServerInfo| {
-            info.up && self.clocks.get(&info.session).is_some_and(|clock| clock.heard > last)
-        };
-        map.data_servers.iter().filter(|(_, info)| was_heard(info)).map(|(id, _)| *id).collect()
+        map::outlived_since(&self.clocks, &self.down_since, map, self.since)
     }
 
     /// Objects still to be copied, as the groups' present primaries count them: what a server said that has died
     /// since, or has handed a group on, is nobody's work any more.
     pub fn recovering(&self, map: &ClusterMap) -> u64 {
-        let leads = |server, pg| map.pgs.get(pg).is_some_and(|config| config.primary == Some(server));
-        let groups = self.reports.iter().flat_map(|(id, report)| report.groups.iter().map(move |g| (*id, g)));
-        groups.filter(|(id, (pg, _))| leads(*id, pg)).map(|(_, (_, group))| group.recovering).sum()
+        map::recovering(&self.reports, map)
     }
 
     /// A data server said what it holds.
     pub fn note_report(&mut self, now: u64, server: DataServerId, report: DataServerReport) {
-        self.rates.entry(server).or_default().note(now, report.copied_objects, report.copied_bytes);
-        self.reports.insert(server, report);
+        map::note_report(&mut self.reports, &mut self.rates, now, server, report)
     }
 
     /// Milliseconds since a data server's last report.
     pub fn silence(&self, now: u64, server: DataServerId) -> Option<u64> {
-        self.rates.get(&server)?.0.back().map(|(at, ..)| now.saturating_sub(*at))
+        map::report_age(&self.rates, now, server)
     }
 
     /// What is still to be copied, by the primaries that copy it, as in [`Self::recovering`].
     pub fn recovery(&self, map: &ClusterMap) -> Vec<RecoveryStatus> {
-        let of = |(server, report): (&DataServerId, &DataServerReport)| {
-            let leads = |pg: &PgId| map.pgs.get(pg).is_some_and(|config| config.primary == Some(*server));
-            let own = report.groups.iter().filter(|(pg, group)| leads(pg) && group.recovering > 0);
-            let mut status = RecoveryStatus {
-                server: *server,
-                groups: 0,
-                objects: 0,
-                bytes: 0,
-                objects_per_second: 0,
-                bytes_per_second: 0,
-                seconds_left: None,
-            };
-            for (_, group) in own {
-                status.groups += 1;
-                status.objects += group.recovering;
-                status.bytes += group.recovering_bytes;
-            }
-            let rate = self.rates.get(server).map_or((0, 0), Rate::per_second);
-            (status.objects_per_second, status.bytes_per_second) = rate;
-            let by_bytes = status.bytes.checked_div(rate.1);
-            status.seconds_left = by_bytes.max(status.objects.checked_div(rate.0));
-            (status.objects > 0).then_some(status)
-        };
-        self.reports.iter().filter_map(of).collect()
+        map::recovery(&self.reports, &self.rates, map)
     }
 
     /// What the present primaries said about their groups.
     pub fn led_groups(&self, map: &ClusterMap) -> impl Iterator<Item = (DataServerId, PgId, PgReport)> {
-        let leads = |server, pg| map.pgs.get(pg).is_some_and(|config| config.primary == Some(server));
-        let groups = self.reports.iter().flat_map(|(id, report)| report.groups.iter().map(move |g| (*id, g)));
-        groups.filter(move |(id, (pg, _))| leads(*id, pg)).map(|(id, (pg, report))| (id, *pg, *report))
+        map::led_groups(&self.reports, map)
     }
 
     /// What scrubs did and found.
     pub fn scrub_summary(&self, map: &ClusterMap) -> ScrubSummary {
-        let mut sum =
-            ScrubSummary { oldest_light: u64::MAX, oldest_deep: u64::MAX, ..ScrubSummary::default() };
-        for (_, _, PgReport { scrub, .. }) in self.led_groups(map) {
-            sum.running += u32::from(scrub.run.is_some());
-            sum.oldest_light = sum.oldest_light.min(scrub.last_light);
-            sum.oldest_deep = sum.oldest_deep.min(scrub.last_deep);
-            sum.found += scrub.found;
-            sum.repaired += scrub.repaired;
-            sum.undecided += scrub.undecided;
-        }
-        if sum.oldest_light == u64::MAX {
-            (sum.oldest_light, sum.oldest_deep) = (0, 0);
-        }
-        sum
+        map::scrub_summary(&self.reports, map)
     }
 
     /// Bytes that the running servers on one file system use, and those that they could.
     pub fn shared_room(&self, map: &ClusterMap, disk: DiskRoom) -> (u64, u64) {
-        let running =
-            self.reports.iter().filter(|(id, _)| map.data_servers.get(id).is_some_and(|info| info.up));
-        let sharing = running.filter_map(|(_, report)| {
-            Some((report.used, report.disk.filter(|own| own.file_system == disk.file_system)?))
-        });
-        sharing.fold((0, disk.growth), |(all, room), (used, own)| {
-            (used.saturating_add(all), room.saturating_add(used).saturating_add(own.spare))
-        })
+        map::shared_room(&self.reports, map, disk)
     }
 
     /// Space of a pool, replicas counted once: what is in it, and what can be written until the first of the data servers
     /// that hold it is full. Each server's share is that of the pool's groups which are on it, so that the one that fills
     /// up first decides; or the file system that does, with all servers on it. `None` while none of them has reported.
     pub fn space(&self, map: &ClusterMap, pool: PoolId, full: FullRatios) -> Option<Space> {
-        let (mut groups, mut on) = (0u64, BTreeMap::<DataServerId, u64>::new());
-        for (_, config) in map.pgs.iter().filter(|(pg, _)| pg.pool == pool) {
-            groups += 1;
-            for member in config.in_sync.iter().chain(&config.learners) {
-                *on.entry(member.server).or_default() += 1;
-            }
-        }
-        // Bytes left, and how many groups share them.
-        let (mut servers, mut file_systems) = (Vec::new(), BTreeMap::<u64, (u64, u64)>::new());
-        for (server, count) in on {
-            let Some(report) = self.reports.get(&server).filter(|report| report.capacity > 0) else {
-                continue;
-            };
-            servers.push((full.full_at(report.capacity).saturating_sub(report.used), count));
-            if let Some(disk) = report.disk {
-                let (left, sharing) = file_systems.entry(disk.file_system).or_insert((disk.growth, 0));
-                (*left, *sharing) = (left.saturating_add(disk.spare), *sharing + count);
-            }
-        }
-        let free =
-            |(left, count): (u64, u64)| (u128::from(left) * u128::from(groups) / u128::from(count)) as u64;
-        let free = servers.into_iter().chain(file_systems.into_values()).map(free).min()?;
-        let stored: u64 = self
-            .led_groups(map)
-            .filter(|(_, pg, _)| pg.pool == pool)
-            .map(|(_, _, report)| report.bytes)
-            .sum();
-        Some(Space { total: stored.saturating_add(free), free, inodes: 0 })
+        map::pool_space(&self.reports, map, pool, full)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use protocol::map::DataServerInfo;
     use protocol::meta::{ClientInfo, PgReport};
     use protocol::{StoreUuid, Timestamp};
 

@@ -2,14 +2,13 @@
 //! that the client has seen. Such a client never goes back, whichever servers it asks; what others have done since it may
 //! not see, unless it passes on the answer to a `Sync`.
 
-use super::flow::{Asker, Flow, Next};
-use super::lease::behind::Subjects;
+use super::flow::{Asker, Flow};
 use super::{Core, Turn};
-use crate::state::layers::Disk;
-use crate::tree::files::ReadError;
-use crate::tree::files::read::read;
-use protocol::meta::{MetaError, MetaReply, MetaResponse, ReadAnswer, ReadOp};
-use protocol::{Errno, Revision, SessionId};
+use crate::replica::{Handover, Next};
+use crate::state::Disk;
+use crate::tree::files;
+use protocol::Revision;
+use protocol::meta::{MetaError, ReadOp};
 use zab::Role;
 
 /// Reads that wait for a revision at most.
@@ -34,8 +33,10 @@ impl<T> Behind<T> {
 
 impl<D: Disk, T> Turn<'_, D, T> {
     pub(super) fn read_at(&mut self, at_least: Revision, op: ReadOp) -> Flow {
-        let takes_part =
-            matches!(self.core.role, Role::Leading { .. } | Role::Following { .. } | Role::Observing { .. });
+        let takes_part = matches!(
+            self.core.replica.role,
+            Role::Leading { .. } | Role::Following { .. } | Role::Observing { .. }
+        );
         if !takes_part
             || matches!(
                 op,
@@ -44,12 +45,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         {
             return Err(self.not_leader());
         }
-        Ok(Next::At(at_least, op))
+        Ok(Next::HandOver(Handover::ReadAt(at_least, op)))
     }
 
     pub(super) fn read_when_there(&mut self, asker: Asker<T>, at_least: Revision, op: ReadOp) {
-        if at_least <= self.revision() {
-            let response = self.core.answer_at(&op);
+        if at_least <= self.core.replica.revision() {
+            let response = files::answer_at(&mut self.core.replica, &op);
             return self.finish(asker, response);
         }
         if self.core.behind.len() >= BEHIND_MAX {
@@ -67,10 +68,10 @@ impl<D: Disk, T> Core<D, T> {
         if self.behind.is_empty() {
             return;
         }
-        let revision = Revision(self.machine.progress().revision);
+        let revision = Revision(self.replica.machine.progress().revision);
         for waiting in std::mem::take(&mut self.behind) {
             if waiting.at_least <= revision {
-                let response = self.answer_at(&waiting.op);
+                let response = files::answer_at(&mut self.replica, &waiting.op);
                 self.reply(waiting.token, response);
             } else if waiting.gives_up_at <= now {
                 self.reply(waiting.token, Err(MetaError::Behind { revision }));
@@ -78,29 +79,5 @@ impl<D: Disk, T> Core<D, T> {
                 self.behind.push_back(waiting);
             }
         }
-    }
-
-    fn answer_at(&mut self, op: &ReadOp) -> MetaResponse {
-        let revision = Revision(self.machine.progress().revision);
-        match self.hiding_lease(SessionId::default(), Subjects::of_read(op)) {
-            Ok(None) => {}
-            // A mount may have acknowledged changes that are not here. A read at the leader recalls them.
-            Ok(Some(_)) => return Err(MetaError::Busy),
-            Err(_) => return Err(MetaError::Behind { revision }),
-        }
-        let found = read(&self.machine.committed(), SessionId::default(), op, Default::default());
-        let answer = match found {
-            Ok(reply) => ReadAnswer::of(reply).unwrap_or(ReadAnswer::Errno(Errno::EIO)),
-            Err(ReadError::Errno(errno)) => ReadAnswer::Errno(errno),
-            // What was not committed at this revision is not part of it.
-            Err(ReadError::Deferred { committed, .. }) => {
-                ReadAnswer::of(*committed).unwrap_or(ReadAnswer::Errno(Errno::EIO))
-            }
-            // Only its keeper, or who writes it, knows, and the leader asks or waits for them.
-            Err(ReadError::Kept { .. } | ReadError::Sealed { .. }) => return Err(MetaError::Busy),
-            // Any other server can answer this, and the quorum may need this one.
-            Err(ReadError::Store(_)) => return Err(MetaError::Behind { revision }),
-        };
-        Ok(MetaReply::ReadAt { revision, answer })
     }
 }

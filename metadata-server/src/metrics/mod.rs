@@ -1,7 +1,6 @@
 //! The metrics of a metadata server, and on the leader those of the cluster.
 
 mod cluster;
-pub(crate) mod names;
 
 pub(crate) use cluster::{add_cluster, add_fleet, add_quotas, add_snapshots};
 

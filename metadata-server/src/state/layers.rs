@@ -62,8 +62,7 @@ pub trait View {
 }
 
 /// All layers of one server.
-pub struct Layers<D> {
-    disk: D,
+pub struct Layers<D: ?Sized> {
     /// What `disk` says; nothing that `committed` or `frozen` say anything about.
     cache: RefCell<RowCache>,
     frozen: Option<Arc<Changes>>,
@@ -75,6 +74,8 @@ pub struct Layers<D> {
     /// Each with the revision that wrote it last.
     speculative: Rows<(u64, Option<Bytes>)>,
     work: Work,
+    /// The last field, so that a reference can erase `D`.
+    disk: D,
 }
 
 /// Counts work, in rows that were read or written.
@@ -111,6 +112,15 @@ impl<D: Disk> Layers<D> {
         }
     }
 
+    /// Ends a checkpoint: `disk` holds what was frozen. Returns that, because freeing it takes a while.
+    pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
+        self.disk = disk;
+        self.frozen = None;
+        self.frozen_writes.take()
+    }
+}
+
+impl<D: Disk + ?Sized> Layers<D> {
     pub(crate) fn work(&self) -> &Work {
         &self.work
     }
@@ -193,13 +203,6 @@ impl<D: Disk> Layers<D> {
         }
         self.committed_bytes = 0;
         self.frozen.insert(Arc::new(frozen)).clone()
-    }
-
-    /// Ends a checkpoint: `disk` holds what was frozen. Returns that, because freeing it takes a while.
-    pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
-        self.disk = disk;
-        self.frozen = None;
-        self.frozen_writes.take()
     }
 
     /// What is committed.
@@ -320,9 +323,9 @@ impl<'a> Overlay<'a> {
 }
 
 /// See [`Layers::committed`].
-pub struct Committed<'a, D>(&'a Layers<D>);
+pub struct Committed<'a, D: ?Sized>(&'a Layers<D>);
 
-impl<D: Disk> View for Committed<'_, D> {
+impl<D: Disk + ?Sized> View for Committed<'_, D> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.0.get_committed(&RowKey::new(key))
     }
@@ -333,9 +336,9 @@ impl<D: Disk> View for Committed<'_, D> {
 }
 
 /// See [`Layers::proposed`].
-pub struct Proposed<'a, D>(&'a Layers<D>);
+pub struct Proposed<'a, D: ?Sized>(&'a Layers<D>);
 
-impl<D: Disk> View for Proposed<'_, D> {
+impl<D: Disk + ?Sized> View for Proposed<'_, D> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let key = &RowKey::new(key);
         match self.0.speculative.get(key) {

@@ -8,7 +8,7 @@ use super::prep::{PrepError, load};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::rows::Changes;
 use super::txn::{Row, Txn, Wire};
-use crate::cluster::settings::{self, values};
+use crate::cluster::settings::{self, rows};
 use crate::tree::coordination::Announcements;
 use crate::tree::files::{Paused, Prep};
 use crate::tree::znode::{CommitRows, EventLog};
@@ -32,8 +32,7 @@ const RIGHT_CLOCKS_FROM_S: i64 = 1_761_955_200;
 const HERALD_MS: u64 = 400;
 
 /// See the module.
-pub struct Machine<D> {
-    layers: Layers<D>,
+pub struct Machine<D: ?Sized> {
     /// Of the committed state.
     progress: Progress,
     /// Of the last checkpoint that was begun.
@@ -61,6 +60,8 @@ pub struct Machine<D> {
     map_change: Option<MapChange>,
     /// Leader memory; empty elsewhere.
     pub open: OpenTable,
+    /// The last field, so that a reference can erase `D`.
+    layers: Layers<D>,
 }
 
 /// Why there is no transaction, and the pushes that must go out all the same.
@@ -144,6 +145,13 @@ impl<D: Disk> Machine<D> {
         })
     }
 
+    /// Ends a checkpoint. Returns what was frozen, because freeing it takes a while.
+    pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
+        self.layers.thaw(disk)
+    }
+}
+
+impl<D: Disk + ?Sized> Machine<D> {
     /// Position and digest of the committed state.
     pub fn progress(&self) -> Progress {
         self.progress
@@ -380,7 +388,7 @@ impl<D: Disk> Machine<D> {
     fn note_settings(&mut self, rows: &[Row<'_>]) -> Result<(), postcard::Error> {
         static ROWS: LazyLock<[Key; 3]> = LazyLock::new(|| {
             use protocol::settings::{ELECTION_TIMEOUT, ZOOKEEPER_MAX_BUFFER};
-            [settings::row(), values::row(ELECTION_TIMEOUT), values::row(ZOOKEEPER_MAX_BUFFER)]
+            [settings::row(), rows::row(ELECTION_TIMEOUT), rows::row(ZOOKEEPER_MAX_BUFFER)]
         });
         let [version, timeout, buffer] = &*ROWS;
         for &(row, value) in rows {
@@ -424,11 +432,6 @@ impl<D: Disk> Machine<D> {
     /// Whether a checkpoint is under way.
     pub fn is_freezing(&self) -> bool {
         self.layers.is_freezing()
-    }
-
-    /// Ends a checkpoint. Returns what was frozen, because freeing it takes a while.
-    pub fn thaw(&mut self, disk: D) -> Option<Arc<Writes>> {
-        self.layers.thaw(disk)
     }
 
     fn consequences(&self, rows: &[Row<'_>]) -> Result<Applied, postcard::Error> {

@@ -23,3 +23,10 @@ pub mod txn;
 pub use crate::cluster::placement::{balance, forecast, planner};
 pub use crate::tree::check::examine;
 pub use crate::tree::files::read;
+
+pub(crate) use found::{Found, find, row};
+pub(crate) use layers::{Disk, Draft, StoreError, View, Writes};
+pub(crate) use prep::{DEFAULT_POOL, NewSession, PrepError, RESERVED_NAME, Result, load, refused};
+pub(crate) use record::{
+    Counters, Dentry, FORMAT_VERSION, Inode, Purge, Session, SessionKind, encode, encode_row, or_default,
+};

@@ -1,14 +1,16 @@
 //! The namespace's side of the [interface](crate::cluster::interface) between the halves.
 
-use crate::cluster::interface::Transaction;
+use crate::cluster::interface::{Decide, Namespace, Summary, Transaction, Visit};
+use crate::replica::AnyReplica;
 use crate::state::key::{self, Key};
-use crate::state::layers::{Draft, View};
-use crate::state::prep::{NewSession, PrepError, refused};
-use crate::state::record::Purge;
-use crate::tree::files::Prep;
-use crate::tree::{sessions, snapshot};
+use crate::state::{Draft, NewSession, PrepError, Purge, StoreError, View, load, refused};
+use crate::tree::half::TreeHalf;
+use crate::tree::quota::read;
+use crate::tree::{Prep, leases, sessions, snapshot, trash};
 use bytes::Bytes;
-use protocol::{PoolId, SessionId, Timestamp};
+use protocol::fleet::Usage;
+use protocol::meta::{ClientInfo, MetaError};
+use protocol::{InodeId, PoolId, SessionId, Timestamp};
 
 /// Rows of the purge queue that are looked through for a pool that is to go.
 const PURGES_MAX: usize = 10_000;
@@ -67,5 +69,52 @@ impl Transaction for Prep<'_> {
 
     fn note_salvage(&mut self) -> Result<(), PrepError> {
         snapshot::doubt_snapshots(self)
+    }
+}
+
+impl Namespace for TreeHalf {
+    fn propose(&mut self, visit: Visit<'_>, decide: Decide<'_>) -> Result<(), MetaError> {
+        self.run(visit, |_, cx| cx.propose(|prep| decide(prep)))
+    }
+
+    fn evict(&mut self, visit: Visit<'_>, session: SessionId, why: &str) -> Result<(), MetaError> {
+        self.run(visit, |_, cx| sessions::end_session_and_note(cx, session, why))
+    }
+
+    fn is_stale(&self, session: SessionId) -> bool {
+        self.mounts.is_stale(session)
+    }
+
+    fn pause_deferral(&mut self, until_ms: u64) {
+        self.leases.pause_write_behind_until(until_ms);
+    }
+
+    fn recall_deferred_work(&mut self, visit: Visit<'_>) -> Result<Vec<(ClientInfo, bool)>, MetaError> {
+        self.run(visit, |_, cx| leases::recall_deferred_work(cx))
+    }
+
+    fn usage(&self, replica: &AnyReplica<'_>) -> Result<Usage, StoreError> {
+        let (mut usage, (quotas, next)) =
+            (Usage::default(), read::list(&replica.machine.committed(), InodeId(0))?);
+        (usage.quotas, usage.has_more_quotas, usage.trash) =
+            (quotas, next.is_some(), trash::trash_size(replica));
+        Ok(usage)
+    }
+
+    fn summary(&mut self, visit: Visit<'_>) -> Summary {
+        self.run(visit, |features, cx| {
+            let machine = &cx.replica.machine;
+            let count =
+                |pool: &PoolId| Some((*pool, load(&machine.committed(), &key::pool_inodes(*pool)).ok()??));
+            Summary {
+                files: machine.inodes(),
+                files_by_pool: machine.map().pools.keys().filter_map(count).collect(),
+                sessions: sessions::client_sessions(cx),
+                stop_warnings: sessions::stop_warnings(cx),
+                recall_warnings: leases::recall_warnings(cx),
+                snapshot_warnings: features.snapshots.snapshot_warnings(cx),
+                damage_warnings: features.audit.findings(),
+            }
+        })
     }
 }

@@ -3,12 +3,8 @@
 use super::rows::{
     self, AuthorityRow, RevocationHead, TokenRow, authority_key, head_key, holder_key, revoked_key, token_key,
 };
-use crate::cluster::interface::Transaction;
-use crate::cluster::machines;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, Result, refused};
-use crate::state::record::encode;
+use crate::cluster::{Transaction, machines};
+use crate::state::{DEFAULT_POOL, Result, View, encode, key, refused};
 use protocol::access::{
     Enabling, Holder, JoinRequest, TokenHash, TokenTerms, check_machine_name, machine_of, whole_machine,
 };
@@ -66,7 +62,7 @@ pub(crate) fn required_authority(txn: &dyn Transaction) -> Result<AuthorityRow> 
 }
 
 /// A repetition only records further certificates.
-pub(crate) fn enable_joining(txn: &mut dyn Transaction, enabling: &Enabling) -> Result<()> {
+pub(super) fn enable_joining(txn: &mut dyn Transaction, enabling: &Enabling) -> Result<()> {
     let pool = txn.load::<Pool>(&key::map_pool(DEFAULT_POOL))?.filter(|_| enabling.grows_pool);
     let mut row = rows::authority(txn.draft())?.unwrap_or_else(|| AuthorityRow {
         pem: enabling.authority.clone(),
@@ -90,7 +86,7 @@ pub(crate) fn enable_joining(txn: &mut dyn Transaction, enabling: &Enabling) -> 
     Ok(())
 }
 
-pub(crate) fn create_token(txn: &mut dyn Transaction, hash: &TokenHash, terms: &TokenTerms) -> Result<()> {
+pub(super) fn create_token(txn: &mut dyn Transaction, hash: &TokenHash, terms: &TokenTerms) -> Result<()> {
     required_authority(txn)?;
     terms.validate().or_else(refused)?;
     if txn.draft().get(&token_key(hash))?.is_some() {
@@ -114,7 +110,7 @@ pub(crate) fn create_token(txn: &mut dyn Transaction, hash: &TokenHash, terms: &
 }
 
 /// The token expires now.
-pub(crate) fn delete_token(txn: &mut dyn Transaction, id: &str) -> Result<()> {
+pub(super) fn delete_token(txn: &mut dyn Transaction, id: &str) -> Result<()> {
     let Some((hash, token)) = rows::tokens(txn.draft())?.into_iter().find(|(hash, _)| hash.id() == id) else {
         return refused(format!("there is no token '{}'; see 'zabfs token list'", escape(id)));
     };
@@ -124,7 +120,7 @@ pub(crate) fn delete_token(txn: &mut dyn Transaction, id: &str) -> Result<()> {
 }
 
 /// Uses a token that has been [judged](TokenRow::judge) valid, and records the machine's certificates.
-pub(crate) fn join(
+pub(super) fn join(
     txn: &mut dyn Transaction,
     request: &JoinRequest,
     mut token: TokenRow,
@@ -170,7 +166,7 @@ pub(crate) fn take_number(txn: &mut dyn Transaction, role: Role, servers: Server
 }
 
 /// Revokes the certificate or machine `name`, unless `objection` has an error message for one of the certificates.
-pub(crate) fn revoke(
+pub(super) fn revoke(
     txn: &mut dyn Transaction,
     name: &str,
     unlisted: bool,
@@ -245,7 +241,7 @@ fn holders_named(txn: &mut dyn Transaction, name: &str, unlisted: bool) -> Resul
     }
 }
 
-pub(crate) fn unrevoke(txn: &mut dyn Transaction, name: &str) -> Result<()> {
+pub(super) fn unrevoke(txn: &mut dyn Transaction, name: &str) -> Result<()> {
     check_name(name)?;
     if txn.draft().get(&holder_key(name))?.is_none() {
         return refused(format!(

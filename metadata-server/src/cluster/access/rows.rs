@@ -1,8 +1,7 @@
 //! The rows of access control: the authority, tokens, certificates and revocations.
 
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, load};
 use protocol::access::{AuthorityPem, Holder, Revocations, TokenHash, TokenInfo, TokenTerms};
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +118,7 @@ pub(super) fn tokens(state: &dyn View) -> Result<Vec<(TokenHash, TokenRow)>> {
     Ok(tokens)
 }
 
-pub(crate) fn token_infos(state: &dyn View) -> Result<Vec<TokenInfo>> {
+pub(super) fn token_infos(state: &dyn View) -> Result<Vec<TokenInfo>> {
     let info = |(hash, row): (TokenHash, TokenRow)| {
         let mut info = TokenInfo::default();
         (info.id, info.used) = (hash.id(), row.joined.len() as u32);
@@ -129,7 +128,7 @@ pub(crate) fn token_infos(state: &dyn View) -> Result<Vec<TokenInfo>> {
     Ok(tokens(state)?.into_iter().map(info).collect())
 }
 
-pub(crate) fn holder_page(state: &dyn View, after: Option<&str>) -> Result<Vec<Holder>> {
+pub(super) fn holder_page(state: &dyn View, after: Option<&str>) -> Result<Vec<Holder>> {
     let from = [holder_key(after.unwrap_or_default()), vec![0]].concat();
     holders(state, &from, &[key::CERTIFICATE + 1])
 }

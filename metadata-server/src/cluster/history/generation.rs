@@ -1,12 +1,8 @@
 //! The cluster's part in the first transaction after a restore. No data server is up, and every member of a group is uncertain.
 
-use crate::cluster::interface::Transaction;
-use crate::cluster::{access, machines, map, placement, pools};
+use crate::cluster::{Transaction, access, machines, map, placement, pools};
 use crate::state::history::History;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::state::{Result, View, encode, key};
 use protocol::identity::Role;
 use protocol::map::{DataServerInfo, Generation, PgConfig};
 use protocol::{DataServerId, MapEpoch, PgId, SessionId};

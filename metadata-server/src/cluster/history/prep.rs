@@ -1,13 +1,10 @@
 //! Changes of the [history](crate::state::history).
 
-use crate::cluster::interface::Transaction;
 use crate::cluster::settings::cluster_version;
-use crate::cluster::{access, machines, placement};
+use crate::cluster::{Transaction, access, machines, placement};
 use crate::state::history::{Aftermath, History, Reprieve, Term, Witness, acceptance_key};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::state::{Result, View, encode};
 use protocol::access::machine_of;
 use protocol::history::store::{ROSTER_MAX, has_passed};
 use protocol::map::DataServerInfo;
@@ -23,18 +20,18 @@ fn put_if_upgraded(txn: &mut dyn Transaction, key: Key, row: &impl Serialize) ->
     Ok(())
 }
 
-pub(crate) fn begin_term(txn: &mut dyn Transaction, id: u64) -> Result<()> {
+pub(super) fn begin_term(txn: &mut dyn Transaction, id: u64) -> Result<()> {
     let mut history = History::load(txn.draft())?;
     history.add_term(Term::beginning(txn.draft(), txn.revision(), id)?);
     put_if_upgraded(txn, History::key(), &history)
 }
 
-pub(crate) fn record_acceptance(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
+pub(super) fn record_acceptance(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
     let revision = txn.revision();
     put_if_upgraded(txn, acceptance_key(server), &revision)
 }
 
-pub(crate) fn record_witness(txn: &mut dyn Transaction, witness: Witness) -> Result<()> {
+pub(super) fn record_witness(txn: &mut dyn Transaction, witness: Witness) -> Result<()> {
     let mut history = History::load(txn.draft())?;
     history.witness = Some(witness);
     put_if_upgraded(txn, History::key(), &history)
@@ -48,7 +45,7 @@ pub(crate) fn begin_aftermath(txn: &mut dyn Transaction, aftermath: &Aftermath) 
 }
 
 /// A copy of the store that lacks this mark counts as older from now on.
-pub(crate) fn advance_start(txn: &mut dyn Transaction, server: DataServerId, mark: u64) -> Result<()> {
+pub(super) fn advance_start(txn: &mut dyn Transaction, server: DataServerId, mark: u64) -> Result<()> {
     match txn.load(&key::map_start(server))? {
         Some(before) if has_passed(&[mark], before) => put_if_upgraded(txn, key::map_start(server), &mark),
         _ => Ok(()),
@@ -56,7 +53,7 @@ pub(crate) fn advance_start(txn: &mut dyn Transaction, server: DataServerId, mar
 }
 
 /// Enters the servers that the restored backup does not know as down, so that groups wait for them too.
-pub(crate) fn await_later_servers(
+pub(super) fn await_later_servers(
     txn: &mut dyn Transaction,
     roster: &[(DataServerId, DataServerInfo)],
 ) -> Result<()> {
@@ -96,7 +93,7 @@ pub(crate) fn set_reprieve(txn: &mut dyn Transaction, seconds: u32) -> Result<()
 }
 
 /// An awaited host is back.
-pub(crate) fn end_awaiting(txn: &mut dyn Transaction, host: &str) -> Result<()> {
+pub(super) fn end_awaiting(txn: &mut dyn Transaction, host: &str) -> Result<()> {
     let mut aftermath = Aftermath::load(txn.draft())?;
     aftermath.awaited.remove(host);
     machines::maintain(txn, host, false)?;

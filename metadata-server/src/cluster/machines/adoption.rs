@@ -1,12 +1,10 @@
 //! A store that moves to another machine, or outlives its machine's operating system.
 
 use super::prep::{known_machine_with, record_issued, require_fleet};
+use crate::cluster::Transaction;
 use crate::cluster::access::{self, authority_key, holder_key};
-use crate::cluster::interface::Transaction;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load, refused};
-use crate::state::record::encode;
+use crate::state::{Result, StoreError, View, encode, load, refused};
 use protocol::DataServerId;
 use protocol::access::{Holder, TokenTerms};
 use protocol::fleet::{Adoption, DISKS_MAX, StoreState, key_digest};
@@ -26,7 +24,7 @@ fn removals(state: &dyn View, server: DataServerId) -> std::result::Result<Vec<K
 }
 
 /// `certificate` is the name of the one on its disk.
-pub(crate) fn store_state(
+pub(super) fn store_state(
     state: &dyn View,
     map: &ClusterMap,
     server: DataServerId,
@@ -47,7 +45,7 @@ pub(crate) fn store_state(
 
 /// `asker` is the certificate of a request that no administrator has sent. The store keeps only the places that it still has
 /// in groups, so it overrides nothing newer.
-pub(crate) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker: Option<&str>) -> Result<()> {
+pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker: Option<&str>) -> Result<()> {
     require_fleet(txn)?;
     let (server, certificate) = (DataServerId(adoption.server), &adoption.certificate);
     if !certificate.ends_with(&format!(".data-{server}")) {

@@ -1,13 +1,12 @@
 //! Hosts in maintenance: one row of the system table. Their data servers are not marked out when they stay down.
 
-use crate::cluster::interface::Transaction;
-use crate::cluster::pools;
+use crate::cluster::{Context, Transaction, pools};
+use crate::replica::AnyReplica;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::encode;
+use crate::state::{Result, StoreError, View, encode, load};
+use protocol::DataServerId;
 use protocol::meta::MetaError;
-use protocol::monitor::Maintenance;
+use protocol::monitor::{self, Maintenance};
 
 /// Most hosts in maintenance at once.
 const HOSTS_MAX: usize = 1024;
@@ -42,4 +41,18 @@ pub(crate) fn maintain(txn: &mut dyn Transaction, host: &str, on: bool) -> Resul
         txn.put(row(), encode(&hosts));
     }
     Ok(())
+}
+
+/// One warning for each host in maintenance, so that none is forgotten.
+pub(crate) fn maintenance_warnings(cx: &Context<'_>) -> Vec<String> {
+    let hosts = hosts(&cx.replica.machine.committed()).unwrap_or_default();
+    hosts.keys().map(|host| monitor::maintenance_warning(host)).collect()
+}
+
+/// The data servers whose hosts are in maintenance, or are about to be.
+pub(crate) fn servers_in_maintenance(replica: &mut AnyReplica<'_>) -> Vec<DataServerId> {
+    let hosts = hosts(&replica.machine.proposed());
+    let hosts = replica.stored(hosts).unwrap_or_default();
+    let servers = replica.machine.map().data_servers.iter();
+    servers.filter(|(_, info)| hosts.contains_key(&info.host)).map(|(id, _)| *id).collect()
 }

@@ -2,13 +2,9 @@
 
 use super::rows::{self, Backups, Dates, Journal, WARNING_S, dates_key, event_key, expiry_key};
 use crate::cluster::access::{self, Servers, TokenRow, authority_key, holder_key, token_key};
-use crate::cluster::interface::Transaction;
-use crate::cluster::map;
 use crate::cluster::settings::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, refused};
-use crate::state::record::encode;
+use crate::cluster::{Transaction, map};
+use crate::state::{Result, View, encode, key, refused};
 use protocol::access::{Holder, JoinRequest, TokenTerms, revoked_message};
 use protocol::fleet::{Certificate, DISKS_MAX, EVENTS_KEPT, Event, key_digest};
 use protocol::identity::Role;
@@ -63,7 +59,7 @@ fn record_dates(txn: &mut dyn Transaction, holder: &Holder, dates: Dates) -> Res
 }
 
 /// Records the end of a verified certificate, and the certificate itself if a restore has forgotten it.
-pub(crate) fn check_in(txn: &mut dyn Transaction, certificate: &Certificate) -> Result<()> {
+pub(super) fn check_in(txn: &mut dyn Transaction, certificate: &Certificate) -> Result<()> {
     let holder = &certificate.holder;
     if txn.load::<Holder>(&holder_key(&holder.name))?.is_none_or(|known| known.role.is_none()) {
         adopt_certificate(txn, holder)?;
@@ -102,7 +98,7 @@ pub(super) fn known_machine_with(txn: &dyn Transaction, name: &str) -> Result<Ve
 }
 
 /// A further certificate for the machine of `asker`.
-pub(crate) fn reserve_certificate(
+pub(super) fn reserve_certificate(
     txn: &mut dyn Transaction,
     asker: &str,
     role: Role,
@@ -198,13 +194,13 @@ pub(crate) fn certificates_of(
     Ok(all)
 }
 
-pub(crate) fn take_out(txn: &mut dyn Transaction, server: DataServerId, asker: Option<&str>) -> Result<()> {
+pub(super) fn take_out(txn: &mut dyn Transaction, server: DataServerId, asker: Option<&str>) -> Result<()> {
     certificates_of(txn, server, asker)?;
     map::set_in(txn, server, false, false)
 }
 
 /// Also for one that has never registered.
-pub(crate) fn retire(txn: &mut dyn Transaction, server: DataServerId, asker: Option<&str>) -> Result<()> {
+pub(super) fn retire(txn: &mut dyn Transaction, server: DataServerId, asker: Option<&str>) -> Result<()> {
     let certificates = certificates_of(txn, server, asker)?;
     if txn.draft().get(&key::map_server(server))?.is_some() {
         map::remove_server(txn, server)?;
@@ -213,7 +209,7 @@ pub(crate) fn retire(txn: &mut dyn Transaction, server: DataServerId, asker: Opt
 }
 
 /// Revokes the certificates of the machine of `asker`, and returns their names. `members` are the metadata servers.
-pub(crate) fn release_machine(
+pub(super) fn release_machine(
     txn: &mut dyn Transaction,
     asker: &str,
     members: &BTreeSet<u32>,
@@ -239,7 +235,7 @@ pub(crate) fn schedule_backups(txn: &mut dyn Transaction) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn note_backup(txn: &mut dyn Transaction) -> Result<()> {
+pub(super) fn note_backup(txn: &mut dyn Transaction) -> Result<()> {
     require_fleet(txn)?;
     let backups = Backups { last: Some(txn.time().seconds), ..rows::backups(txn.draft())? };
     txn.put(rows::backups_key(), encode(&backups));

@@ -2,8 +2,7 @@
 
 use crate::cluster::access;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, load};
 use protocol::MetadataServerId;
 use protocol::access::Holder;
 use protocol::fleet::{Event, key_digest};
@@ -65,7 +64,7 @@ pub(super) fn journal_key() -> Key {
     key::system("journal")
 }
 
-pub(crate) fn backups(state: &dyn View) -> Result<Backups> {
+pub(super) fn backups(state: &dyn View) -> Result<Backups> {
     Ok(load(state, &backups_key())?.unwrap_or_default())
 }
 
@@ -106,7 +105,7 @@ pub(crate) fn reserved(state: &dyn View, asker: &str, key: &[u8]) -> Result<Opti
     Ok(None)
 }
 
-pub(crate) fn expiry_page(state: &dyn View, after: Option<&str>) -> Result<Vec<(String, i64)>> {
+pub(super) fn expiry_page(state: &dyn View, after: Option<&str>) -> Result<Vec<(String, i64)>> {
     let (from, mut page) = ([dates_key(after.unwrap_or_default()), vec![0]].concat(), Vec::new());
     for (row, _) in state.scan(&from, &[key::DATES + 1], PAGE_MAX)? {
         let name = String::from_utf8_lossy(&row[1..]).into_owned();
@@ -116,7 +115,7 @@ pub(crate) fn expiry_page(state: &dyn View, after: Option<&str>) -> Result<Vec<(
 }
 
 /// Of the certificates that expire next, those that should have been renewed by `now`; with their ends.
-pub(crate) fn expiring(state: &dyn View, now: i64) -> Result<Vec<(String, i64)>> {
+pub(super) fn expiring(state: &dyn View, now: i64) -> Result<Vec<(String, i64)>> {
     let mut found = Vec::new();
     for (row, _) in state.scan(&expiry_key(now, ""), &expiry_key(now + WARNING_S, ""), PAGE_MAX)? {
         let (expires, name) = (key::number_at(&row, 1).unwrap_or(0), row.get(9..).unwrap_or_default());
@@ -129,7 +128,7 @@ pub(crate) fn expiring(state: &dyn View, now: i64) -> Result<Vec<(String, i64)>>
 }
 
 /// The first `limit` after a number, or else the last.
-pub(crate) fn events(state: &dyn View, after: Option<u64>, limit: u32) -> Result<Vec<Event>> {
+pub(super) fn events(state: &dyn View, after: Option<u64>, limit: u32) -> Result<Vec<Event>> {
     let after =
         after.map_or_else(|| journal(state).map(|head| head.last.saturating_sub(limit.into())), Ok)?;
     let rows = state.scan(&event_key(after.saturating_add(1)), &[key::JOURNAL + 1], limit as usize)?;

@@ -1,18 +1,16 @@
 //! Servers that are about to stop: one row of the system table. While it exists, no mount may defer work.
 
-use crate::cluster::interface::Transaction;
+use crate::cluster::Transaction;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::{Counters, encode};
+use crate::state::{Counters, Result, StoreError, View, encode, load};
 use protocol::SessionId;
 use protocol::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 
 /// A machine that says so has stopped within so many seconds.
-pub(crate) const MACHINE_S: i64 = 10;
+pub(super) const MACHINE_S: i64 = 10;
 /// The time that an administrator has to stop the cluster, in seconds.
-pub(crate) const CLUSTER_S: i64 = 3600;
+pub(super) const CLUSTER_S: i64 = 3600;
 
 /// Times are seconds since 1970.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -46,7 +44,7 @@ impl Shutdown {
     }
 }
 
-pub(crate) fn begin_shutdown(txn: &mut dyn Transaction, now: i64, is_planned: bool) -> Result<()> {
+pub(super) fn begin_shutdown(txn: &mut dyn Transaction, now: i64, is_planned: bool) -> Result<()> {
     let counters: Counters = txn.load(&key::system("counters"))?.unwrap_or_default();
     let planned = is_planned.then_some((now, SessionId(counters.next_session)));
     let planned = planned.or(Shutdown::load(txn.draft())?.and_then(|earlier| earlier.planned));

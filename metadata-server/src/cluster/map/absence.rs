@@ -8,12 +8,9 @@
 //! for that itself.
 
 use super::prep::{group, group_led_by, put_group};
-use crate::cluster::interface::Transaction;
+use crate::cluster::Transaction;
 use crate::cluster::settings::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{encode, or_default};
+use crate::state::{Result, View, encode, key, or_default};
 use protocol::failover::Reinstatement;
 use protocol::map::PgConfig;
 use protocol::version::ABSENT_MEMBERS;

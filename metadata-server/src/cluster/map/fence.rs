@@ -1,10 +1,7 @@
 //! The epoch of the map, and the sessions that it fences.
 
-use crate::cluster::interface::Transaction;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::cluster::Transaction;
+use crate::state::{Result, View, encode, key};
 use protocol::data_call::STAMP_FLOORS;
 use protocol::map::BLOCKED_MAX;
 use protocol::{MapEpoch, SessionId};

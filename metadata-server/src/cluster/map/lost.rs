@@ -1,12 +1,8 @@
 //! Data servers that will never come back.
 
 use super::prep::{all_groups, put_group};
-use crate::cluster::interface::Transaction;
-use crate::cluster::{placement, pools};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, refused};
-use crate::state::record::encode;
+use crate::cluster::{Transaction, placement, pools};
+use crate::state::{Result, View, encode, key, refused};
 use protocol::DataServerId;
 use protocol::map::{DataServerInfo, Member, PgConfig, Pool};
 use protocol::meta::{DataServerReport, LossReport, MetaError, SalvageReport};

@@ -1,16 +1,30 @@
 //! The cluster map: data servers come and go, and placement groups change their configuration.
 
 mod absence;
+mod clones;
 mod fence;
+mod leader;
 mod lost;
 pub(crate) mod prep;
+mod reports;
+mod sessions;
 mod stand_in;
 
 pub(crate) use absence::{forget_absences, forget_absences_in, reinstate};
 pub(crate) use fence::{fence_session, finish_map, map_epoch, raise_fence};
+pub(crate) use leader::{
+    order_full_ratios, order_loss, order_salvage, publish_map, scrub_status, subscribe, take_out_overdue,
+};
 pub(crate) use lost::{declare_lost, salvage};
 pub(crate) use prep::{
-    PgUpdate, Registration, all_groups, begin_tickets, change_group, forget_server, leave, mark_down,
-    note_failure, register, remove_server, set_full_ratios, set_in, update_groups,
+    PgUpdate, all_groups, begin_tickets, change_group, forget_server, leave, mark_down, note_failure,
+    register, remove_server, set_full_ratios, set_in, update_groups,
+};
+pub(crate) use reports::{
+    DataServers, Rates, full_ratios, led_groups, note_report, outlived_since, overdue, pool_space,
+    recovering, recovery, report_age, scrub_summary, shared_room, store_positions,
+};
+pub(crate) use sessions::{
+    EMPTIED, begin_data_heartbeat, begin_registration, propose_group, renew_server, take_leave,
 };
 pub(crate) use stand_in::{awaits_newer_copy, stands_in_for, vacate};

@@ -2,13 +2,9 @@
 
 use super::absence::{follow_absences, forget_absence_of, forget_absences};
 use super::stand_in::{self, follow_older_copy};
-use crate::cluster::interface::Transaction;
-use crate::cluster::placement;
 use crate::cluster::pools::PG_NUM_MAX;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{Session, encode};
-use crate::state::{history, key};
+use crate::cluster::{Transaction, placement};
+use crate::state::{Result, Session, View, encode, history, key};
 use protocol::history::store::has_passed;
 use protocol::map::{DataServerInfo, Generation, Member, PgChange, PgConfig, Pool, WEIGHT_ONE};
 use protocol::meta::{DataServerRegistration, FAILURE_BYTES_MAX, FullRatios, MetaError};

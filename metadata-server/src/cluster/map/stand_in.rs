@@ -5,11 +5,10 @@
 //! until its data turns up or an administrator gives that up.
 
 use super::prep::{all_groups, put_group};
-use crate::cluster::interface::Transaction;
+use crate::cluster::Transaction;
 use crate::cluster::settings::cluster_version;
 use crate::state::key::{self, Key};
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::state::{Result, encode};
 use protocol::history::store::has_passed;
 use protocol::map::{DataServerInfo, Member, PgConfig};
 use protocol::meta::DataServerRegistration;

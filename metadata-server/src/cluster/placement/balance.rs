@@ -172,7 +172,7 @@ pub fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize) -> Proposal
 }
 
 /// As [`propose`], without asking CRUSH again.
-pub(crate) fn propose_with(
+pub(super) fn propose_with(
     map: &ClusterMap,
     crush: &CrushMap,
     moves_max: usize,

@@ -5,12 +5,9 @@
 //! are placed by a copy in which servers that are out weigh nothing, so that removing them later moves nothing more.
 
 use super::balance;
-use crate::cluster::interface::Transaction;
+use crate::cluster::Transaction;
 use crate::cluster::pools::{self, PLACED_AT_ONCE};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, refused};
-use crate::state::record::encode;
+use crate::state::{Result, View, encode, key, refused};
 use crush::{Bucket, CrushMap, Draft, EditError, Scratch};
 use protocol::map::{DataServerInfo, Pool};
 use protocol::meta::{CRUSH_BYTES_MAX, CrushChange};

@@ -1,18 +1,14 @@
 //! Overrides of what CRUSH says, as the leader's balancer and planner want them.
 
 use super::balance::{OVERRIDES_MAX, OverrideUpdate};
-use crate::cluster::interface::Transaction;
-use crate::cluster::pools;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::cluster::{Transaction, pools};
+use crate::state::{Result, View, encode, key};
 use protocol::PgId;
 use protocol::map::Overrides;
 use protocol::meta::MetaError;
 
 /// Name of the setting that has the leader balance by itself.
-pub(crate) const AUTO: &str = "balance_auto";
+pub(super) const AUTO: &str = "balance_auto";
 
 /// Carries out an administrator's order, once per nonce. Says whether it did.
 pub(crate) fn balance_once(

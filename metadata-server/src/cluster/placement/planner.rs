@@ -103,7 +103,7 @@ pub(crate) struct Slice {
 }
 
 /// Plans from the group `from` on. `is_over` is told the work for each group, in rows.
-pub(crate) fn plan_slice(
+pub(super) fn plan_slice(
     input: &PlanInput<'_>,
     sick: Sick<'_>,
     placements: &mut Placements,

@@ -1,8 +1,19 @@
 //! Pools, and the number of their placement groups.
 
+pub(super) mod autoscale;
 mod prep;
 
+pub(crate) use autoscale::autoscale_warnings;
 pub(crate) use prep::{
     INLINE_LIMIT_MAX, PG_NUM_MAX, PLACED_AT_ONCE, all_pools, all_servers, change_pool, create_default_pool,
-    failure_domain, is_new_order, pg_num_max, pool_named, rule_name, split_default_pool,
+    failure_domain, is_new_order, pool_named, rule_name,
 };
+
+use crate::cluster::{Context, Flow, Step};
+use protocol::meta::{MetaReply, PoolChange};
+
+pub(crate) fn order_pool(cx: &mut Context<'_>, nonce: u128, change: PoolChange) -> Flow {
+    tracing::info!("an administrator changes the pools: {change:?}");
+    let changed = |warnings| Step::Say(Ok(MetaReply::PoolChanged(warnings)));
+    cx.change(|txn| change_pool(txn, nonce, &change), changed)
+}

@@ -1,13 +1,9 @@
 //! Pools: made, changed and removed by administrators, and chosen by directories.
 
-use crate::cluster::interface::Transaction;
-use crate::cluster::map;
 use crate::cluster::placement::{self, places};
 use crate::cluster::settings::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, Result, refused};
-use crate::state::record::encode;
+use crate::cluster::{Transaction, map};
+use crate::state::{DEFAULT_POOL, Result, View, encode, key, refused};
 use crush::{CrushMap, Spread};
 use protocol::map::{
     CHUNK_SIZE_DEFAULT, CHUNK_SIZE_MAX, DataServerInfo, INLINE_LIMIT_DEFAULT, PgConfig, Pool,
@@ -167,7 +163,7 @@ fn set_pool(txn: &mut dyn Transaction, name: &str, settings: &PoolSettings) -> R
 }
 
 /// Gives the default pool at least so many groups.
-pub(crate) fn split_default_pool(txn: &mut dyn Transaction, pg_num: u32) -> Result<()> {
+pub(super) fn split_default_pool(txn: &mut dyn Transaction, pg_num: u32) -> Result<()> {
     let Some(pool) = txn.load::<Pool>(&key::map_pool(DEFAULT_POOL))? else { return Ok(()) };
     set_pool(
         txn,
@@ -359,7 +355,7 @@ fn copies(pool: &Pool) -> u64 {
 }
 
 /// Most placement groups of one pool in a cluster of this protocol version.
-pub(crate) fn pg_num_max(version: u16) -> u32 {
+pub(super) fn pg_num_max(version: u16) -> u32 {
     if version < protocol::version::LARGE_TRANSACTIONS { 4096 } else { PG_NUM_MAX }
 }
 

@@ -3,11 +3,9 @@
 //! Postcard ignores trailing bytes, so a server would silently drop the newer fields of a row that it rewrites. Hence no
 //! transaction writes anything newer than the cluster's version, and no server runs in a cluster that is newer than itself.
 
-use crate::cluster::interface::Transaction;
+use crate::cluster::Transaction;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::{FORMAT_VERSION, encode};
+use crate::state::{FORMAT_VERSION, Result, StoreError, View, encode, load};
 use protocol::version;
 
 /// The newest format that a cluster of this protocol version may have.

@@ -3,10 +3,8 @@
 //! Nothing here trusts a row, and no row that does not decode stops anything: that is one of the findings. Work is
 //! bounded by [`FSCK_ROWS_MAX`] rows of each kind.
 
-use crate::state::found::{Found, find};
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::record::{Dentry, Inode, Purge};
+use crate::state::{Dentry, Found, Inode, Purge, StoreError, View, find};
 use crate::tree::snapshot;
 use protocol::attr::TRUNCATIONS_MAX;
 use protocol::map::{CHUNK_SIZE_DEFAULT, Pool};

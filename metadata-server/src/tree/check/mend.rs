@@ -1,14 +1,11 @@
 //! Repairs of `zabfs fsck`: each inode is looked at again and mended in one transaction.
 
 use super::examine::examine;
-use crate::state::found::{Found, find};
 use crate::state::history::Reprieve;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, PrepError, Result};
-use crate::state::record::{Counters, Dentry, Inode, Purge, encode};
-use crate::tree::files::Prep;
-use crate::tree::{leases, quota};
+use crate::state::{
+    Counters, DEFAULT_POOL, Dentry, Found, Inode, PrepError, Purge, Result, View, encode, find, key,
+};
+use crate::tree::{Prep, leases, quota};
 use protocol::meta::{FSCK_ROWS_MAX, FsckFile, FsckMend, FsckProblem, MetaError};
 use protocol::{Attr, EntryName, FileKind, InodeId, PoolId, Revision, SessionId, Truncation};
 use std::collections::BTreeSet;

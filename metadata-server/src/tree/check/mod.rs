@@ -1,6 +1,10 @@
 //! Finds and repairs damage in the namespace, for `zabfs fsck` and in the background.
 
+mod audit;
 pub mod examine;
+mod leader;
 pub mod mend;
 
+pub(crate) use audit::Audit;
+pub(crate) use leader::fsck;
 pub(crate) use mend::{Mended, fsck_file, mend_counts, mend_objects};

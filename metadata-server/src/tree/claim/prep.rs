@@ -2,12 +2,8 @@
 
 use super::{Claim, Places};
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
-use crate::tree::files::Prep;
-use crate::tree::locks;
+use crate::state::{Result, View, encode, key};
+use crate::tree::{Prep, locks};
 use protocol::claim::CLAIM_XATTR;
 use protocol::locks::LockTable;
 use protocol::meta::{LockResource, MetaReply};

@@ -1,8 +1,7 @@
 //! The change log of the tree: its rows, and reading it. Only changes of watched paths are logged.
 
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, load};
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{ChangeKind, Cursor, Event, Page, RETENTION_S, User, is_within, join};
 use protocol::{SessionId, Timestamp};

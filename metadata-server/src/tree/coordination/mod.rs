@@ -11,22 +11,23 @@
 //! Changes are in [`prep::coordination`](crate::tree::files).
 
 mod changes;
+mod leader;
 mod named;
 mod prep;
-pub(crate) mod read;
+pub(super) mod read;
 pub(super) mod rows;
 pub(super) mod znodes;
 
+pub(crate) use leader::{Coordinate, Watchers, tend_change_log};
 pub(crate) use prep::changes::{Noted, as_step, has_followed_steps, has_watcher};
 pub(crate) use prep::claims::release_claims;
+pub(crate) use prep::finish_coordination;
 pub(crate) use prep::named::{Arrival, follow_table, is_draining, roster_of};
-pub(crate) use prep::watch::{is_log_due, restart_log, tend_log};
+pub(crate) use prep::watch::restart_log;
 pub(crate) use prep::znodes::change_lock_znode;
-pub(crate) use prep::{coordinate, finish_coordination};
 
-use crate::state::key;
-use crate::state::layers::Writes;
 use crate::state::txn::Row;
+use crate::state::{Writes, key};
 use protocol::SessionId;
 use rows::Claim;
 use std::ops::Bound;

@@ -4,9 +4,7 @@
 //! [follows](Roster::follow) the table. A table from before format 7 has no roster, and gets one the same way.
 
 use super::rows::{self, ClaimId};
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, key, load};
 use bytes::Bytes;
 use protocol::locks::{LockTable, Owner, owner_of};
 use protocol::meta::{LockEntry, LockResource};

@@ -3,9 +3,7 @@
 use super::changes;
 use super::named::NamedLock;
 use super::rows::{self, Claim, ClaimId, Queue};
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, key, load};
 use crate::tree::files::ReadError;
 use bytes::Bytes;
 use protocol::coordination::watch::PATH_BYTES_MAX;

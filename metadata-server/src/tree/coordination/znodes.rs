@@ -3,7 +3,7 @@
 
 use super::named::{self, NamedLock, Place};
 use super::read::names;
-use crate::state::layers::View;
+use crate::state::View;
 use crate::tree::znode::{Fault, milliseconds};
 use bytes::Bytes;
 use protocol::EntryName;

@@ -11,10 +11,7 @@ pub(crate) use prep::{impose, pass_schedule, set_properties};
 pub(crate) use properties::{of, record};
 pub(crate) use tables::{has_history, with_history};
 
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError, View, key, row};
 use crate::tree::object::Record;
 use crate::tree::quota::Quota;
 use crate::tree::snapshot::{ORIGIN_XATTR, rows_below};
@@ -88,7 +85,7 @@ impl Counters {
 }
 
 /// Whether clients never see this extended attribute.
-pub(crate) fn is_internal_xattr(name: &[u8]) -> bool {
+pub(super) fn is_internal_xattr(name: &[u8]) -> bool {
     [RECORD_XATTR, SETTINGS_XATTR, ORIGIN_XATTR, CLAIM_XATTR].contains(&name)
 }
 

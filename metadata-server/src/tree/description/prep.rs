@@ -2,11 +2,8 @@
 
 use super::{CURRENT, Counters, Description, Settings, ZnodeSettings, properties};
 use crate::cluster::interface::pool_named;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, View, encode, key};
+use crate::tree::Prep;
 use crate::tree::leases::refuse;
 use crate::tree::object::{self, Record};
 use crate::tree::snapshot::Scheduled;

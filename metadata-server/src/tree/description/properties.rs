@@ -1,10 +1,7 @@
 //! A description as diffs and streams carry it: POSIX attributes, which they read as any client does, and [`Property`]s.
 
 use super::{CURRENT, Counters, Description, Result, Settings, ZnodeSettings};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, load};
-use crate::state::record::Inode;
+use crate::state::{DEFAULT_POOL, Inode, View, key, load};
 use crate::tree::object::Record;
 use crate::tree::snapshot::At;
 use crate::tree::znode::{Access, Tree, export};

@@ -2,9 +2,7 @@
 
 use super::Prep;
 use super::protection::default_acl;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
+use crate::state::{Result, View, key};
 use protocol::meta::MetaReply;
 use protocol::posix_acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
 use protocol::qualifier::Qualifier;

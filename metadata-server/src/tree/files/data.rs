@@ -6,10 +6,7 @@
 
 use super::Prep;
 use crate::cluster::interface::INLINE_LIMIT_MAX;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::{Inode, Purge, encode};
+use crate::state::{Inode, Purge, Result, StoreError, View, encode, key, load};
 use crate::tree::leases::holder;
 use crate::tree::{claim, locks, znode};
 use protocol::attr::{FILE_SIZE_MAX, TRUNCATIONS_MAX};

@@ -10,10 +10,7 @@
 //! ([`key::MEASURE`] is the queue), as what they acknowledged is there.
 
 use super::Prep;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::Inode;
+use crate::state::{Inode, Result, View, key};
 use crate::tree::leases::writers;
 use protocol::meta::{MetaError, MetaReply, Push, REACH_MAX, WriteOp};
 use protocol::qualifier::Qualifier;

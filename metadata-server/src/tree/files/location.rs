@@ -1,10 +1,7 @@
 //! The path of a directory together with the permissions on the way to it.
 
 use super::protection::without_acl;
-use crate::state::found::find;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError, View, find, key};
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{PATH_BYTES_MAX, join};
 use protocol::{Attr, InodeId};

@@ -6,6 +6,7 @@
 mod acl;
 mod data;
 mod deferral;
+mod leader;
 mod location;
 mod name;
 mod node;
@@ -19,18 +20,17 @@ mod slice;
 mod system;
 
 pub(crate) use data::{chunk_size, view};
+pub(crate) use leader::write::FileChange;
+pub(crate) use leader::{OpenFile, answer_at, close_file, form_cluster, refuse_read, space_at};
 pub(crate) use location::{Location, locate, permissions};
 pub(crate) use protection::{access_acl, default_acl, flags, without_acl};
 pub(crate) use read::ReadError;
 pub(crate) use slice::{Paused, Progress};
 
 use crate::cluster::interface::{finish_format, finish_map};
-use crate::state::key;
-use crate::state::layers::{Draft, View};
 use crate::state::open::OpenTable;
-use crate::state::prep::{RESERVED_NAME, Result, load};
-use crate::state::record::{Counters, Inode, encode_row};
 use crate::state::txn::Txn;
+use crate::state::{Counters, Draft, Inode, RESERVED_NAME, Result, View, encode_row, key, load};
 use crate::tree::coordination::{self, Arrival, Noted};
 use crate::tree::znode::{self, Events, ExportRow};
 use crate::tree::{locks, quota, snapshot};
@@ -76,16 +76,16 @@ pub struct Prep<'a> {
     /// What is removed now does not go into the trash.
     pub(super) bypasses_trash: bool,
     /// Of the change that is being executed.
-    pub(crate) qualifier: Option<Qualifier>,
+    pub(super) qualifier: Option<Qualifier>,
     /// The new inodes, which need not be looked for in the state below the draft.
     pub(super) created: BTreeSet<InodeId>,
     /// A name has gone into the trash.
-    pub(crate) has_filled_trash: bool,
+    pub(super) has_filled_trash: bool,
     /// The changes need the newest format that the cluster allows.
     needs_format: bool,
     pub(super) noted: Noted,
     /// The session whose mount makes the change, and so knows of it.
-    pub(crate) origin: Option<SessionId>,
+    pub(super) origin: Option<SessionId>,
     pub(super) arrival: Option<Arrival>,
     /// The directory of the entry that was removed last.
     removed_from: Option<InodeId>,
@@ -327,12 +327,12 @@ impl<'a> Prep<'a> {
         Ok(self.draft.get(&key::session(id))?.is_some())
     }
 
-    pub(crate) fn check_open(&self, id: SessionId) -> Result<()> {
+    pub(super) fn check_open(&self, id: SessionId) -> Result<()> {
         if self.is_open(id)? { Ok(()) } else { Err(MetaError::SessionExpired.into()) }
     }
 
     /// Whether a transaction that releases things is large enough.
-    pub(crate) fn is_release_full(&self) -> bool {
+    pub(super) fn is_release_full(&self) -> bool {
         self.draft.bytes() > RELEASE_BYTES_MAX || self.events.bytes > RELEASE_EVENT_BYTES_MAX
     }
 

@@ -1,10 +1,7 @@
 //! Operations on names: create, link, unlink, rmdir, rename.
 
 use super::Prep;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, PrepError, Result};
-use crate::state::record::{Dentry, Inode, Purge, encode_row};
+use crate::state::{DEFAULT_POOL, Dentry, Inode, PrepError, Purge, Result, View, encode_row, key};
 use crate::tree::{claim, leases, object, quota, sessions, snapshot, trash};
 use protocol::attr_rules::{self, LINKS_MAX};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT};

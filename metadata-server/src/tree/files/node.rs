@@ -2,10 +2,7 @@
 
 use super::Prep;
 use crate::cluster::interface::pool_named;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{DEFAULT_POOL, Result};
-use crate::state::record::{Inode, encode};
+use crate::state::{DEFAULT_POOL, Inode, Result, View, encode, key};
 use crate::tree::claim;
 use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::{MetaReply, POOL_XATTR, SetAttr, XATTR_VALUE_MAX, XattrMode};

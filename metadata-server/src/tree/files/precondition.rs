@@ -2,7 +2,7 @@
 
 use super::Prep;
 use super::protection::access_acl;
-use crate::state::prep::Result;
+use crate::state::Result;
 use protocol::meta::{MetaReply, WriteOp};
 use protocol::precondition::{PRECONDITIONS_MAX, Precondition, Subject};
 use protocol::qualifier::Qualifier;
@@ -10,7 +10,7 @@ use protocol::{Errno, SessionId};
 
 impl Prep<'_> {
     /// As [`execute`](Self::execute). The change's own errors come first, as `EEXIST` precedes `EACCES` on Linux.
-    pub(crate) fn execute_if(
+    pub(super) fn execute_if(
         &mut self,
         session: SessionId,
         (op, qualifier): (&WriteOp, Option<Qualifier>),

@@ -4,8 +4,7 @@
 
 use super::Prep;
 use super::protection::flags;
-use crate::state::key;
-use crate::state::prep::Result;
+use crate::state::{Result, key};
 use crate::tree::leases::{write_mode, writers};
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::lease::WriteMode;

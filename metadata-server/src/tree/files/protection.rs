@@ -1,8 +1,7 @@
 //! Reading what protects an inode beyond its mode: ACLs and flags. Both are rows of the table of extended attributes, so
 //! leases, backups and the inode's removal cover them.
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
+use crate::state::{StoreError, View, key};
 use protocol::inode_flags::{FLAGS_XATTR, Flags};
 use protocol::posix_acl::{ACCESS_XATTR, Acl, DEFAULT_XATTR};
 use protocol::{Attr, Errno, InodeId};

@@ -1,7 +1,7 @@
 //! Changes that come with a [`Qualifier`].
 
 use super::Prep;
-use crate::state::prep::Result;
+use crate::state::Result;
 use protocol::meta::{MetaReply, RenameMode, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::{Errno, InodeId, SessionId, attr_rules};

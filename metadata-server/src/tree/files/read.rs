@@ -2,10 +2,7 @@
 
 use super::data;
 use super::protection::access_acl;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Counters, Dentry, Inode};
+use crate::state::{Counters, Dentry, Inode, StoreError, View, key, load};
 use crate::tree::description::is_internal_xattr;
 use crate::tree::locks::is_broken;
 use protocol::inode_flags::FLAGS_XATTR;

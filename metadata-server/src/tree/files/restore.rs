@@ -7,8 +7,7 @@
 
 use super::Prep;
 use crate::cluster::interface::enter_generation;
-use crate::state::prep::Result;
-use crate::state::record::Inode;
+use crate::state::{Inode, Result};
 use crate::tree::{coordination, snapshot};
 use protocol::attr::Truncation;
 use protocol::map::Generation;

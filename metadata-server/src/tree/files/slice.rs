@@ -2,8 +2,8 @@
 
 use super::Prep;
 use crate::state::key::Key;
-use crate::state::layers::{Draft, Work, Writes};
-use crate::state::prep::Result;
+use crate::state::layers::Work;
+use crate::state::{Draft, Result, Writes};
 use crate::tree::coordination::Noted;
 use crate::tree::znode::Events;
 use protocol::meta::{MetaError, Push};

@@ -2,8 +2,7 @@
 
 use super::Prep;
 use crate::cluster::interface::create_default_pool;
-use crate::state::prep::Result;
-use crate::state::record::Counters;
+use crate::state::{Counters, Result};
 use crate::tree::quota::{self, Ledger, Phase};
 use protocol::{Attr, FileKind, InodeId};
 

@@ -4,14 +4,16 @@
 //! pinned by the session. With root squashed, the directories on the way must also be searchable without being root.
 //! Nothing is remembered between requests, so a rename takes effect at once.
 
+mod leader;
 mod requests;
 mod snapshot;
+mod tickets;
 mod trash;
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+pub(crate) use leader::{Basis, enforce, is_in_scope, retain_in_scope};
+pub(crate) use tickets::with_tickets;
+
+use crate::state::{Dentry, Inode, StoreError, View, key, load};
 use crate::tree::files::access_acl;
 use protocol::access::Scope;
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId, SessionId};
@@ -23,9 +25,9 @@ const DEPTH_MAX: usize = 4096;
 /// Further names of a file are not examined.
 const LINKS_MAX: usize = 1024;
 
-pub(crate) const READ: u32 = 4;
-pub(crate) const WRITE: u32 = 2;
-pub(crate) const SEARCH: u32 = 1;
+pub(super) const READ: u32 = 4;
+pub(super) const WRITE: u32 = 2;
+pub(super) const SEARCH: u32 = 1;
 const SETGID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
 
@@ -50,7 +52,7 @@ impl From<StoreError> for Denial {
 pub(crate) type Verdict<T = ()> = Result<T, Denial>;
 
 /// Turns a denial into `false`.
-pub(crate) fn is_allowed<T>(verdict: Verdict<T>) -> Result<bool, StoreError> {
+pub(super) fn is_allowed<T>(verdict: Verdict<T>) -> Result<bool, StoreError> {
     match verdict {
         Err(Denial::Store(error)) => Err(error),
         verdict => Ok(verdict.is_ok()),
@@ -107,7 +109,7 @@ fn descend(state: &dyn View, path: &[u8]) -> Result<(Steps, Option<InodeId>), St
 }
 
 /// The directory at a normalized path, or else the last one on the way there.
-pub(crate) fn nearest_directory(state: &dyn View, path: &[u8]) -> Result<InodeId, StoreError> {
+pub(super) fn nearest_directory(state: &dyn View, path: &[u8]) -> Result<InodeId, StoreError> {
     let (steps, found) = descend(state, path)?;
     Ok(found.or(steps.last().map(|(directory, _)| *directory)).unwrap_or(InodeId::ROOT))
 }

@@ -3,10 +3,7 @@
 //! A match on a `#[non_exhaustive]` enum needs a wildcard, which must deny.
 
 use super::{Denial, Guard, READ, SEARCH, SETGID, STICKY, Verdict, WRITE, descend, is_allowed};
-use crate::state::key;
-use crate::state::layers::StoreError;
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, StoreError, key, load};
 use crate::tree::coordination::rows;
 use crate::tree::leases::write_mode;
 use protocol::batch::Batch;

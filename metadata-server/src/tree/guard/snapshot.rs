@@ -1,7 +1,7 @@
 //! What a client with a scope may reach in a snapshot: what was inside at that time.
 
 use super::{Denial, Guard, Verdict};
-use crate::state::layers::View;
+use crate::state::View;
 use crate::tree::snapshot::At;
 
 impl<'a> Guard<'a> {

@@ -1,10 +1,7 @@
 //! Which entries of the trash a [`Guard`] lets its client reach.
 
 use super::{Denial, Guard, READ, SEARCH, Verdict, WRITE};
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::StoreError;
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError, key, row};
 use crate::tree::trash::{Kept, Trashed};
 use protocol::InodeId;
 

@@ -2,10 +2,26 @@
 //!
 //! `prep` changes the replicated write leases and write-behind leases. `leader` has the read leases, the recalls and the calls that wait.
 
+pub(crate) mod leader;
 mod prep;
 
-pub(crate) use prep::batch::{
-    Granted, Offer, Outcome, Reserved, creator, end_write_behind, execute_batch, holder, holders, refuse,
+pub(crate) use leader::behind::{
+    Subjects, begin_backup, check_change, check_read, end_write_behind, hiding_lease, recall_deferred_work,
 };
-pub(crate) use prep::staging::{Staging, may_be_staged};
-pub(crate) use prep::{Allowed, abandon_writer, change_lease, drop_writers, write_mode, writers};
+pub(crate) use leader::deadlines::{recall_warnings, report_writing, watch_recalls};
+pub(crate) use leader::deferred::CommitBatch;
+pub(crate) use leader::effects::Effects;
+pub(crate) use leader::grant::{begin_fetch, begin_renewal, reassert, release_leases, update_for};
+pub(crate) use leader::recall::{
+    ASSUMED_HANDLE, Blocked, clear_leases, demand_write_behind, expire_leases, is_recall, note_proposal,
+    notify, queue_or_leave, recall_writers, reset_leases, send_pushes, unblocked_by, wake_applied,
+};
+pub(crate) use leader::scarcity::watch_space;
+pub(crate) use leader::subtree::{
+    Deferrals, check_entering_quota, pause_write_behind, recall_allowances, recall_below, resume_write_behind,
+};
+pub(crate) use leader::write::ChangeLease;
+pub(crate) use leader::{LEASES_MAX_DEFAULT, Leases};
+pub(crate) use prep::batch::{holder, refuse, release_write_behind};
+pub(crate) use prep::staging::may_be_staged;
+pub(crate) use prep::{abandon_writer, drop_writers, write_mode, writers};

@@ -12,12 +12,8 @@
 //! A named lock that is broken stays with its holders, who may still be writing, until they unlock or their sessions end. The table
 //! says so by naming the first holder's session as its keeper; readers of the lock's state no longer see the holders.
 
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, load};
-use crate::state::record::encode;
-use crate::tree::files::Prep;
-use crate::tree::{claim, coordination, znode};
+use crate::state::{Result, View, encode, key, load};
+use crate::tree::{Prep, claim, coordination, znode};
 use protocol::locks::{KEPT_MAX, LockTable, Obstacle, Owner, conflict, cut, obstacle, owner_of, same_owner};
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, Push};
 use protocol::{EntryName, Errno, SessionId};

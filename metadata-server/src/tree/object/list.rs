@@ -6,9 +6,7 @@
 use super::public::is_readable;
 use super::snapshots::Entrance;
 use super::{Tree, decode_entry, entry_key, entry_name};
-use crate::state::key;
-use crate::state::layers::StoreError;
-use crate::state::record::Dentry;
+use crate::state::{Dentry, StoreError, key};
 use crate::tree::snapshot::At;
 use protocol::object::key::{KEY_BYTES_MAX, UPLOADS_NAME, common_prefix, successor};
 use protocol::object::{List, Listed, PAGE_MAX, Page};
@@ -47,7 +45,7 @@ struct Walk<'a> {
     found: Listing,
 }
 
-pub(crate) fn list(
+pub(super) fn list(
     tree: Tree<'_>,
     bucket: InodeId,
     asked: &List,

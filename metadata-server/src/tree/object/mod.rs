@@ -1,22 +1,18 @@
 //! Files as [objects](protocol::object): their records, and the way from a key to an inode.
 
-pub(crate) mod list;
+mod downloads;
+mod leader;
+mod list;
 mod prep;
 mod public;
 mod read;
 mod snapshots;
 
-pub(crate) use list::Listing;
-pub(crate) use prep::access_key::{add_access_key, delete_access_key};
-pub(crate) use prep::change_objects;
+pub(crate) use downloads::Downloads;
+pub(crate) use leader::{ChangeObjects, access_keys};
 pub(crate) use prep::settings::{note_arrival, store_settings};
-pub(crate) use public::{check_modes, check_policy};
-pub(crate) use read::Reader;
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, StoreError, View, key, load};
 use crate::tree::description;
 use bytes::Bytes;
 use protocol::object::key::{Path, UPLOADS_NAME, is_bucket_name};
@@ -67,7 +63,7 @@ impl<E: From<StoreError>> From<StoreError> for Fault<E> {
 }
 
 /// A refusal is an answer, and anything else an error.
-pub(crate) fn split<T, E>(result: Result<T, Fault<E>>) -> Result<Result<T, Refusal>, E> {
+fn split<T, E>(result: Result<T, Fault<E>>) -> Result<Result<T, Refusal>, E> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(Fault::Refused(refusal)) => Ok(Err(refusal)),

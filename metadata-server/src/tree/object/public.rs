@@ -1,8 +1,7 @@
 //! What anonymous callers may read: what the bucket's policy allows, and the modes from the bucket down allow to others.
 
 use super::{Fault, Tree};
-use crate::state::layers::StoreError;
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError};
 use crate::tree::files::default_acl;
 use protocol::InodeId;
 use protocol::object::key::Path;
@@ -32,7 +31,7 @@ fn bucket(tree: Tree<'_>, context: &Context) -> Result<InodeId> {
 }
 
 /// The ordinary read that stands for `asked`, if the policy allows it. This comes before any lease is recalled.
-pub(crate) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead) -> Result<Read> {
+pub(super) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead) -> Result<Read> {
     let policy = tree.settings_in(context, bucket(tree, context)?)?.policy.ok_or(Refusal::NotPublic)?;
     let (is_allowed, read) = match asked {
         PublicRead::Location => (policy.shows_location, Read::Bucket),
@@ -47,7 +46,7 @@ pub(crate) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead
 }
 
 /// Checks the modes on the way. A listing checks those below the bucket itself.
-pub(crate) fn check_modes(tree: Tree<'_>, context: &Context, read: &Read) -> Result<()> {
+pub(super) fn check_modes(tree: Tree<'_>, context: &Context, read: &Read) -> Result<()> {
     let bucket = bucket(tree, context)?;
     let grants = |id, bits: u32| require(tree.inode(id)?.is_some_and(|inode| inode.attr.mode & bits == bits));
     let (Read::Head(key) | Read::Get(key) | Read::Target(key, _)) = read else {

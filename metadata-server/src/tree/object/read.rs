@@ -1,9 +1,7 @@
 //! Reads of objects, from committed state.
 
 use super::{Fault, Record, Tree, list, part_name, part_number, snapshots};
-use crate::state::key;
-use crate::state::layers::StoreError;
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError, key};
 use crate::tree::files::ReadError;
 use crate::tree::files::read::check_settled;
 use crate::tree::leases::writers;

@@ -1,7 +1,7 @@
 //! Keys of the form `DIRECTORY/.snap/NAME/PATH`. A real entry named `.snap` wins, as on a mount.
 
 use super::{Fault, Tree};
-use crate::state::layers::StoreError;
+use crate::state::StoreError;
 use crate::tree::files::ReadError;
 use crate::tree::snapshot::{At, Shown};
 use protocol::object::key::{KEY_BYTES_MAX, Path, UPLOADS_NAME};

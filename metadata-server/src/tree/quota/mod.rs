@@ -16,26 +16,23 @@
 //! | `pending` | adding up pending rows |
 //! | `read` | the answers to requests |
 
+mod leader;
 mod pending;
 mod prep;
-pub(crate) mod read;
+pub(super) mod read;
 mod tree;
 
+pub(crate) use leader::{first_quotas, serve, tend_totals};
 pub(crate) use pending::fold;
 pub(crate) use prep::allowance::{
     allow_lease, allowances_of, draw_allowances, is_buffered, renew_allowances,
 };
-pub(crate) use prep::background::{count_tree, propagate, restart_count};
-pub(crate) use prep::quota::{
-    check_link_quota, check_move_quota, check_quotas, fits_reservation, put_quota, set_quota,
-};
+pub(crate) use prep::background::restart_count;
+pub(crate) use prep::quota::{check_link_quota, check_move_quota, check_quotas, fits_reservation, put_quota};
 pub(crate) use prep::{account, link_age, put_ledger, set_link_age};
 pub(crate) use tree::{Ancestors, LINKS_MAX, is_within, nearest_quotas, oldest_link};
 
-use crate::state::found::{Found, find};
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::record::Inode;
+use crate::state::{Found, Inode, StoreError, View, find, key};
 use protocol::quota::{Limits, Totals};
 use protocol::{FileKind, InodeId};
 use serde::{Deserialize, Serialize};

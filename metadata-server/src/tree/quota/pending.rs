@@ -2,9 +2,7 @@
 
 use super::tree::parent;
 use super::{Result, Usage};
-use crate::state::found::{Found, find};
-use crate::state::key;
-use crate::state::layers::View;
+use crate::state::{Found, View, find, key};
 use protocol::InodeId;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};

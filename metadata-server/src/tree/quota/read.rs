@@ -2,10 +2,7 @@
 
 use super::tree::{Ancestors, is_within, oldest_link, quotas_above};
 use super::{Ledger, Quota, Result};
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::record::Inode;
+use crate::state::{Inode, View, key, row};
 use crate::tree::files::locate;
 use protocol::quota::{Allowance, Report};
 use protocol::{InodeId, SessionId};

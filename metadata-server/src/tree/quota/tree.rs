@@ -1,10 +1,7 @@
 //! Where an inode counts, and which directories are above it.
 
 use super::{Ledger, Quota, Result};
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::record::Inode;
+use crate::state::{Inode, View, key, row};
 use protocol::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
 

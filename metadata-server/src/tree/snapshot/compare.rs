@@ -5,11 +5,7 @@ use super::coverage::{Cover, Coverage};
 use super::history;
 use super::read::at;
 use super::rows::{self, parse_work, work_key};
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, View, key, load, row};
 use crate::tree::files::{self, ReadError, read};
 use protocol::snapshot::{Freed, Page, State};
 use protocol::{EntryName, Errno, FileKind, InodeId, Layout};
@@ -58,13 +54,13 @@ fn changed(
     Ok(Page::new(items, next))
 }
 
-pub(crate) fn changes(state: &dyn View, between: [u64; 2], after: InodeId) -> Result<Page<InodeId, InodeId>> {
+pub(super) fn changes(state: &dyn View, between: [u64; 2], after: InodeId) -> Result<Page<InodeId, InodeId>> {
     let [one, other] = pair(state, between)?;
     changed(state, one.root, one.id.min(other.id)..one.id.max(other.id), (after, ITEMS_MAX))
 }
 
 #[allow(clippy::type_complexity, reason = "it is the reply's")]
-pub(crate) fn changed_entries(
+pub(super) fn changed_entries(
     state: &dyn View,
     between: [u64; 2],
     directory: InodeId,
@@ -96,7 +92,7 @@ pub(crate) fn changed_entries(
 }
 
 /// What reclaim would free if the snapshots from one to the other were deleted.
-pub(crate) fn usage(state: &dyn View, between: [u64; 2], after: InodeId) -> Result<Page<Freed, InodeId>> {
+pub(super) fn usage(state: &dyn View, between: [u64; 2], after: InodeId) -> Result<Page<Freed, InodeId>> {
     let ([one, other], coverage) = (pair(state, between)?, Coverage::new(state)?);
     let ids = one.id.min(other.id)..one.id.max(other.id) + 1;
     let (page, mut items) = (changed(state, one.root, ids.clone(), (after, FILES_MAX))?, Vec::new());

@@ -5,11 +5,8 @@
 
 use super::rows::{self, Ledger};
 use super::{Result, rows_below};
-use crate::state::found::row;
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::load;
-use crate::state::record::Inode;
+use crate::state::{Inode, View, load, row};
 use protocol::InodeId;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;

@@ -6,9 +6,7 @@
 use super::Result;
 use super::at::At;
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::load;
-use crate::state::record::Inode;
+use crate::state::{Inode, View, load};
 use crate::tree::files::{access_acl, without_acl};
 use protocol::crc32c::crc32c;
 use protocol::{Attr, InodeId};
@@ -78,7 +76,7 @@ pub(super) fn above(state: &dyn View, directory: InodeId) -> Result<BTreeSet<Gat
 }
 
 /// A snapshot's directory as the `.snap` of the live directory shows it.
-pub(crate) fn narrow(state: &dyn View, at: &At<'_>, mut directory: Attr) -> Result<Attr> {
+pub(super) fn narrow(state: &dyn View, at: &At<'_>, mut directory: Attr) -> Result<Attr> {
     let mut gates = above(at, directory.inode)?;
     gates.extend(load::<Vec<Gate>>(state, &key(at.id))?.unwrap_or_default());
     if gates.is_empty() {

@@ -1,8 +1,8 @@
 //! The values that rows had before they changed. No name has a zero byte, so history is in the order of its keys.
 
 use super::{Result, rows_below};
+use crate::state::View;
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
 use bytes::Bytes;
 use protocol::InodeId;
 

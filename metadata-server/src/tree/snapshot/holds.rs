@@ -2,8 +2,7 @@
 
 use super::Result;
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::load;
+use crate::state::{View, load};
 use protocol::snapshot::Holder;
 use protocol::{InodeId, SessionId};
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,7 @@
 
 use super::coverage::parents;
 use super::{Result, rows_below};
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::record::Inode;
+use crate::state::{Inode, View, key, row};
 use crate::tree::leases::writers;
 use crate::tree::quota::Ancestors;
 use crate::tree::sessions::grace;
@@ -13,7 +10,7 @@ use protocol::{InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether an inode is a marked directory, or has any name below one.
-pub(crate) fn is_below(state: &dyn View, marked: &mut Ancestors<'_>, inode: &Inode) -> Result<bool> {
+pub(super) fn is_below(state: &dyn View, marked: &mut Ancestors<'_>, inode: &Inode) -> Result<bool> {
     let places =
         if inode.is_directory() { BTreeSet::from([inode.attr.inode]) } else { parents(state, inode)? };
     for directory in places {
@@ -26,7 +23,7 @@ pub(crate) fn is_below(state: &dyn View, marked: &mut Ancestors<'_>, inode: &Ino
 
 /// The sessions with write-behind leases at or below `root`, and whether each is stale. What a stale one has deferred can be
 /// saved when it arrives, like any change.
-pub(crate) fn deferring(state: &dyn View, root: InodeId) -> Result<BTreeMap<SessionId, bool>> {
+pub(super) fn deferring(state: &dyn View, root: InodeId) -> Result<BTreeMap<SessionId, bool>> {
     let (mut below, mut found) = (Ancestors::new(state, |directory| Ok(directory == root)), BTreeMap::new());
     for (leased, holder) in rows_below(state, &[key::WRITE_BEHIND], usize::MAX)? {
         if let Ok(holder) = postcard::from_bytes::<SessionId>(&holder)
@@ -41,7 +38,7 @@ pub(crate) fn deferring(state: &dyn View, root: InodeId) -> Result<BTreeMap<Sess
 }
 
 /// The write leases below `root`, with those of ended sessions whose files are yet to be measured.
-pub(crate) fn writing(state: &dyn View, root: InodeId) -> Result<BTreeSet<(SessionId, InodeId)>> {
+pub(super) fn writing(state: &dyn View, root: InodeId) -> Result<BTreeSet<(SessionId, InodeId)>> {
     let (mut below, mut found) = (Ancestors::new(state, |directory| Ok(directory == root)), BTreeSet::new());
     for table in [key::HOLD, key::WRITER, key::MEASURE] {
         for (leased, _) in rows_below(state, &[table], usize::MAX)? {

@@ -2,8 +2,7 @@
 
 use super::{Result, read};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::load;
+use crate::state::{View, load};
 use protocol::InodeId;
 use protocol::snapshot::{LATE_AFTER_DEFAULT_S, Mirror, MirrorChange, Page};
 use serde::{Deserialize, Serialize};
@@ -59,7 +58,7 @@ impl Mirrored {
     }
 }
 
-pub(crate) fn page(state: &dyn View, after: &[u8], now: i64) -> Result<Page<Mirror, Vec<u8>>> {
+pub(super) fn page(state: &dyn View, after: &[u8], now: i64) -> Result<Page<Mirror, Vec<u8>>> {
     let mut items = Vec::new();
     for (place, record) in Mirrored::list(state, after, LISTED_MAX)? {
         let mut shown = Mirror::default();

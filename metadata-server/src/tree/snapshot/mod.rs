@@ -22,40 +22,32 @@ mod coverage;
 mod gates;
 mod history;
 mod holds;
+pub(crate) mod leader;
 mod leases;
 mod mirrors;
 mod pools;
 mod prep;
-pub(crate) mod read;
+mod read;
 mod restore;
-pub(crate) mod rows;
+mod rows;
 
 pub(crate) use at::At;
-pub(crate) use compare::{changed_entries, changes, usage};
-pub(crate) use coverage::{Cover, Coverage, data_stamp};
-pub(crate) use gates::narrow;
+pub(crate) use coverage::{Coverage, data_stamp};
 pub(crate) use history::exists;
-pub(crate) use leases::{deferring, is_below, writing};
-pub(crate) use mirrors::{Mirrored, page};
-pub(crate) use pools::PoolSearch;
-pub(crate) use prep::floors::take_silent;
-pub(crate) use prep::reclaim::{finish_reclaim, keep_for_snapshots, reclaim_inodes, reclaim_pruned};
-pub(crate) use prep::restore::Restorer;
-pub(crate) use prep::save::{check_stamp, check_unstamped, outdated_writers, save_for_snapshots};
-pub(crate) use prep::{
-    PENDING_MAX, Wanted, change_mirror, confirm_snapshot, delete_snapshot, doubt_snapshots, fill_slot,
-    hold_snapshot, hold_snapshot_for, schedule_snapshots, take_snapshot,
-};
+pub(crate) use leader::Snapshots;
+pub(crate) use prep::doubt_snapshots;
+pub(crate) use prep::reclaim::keep_for_snapshots;
+pub(crate) use prep::save::{check_stamp, check_unstamped, save_for_snapshots};
 pub(crate) use read::Shown;
 pub(crate) use restore::origin::{ORIGIN_XATTR, Origin};
-pub(crate) use rows::{Ledger, Record, Scheduled};
+pub(crate) use rows::{Ledger, Scheduled};
 
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
+use crate::state::{StoreError, View};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
 /// The first rows whose keys begin with `prefix`.
-pub(crate) fn rows_below(state: &dyn View, prefix: &[u8], limit: usize) -> Result<Vec<(Key, bytes::Bytes)>> {
+pub(super) fn rows_below(state: &dyn View, prefix: &[u8], limit: usize) -> Result<Vec<(Key, bytes::Bytes)>> {
     state.scan(prefix, &key::prefix_end(prefix), limit)
 }

@@ -3,9 +3,7 @@
 use super::Result;
 use super::at::At;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, StoreError, View, load};
 use protocol::{InodeId, PoolId};
 use std::collections::BTreeSet;
 

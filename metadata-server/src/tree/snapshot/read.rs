@@ -5,10 +5,7 @@ use super::coverage::Coverage;
 use super::holds::Holds;
 use super::rows::{self, Ledger, Record, Scheduled};
 use super::rows_below;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, StoreError, View, key, load};
 use crate::tree::description;
 use crate::tree::files::{ReadError, read};
 use crate::tree::quota::Ancestors;
@@ -25,7 +22,7 @@ const OVERVIEW_MAX: usize = 32;
 type Result<T> = std::result::Result<T, ReadError>;
 
 /// ESTALE unless the snapshot is ready.
-pub(crate) fn at(state: &dyn View, id: u64) -> Result<At<'_>> {
+pub(super) fn at(state: &dyn View, id: u64) -> Result<At<'_>> {
     Ok(At::new(state, id)?.ok_or(Errno::ESTALE)?)
 }
 
@@ -39,7 +36,7 @@ pub(super) fn path(state: &dyn View, directory: InodeId) -> std::result::Result<
 }
 
 /// Where a directory is, or else where its newest snapshot was taken.
-pub(crate) fn last_path(state: &dyn View, directory: InodeId) -> std::result::Result<Vec<u8>, StoreError> {
+pub(super) fn last_path(state: &dyn View, directory: InodeId) -> std::result::Result<Vec<u8>, StoreError> {
     Ok(match (path(state, directory)?, rows::of(state, directory)?.last()) {
         (None, Some(newest)) => Record::load(state, *newest)?.map(|record| record.path),
         (path, _) => path,
@@ -47,7 +44,7 @@ pub(crate) fn last_path(state: &dyn View, directory: InodeId) -> std::result::Re
     .unwrap_or_default())
 }
 
-pub(crate) fn show(state: &dyn View, id: u64, record: Record) -> std::result::Result<Snapshot, StoreError> {
+pub(super) fn show(state: &dyn View, id: u64, record: Record) -> std::result::Result<Snapshot, StoreError> {
     let (mut shown, now) =
         (Snapshot::new(id, record.root, record.name, record.time, record.state), path(state, record.root)?);
     (shown.is_orphan, shown.path) = (now.is_none(), now.unwrap_or(record.path));
@@ -56,7 +53,7 @@ pub(crate) fn show(state: &dyn View, id: u64, record: Record) -> std::result::Re
     Ok(shown)
 }
 
-pub(crate) fn list(state: &dyn View, after: u64) -> Result<Page<Snapshot, u64>> {
+pub(super) fn list(state: &dyn View, after: u64) -> Result<Page<Snapshot, u64>> {
     let mut items = Vec::new();
     for (row, _) in state.scan(&Record::key(after.saturating_add(1)), &[key::SNAPSHOT + 1], LISTED_MAX)? {
         if let Some((id, record)) = key::number_at(&row, 1).zip(load(state, &row)?) {
@@ -67,7 +64,7 @@ pub(crate) fn list(state: &dyn View, after: u64) -> Result<Page<Snapshot, u64>> 
     Ok(Page::new(items, next))
 }
 
-pub(crate) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Page<Schedule, InodeId>> {
+pub(super) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Page<Schedule, InodeId>> {
     let mut items = Vec::new();
     for (directory, scheduled) in Scheduled::list(state, after, LISTED_MAX)? {
         let mut shown = Schedule::default();
@@ -79,7 +76,7 @@ pub(crate) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Pa
     Ok(Page::new(items, next))
 }
 
-pub(crate) fn overview(state: &dyn View, now: i64) -> Result<protocol::monitor::Snapshots> {
+pub(super) fn overview(state: &dyn View, now: i64) -> Result<protocol::monitor::Snapshots> {
     let (ledger, mut overview) = (Ledger::load(state)?, protocol::monitor::Snapshots::default());
     (overview.count, overview.deleting) = (ledger.count - ledger.deleting, ledger.deleting);
     let mut schedules = schedules(state, InodeId(0), now)?.items;
@@ -158,7 +155,7 @@ impl<'a> Shown<'a> {
 }
 
 /// Whether a read is about one inode or name, as a snapshot can answer it.
-pub(crate) fn is_about_one(op: &ReadOp) -> bool {
+pub(super) fn is_about_one(op: &ReadOp) -> bool {
     use ReadOp::{Getattr, Getxattr, Listxattr, Lookup, Parent, Readlink, View};
     matches!(
         op,
@@ -166,7 +163,7 @@ pub(crate) fn is_about_one(op: &ReadOp) -> bool {
     )
 }
 
-pub(crate) fn one(at: &At<'_>, op: &ReadOp) -> Result<MetaReply> {
+pub(super) fn one(at: &At<'_>, op: &ReadOp) -> Result<MetaReply> {
     if is_about_one(op) {
         read::read(at, SessionId::default(), op, Space::default())
     } else {
@@ -174,7 +171,7 @@ pub(crate) fn one(at: &At<'_>, op: &ReadOp) -> Result<MetaReply> {
     }
 }
 
-pub(crate) fn entries(at: &At<'_>, directory: InodeId, after: u64) -> Result<Page<DirEntry, u64>> {
+pub(super) fn entries(at: &At<'_>, directory: InodeId, after: u64) -> Result<Page<DirEntry, u64>> {
     read::directory(at, directory)?;
     let end = key::prefix_end(&key::prefix1(key::ORDER, directory.0));
     let (rows, next) = at.page((&key::order(directory, after), true), &end, ENTRIES_MAX)?;
@@ -188,7 +185,7 @@ pub(crate) fn entries(at: &At<'_>, directory: InodeId, after: u64) -> Result<Pag
     Ok(Page::new(items, next.and_then(|row| key::number_at(&row, 9))))
 }
 
-pub(crate) fn describe(live: &dyn View, at: &At<'_>, id: InodeId) -> Result<Option<Described>> {
+pub(super) fn describe(live: &dyn View, at: &At<'_>, id: InodeId) -> Result<Option<Described>> {
     let Some(inode) = load::<Inode>(at, &key::inode(id))? else { return Ok(None) };
     let first = |table| rows_below(at, &key::prefix1(table, id.0), 1);
     let link = first(key::LINK)?.first().and_then(|(row, _)| key::parse_link(row));

@@ -2,8 +2,7 @@
 
 use super::{Result, rows_below};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::load;
+use crate::state::{View, load};
 use protocol::snapshot::{Period, Retention, State};
 use protocol::{EntryName, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -77,7 +76,7 @@ pub(super) fn first_whole_key() -> Key {
 }
 
 /// A directory's pending and ready snapshots, oldest first.
-pub(crate) fn of(state: &dyn View, root: InodeId) -> Result<Vec<u64>> {
+pub(super) fn of(state: &dyn View, root: InodeId) -> Result<Vec<u64>> {
     Ok(load(state, &of_key(root))?.unwrap_or_default())
 }
 
@@ -85,12 +84,12 @@ pub(super) fn name_key(root: InodeId, name: &[u8]) -> Key {
     [&key::prefix1(key::SNAPSHOT_NAME, root.0), name].concat()
 }
 
-pub(crate) fn named(state: &dyn View, root: InodeId, name: &[u8]) -> Result<Option<u64>> {
+pub(super) fn named(state: &dyn View, root: InodeId, name: &[u8]) -> Result<Option<u64>> {
     load(state, &name_key(root, name))
 }
 
 /// What the keys of the pending snapshots begin with, or of the deleted ones.
-pub(crate) fn work_prefix(state: State) -> Key {
+pub(super) fn work_prefix(state: State) -> Key {
     vec![key::SNAPSHOT_WORK, u8::from(state == State::Deleting)]
 }
 
@@ -99,12 +98,12 @@ pub(super) fn work_key(state: State, root: InodeId, id: u64) -> Key {
 }
 
 /// The root and the id in such a key.
-pub(crate) fn parse_work(row: &[u8]) -> Option<(InodeId, u64)> {
+pub(super) fn parse_work(row: &[u8]) -> Option<(InodeId, u64)> {
     Some((InodeId(key::number_at(row, 2)?), key::number_at(row, 10)?))
 }
 
 /// The ids of the first pending snapshots.
-pub(crate) fn pending(state: &dyn View, limit: usize) -> Result<Vec<u64>> {
+pub(super) fn pending(state: &dyn View, limit: usize) -> Result<Vec<u64>> {
     let rows = rows_below(state, &work_prefix(State::Pending), limit)?;
     Ok(rows.iter().filter_map(|(row, _)| parse_work(row)).map(|(_, id)| id).collect())
 }
@@ -114,7 +113,7 @@ pub(super) fn changed_key(id: u64, inode: InodeId) -> Key {
 }
 
 /// The first inodes after this one that changed while the snapshot was their newest of its root.
-pub(crate) fn changed(state: &dyn View, id: u64, after: InodeId, limit: usize) -> Result<Vec<InodeId>> {
+pub(super) fn changed(state: &dyn View, id: u64, after: InodeId, limit: usize) -> Result<Vec<InodeId>> {
     let end = key::prefix_end(&key::prefix1(key::CHANGED, id));
     let rows = state.scan(&changed_key(id, InodeId(after.0.saturating_add(1))), &end, limit)?;
     Ok(rows.iter().filter_map(|(row, _)| key::number_at(row, 9)).map(InodeId).collect())

@@ -2,15 +2,13 @@
 //!
 //! An entry stands for one removed name. It keeps the inode as a pin does, with contents and extended attributes.
 
+mod leader;
 mod prep;
 
-pub(crate) use prep::{
-    count_trash, expire_trash, keep_in_trash, purge_trash, restore_from_trash, shrink_trash, take_from_trash,
-};
+pub(crate) use leader::{serve, tend_trash, trash_size};
+pub(crate) use prep::{keep_in_trash, take_from_trash};
 
-use crate::state::found::find;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
+use crate::state::{StoreError, View, find, key};
 use protocol::access::Scope;
 use protocol::coordination::Permissions;
 use protocol::coordination::watch::{User, is_within};
@@ -153,7 +151,7 @@ pub(crate) struct Page {
     pub(crate) next: Option<u64>,
 }
 
-pub(crate) fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> Result<Page, StoreError> {
+fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> Result<Page, StoreError> {
     let rows = state.scan(&key::trash(after.saturating_add(1)), &[key::TRASH + 1], PAGE_ROWS_MAX)?;
     let (mut page, mut bytes) = (Page::default(), 0);
     for (index, (row, value)) in rows.iter().enumerate() {
@@ -178,7 +176,7 @@ pub(crate) fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> 
 }
 
 /// At most `limit` rows of [`key::TRASH_DUE`] whose time has come.
-pub(crate) fn due(state: &dyn View, now_seconds: i64, limit: usize) -> Result<Vec<key::Key>, StoreError> {
+fn due(state: &dyn View, now_seconds: i64, limit: usize) -> Result<Vec<key::Key>, StoreError> {
     let rows = state.scan(&[key::TRASH_DUE], &key::trash_due(now_seconds.saturating_add(1), 0), limit)?;
     Ok(rows.into_iter().map(|(row, _)| row).collect())
 }

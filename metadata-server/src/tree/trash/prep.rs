@@ -2,13 +2,10 @@
 
 use super::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create};
 use crate::cluster::interface::{cluster_version, trash_seconds};
-use crate::state::found::{Found, find, row};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{Dentry, Inode, encode};
+use crate::state::{Dentry, Found, Inode, Result, View, encode, find, key, row};
+use crate::tree::Prep;
 use crate::tree::description::{self, Description};
-use crate::tree::files::{Location, Prep, locate, permissions};
+use crate::tree::files::{Location, locate, permissions};
 use crate::tree::quota::{self, oldest_link};
 use crate::tree::znode::{Tree, export};
 use protocol::coordination::watch::join;
@@ -73,7 +70,7 @@ fn change_trash_ledger(prep: &mut Prep<'_>, id: u64, change: impl FnOnce(&mut Le
 }
 
 /// The next step of counting the entries that are older than the ledger.
-pub(crate) fn count_trash(prep: &mut Prep<'_>) -> Result<()> {
+pub(super) fn count_trash(prep: &mut Prep<'_>) -> Result<()> {
     let mut ledger = Ledger::load(&prep.draft)?;
     let rows = prep.draft.scan(&key::trash(ledger.counted_below), &[key::TRASH + 1], EXPIRED_MAX)?;
     for (_, details) in rows.iter().filter_map(|(_, value)| decode(value)) {
@@ -97,7 +94,7 @@ fn readable_entry(prep: &Prep<'_>, user: &Viewer, id: u64) -> Result<Option<(Tra
 }
 
 /// Gives the inode of an entry a name again.
-pub(crate) fn restore_from_trash(
+pub(super) fn restore_from_trash(
     prep: &mut Prep<'_>,
     user: &Viewer,
     (id, inode): (u64, InodeId),
@@ -182,7 +179,7 @@ pub(crate) fn take_from_trash(prep: &mut Prep<'_>, id: InodeId) -> Result<()> {
 }
 
 /// Removes entries for good. Those that do not exist for the user count as removed.
-pub(crate) fn purge_trash(prep: &mut Prep<'_>, user: &Viewer, ids: &[u64]) -> Result<Reply> {
+pub(super) fn purge_trash(prep: &mut Prep<'_>, user: &Viewer, ids: &[u64]) -> Result<Reply> {
     let (mut denied, mut postponed) = (Vec::new(), Vec::new());
     for id in ids {
         match readable_entry(prep, user, *id)? {
@@ -196,7 +193,7 @@ pub(crate) fn purge_trash(prep: &mut Prep<'_>, user: &Viewer, ids: &[u64]) -> Re
 }
 
 /// Removes the entries whose time has come, as many as fit into one transaction.
-pub(crate) fn expire_trash(prep: &mut Prep<'_>) -> Result<()> {
+pub(super) fn expire_trash(prep: &mut Prep<'_>) -> Result<()> {
     for due in due(&prep.draft, prep.time.seconds, EXPIRED_MAX)? {
         if prep.is_release_full() {
             break;
@@ -212,7 +209,7 @@ pub(crate) fn expire_trash(prep: &mut Prep<'_>) -> Result<()> {
 }
 
 /// Removes the oldest entries while the trash has more than `limit` bytes, as many as fit into one transaction.
-pub(crate) fn shrink_trash(prep: &mut Prep<'_>, limit: u64) -> Result<()> {
+pub(super) fn shrink_trash(prep: &mut Prep<'_>, limit: u64) -> Result<()> {
     for (_, value) in prep.draft.scan(&[key::TRASH], &[key::TRASH + 1], EXPIRED_MAX)? {
         if prep.is_release_full() || Ledger::load(&prep.draft)?.bytes <= limit.into() {
             break;

@@ -1,8 +1,7 @@
 //! Counts of znodes, for monitoring.
 
 use super::record::export;
-use crate::state::layers::{StoreError, View};
-use crate::state::{found, key};
+use crate::state::{StoreError, View, key, row};
 use crate::tree::quota::{self, Usage};
 use zookeeper::Census;
 
@@ -10,7 +9,7 @@ use zookeeper::Census;
 const ROWS_MAX: usize = 65_536;
 
 /// The figures that the state has. The bytes lag by a moment, as all totals do.
-pub(crate) fn census(state: &dyn View) -> Result<Census, StoreError> {
+pub(super) fn census(state: &dyn View) -> Result<Census, StoreError> {
     let rows = |table: u8| state.scan(&[table], &[table + 1], ROWS_MAX);
     let mut census = Census::default();
     census.sessions = rows(key::ZNODE_SESSION)?.len() as u64;
@@ -24,7 +23,7 @@ pub(crate) fn census(state: &dyn View) -> Result<Census, StoreError> {
         let fold = quota::fold(state)?;
         let totals = match fold.is_complete {
             true => fold.usage(state, export.directory)?,
-            false => found::row::<Usage>(state, &key::totals(export.directory))?,
+            false => row::<Usage>(state, &key::totals(export.directory))?,
         };
         census.data_bytes = totals.unwrap_or_default().totals().bytes;
     }

@@ -2,9 +2,8 @@
 
 use super::log::decode;
 use super::record::ZnodeSession;
-use crate::state::key;
-use crate::state::layers::StoreError;
 use crate::state::txn::Row;
+use crate::state::{StoreError, key};
 use protocol::SessionId;
 use zookeeper::{Commit, Server};
 

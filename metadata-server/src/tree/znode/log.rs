@@ -8,16 +8,14 @@
 
 use super::record::export;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View, Writes};
-use crate::state::prep::load;
-use crate::state::record::encode;
+use crate::state::{StoreError, View, Writes, encode, load};
 use bytes::Bytes;
 use protocol::znode::{Error, Event, EventKind, EventPage};
 use serde::Deserialize;
 use std::collections::VecDeque;
 
 /// The log is trimmed to about this size.
-pub(crate) const EVENT_BYTES_MAX: u64 = 4 << 20;
+pub(super) const EVENT_BYTES_MAX: u64 = 4 << 20;
 /// A tail of this size becomes a block.
 const BLOCK_BYTES: usize = 32 << 10;
 /// Most transactions of one page.
@@ -175,7 +173,7 @@ impl Pager {
 }
 
 /// The events after revision `after`, in a state that is at `revision`.
-pub(crate) fn event_page(
+pub(super) fn event_page(
     state: &dyn View,
     log: &EventLog,
     revision: u64,

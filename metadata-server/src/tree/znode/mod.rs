@@ -12,32 +12,32 @@
 //!
 //! Changes are in [`prep::znode`](crate::tree::files).
 
-pub(crate) mod census;
+mod census;
 mod commit;
+pub(crate) mod leader;
 mod log;
 mod prep;
-pub(crate) mod read;
+mod read;
 mod record;
 mod system;
 mod tree;
 
 pub(crate) use commit::CommitRows;
-pub(crate) use log::{EVENT_BYTES_MAX, EventLog, event_page};
+pub(crate) use leader::Znodes;
+pub(crate) use leader::calls::{read_znode, serve_change, serve_export};
+pub(crate) use leader::forwarded::Overrun;
+pub(crate) use leader::host::ZnodeHost;
+pub(crate) use log::EventLog;
 pub(crate) use prep::ephemerals::{end_ephemerals, orphan_ephemerals};
-pub(crate) use prep::export::change_export;
 pub(crate) use prep::log::{Events, log_events, note_if_exported, note_lock_event, trim_events};
 pub(crate) use prep::mounted::{execute_mounted, inline_limit};
 pub(crate) use prep::restored::{put_with_znode, with_arrival, with_departure};
-pub(crate) use prep::session::{execute_forwarded, put_receipt};
 pub(crate) use prep::set::replace_contents;
-pub(crate) use prep::sweep::sweep_znodes;
-pub(crate) use prep::{Caller, change_znodes, is_export_served};
-pub(crate) use read::Reader;
-pub(crate) use record::{Access, ExportRow, Znode, ZnodeSession, export};
+pub(crate) use prep::{Caller, is_export_served};
+pub(crate) use record::{Access, ExportRow, Znode, export};
 pub(crate) use tree::Tree;
 
-use crate::state::layers::StoreError;
-use crate::state::prep::PrepError;
+use crate::state::{PrepError, StoreError};
 use protocol::znode::Error;
 use protocol::{EntryName, Timestamp};
 
@@ -69,7 +69,7 @@ impl From<StoreError> for Fault {
 }
 
 /// Milliseconds since 1970.
-pub(crate) fn milliseconds(time: Timestamp) -> i64 {
+pub(super) fn milliseconds(time: Timestamp) -> i64 {
     time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanoseconds / 1_000_000))
 }
 

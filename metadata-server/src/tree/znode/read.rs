@@ -4,10 +4,7 @@ use super::Fault;
 use super::record::export;
 use super::system::{self, CONFIG_PATH, PATH, QUOTA_NAME, QUOTA_PATH};
 use super::tree::{Node, Tree};
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{PrepError, load};
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, PrepError, StoreError, View, key, load};
 use crate::tree::coordination::znodes;
 use bytes::Bytes;
 use protocol::znode::path::{self, DATA_NAME, SYSTEM_NAME};
@@ -28,7 +25,7 @@ pub(crate) struct Reader<'a> {
 }
 
 /// The outer error is the store's, the inner one the client's answer.
-pub(crate) fn read(
+pub(super) fn read(
     state: &dyn View,
     reader: &Reader<'_>,
     read: &Read,
@@ -45,7 +42,7 @@ pub(crate) fn read(
 }
 
 /// Whether `path` is a znode that modes close to all but the superuser.
-pub(crate) fn is_closed(state: &dyn View, path: &str) -> Result<bool, StoreError> {
+pub(super) fn is_closed(state: &dyn View, path: &str) -> Result<bool, StoreError> {
     let Some(export) = export(state)? else { return Ok(false) };
     let tree = Tree { state, top: export.directory };
     match tree.resolve(path).and_then(|node| tree.rights(&node)) {

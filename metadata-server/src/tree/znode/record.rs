@@ -1,8 +1,6 @@
 //! The rows of znodes (`docs/internals/FORMATS.md`).
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
+use crate::state::{StoreError, View, key, load};
 use protocol::znode::forward::Password;
 use protocol::znode::{Acl, Lifetime, acl};
 use protocol::{InodeId, Timestamp};

@@ -3,11 +3,7 @@
 use super::record::{Access, Znode};
 use super::{Fault, constant_name, milliseconds, system};
 use crate::cluster::interface::buffer_bytes;
-use crate::state::found::find;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, StoreError, View, find, key, load};
 use bytes::Bytes;
 use protocol::znode::path::{self, DATA_NAME, PATH_BYTES_MAX, SYSTEM_NAME};
 use protocol::znode::{Acl, DATA_BYTES_MAX, Error, Id, Stat, acl, data_bytes_max};

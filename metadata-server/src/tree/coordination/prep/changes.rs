@@ -4,16 +4,15 @@
 //! deletions bottom-up, then creations top-down, then other changes. While no path is watched, all this costs one cached lookup.
 
 use super::watch::ROW_BYTES;
-use crate::state::found::find;
-use crate::state::key;
-use crate::state::layers::{Draft, StoreError, View, Writes};
-use crate::state::prep::{RESERVED_NAME, Result, load};
-use crate::state::record::{Dentry, Inode, encode};
+use crate::state::{
+    Dentry, Draft, Inode, RESERVED_NAME, Result, StoreError, View, Writes, encode, find, key, load,
+};
+use crate::tree::Prep;
 use crate::tree::coordination::changes::{
     Change, Log, Row, change_key, is_followed, log_key, logged_since, watched_key,
 };
 use crate::tree::coordination::rows;
-use crate::tree::files::{Prep, without_acl};
+use crate::tree::files::without_acl;
 use protocol::coordination::watch::{ChangeKind, join};
 use protocol::coordination::{Kind, Permissions};
 use protocol::{EntryName, FileKind, InodeId, Timestamp};

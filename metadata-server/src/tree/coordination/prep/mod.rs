@@ -20,11 +20,8 @@ pub(super) mod znodes;
 
 use super::coordination_rows;
 use super::rows::{self, Usage};
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
-use crate::tree::files::Prep;
-use crate::tree::locks;
+use crate::state::{Result, View, encode};
+use crate::tree::{Prep, locks};
 use changes::log_changes;
 use claims::{claim, release_claim, update_instance};
 use named::{Arrival, publish};
@@ -39,7 +36,7 @@ use transaction::{Author, transact};
 const PERMISSIONS_MAX: u64 = 2048;
 
 /// Executes `op`. It must be the transaction's first change.
-pub(crate) fn coordinate(
+pub(super) fn coordinate(
     prep: &mut Prep<'_>,
     session: SessionId,
     scope: Option<&Scope>,

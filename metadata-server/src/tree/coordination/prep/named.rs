@@ -2,15 +2,12 @@
 
 use super::changes::note_special;
 use super::check_value;
-use crate::state::key;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::state::{Result, encode, key};
 use crate::tree::coordination::named::{NamedLock, Roster, roster};
 use crate::tree::coordination::rows::{self, Claim, ClaimId};
 use crate::tree::coordination::znodes::child_path;
-use crate::tree::files::Prep;
-use crate::tree::locks;
 use crate::tree::znode::{self, milliseconds};
+use crate::tree::{Prep, locks};
 use bytes::Bytes;
 use protocol::coordination::Kind;
 use protocol::coordination::watch::ChangeKind;

@@ -1,12 +1,9 @@
 //! Queues. The oldest record goes to the consumer that has waited longest, and is deleted only when that consumes it.
 
 use super::change_usage;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
+use crate::state::{Result, View, encode, key};
+use crate::tree::Prep;
 use crate::tree::coordination::rows::{self, Claim, ClaimId, Queue};
-use crate::tree::files::Prep;
 use bytes::Bytes;
 use protocol::coordination::RECORD_BYTES_MAX;
 use protocol::{EntryName, Errno};

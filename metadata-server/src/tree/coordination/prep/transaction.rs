@@ -1,11 +1,9 @@
 //! Several checks and file operations as one transaction.
 
-use crate::state::prep::{PrepError, Result};
-use crate::state::record::{Inode, encode};
+use crate::state::{Inode, PrepError, Result, encode};
 use crate::tree::coordination::named::NamedLock;
-use crate::tree::files::Prep;
 use crate::tree::guard::{Denial, Guard, READ, Verdict, WRITE};
-use crate::tree::{quota, znode};
+use crate::tree::{Prep, quota, znode};
 use bytes::Bytes;
 use protocol::access::Scope;
 use protocol::coordination::Permissions;

@@ -1,11 +1,8 @@
 //! Watched paths, and the size of the change log.
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::encode;
+use crate::state::{Result, StoreError, View, encode, key, load};
+use crate::tree::Prep;
 use crate::tree::coordination::changes::{Log, Watched, change_key, log_key, logged_since, watched_key};
-use crate::tree::files::Prep;
 use protocol::coordination::watch::{RETENTION_S, normalize};
 use protocol::{Errno, Timestamp};
 

@@ -1,13 +1,12 @@
 //! ZooKeeper's clients join a named lock by creating an ephemeral sequential child of it, and leave by deleting that.
 
 use super::named::{Arrival, roster_of};
-use crate::state::prep::PrepError;
+use crate::state::PrepError;
 use crate::tree::coordination::named::NamedLock;
 use crate::tree::coordination::rows;
 use crate::tree::coordination::znodes::{LockPath, child_path, child_stat};
-use crate::tree::files::Prep;
-use crate::tree::locks;
 use crate::tree::znode::{self, Caller, Fault};
+use crate::tree::{Prep, locks};
 use bytes::Bytes;
 use protocol::coordination::{Kind, Permissions, VALUE_BYTES_MAX};
 use protocol::meta::{LockHolderInfo, LockRequest, LockResource, MetaError};

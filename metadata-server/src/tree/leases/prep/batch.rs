@@ -7,13 +7,9 @@
 
 use super::staging::{Staging, abandon_staged, commit_staged, end_staging, renew_staging};
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
 use crate::state::machine::AHEAD_MAX_S;
-use crate::state::prep::{Result, load};
-use crate::state::record::encode;
-use crate::tree::files::Prep;
-use crate::tree::{coordination, quota, znode};
+use crate::state::{Result, StoreError, View, encode, key, load};
+use crate::tree::{Prep, coordination, quota, znode};
 use protocol::batch::{self, Batch, Deferred};
 use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::{MetaError, POOL_XATTR, WriteOp};
@@ -241,7 +237,7 @@ fn reserve_numbers(prep: &mut Prep<'_>, reserved: &mut Reserved) -> Result<Range
 
 /// The session has ended. Looks for its leases from the row `from` on, and returns where to go on. Those of other ended
 /// sessions go too, or each of them would read the whole table.
-pub(crate) fn end_write_behind(
+pub(crate) fn release_write_behind(
     prep: &mut Prep<'_>,
     session: SessionId,
     from: &[u8],

@@ -12,12 +12,8 @@
 pub(super) mod batch;
 pub(super) mod staging;
 
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::Inode;
-use crate::tree::files::Prep;
-use crate::tree::{claim, quota, snapshot};
+use crate::state::{Inode, Result, StoreError, View, key, load};
+use crate::tree::{Prep, claim, quota, snapshot};
 use batch::holder;
 use protocol::attr::TRUNCATIONS_MAX;
 use protocol::lease::{LeaseChange, RESERVATION_BYTES, WriteMode};
@@ -37,7 +33,7 @@ pub(crate) struct Allowed {
     pub(crate) stamps: bool,
 }
 
-pub(crate) fn change_lease(
+pub(super) fn change_lease(
     prep: &mut Prep<'_>,
     session: SessionId,
     change: &LeaseChange,

@@ -4,11 +4,8 @@
 //! it, or is an empty file under its write-behind lease. When the session ends, the chunks of all those are removed.
 
 use super::batch::{Reserved, holder, refuse};
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::{Inode, Purge, encode, encode_row};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Purge, Result, StoreError, View, encode, encode_row, key, load};
+use crate::tree::Prep;
 use protocol::map::Pool;
 use protocol::terms::STAGED_NUMBERS_MAX;
 use protocol::{FileKind, InodeId, PoolId, SessionId, Truncation};

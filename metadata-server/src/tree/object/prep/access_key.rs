@@ -1,10 +1,7 @@
 //! Adding and deleting access keys.
 
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::encode;
-use crate::tree::files::Prep;
+use crate::state::{Result, View, encode, key};
+use crate::tree::Prep;
 use protocol::meta::MetaError;
 use protocol::object::{ACCESS_KEYS_MAX, AccessKey, KeyTerms};
 use protocol::text::escape;

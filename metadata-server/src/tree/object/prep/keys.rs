@@ -1,9 +1,7 @@
 //! Putting, labelling and deleting objects.
 
 use super::{Changer, Result, Source, UMASK};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::PrepError;
+use crate::state::{PrepError, View, key};
 use crate::tree::files::default_acl;
 use crate::tree::object::{Fault, Found, Record, snapshots, split};
 use protocol::meta::{MetaError, SetAttr, WriteOp};

@@ -8,13 +8,9 @@ mod upload;
 
 use super::{Fault, Record, Tree, split};
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{self, PrepError};
-use crate::state::record::{Dentry, encode};
-use crate::tree::files::Prep;
+use crate::state::{self, Dentry, PrepError, View, encode, key};
 use crate::tree::leases::writers;
-use crate::tree::{claim, quota, znode};
+use crate::tree::{Prep, claim, quota, znode};
 use protocol::meta::{MetaError, MetaReply, NewNode, Push, RenameMode, WriteOp};
 use protocol::object::{Contents, Context, KeyTerms, Op, Outcome, RECORD_BYTES_MAX, RECORD_XATTR, Refusal};
 use protocol::qualifier::Qualifier;
@@ -40,12 +36,12 @@ impl From<Errno> for Fault<PrepError> {
 }
 
 /// Executes `op`. It must be the transaction's first change.
-pub(crate) fn change_objects(
+pub(super) fn change_objects(
     prep: &mut Prep<'_>,
     session: SessionId,
     context: &Context,
     op: &Op,
-) -> prep::Result<std::result::Result<Outcome, Refusal>> {
+) -> state::Result<std::result::Result<Outcome, Refusal>> {
     assert!(prep.draft.writes().is_empty(), "a refusal undoes the whole draft");
     prep.check_open(session)?;
     let outcome = split(Changer { prep: prep, session, context, terms: KeyTerms::default() }.execute(op))?;

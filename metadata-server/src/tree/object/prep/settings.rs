@@ -1,12 +1,9 @@
 //! Changing a bucket's settings, and deleting what they have expired.
 
 use super::{Changer, Result};
-use crate::state::layers::View;
-use crate::state::record::encode;
-use crate::state::{key, prep};
-use crate::tree::files::Prep;
-use crate::tree::locks;
+use crate::state::{self, View, encode, key};
 use crate::tree::object::Tree;
+use crate::tree::{Prep, locks};
 use protocol::meta::LockResource;
 use protocol::object::key::{KEY_BYTES_MAX, Path};
 use protocol::object::lifecycle::Subject;
@@ -17,13 +14,13 @@ use protocol::{Errno, InodeId};
 const TIME_BYTES_MAX: usize = 10;
 
 /// When a directory has come under lifecycle rules by a move or a restore, or 0. No age below it counts from earlier.
-fn arrived_at(prep: &Prep<'_>, directory: InodeId) -> prep::Result<i64> {
+fn arrived_at(prep: &Prep<'_>, directory: InodeId) -> state::Result<i64> {
     let row = prep.draft.get(&key::xattr(directory, SETTINGS_XATTR))?;
     Ok(row.and_then(|row| postcard::from_bytes::<(Settings, i64)>(&row).ok()).map_or(0, |(_, time)| time))
 }
 
 /// A directory gets a new name in `parent`. Its files get new keys, but keep their ctimes.
-pub(crate) fn note_arrival(prep: &mut Prep<'_>, moved: InodeId, mut parent: InodeId) -> prep::Result<()> {
+pub(crate) fn note_arrival(prep: &mut Prep<'_>, moved: InodeId, mut parent: InodeId) -> state::Result<()> {
     // No key is deeper in its bucket.
     for _ in 0..KEY_BYTES_MAX / 2 {
         if parent == InodeId::ROOT {

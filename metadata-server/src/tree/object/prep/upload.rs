@@ -2,8 +2,7 @@
 
 use super::bucket::Clearing;
 use super::{Changer, REMOVALS_MAX, Result, Source, UMASK};
-use crate::state::key;
-use crate::state::record::Inode;
+use crate::state::{Inode, key};
 use crate::tree::object::{Record, part_name};
 use protocol::map::CHUNK_SIZE_DEFAULT;
 use protocol::meta::NewNode;

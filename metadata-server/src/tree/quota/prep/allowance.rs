@@ -3,12 +3,8 @@
 //! Invariant: a quota's usage, its append reservations and all allowances below it fit into its limits. So deferred work is never
 //! refused, and any other change that needs the room waits until the allowances are returned.
 
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{Result, load};
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, StoreError, View, encode, key, load, row};
+use crate::tree::Prep;
 use crate::tree::leases::holder;
 use crate::tree::quota::tree::{Ancestors, nearest_quotas};
 use crate::tree::quota::{Ledger, Quota, Usage};

@@ -1,11 +1,8 @@
 //! The leader's own work on totals. Each step is one transaction of bounded size.
 
 use super::{Amounts, Charge, add_usage, put_ledger};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, View, encode, key};
+use crate::tree::Prep;
 use crate::tree::quota::pending::fold;
 use crate::tree::quota::tree::oldest_link;
 use crate::tree::quota::{Ledger, Phase, Quota};

@@ -12,11 +12,9 @@ pub(super) mod quota;
 
 use super::tree::{Ancestors, home, oldest_link};
 use super::{Ledger, Quota, Usage};
-use crate::state::found::{Found, find, row};
 use crate::state::key::{self, Key};
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode_row};
-use crate::tree::files::Prep;
+use crate::state::{Found, Inode, Result, encode_row, find, row};
+use crate::tree::Prep;
 use protocol::{EntryName, InodeId};
 use quota::put_quota;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,12 +2,8 @@
 
 use super::allowance::{self, recall_allowances};
 use super::{gains, put_ledger};
-use crate::state::found::{Found, find, row};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Found, Inode, Result, View, encode, find, key, row};
+use crate::tree::Prep;
 use crate::tree::quota::pending::fold;
 use crate::tree::quota::read::reservations;
 use crate::tree::quota::tree::{Ancestors, oldest_link, quotas_above};

@@ -4,13 +4,11 @@ pub(super) mod stale;
 
 use crate::cluster::interface::{fence_session, mark_down};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::prep::{NewSession, Result};
-use crate::state::record::{Session, SessionKind, encode};
-use crate::tree::files::{Prep, RELEASE_BYTES_MAX};
+use crate::state::{NewSession, Result, Session, SessionKind, View, encode};
+use crate::tree::files::RELEASE_BYTES_MAX;
 use crate::tree::guard::Guard;
 use crate::tree::snapshot::Origin;
-use crate::tree::{coordination, leases, locks, znode};
+use crate::tree::{Prep, coordination, leases, locks, znode};
 use protocol::access::Scope;
 use protocol::meta::{MetaError, MetaReply, Push};
 use protocol::{Errno, InodeId, SessionId};
@@ -91,7 +89,7 @@ pub(crate) fn go_on_ending(prep: &mut Prep<'_>, id: SessionId) -> Result<()> {
 /// Returns the value of [`key::ENDING`] if there is more: where the search for write-behind leases goes on.
 fn release_slice(prep: &mut Prep<'_>, id: SessionId, from: &[u8]) -> Result<Option<bytes::Bytes>> {
     let is_released = release_owned(prep, id)?;
-    let next = leases::end_write_behind(prep, id, from)?;
+    let next = leases::release_write_behind(prep, id, from)?;
     Ok(next.map(Into::into).or((!is_released).then(bytes::Bytes::new)))
 }
 
@@ -171,7 +169,7 @@ pub(crate) fn opened_by_replies(prep: &Prep<'_>, id: SessionId) -> Result<Vec<(u
     Ok(opened)
 }
 
-pub(crate) fn set_scope(prep: &mut Prep<'_>, session: SessionId, scope: &Scope) {
+pub(super) fn set_scope(prep: &mut Prep<'_>, session: SessionId, scope: &Scope) {
     prep.draft.put(scope_key(session), encode(scope));
     prep.raise_format();
 }

@@ -4,12 +4,9 @@
 //! pin on each, whether or not the file has a name.
 
 use super::opened_by_replies;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
 use crate::state::open::Allowance;
-use crate::state::prep::{Result, load};
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, StoreError, View, encode, key, load};
+use crate::tree::Prep;
 use protocol::locks::{LockTable, obstacle};
 use protocol::meta::LockEntry;
 use protocol::{InodeId, SessionId, Timestamp};

@@ -5,12 +5,9 @@
 
 use super::save::put_cover;
 use crate::cluster::interface::{cluster_version, raise_fence};
-use crate::state::found::row;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, StoreError, View, encode, row};
+use crate::tree::Prep;
 use crate::tree::leases::writers;
 use crate::tree::sessions::grace;
 use crate::tree::snapshot::coverage::Cover;

@@ -18,11 +18,8 @@ use super::mirrors::Mirrored;
 use super::rows::{self, Ledger, Record, Scheduled};
 use super::{gates, leases, read};
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, load};
-use crate::state::record::{Inode, encode};
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, View, encode, key, load};
+use crate::tree::Prep;
 use crate::tree::leases::refuse;
 use floors::{raise_stamp_floor, take_silent};
 use protocol::map::PgConfig;
@@ -39,7 +36,7 @@ use std::collections::BTreeMap;
 use zab::mutant;
 
 /// Most snapshots that are pending at once. An interruption deletes all of them in one transaction.
-pub(crate) const PENDING_MAX: usize = 256;
+pub(super) const PENDING_MAX: usize = 256;
 
 /// A snapshot that is asked for.
 #[derive(Clone, Debug)]
@@ -100,7 +97,7 @@ fn change_ledger(prep: &mut Prep<'_>, change: impl FnOnce(&mut Ledger)) -> Resul
 }
 
 /// Makes this revision a pending snapshot. *Busy* while anybody may be changing the tree: safety rests on this alone.
-pub(crate) fn take_snapshot(
+pub(super) fn take_snapshot(
     prep: &mut Prep<'_>,
     wanted: &Wanted,
     silent: Vec<String>,
@@ -139,7 +136,7 @@ pub(crate) fn take_snapshot(
 }
 
 /// Every placement group that may have its data has passed a barrier since the snapshot was taken.
-pub(crate) fn confirm_snapshot(prep: &mut Prep<'_>, id: u64) -> Result<()> {
+pub(super) fn confirm_snapshot(prep: &mut Prep<'_>, id: u64) -> Result<()> {
     let Some(record) = Record::load(&prep.draft, id)?.filter(|record| record.state == State::Pending) else {
         return Ok(());
     };
@@ -152,7 +149,7 @@ pub(crate) fn confirm_snapshot(prep: &mut Prep<'_>, id: u64) -> Result<()> {
 }
 
 /// A slot of a schedule has its snapshot. The oldest of that period go.
-pub(crate) fn fill_slot(prep: &mut Prep<'_>, root: InodeId, period: Period, slot: i64) -> Result<()> {
+pub(super) fn fill_slot(prep: &mut Prep<'_>, root: InodeId, period: Period, slot: i64) -> Result<()> {
     let Some(mut scheduled) = prep.load::<Scheduled>(&Scheduled::key(root))? else { return Ok(()) };
     let Some(count) = scheduled.keep.0.get(&period).copied() else { return Ok(()) };
     scheduled.forget_future(prep.time.seconds);
@@ -167,13 +164,13 @@ pub(crate) fn fill_slot(prep: &mut Prep<'_>, root: InodeId, period: Period, slot
     own.into_iter().skip(count as usize).try_for_each(|id| delete_snapshot(prep, id, false))
 }
 
-pub(crate) fn hold_snapshot(prep: &mut Prep<'_>, id: u64, is_held: bool) -> Result<()> {
+pub(super) fn hold_snapshot(prep: &mut Prep<'_>, id: u64, is_held: bool) -> Result<()> {
     let record = Record::ready(&prep.draft, id)?.ok_or(Errno::ESTALE)?;
     prep.draft.put(Record::key(id), encode(&Record { is_held, ..record }));
     Ok(())
 }
 
-pub(crate) fn hold_snapshot_for(
+pub(super) fn hold_snapshot_for(
     prep: &mut Prep<'_>,
     id: u64,
     (holder, caller): (Holder, SessionId),
@@ -190,7 +187,7 @@ pub(crate) fn hold_snapshot_for(
     Ok(())
 }
 
-pub(crate) fn change_mirror(prep: &mut Prep<'_>, place: &[u8], change: &MirrorChange) -> Result<()> {
+pub(super) fn change_mirror(prep: &mut Prep<'_>, place: &[u8], change: &MirrorChange) -> Result<()> {
     if !(1..=PLACE_BYTES_MAX).contains(&place.len()) {
         return refuse(format!("a mirror's host and path have 1 to {PLACE_BYTES_MAX} bytes"));
     }
@@ -208,7 +205,7 @@ pub(crate) fn change_mirror(prep: &mut Prep<'_>, place: &[u8], change: &MirrorCh
 }
 
 /// From now on the snapshot covers nothing. Reclaim does the rest.
-pub(crate) fn delete_snapshot(prep: &mut Prep<'_>, id: u64, force: bool) -> Result<()> {
+pub(super) fn delete_snapshot(prep: &mut Prep<'_>, id: u64, force: bool) -> Result<()> {
     let Some(record) = Record::load(&prep.draft, id)?.filter(|record| record.state != State::Deleting) else {
         return Ok(());
     };
@@ -237,7 +234,7 @@ pub(crate) fn delete_snapshot(prep: &mut Prep<'_>, id: u64, force: bool) -> Resu
 }
 
 /// An empty retention ends the schedule. Its snapshots stay.
-pub(crate) fn schedule_snapshots(prep: &mut Prep<'_>, root: InodeId, keep: &Retention) -> Result<()> {
+pub(super) fn schedule_snapshots(prep: &mut Prep<'_>, root: InodeId, keep: &Retention) -> Result<()> {
     let old = prep.load::<Scheduled>(&Scheduled::key(root))?;
     if keep.0.is_empty() {
         prep.draft.delete(Scheduled::key(root));

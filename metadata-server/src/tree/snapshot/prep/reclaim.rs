@@ -2,17 +2,12 @@
 
 use super::change_ledger;
 use super::save::put_cover;
-use crate::state::found::row;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::Inode;
-use crate::tree::description;
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, View, key, row};
 use crate::tree::leases::writers;
 use crate::tree::snapshot::coverage::{Cover, Coverage};
 use crate::tree::snapshot::history;
 use crate::tree::snapshot::rows::{self, Record};
+use crate::tree::{Prep, description};
 use protocol::InodeId;
 use protocol::data_call::Pruning;
 use protocol::snapshot::State;

@@ -2,17 +2,13 @@
 
 use super::floors::drop_stamp_floors;
 use super::heed_interruptions;
-use crate::state::found::row;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::Result;
-use crate::state::record::{Inode, encode};
-use crate::tree::description;
-use crate::tree::files::Prep;
+use crate::state::{Inode, Result, StoreError, View, encode, row};
 use crate::tree::leases::writers;
 use crate::tree::snapshot::coverage::{Cover, Coverage, data_stamp, parents};
 use crate::tree::snapshot::history;
 use crate::tree::snapshot::rows::{self, Ledger};
+use crate::tree::{Prep, description};
 use protocol::meta::{MetaError, Push};
 use protocol::{Errno, InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,6 +15,6 @@ pub(super) mod origin;
 pub(super) mod plan;
 pub(super) mod scope;
 
-use crate::state::prep::PrepError;
+use crate::state::PrepError;
 
 type Result<T> = std::result::Result<T, PrepError>;

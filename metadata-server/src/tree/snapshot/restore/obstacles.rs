@@ -3,9 +3,7 @@
 use super::Result;
 use super::plan::{Displacement, Naming, Plan, Planner};
 use super::scope::Slot;
-use crate::state::key;
-use crate::state::prep::load;
-use crate::state::record::{Inode, Session};
+use crate::state::{Inode, Session, key, load};
 use crate::tree::files::flags;
 use crate::tree::leases::{holder, writers};
 use crate::tree::sessions::grace;

@@ -2,10 +2,8 @@
 
 use super::Result;
 use super::plan::Planner;
-use crate::state::found::row;
 use crate::state::key::{self, Key};
-use crate::state::layers::{StoreError, View};
-use crate::state::record::Inode;
+use crate::state::{Inode, StoreError, View, row};
 use crate::tree::leases::writers;
 use crate::tree::snapshot::coverage::Coverage;
 use protocol::snapshot::restore::Fill;

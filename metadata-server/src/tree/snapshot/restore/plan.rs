@@ -3,11 +3,8 @@
 use super::Result;
 use super::origin::Origin;
 use super::scope::{Scope, Slot, links};
-use crate::state::key;
-use crate::state::layers::View;
 use crate::state::open::OpenTable;
-use crate::state::prep::{DEFAULT_POOL, load};
-use crate::state::record::{Dentry, Inode};
+use crate::state::{DEFAULT_POOL, Dentry, Inode, View, key, load};
 use crate::tree::description::Description;
 use crate::tree::leases::writers;
 use crate::tree::quota::Ancestors;

@@ -1,10 +1,7 @@
 //! The restored path in the snapshot and in the live tree, as a transaction finds them.
 
 use super::Result;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::load;
-use crate::state::record::{Dentry, Inode};
+use crate::state::{Dentry, Inode, View, key, load};
 use crate::tree::quota::{Ancestors, LINKS_MAX, oldest_link};
 use crate::tree::snapshot::at::At;
 use crate::tree::snapshot::rows::Scheduled;

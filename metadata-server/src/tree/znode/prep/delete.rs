@@ -5,7 +5,7 @@ use super::log::note_child;
 use super::sweep::child_removed;
 use super::{Caller, Result, check_version, create, forget_znode, served_tree, uncounted};
 use crate::state::key;
-use crate::tree::files::Prep;
+use crate::tree::Prep;
 use crate::tree::znode::constant_name;
 use crate::tree::znode::system::{self, PATH, QUOTA_NAME, QUOTA_PATH};
 use crate::tree::znode::tree::Node;

@@ -3,14 +3,12 @@
 use super::delete::remove_znode;
 use super::{Result, served_tree};
 use crate::cluster::interface::cluster_version;
-use crate::state::layers::View;
 use crate::state::parts::WHOLE_BYTES_MAX;
-use crate::state::record::encode;
-use crate::state::{key, prep};
-use crate::tree::files::{Prep, Progress};
-use crate::tree::sessions;
+use crate::state::{self, View, encode, key};
+use crate::tree::files::Progress;
 use crate::tree::znode::Fault;
 use crate::tree::znode::log::PAGE_BYTES_MAX;
+use crate::tree::{Prep, sessions};
 use bytes::Bytes;
 use protocol::version::LARGE_TRANSACTIONS;
 use protocol::znode::{EPHEMERAL_BYTES_MAX, EPHEMERALS_MAX, Error};
@@ -40,7 +38,7 @@ pub(super) fn count_ephemeral(prep: &mut Prep<'_>, owner: SessionId, path: &str,
 
 /// A mount's or a library's session ends. Its ephemeral znodes follow in a transaction of their own, because that
 /// may have to wait for leases, which fencing must not.
-pub(crate) fn orphan_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> prep::Result<()> {
+pub(crate) fn orphan_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> state::Result<()> {
     let prefix = key::prefix1(key::EPHEMERAL, session.0);
     if !prep.draft.scan(&prefix, &key::prefix_end(&prefix), 1)?.is_empty() {
         prep.draft.put(key::orphaning(session), Bytes::new());
@@ -50,7 +48,7 @@ pub(crate) fn orphan_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> prep
 
 /// Ends a ZooKeeper client's session if this is one, and deletes the session's ephemeral znodes. `false` if
 /// another transaction has to go on.
-pub(crate) fn end_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> prep::Result<bool> {
+pub(crate) fn end_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> state::Result<bool> {
     let is_done = match prep.slice.resumed.take() {
         Some(Progress::Ephemerals(next, removed)) => remove_ephemerals(prep, session, next, removed)?,
         _ => {
@@ -67,7 +65,7 @@ pub(crate) fn end_ephemerals(prep: &mut Prep<'_>, session: SessionId) -> prep::R
 }
 
 /// `false` while the session has more locks to release.
-fn begin_end(prep: &mut Prep<'_>, session: SessionId) -> prep::Result<bool> {
+fn begin_end(prep: &mut Prep<'_>, session: SessionId) -> state::Result<bool> {
     for row in [key::znode_session(session), key::ephemeral_count(session)] {
         if prep.draft.get(&row)?.is_some() {
             prep.draft.delete(row);
@@ -84,7 +82,7 @@ fn remove_ephemerals(
     session: SessionId,
     mut next: key::Key,
     mut removed: usize,
-) -> prep::Result<bool> {
+) -> state::Result<bool> {
     let (count_max, bytes_max, page_bytes_max) = match cluster_version(&prep.draft)? {
         ..LARGE_TRANSACTIONS => (4096, 2 << 20, PAGE_BYTES_MAX / 2),
         _ => (EPHEMERALS_MAX, WHOLE_BYTES_MAX / 2, 2 * EPHEMERAL_BYTES_MAX),

@@ -2,8 +2,8 @@
 
 use super::set::{clear_contents, put_contents};
 use super::{current_export, put_export, put_znode, served_tree, tree_at};
-use crate::state::prep::{PrepError, Result};
-use crate::tree::files::Prep;
+use crate::state::{PrepError, Result};
+use crate::tree::Prep;
 use crate::tree::leases::writers;
 use crate::tree::znode::Fault;
 use crate::tree::znode::record::{Access, ExportRow};

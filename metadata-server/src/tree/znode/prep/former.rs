@@ -3,9 +3,8 @@
 
 use super::{Result, is_full_zookeeper};
 use crate::state::key::{self, Key};
-use crate::state::layers::View;
-use crate::state::record::encode;
-use crate::tree::files::Prep;
+use crate::state::{View, encode};
+use crate::tree::Prep;
 use crate::tree::znode::record::Access;
 use protocol::znode::path;
 use serde::{Deserialize, Serialize};

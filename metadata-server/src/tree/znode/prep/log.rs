@@ -6,10 +6,8 @@ use super::set::directory_data_changed;
 use super::{
     CHANGE_BYTES_MAX, Result, current_export, is_export_served, is_full_zookeeper, put_export, served_tree,
 };
-use crate::state::layers::View;
-use crate::state::record::{Inode, encode_row};
-use crate::state::{key, prep};
-use crate::tree::files::Prep;
+use crate::state::{self, Inode, View, encode_row, key};
+use crate::tree::Prep;
 use crate::tree::znode::Fault;
 use crate::tree::znode::log::page_bytes;
 use crate::tree::znode::record::ExportRow;
@@ -88,7 +86,7 @@ pub(super) fn note_data(prep: &mut Prep<'_>, path: String, node: &Node) -> Resul
 }
 
 /// The last step of every transaction: writes its events to the log.
-pub(crate) fn log_events(prep: &mut Prep<'_>) -> prep::Result<()> {
+pub(crate) fn log_events(prep: &mut Prep<'_>) -> state::Result<()> {
     let Some(mut export) = current_export(prep)?.filter(|export| export.is_served) else { return Ok(()) };
     // An operation that notes any event notes all of its own.
     if prep.events.list.len() == prep.events.incidental {
@@ -123,7 +121,7 @@ fn written_files(prep: &Prep<'_>) -> Vec<Inode> {
     inodes.filter(|inode| inode.attr.kind == FileKind::File && is_written(inode)).collect()
 }
 
-pub(crate) fn note_if_exported(prep: &mut Prep<'_>, file: &Inode) -> prep::Result<()> {
+pub(crate) fn note_if_exported(prep: &mut Prep<'_>, file: &Inode) -> state::Result<()> {
     match note_written(prep, file) {
         Err(Fault::Prep(error)) => Err(error),
         // Damage around a file must not keep a session from ending.
@@ -136,7 +134,7 @@ pub(crate) fn note_lock_event(
     prep: &mut Prep<'_>,
     kind: EventKind,
     path: impl FnOnce() -> Option<String>,
-) -> prep::Result<()> {
+) -> state::Result<()> {
     if let Some(path) = is_export_served(prep)?.then(path).flatten() {
         prep.events.incidental += 1;
         prep.events.push(Event::new(kind, path));
@@ -160,7 +158,7 @@ fn note_written(prep: &mut Prep<'_>, file: &Inode) -> Result<()> {
 }
 
 /// Deletes the oldest rows from before format 11, towards a log of `bytes`. `false` if another transaction has to go on.
-pub(crate) fn trim_events(prep: &mut Prep<'_>, bytes: u64) -> prep::Result<bool> {
+pub(crate) fn trim_events(prep: &mut Prep<'_>, bytes: u64) -> state::Result<bool> {
     let Some(mut export) = current_export(prep)? else { return Ok(true) };
     let excess_rows = (export.event_bytes.saturating_sub(bytes) / ROW_BYTES) as usize + 1;
     let limit = excess_rows.min(TRIMMED_MAX);

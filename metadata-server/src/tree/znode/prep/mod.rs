@@ -34,12 +34,10 @@ use super::log::PAGE_BYTES_MAX;
 use super::record::{self, Access, ExportRow, Znode};
 use super::tree::{Node, Tree};
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
 use crate::state::parts::WHOLE_BYTES_MAX;
-use crate::state::prep::{self, PrepError};
-use crate::state::record::encode_row;
-use crate::tree::files::{Prep, Progress};
-use crate::tree::{coordination, quota};
+use crate::state::{self, PrepError, encode_row, key};
+use crate::tree::files::Progress;
+use crate::tree::{Prep, coordination, quota};
 use create::{New, create_znode};
 use delete::delete_znode;
 use protocol::meta::MetaError;
@@ -69,12 +67,12 @@ pub(crate) struct Caller<'a> {
 
 /// Applies all of `ops`, or none. It must be the transaction's first change. `growth_max`: as in
 /// [`Prep::check_room`].
-pub(crate) fn change_znodes(
+pub(super) fn change_znodes(
     prep: &mut Prep<'_>,
     caller: Caller<'_>,
     ops: &[Op],
     growth_max: Option<i64>,
-) -> prep::Result<Outcomes> {
+) -> state::Result<Outcomes> {
     let (mut outcomes, mut outcome_bytes) = match prep.slice.resumed.take() {
         Some(Progress::Operations(outcomes, bytes)) => (outcomes, bytes),
         _ => {
@@ -148,21 +146,21 @@ fn apply_op(prep: &mut Prep<'_>, caller: Caller<'_>, op: &Op) -> Result<Outcome>
 }
 
 /// Whether the cluster may have the rows and events of [`FULL_ZOOKEEPER`].
-fn is_full_zookeeper(prep: &Prep<'_>) -> prep::Result<bool> {
+fn is_full_zookeeper(prep: &Prep<'_>) -> state::Result<bool> {
     let version = prep.version.get().map_or_else(|| cluster_version(prep.draft.base()), Ok)?;
     prep.version.set(Some(version));
     Ok(version >= FULL_ZOOKEEPER)
 }
 
 /// The export as this transaction found it or has set it.
-fn current_export(prep: &Prep<'_>) -> prep::Result<Option<ExportRow>> {
+fn current_export(prep: &Prep<'_>) -> state::Result<Option<ExportRow>> {
     if prep.export.get().is_none() {
         prep.export.set(Some(record::export(&prep.draft)?));
     }
     Ok(prep.export.get().flatten())
 }
 
-pub(crate) fn is_export_served(prep: &Prep<'_>) -> prep::Result<bool> {
+pub(crate) fn is_export_served(prep: &Prep<'_>) -> state::Result<bool> {
     Ok(current_export(prep)?.is_some_and(|export| export.is_served))
 }
 

@@ -10,11 +10,8 @@ use super::set::directory_data_changed;
 use super::sweep::{child_removed, schedule_sweep_of};
 use super::{Result, current_export, forget_znode, put_znode, served_tree, tree_at, uncounted};
 use crate::cluster::interface::buffer_bytes;
-use crate::state::key;
-use crate::state::layers::{StoreError, View};
-use crate::state::prep::{self, PrepError};
-use crate::state::record::{Dentry, Inode};
-use crate::tree::files::Prep;
+use crate::state::{self, Dentry, Inode, PrepError, StoreError, View, key};
+use crate::tree::Prep;
 use crate::tree::znode::Fault;
 use crate::tree::znode::record::{Access, ExportRow, Znode, export};
 use crate::tree::znode::system::{self, PATH};
@@ -70,7 +67,7 @@ pub(crate) fn execute_mounted(
     prep: &mut Prep<'_>,
     session: SessionId,
     op: &WriteOp,
-) -> prep::Result<MetaReply> {
+) -> state::Result<MetaReply> {
     match current_export(prep)? {
         Some(export) => Ok(execute_beside(prep, export, session, op)?),
         None => prep.execute_plain(session, op),

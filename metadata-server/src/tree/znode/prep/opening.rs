@@ -2,10 +2,8 @@
 
 use super::log::{note_child, note_opened_below};
 use super::{Result, is_full_zookeeper, served_tree};
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::record::Dentry;
-use crate::tree::files::Prep;
+use crate::state::{Dentry, View, key};
+use crate::tree::Prep;
 use crate::tree::znode::record::Access;
 use crate::tree::znode::tree::Node;
 use protocol::InodeId;

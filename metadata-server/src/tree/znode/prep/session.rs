@@ -4,10 +4,8 @@
 
 use super::ephemerals::end_ephemerals;
 use super::{Caller, change_znodes};
-use crate::state::key;
-use crate::state::prep::Result;
-use crate::state::record::encode_row;
-use crate::tree::files::Prep;
+use crate::state::{Result, encode_row, key};
+use crate::tree::Prep;
 use crate::tree::znode::record::ZnodeSession;
 use protocol::SessionId;
 use protocol::znode::forward::{Answer, Password, Receipt, Request, Tag};

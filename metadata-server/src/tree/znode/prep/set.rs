@@ -5,9 +5,8 @@ use super::log::{note_data, note_if_exported};
 use super::opening::{self, note_opened};
 use super::sweep::schedule_sweep_of;
 use super::{Caller, Result, check_version, is_full_zookeeper, mode_for, put_znode, served_tree};
-use crate::state::record::{self, Inode};
-use crate::state::{key, prep};
-use crate::tree::files::Prep;
+use crate::state::{self, Inode, encode, key};
+use crate::tree::Prep;
 use crate::tree::znode::record::Access;
 use crate::tree::znode::system;
 use crate::tree::znode::tree::Node;
@@ -98,7 +97,7 @@ fn overwrite(prep: &mut Prep<'_>, file: &mut Inode, data: Bytes) -> Result<()> {
 }
 
 /// Replaces the contents of a file anywhere in the tree, as one version.
-pub(crate) fn replace_contents(prep: &mut Prep<'_>, file: &mut Inode, data: Bytes) -> prep::Result<()> {
+pub(crate) fn replace_contents(prep: &mut Prep<'_>, file: &mut Inode, data: Bytes) -> state::Result<()> {
     overwrite(prep, file, data)?;
     note_if_exported(prep, file)
 }
@@ -201,7 +200,7 @@ pub(super) fn advance(prep: &mut Prep<'_>, caller: Caller<'_>, zxid: u64) -> Res
         return Err(Error::TooLarge.into());
     }
     if zxid >= prep.revision {
-        prep.draft.put(vec![key::SKIP], record::encode(&(prep.revision - 1)));
+        prep.draft.put(vec![key::SKIP], encode(&(prep.revision - 1)));
         prep.revision = zxid + 1;
     }
     Ok(Outcome::Checked)

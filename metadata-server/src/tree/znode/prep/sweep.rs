@@ -2,9 +2,8 @@
 
 use super::delete::remove_znode;
 use super::{CHANGE_BYTES_MAX, Result, put_znode, served_tree};
-use crate::state::layers::View;
-use crate::state::{key, prep};
-use crate::tree::files::Prep;
+use crate::state::{self, View, key};
+use crate::tree::Prep;
 use crate::tree::znode::tree::Node;
 use crate::tree::znode::{Fault, milliseconds};
 use bytes::Bytes;
@@ -52,7 +51,7 @@ pub(super) fn child_removed(prep: &mut Prep<'_>, parent: &Node) -> Result<()> {
 }
 
 /// Deletes the znodes that are due. `false` if another transaction has to go on.
-pub(crate) fn sweep_znodes(prep: &mut Prep<'_>) -> prep::Result<bool> {
+pub(crate) fn sweep_znodes(prep: &mut Prep<'_>) -> state::Result<bool> {
     let now = u64::try_from(milliseconds(prep.time)).unwrap_or(0);
     let rows = prep.draft.scan(&[key::SWEEP], &key::sweep(now + 1, InodeId(0)), SWEPT_MAX)?;
     for (row, _) in &rows {

@@ -1,12 +1,9 @@
 //! The changes of names and contents that carry out a [`Plan`].
 
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, load};
-use crate::state::record::{Dentry, Inode, encode};
+use crate::state::{Dentry, Inode, Result, View, encode, key, load};
 use crate::tree::claim::note_write;
 use crate::tree::description::{self, Counters, Description};
-use crate::tree::files::{Prep, chunk_size};
+use crate::tree::files::chunk_size;
 use crate::tree::leases::writers;
 use crate::tree::snapshot::prep::schedule_snapshots;
 use crate::tree::snapshot::restore::origin::Origin;
@@ -15,7 +12,7 @@ use crate::tree::snapshot::restore::scope::{Scope, Slot};
 use crate::tree::snapshot::rows::Scheduled;
 use crate::tree::snapshot::{gates, read};
 use crate::tree::znode::{self, Tree, constant_name};
-use crate::tree::{object, quota, trash};
+use crate::tree::{Prep, object, quota, trash};
 use protocol::meta::{MetaError, MetaReply};
 use protocol::snapshot::restore::Fill;
 use protocol::znode::path::DATA_NAME;

@@ -12,11 +12,8 @@ mod editor;
 mod passes;
 
 use crate::cluster::interface::cluster_version;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::{Result, load};
-use crate::state::record::Dentry;
-use crate::tree::files::Prep;
+use crate::state::{Dentry, Result, View, key, load};
+use crate::tree::Prep;
 use crate::tree::leases::{holder, refuse};
 use crate::tree::sessions::grace;
 use crate::tree::snapshot::leases;

@@ -1,10 +1,7 @@
 //! What each [`Pass`] does with one name.
 
 use super::editor::Editor;
-use crate::state::key;
-use crate::state::layers::View;
-use crate::state::prep::Result;
-use crate::state::record::Inode;
+use crate::state::{Inode, Result, View, key};
 use crate::tree::description::{self, Description};
 use crate::tree::quota::{LINKS_MAX, Usage, oldest_link};
 use crate::tree::snapshot::restore::obstacles::Inspection;
