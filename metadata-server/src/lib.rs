@@ -2,11 +2,13 @@
 //!
 //! | module | what |
 //! |---|---|
-//! | [`state`] | the replicated state machine, pure: prep, apply, read, the placement planner |
+//! | [`state`] | the replicated state machine: keys, layers, transactions; pure |
+//! | `replica` | one server without its features: connections, log and work budget; pure |
+//! | `cluster`, `tree` | the features of the cluster, and those of the namespace; pure |
 //! | [`quorum`] | drives Zab: log, record, messages between metadata servers |
 //! | `damage` | what a server does about a rotten page; pure |
 //! | [`disk_layer`] | the state's bottom layer on redb, checkpoints, snapshots |
-//! | [`core`] | every decision: requests, sessions, expiry, placement; pure |
+//! | [`core`] | takes requests to those features, and schedules their jobs; pure |
 //! | [`backup`] | backups of everything, and clusters made from them |
 //! | [`fsck`] | compares all rows of one revision and all objects; pure |
 //! | `gateway` | the ZooKeeper ports, and the link that forwards their writes to the leader |

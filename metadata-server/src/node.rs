@@ -1,24 +1,24 @@
 //! The core of one server between the quorum, the connections and the disk: moves what goes in and comes out.
 
-use crate::access::certify;
 use crate::backup::{BackupView, Backups};
-use crate::core::{Action, Core, Output, call_label, request_label};
+use crate::core::{
+    Action, Broadcast, ClientId, Core, DataCalls, Now, Output, TrimFailed, call_label, request_label,
+};
 use crate::disk_layer::{DiskLayer, RowSink, StateFile};
 use crate::gateway::{Gateway, Route};
 use crate::metrics::{self, Counters};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
-use crate::replica::{Broadcast, ClientId, DataCalls, Now, TrimFailed, refusals};
+use crate::replica::refusals;
 use crate::state::layers::View;
-use crate::state::rows::Changes;
-use crate::trims::AT_ONCE;
 use bytes::Bytes;
 use protocol::access::{self, AccessRefusals};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
-use protocol::metrics::{LongestTurn, Metrics};
+use protocol::metrics::LongestTurn;
+use protocol::metrics::Metrics;
 use protocol::transport::rpc::Responder;
 use protocol::transport::{Connection, JoinCall};
 use protocol::znode::forward::{Batch, Tag};
@@ -103,7 +103,7 @@ pub struct Node {
     quorum: Quorum,
     file: StateFile,
     /// What the checkpoint under way writes.
-    frozen: Option<std::sync::Arc<Changes>>,
+    frozen: Option<std::sync::Arc<crate::state::rows::Changes>>,
     links: BTreeMap<ClientId, Link>,
     trims: mpsc::Sender<DataCalls>,
     /// What finds no room there, of this leadership.
@@ -345,7 +345,7 @@ impl Node {
         };
         let now = self.now();
         let servers = self.core.metadata_servers(&mut self.quorum, now);
-        let response = certify(&self.committed(), &request, &certificates, response, servers);
+        let response = crate::access::certify(&self.committed(), &request, &certificates, response, servers);
         match &response {
             Ok(_) => tracing::info!(
                 "{} at {address} joins with the token {}",
@@ -496,7 +496,7 @@ impl Node {
     }
 
     fn trim(&mut self, trim: DataCalls) {
-        if self.waiting_trims.len() == AT_ONCE {
+        if self.waiting_trims.len() == crate::trims::AT_ONCE {
             // Of an earlier leadership: one asks for no more at a time.
             self.waiting_trims.pop_front();
         }

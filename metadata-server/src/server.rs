@@ -15,20 +15,14 @@
 //! | the ZooKeeper ports, one per connection, the link to the leader | the gateway; the core: forwarded requests |
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
 
-pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions, tls_acceptor};
-pub use crate::superseded::superseded;
-
 use crate::config::MetadataServerConfig;
-use crate::core::{Core, Output};
+use crate::core::{Core, CoreConfig, DataCalls, Output};
 use crate::damage::{self, Damage};
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
 use crate::gateway::{self, Ports};
 use crate::node::{Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
-use crate::replica::{CoreConfig, DataCalls, TURN_ROWS_DEFAULT};
-use crate::superseded::watch;
-use crate::tree::leases::LEASES_MAX_DEFAULT;
 use crate::{access, trims};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -53,6 +47,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
 #[doc(hidden)]
+pub use crate::gateway::tls_acceptor;
+pub use crate::gateway::{ZooKeeperOptions, ZooKeeperTlsOptions};
+pub use crate::superseded::superseded;
 
 /// Pushes that wait for a slow client at most; then it is disconnected.
 const PUSHES_MAX: usize = 4096;
@@ -149,7 +146,7 @@ pub struct ServerOptions {
 
 impl Default for ServerOptions {
     fn default() -> Self {
-        Self { addresses: BTreeMap::new(), leases_max: LEASES_MAX_DEFAULT, zookeeper: None }
+        Self { addresses: BTreeMap::new(), leases_max: crate::core::LEASES_MAX_DEFAULT, zookeeper: None }
     }
 }
 
@@ -216,7 +213,7 @@ async fn start_and_serve(
         }
         ended = &mut driver_task => ended.map_err(|e| ServerError::Storage(e.to_string())),
         () = bear_damage(&node, &quorum) => Err(ServerError::StateDamaged("a part of its state is damaged".into())),
-        why = watch(&node, &endpoint, &dir) => Err(ServerError::Config(why.to_owned())),
+        why = crate::superseded::watch(&node, &endpoint, &dir) => Err(ServerError::Config(why.to_owned())),
         () = stopped.notified() => {
             Err(ServerError::Storage(node.borrow().fatal.clone().unwrap_or_default()))
         }
@@ -306,7 +303,7 @@ impl MetadataServer {
         };
         let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
         core.set_leases_max(options.leases_max);
-        core.set_turn_rows(TURN_ROWS_DEFAULT);
+        core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
         core.keep_journal();
         core.record_terms();

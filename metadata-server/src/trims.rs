@@ -1,8 +1,7 @@
 //! Asks data servers to cut, measure, sync or prune objects, as the core says.
 
+use crate::core::{DataCalls, TrimFailed, UNDER_WAY_MAX};
 use crate::node::Node;
-use crate::replica::{DataCalls, TrimFailed};
-use crate::tree::purge::UNDER_WAY_MAX;
 use bytes::Bytes;
 use protocol::data::{DataReply, DataRequest, DataResponse};
 use protocol::data_call::DataCall;

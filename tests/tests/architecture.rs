@@ -2,6 +2,7 @@
 //! touch, and what no file may hold.
 
 mod client_layers;
+mod server_halves;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -58,7 +59,10 @@ const CORES: &[&str] = &[
     "crush/src",
     "zab/src",
     "zookeeper/src",
+    "metadata-server/src/cluster",
     "metadata-server/src/core",
+    "metadata-server/src/replica",
+    "metadata-server/src/tree",
     "metadata-server/src/state",
     "data-server/src/pg",
     "fs-client/src/core",

@@ -3,9 +3,9 @@
 //! A thread reads the checkpoint's view and stops when two chunks wait, so that a slow client costs no memory and a slow
 //! disk no heartbeat. The view keeps the pages of its checkpoint from being used again; it goes with its connection.
 
+use crate::core::ClientId;
 use crate::disk_layer::{DiskLayer, StateFile};
 use crate::quorum::SnapshotSource;
-use crate::replica::ClientId;
 use crate::state::key;
 use crate::state::layers::{Disk, StoreError};
 use crate::state::record::Progress;

@@ -1,7 +1,7 @@
 //! The cluster: data servers, pools, placement, machines and access. It knows no file.
 //!
-//! A feature keeps its leader memory private. Its functions get a [`Context`](context::Context), and any other feature's memory
-//! only as an argument. Its `prep` functions change rows through a [`Transaction`](interface::Transaction).
+//! A feature keeps its leader memory private. Its functions get a [`Context`], and any other feature's memory
+//! only as an argument. Its `prep` functions change rows through a [`Transaction`].
 //!
 //! | module | job |
 //! |---|---|
@@ -33,3 +33,6 @@ pub(crate) use context::{Context, Flow, Step};
 pub(crate) use half::Features;
 
 pub(crate) use interface::Transaction;
+
+#[cfg(test)]
+mod tests;

@@ -12,6 +12,7 @@ use zab::{ReadError, mutant};
 
 /// A session that was heard within so many milliseconds has all its leases for a while yet.
 const UNHURRIED_MS: u64 = 1_000;
+
 /// Who waits for the end of it.
 #[derive(Debug)]
 pub(super) enum Asker<T> {

@@ -52,9 +52,9 @@ pub use crate::replica::broadcast::{AtPeer, Broadcast};
 pub use crate::replica::budget::TURN_ROWS_DEFAULT;
 pub use crate::replica::outbox::{DataCalls, Trim, TrimFailed};
 pub use crate::replica::{ClientId, CoreConfig, Now};
-pub use crate::tree::leases::leader::LEASES_MAX_DEFAULT;
+pub use crate::tree::leases::LEASES_MAX_DEFAULT;
 pub use crate::tree::purge::UNDER_WAY_MAX;
-pub use crate::tree::znode::leader::forwarded::Overrun;
+pub use crate::tree::znode::Overrun;
 
 pub(crate) use edge::calls::call_label;
 pub(crate) use edge::requests::request_label;
@@ -78,7 +78,6 @@ use protocol::meta::{MetaRequest, MetaResponse, Push};
 use protocol::version::Version;
 use read_at::Behind;
 use scheduler::Scheduler;
-use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -314,20 +313,7 @@ impl<D: Disk, T> Core<D, T> {
         scope: &Scope,
         address: SocketAddr,
     ) {
-        self.replica.clients.insert(
-            client,
-            Client {
-                peer,
-                scope: scope.is_limited().then(|| Arc::new(scope.clone())),
-                address,
-                session: None,
-                is_subscribed: false,
-                prefers_map_changes: false,
-                makes_calls: false,
-                version: None,
-                refused: Cell::new(0),
-            },
-        );
+        self.replica.clients.insert(client, Client::new(peer, scope, address));
     }
 
     /// What the peer of a connection has announced. Without this call it counts as being of this server's version.
@@ -518,3 +504,6 @@ impl<D: Disk, T> Core<D, T> {
         Turn { core: self, quorum, now }
     }
 }
+
+#[cfg(test)]
+mod testing;

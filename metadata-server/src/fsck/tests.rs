@@ -3,13 +3,13 @@
 
 use super::check::cycles;
 use super::objects::compare;
+use super::*;
+use crate::state::examine::examine;
 use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
 use crate::state::open::OpenTable;
+use crate::state::prep::Prep;
 use crate::state::record::{Counters, Dentry, Inode, Purge, encode};
-use crate::tree::check;
-use crate::tree::check::examine::examine;
-use crate::tree::files::Prep;
 use bytes::Bytes;
 use protocol::data::ListedObject;
 use protocol::map::Pool;
@@ -18,8 +18,6 @@ use protocol::{
     Attr, EntryName, FileKind, InodeId, ObjectId, PgId, PoolId, Revision, SessionId, Timestamp, Truncation,
 };
 use std::collections::{BTreeMap, BTreeSet};
-
-use super::*;
 
 const ROOT: InodeId = InodeId::ROOT;
 const DIR: InodeId = InodeId(2);
@@ -513,7 +511,7 @@ fn counts_are_corrected_once() {
 }
 
 fn file_of(rows: &Rows) -> FsckFile {
-    check::fsck_file(&rows.inode(BIG)).expect("a file")
+    crate::state::prep::mend::fsck_file(&rows.inode(BIG)).expect("a file")
 }
 
 #[test]

@@ -15,6 +15,7 @@ const EXPIRY_MARGIN_MS: u64 = 500;
 /// Most sessions that end in one tick. A rack of clients dies at once, and a leader that is busy with them for as long as an
 /// election timeout is replaced by one that begins anew.
 const EXPIRED_AT_ONCE: usize = 16;
+
 /// One session's clock.
 #[derive(Debug)]
 pub struct Clock {

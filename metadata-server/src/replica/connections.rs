@@ -25,12 +25,28 @@ pub(crate) struct Client {
     /// It wants every change of the map.
     pub(crate) is_subscribed: bool,
     pub(crate) prefers_map_changes: bool,
-    /// It is no data server and has made a [`Call`], so it gets pushes as notices.
+    /// It is no data server and has made a call, so it gets pushes as notices.
     pub(crate) makes_calls: bool,
     /// What it has announced.
     pub(crate) version: Option<Version>,
     /// Requests that its certificate does not allow.
     pub(crate) refused: Cell<u64>,
+}
+
+impl Client {
+    pub(crate) fn new(peer: Arc<PeerIdentity>, scope: &Scope, address: SocketAddr) -> Self {
+        Self {
+            peer,
+            scope: scope.is_limited().then(|| Arc::new(scope.clone())),
+            address,
+            session: None,
+            is_subscribed: false,
+            prefers_map_changes: false,
+            makes_calls: false,
+            version: None,
+            refused: Cell::new(0),
+        }
+    }
 }
 
 impl<D: Disk + ?Sized> Replica<D> {

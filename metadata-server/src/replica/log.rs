@@ -2,7 +2,6 @@
 
 use super::Replica;
 use super::broadcast::Broadcast;
-use crate::cluster::settings::cluster_version;
 use crate::state::Disk;
 use crate::state::layers::growth;
 use crate::state::parts::{self, WHOLE_BYTES_MAX};
@@ -73,7 +72,7 @@ impl<D: Disk + ?Sized> Replica<D> {
     }
 
     fn allows_parts(&self) -> bool {
-        cluster_version(&self.machine.proposed()).is_ok_and(|version| version >= LARGE_TRANSACTIONS)
+        self.machine.proposed_version().is_ok_and(|version| version >= LARGE_TRANSACTIONS)
     }
 
     /// Returns the zxid of the transaction's last entry.

@@ -23,14 +23,14 @@ mod precedence;
 mod room;
 
 pub(crate) use broadcast::{Broadcast, refusals};
-pub(crate) use budget::TURN_ROWS_DEFAULT;
 pub(crate) use clocks::{Clock, Clocks, expired, expiry_failed, inherit_clocks, note_heard, start_clock};
 pub(crate) use connections::Client;
-pub(crate) use flow::{parts, 
-    Flow, Half, Handover, Next, Pace, Part, Step, Then, Wait, confirm, done, may_read, settle, settle_result,
+pub(crate) use flow::{
+    Flow, Half, Handover, Next, Pace, Part, Step, Then, Wait, confirm, done, may_read, parts, settle,
+    settle_result,
 };
 pub(crate) use notes::{Kind, Notes, event};
-pub(crate) use outbox::{Calls, DataCalls, Message, Requests, TrimFailed, refined};
+pub(crate) use outbox::{Calls, Message, Requests, TrimFailed, refined};
 pub(crate) use room::REFUSED;
 
 use crate::state::machine::Machine;
@@ -255,3 +255,6 @@ impl<D: Disk + ?Sized> Replica<D> {
         result.map_err(|error| self.store_failed(&error))
     }
 }
+
+#[cfg(test)]
+pub(crate) mod testing;

@@ -6,6 +6,7 @@ use protocol::fleet::Event;
 const NOTES_MAX: usize = 256;
 /// Longest text of an event, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Access,

@@ -167,6 +167,11 @@ impl<D: Disk + ?Sized> Machine<D> {
         self.version
     }
 
+    /// The cluster's protocol version once every proposal is committed.
+    pub(crate) fn proposed_version(&self) -> Result<u16, StoreError> {
+        settings::cluster_version(&self.proposed())
+    }
+
     /// The committed setting in milliseconds, if it is set, or the longer time that a very large transaction takes.
     pub(crate) fn election_timeout(&self) -> Option<u64> {
         self.election_timeout.max(self.patience())

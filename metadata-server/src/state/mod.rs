@@ -4,6 +4,8 @@
 //! * [`machine::Machine::apply`] is the one function that changes committed state, on every replica.
 //! * [`read`] answers what changes nothing, from committed state.
 //!
+//! Features have their own rows and changes in `cluster` and `tree`. Their public items are exported here.
+//!
 //! Architecture invariant: nothing here does I/O (beyond reading the [`layers::Disk`] it is given), reads a
 //! clock, draws a random number or knows tokio.
 

@@ -2,7 +2,7 @@
 //!
 //! This module has what all features share, and the released methods of [`Prep`] that are functions of a feature.
 
-pub use crate::cluster::map::prep::{PgUpdate, Registration};
+pub use crate::cluster::map::{PgUpdate, Registration};
 pub use crate::tree::check::mend;
 pub use crate::tree::files::Prep;
 
@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 pub const DEFAULT_POOL: PoolId = PoolId(1);
 /// Name at the root that every mount reserves.
 pub const RESERVED_NAME: &[u8] = b".zabfs";
+
 /// Why a request did not become a transaction.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepError {
@@ -74,7 +75,7 @@ pub(crate) fn refused<T>(why: String) -> Result<T> {
 }
 
 impl Prep<'_> {
-    /// An administrator says that what a server held is gone for good: groups that wait for it go on with their other members, and the store is never taken back.
+    /// An administrator says that what a server held is gone for good.
     pub fn declare_lost(&mut self, nonce: u128, server: DataServerId) -> Result<LossReport> {
         map::declare_lost(self, nonce, server)
     }
@@ -216,7 +217,7 @@ impl Prep<'_> {
         sessions::end_session(self, id, fenced)
     }
 
-    /// Releases more of what an ended session owned, until nothing is left and [`key::ENDING`] forgets it.
+    /// Releases more of what an ended session owned, until nothing is left and [`ENDING`](super::key::ENDING) forgets it.
     pub fn go_on_ending(&mut self, id: SessionId) -> Result<()> {
         sessions::go_on_ending(self, id)
     }

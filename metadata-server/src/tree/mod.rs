@@ -2,7 +2,7 @@
 //!
 //! A feature's folder has its rows and reads at the top. Its `prep` drafts changes, and its `leader` serves requests and does
 //! its background work. Its leader memory is private, and its `mod.rs` exports what others may use. Its functions get a
-//! [`Context`](context::Context), and any other feature's memory only as an argument.
+//! [`Context`], and any other feature's memory only as an argument.
 //!
 //! | module | job |
 //! |---|---|
@@ -43,3 +43,6 @@ pub(crate) use half::Features;
 
 pub(crate) use context::Step;
 pub(crate) use files::Prep;
+
+#[cfg(test)]
+mod pipeline_tests;

@@ -1,11 +1,19 @@
 //! The cluster map: data servers come and go, and placement groups change their configuration.
+//!
+//! | module | job |
+//! |---|---|
+//! | `prep`, `fence` | the rows of servers and groups; the epoch, and fenced sessions |
+//! | `absence`, `stand_in`, `lost` | members that were away, were rolled back, or never return |
+//! | `sessions`, `clones` | data servers' requests; two processes that claim one server |
+//! | `reports` | leader memory about data servers |
+//! | `leader` | publishing the map, and administrators' requests |
 
 mod absence;
 mod clones;
 mod fence;
 mod leader;
 mod lost;
-pub(crate) mod prep;
+mod prep;
 mod reports;
 mod sessions;
 mod stand_in;
@@ -16,9 +24,10 @@ pub(crate) use leader::{
     order_full_ratios, order_loss, order_salvage, publish_map, scrub_status, subscribe, take_out_overdue,
 };
 pub(crate) use lost::{declare_lost, salvage};
+pub use prep::{PgUpdate, Registration};
 pub(crate) use prep::{
-    PgUpdate, all_groups, begin_tickets, change_group, forget_server, leave, mark_down, note_failure,
-    register, remove_server, set_full_ratios, set_in, update_groups,
+    all_groups, begin_tickets, change_group, forget_server, leave, mark_down, note_failure, register,
+    remove_server, set_full_ratios, set_in, update_groups,
 };
 pub(crate) use reports::{
     DataServers, Rates, full_ratios, led_groups, note_report, outlived_since, overdue, pool_space,

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Rates of copying are measured over this many milliseconds.
 const RATE_WINDOW_MS: u64 = 10_000;
+
 /// What a data server had copied at each of its last reports: milliseconds, objects, bytes. At most one entry per
 /// report within the window.
 #[derive(Debug, Default)]

@@ -1,4 +1,10 @@
 //! Where placement groups should be, and the steps that take them there.
+//!
+//! | module | job |
+//! |---|---|
+//! | `crush_map`, `overrides` | the rows |
+//! | `planner`, `balance`, `forecast` | pure functions of a map |
+//! | `passes`, `balancer` | the leader's job, which proposes their results |
 
 pub mod balance;
 mod balancer;

@@ -14,7 +14,7 @@
 //! 4. After a restored backup the members may be those of long ago. Nobody becomes primary before every server that is in
 //!    is back, or was taken out; members that were removed since, or lost their stores, do not count. If one that is no member
 //!    holds more than all members, the group moved there after the backup, and that one is taken. If it has moved to a
-//!    store that is absent, it [waits](crate::cluster::map::stand_in).
+//!    store that is absent, it waits (`cluster/map/stand_in.rs`).
 //! 5. A server that CRUSH wants and that is no member becomes a learner, whatever it holds.
 //! 6. A member that CRUSH does not want goes only after everybody whom it wants is in sync, and only if these are
 //!    as many as the pool wants replicas: a copy that has no successor is not given up.

@@ -7,4 +7,4 @@ pub mod mend;
 
 pub(crate) use audit::Audit;
 pub(crate) use leader::fsck;
-pub(crate) use mend::{Mended, fsck_file, mend_counts, mend_objects};
+pub(crate) use mend::{Mended, mend_counts, mend_objects};

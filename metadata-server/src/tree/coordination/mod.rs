@@ -8,7 +8,7 @@
 //! | `changes` | the change log of the tree |
 //! | `read` | all other reads |
 //!
-//! Changes are in [`prep::coordination`](crate::tree::files).
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod changes;
 mod leader;

@@ -1,6 +1,6 @@
 //! One description of an inode's state, apart from its names and bytes. Restores, the trash, diffs and streams all use it.
 //!
-//! Records are taken apart without `..` here, in [`properties`] and in `prep/description.rs`. So a new field does not compile
+//! Records are taken apart without `..` here, in [`properties`] and in `prep.rs`. So a new field does not compile
 //! until each of them says what becomes of it.
 
 mod prep;

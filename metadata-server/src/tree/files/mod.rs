@@ -89,7 +89,6 @@ pub struct Prep<'a> {
     pub(super) arrival: Option<Arrival>,
     /// The directory of the entry that was removed last.
     removed_from: Option<InodeId>,
-
     pub(super) slice: Slice<'a>,
 }
 
@@ -120,7 +119,6 @@ impl<'a> Prep<'a> {
             origin: None,
             arrival: None,
             removed_from: None,
-
             slice: Slice::default(),
         }
     }

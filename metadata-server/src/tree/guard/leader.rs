@@ -1,4 +1,4 @@
-//! Applies a client's [`Scope`] to its requests, and counts the refusals.
+//! Applies a client's [`Scope`](protocol::access::Scope) to its requests, and counts the refusals.
 //!
 //! A check runs in the step that reads or changes the state, against the same state: committed for reads, speculative
 //! for changes.

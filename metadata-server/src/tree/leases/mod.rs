@@ -2,9 +2,11 @@
 //!
 //! `prep` changes the replicated write leases and write-behind leases. `leader` has the read leases, the recalls and the calls that wait.
 
-pub(crate) mod leader;
+mod leader;
 mod prep;
 
+pub use leader::LEASES_MAX_DEFAULT;
+pub(crate) use leader::Leases;
 pub(crate) use leader::behind::{
     Subjects, begin_backup, check_change, check_read, end_write_behind, hiding_lease, recall_deferred_work,
 };
@@ -21,7 +23,6 @@ pub(crate) use leader::subtree::{
     Deferrals, check_entering_quota, pause_write_behind, recall_allowances, recall_below, resume_write_behind,
 };
 pub(crate) use leader::write::ChangeLease;
-pub(crate) use leader::{LEASES_MAX_DEFAULT, Leases};
 pub(crate) use prep::batch::{holder, refuse, release_write_behind};
 pub(crate) use prep::staging::may_be_staged;
 pub(crate) use prep::{abandon_writer, drop_writers, write_mode, writers};

@@ -7,7 +7,7 @@
 //! flock(2) says: otherwise two who convert would wait for each other for ever.
 //!
 //! A named lock is granted strictly in order of arrival, and its token is the revision of the request, as ZooKeeper's
-//! recipes have it. What it has beyond its table is in [`coordination`](crate::tree::coordination::prep).
+//! recipes have it. What it has beyond its table is in [`coordination`](crate::tree::coordination).
 //!
 //! A named lock that is broken stays with its holders, who may still be writing, until they unlock or their sessions end. The table
 //! says so by naming the first holder's session as its keeper; readers of the lock's state no longer see the holders.

@@ -1,4 +1,6 @@
 //! Files as [objects](protocol::object): their records, and the way from a key to an inode.
+//!
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod downloads;
 mod leader;

@@ -15,6 +15,8 @@
 //! | `tree` | where an inode counts, and which directories are above it |
 //! | `pending` | adding up pending rows |
 //! | `read` | the answers to requests |
+//!
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod leader;
 mod pending;

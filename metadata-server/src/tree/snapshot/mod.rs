@@ -15,6 +15,8 @@
 //! | `pools` | the pools in which a snapshot has data |
 //! | `mirrors` | the last success of each mirror |
 //! | `read`, `compare` | answers about one snapshot, and about two |
+//!
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod at;
 mod compare;

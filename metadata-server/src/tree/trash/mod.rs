@@ -1,6 +1,8 @@
 //! The rows of the trash, and which users have access to an entry.
 //!
 //! An entry stands for one removed name. It keeps the inode as a pin does, with contents and extended attributes.
+//!
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod leader;
 mod prep;

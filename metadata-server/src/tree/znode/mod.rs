@@ -10,11 +10,11 @@
 //! | `commit` | what one transaction means for clients |
 //! | `census` | counts for monitoring |
 //!
-//! Changes are in [`prep::znode`](crate::tree::files).
+//! `prep` has the changes, and `leader` serves the requests.
 
 mod census;
 mod commit;
-pub(crate) mod leader;
+mod leader;
 mod log;
 mod prep;
 mod read;
@@ -25,7 +25,7 @@ mod tree;
 pub(crate) use commit::CommitRows;
 pub(crate) use leader::Znodes;
 pub(crate) use leader::calls::{read_znode, serve_change, serve_export};
-pub(crate) use leader::forwarded::Overrun;
+pub use leader::forwarded::Overrun;
 pub(crate) use leader::host::ZnodeHost;
 pub(crate) use log::EventLog;
 pub(crate) use prep::ephemerals::{end_ephemerals, orphan_ephemerals};

@@ -17,7 +17,7 @@ const TRIMMED_MAX: usize = 16_384;
 /// Most paths that expire in one transaction.
 const EXPIRED_MAX: usize = 256;
 
-/// Whether [`Prep::tend_log`] has work.
+/// Whether [`tend_log`] has work.
 pub(crate) fn is_log_due(state: &dyn View, now: Timestamp) -> std::result::Result<bool, StoreError> {
     let log: Log = load(state, &log_key())?.unwrap_or_default();
     Ok(if log.paths == 0 {

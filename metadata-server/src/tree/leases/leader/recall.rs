@@ -19,9 +19,9 @@ pub(crate) const ASSUMED_HANDLE: u64 = u64::MAX;
 /// What is in a request's way.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blocked {
-    pub(crate) inode: InodeId,
-    pub(crate) session: SessionId,
-    pub(crate) obstacle: Obstacle,
+    pub(super) inode: InodeId,
+    pub(super) session: SessionId,
+    pub(super) obstacle: Obstacle,
 }
 
 /// Recalls the read leases that `writes` invalidate. `Ok` has what they do, if they may be proposed; otherwise

@@ -44,7 +44,7 @@ pub(super) fn change_objects(
 ) -> state::Result<std::result::Result<Outcome, Refusal>> {
     assert!(prep.draft.writes().is_empty(), "a refusal undoes the whole draft");
     prep.check_open(session)?;
-    let outcome = split(Changer { prep: prep, session, context, terms: KeyTerms::default() }.execute(op))?;
+    let outcome = split(Changer { prep, session, context, terms: KeyTerms::default() }.execute(op))?;
     match outcome {
         Err(_) => prep.undo(),
         Ok(_) if op.only_removes() => {}

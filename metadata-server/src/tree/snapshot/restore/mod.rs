@@ -1,4 +1,4 @@
-//! What a [restore](protocol::snapshot::restore) has to do about each name. It only reads; `prep/snapshot/restore` carries it out.
+//! What a [restore](protocol::snapshot::restore) has to do about each name. It only reads; `prep/restore` carries it out.
 //!
 //! Every decision follows from the live state and the snapshot, so an interrupted restore needs no record of its progress.
 //! Nothing outside the restored path changes: an inode that is also there is copied.
