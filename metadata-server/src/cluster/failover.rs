@@ -9,7 +9,7 @@ use protocol::failover::{PrimaryLease, Reinstatement, UNRESPONSIVE_MS};
 use protocol::meta::{MetaError, MetaReply};
 use protocol::{DataServerId, PgId, SessionId, version};
 use std::collections::{BTreeMap, BTreeSet};
-use zab::{Zxid, mutant};
+use zab::Zxid;
 
 /// What a leader remembers of unresponsive data servers.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl Failovers {
     ) -> Flow {
         let (zxid, replaced) = &self.planned;
         let is_in_flight = *zxid > cx.replica.applied_zxid() && replaced.contains(&server);
-        if is_in_flight && !mutant!("primary-lease-overtakes-a-failover") {
+        if is_in_flight {
             return settle(Step::then(grant).at(Pace::Urgent));
         }
         grant(cx)
@@ -138,14 +138,12 @@ impl Failovers {
 /// Data servers whose sessions live and whose primary leases have ended, and since when.
 pub(super) fn unresponsive(replica: &AnyReplica<'_>, now: u64) -> BTreeMap<DataServerId, u64> {
     // An older data server serves for its whole session.
-    if replica.machine.cluster_version() < version::PRIMARY_LEASES && !mutant!("failover-before-the-upgrade")
-    {
+    if replica.machine.cluster_version() < version::PRIMARY_LEASES {
         return BTreeMap::new();
     }
-    let timeout =
-        if mutant!("failover-within-the-primary-lease") { UNRESPONSIVE_MS / 4 } else { UNRESPONSIVE_MS };
     let up = replica.machine.map().data_servers.iter().filter(|(_, info)| info.up);
-    let ends = up.filter_map(|(id, info)| Some((*id, replica.clocks.get(&info.session)?.heard + timeout)));
+    let ends =
+        up.filter_map(|(id, info)| Some((*id, replica.clocks.get(&info.session)?.heard + UNRESPONSIVE_MS)));
     ends.filter(|(_, end)| *end < now).collect()
 }
 

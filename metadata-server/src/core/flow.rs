@@ -8,7 +8,7 @@ use crate::state::Disk;
 use crate::tree;
 use protocol::call::{Call, Reply, Response};
 use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse};
-use zab::{ReadError, mutant};
+use zab::ReadError;
 
 /// A session that was heard within so many milliseconds has all its leases for a while yet.
 const UNHURRIED_MS: u64 = 1_000;
@@ -149,7 +149,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 Ok(Next::Wait(Wait::Round, step)) => return self.await_round(asker, step),
                 Ok(Next::Wait(Wait::Applied, step)) => step,
             };
-            if zxid > self.core.applied_zxid() && !mutant!("answer-before-commit") {
+            if zxid > self.core.applied_zxid() {
                 debug_assert!(self.core.waiters.back().is_none_or(|(last, ..)| *last <= zxid));
                 return self.core.waiters.push_back((zxid, asker, step));
             }

@@ -5,7 +5,6 @@ use crate::state::{Disk, Session, SessionKind, StoreError, View, key, load};
 use protocol::SessionId;
 use protocol::meta::MetaError;
 use std::collections::{BTreeMap, BTreeSet};
-use zab::mutant;
 
 /// A pause of the server's own clock longer than this is not counted against anybody: the server, not its
 /// clients, was away.
@@ -55,7 +54,7 @@ pub(crate) fn note_heard(clocks: &mut Clocks, now: u64, id: SessionId) {
 /// Sessions to expire now; each is named once until [`expiry_failed`].
 pub(crate) fn expired(clocks: &mut Clocks, last_tick: &mut u64, now: u64) -> Vec<SessionId> {
     let gap = now.saturating_sub(*last_tick);
-    if gap > TICK_GAP_MS && !mutant!("servers-pause-counts") {
+    if gap > TICK_GAP_MS {
         for clock in clocks.values_mut() {
             clock.heard += gap;
         }
@@ -63,7 +62,6 @@ pub(crate) fn expired(clocks: &mut Clocks, last_tick: &mut u64, now: u64) -> Vec
     *last_tick = now;
     let is_due = |clock: &Clock| {
         let limit = u64::from(clock.session.timeout_ms) + EXPIRY_MARGIN_MS;
-        let limit = if mutant!("sessions-end-early") { limit / 2 } else { limit };
         !clock.expiring && now.saturating_sub(clock.heard) > limit
     };
     let due = clocks.iter().filter(|(_, clock)| is_due(clock));
@@ -91,8 +89,7 @@ pub(crate) fn expiry_failed(clocks: &mut Clocks, id: SessionId) {
 pub(crate) fn inherit_clocks(now: u64, sessions: impl IntoIterator<Item = (SessionId, Session)>) -> Clocks {
     let mut clocks = Clocks::new();
     for (id, session) in sessions {
-        let silent = if mutant!("new-leader-counts-its-absence") { session.timeout_ms } else { 0 };
-        start_clock(&mut clocks, now.saturating_sub(u64::from(silent)), id, session);
+        start_clock(&mut clocks, now, id, session);
     }
     clocks
 }
@@ -127,11 +124,7 @@ impl<D: Disk + ?Sized> Replica<D> {
 
     /// Whether a session may be renewed. One whose end is proposed may not.
     pub(crate) fn goes_on(&mut self, session: SessionId) -> Result<bool, MetaError> {
-        let record = if mutant!("renewal-of-an-ending-session") {
-            self.machine.committed().get(&key::session(session))
-        } else {
-            self.machine.proposed().get(&key::session(session))
-        };
+        let record = self.machine.proposed().get(&key::session(session));
         Ok(self.stored(record)?.is_some())
     }
 }

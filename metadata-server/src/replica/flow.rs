@@ -7,7 +7,6 @@ use protocol::Revision;
 use protocol::call::Reply;
 use protocol::meta::{MetaError, MetaReply, MetaResponse, ReadOp};
 use std::panic::AssertUnwindSafe;
-use zab::mutant;
 
 /// A step's result. An error is answered at once: one that rests on proposals waits as [`Step::Say`].
 pub(crate) type Flow<C> = Result<Next<C>, MetaError>;
@@ -170,7 +169,7 @@ pub(crate) fn confirm<C>(step: Step<C>) -> Flow<C> {
 
 /// Whether a read of committed state is linearizable without a quorum round.
 pub(crate) fn may_read(quorum: &dyn Broadcast) -> bool {
-    quorum.lease_valid() || mutant!("read-without-a-round")
+    quorum.lease_valid()
 }
 
 /// The answer to a change of which nothing else is to be said.

@@ -46,7 +46,7 @@ use room::Room;
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use zab::{Role, Zxid, mutant};
+use zab::{Role, Zxid};
 
 /// A larger transaction is proposed in [parts](crate::state::parts).
 const ENTRY_BYTES_DEFAULT: usize = 1 << 20;
@@ -192,9 +192,7 @@ impl<D: Disk + ?Sized> Replica<D> {
     }
 
     pub(crate) fn stop_leading(&mut self) {
-        if !mutant!("speculation-outlives-the-role") {
-            self.machine.drop_proposals();
-        }
+        self.machine.drop_proposals();
         // Who is told so asks the next leader; nobody is told where that is, as nobody knows yet.
         self.role = Role::Looking;
         (self.attached, self.clocks, self.outdated, self.notes) = Default::default();

@@ -334,11 +334,7 @@ fn stamp_of(cx: &Context<'_>, item: &Item) -> Result<Option<u64>, String> {
     let covering = Coverage::new(&state)
         .and_then(|coverage| coverage.snapshots(*inode))
         .map_err(|error| error.to_string())?;
-    Ok(covering
-        .range(..newest)
-        .next_back()
-        .map(|(snapshot, _)| *snapshot)
-        .filter(|_| !zab::mutant!("trims-have-no-stamp")))
+    Ok(covering.range(..newest).next_back().map(|(snapshot, _)| *snapshot))
 }
 
 /// Where the bytes of a file end that was measured from the chunk of its committed size on.

@@ -10,7 +10,6 @@ use protocol::map::{DataServerInfo, Generation, Member, PgChange, PgConfig, Pool
 use protocol::meta::{DataServerRegistration, FAILURE_BYTES_MAX, FullRatios, MetaError};
 use protocol::ticket::TicketSecret;
 use protocol::{DataServerId, PgId, Revision, SessionId};
-use zab::mutant;
 
 /// A decision of the planner: valid only if the group is still at this version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,8 +105,7 @@ pub(crate) fn register(txn: &mut dyn Transaction, registration: &Registration<'_
         placement::rebuild_crush(txn)?;
     }
     let old = old.filter(|old| old.store == said.store);
-    let missed =
-        follow_start(txn, server, said)?.filter(|_| old.is_some() && !mutant!("older-copy-is-believed"));
+    let missed = follow_start(txn, server, said)?.filter(|_| old.is_some());
     let is_copy = missed.is_some();
     if let Some(old) = &old {
         // A store remembers only its last starts.
@@ -298,7 +296,7 @@ pub(super) fn group_led_by(
     version: u64,
 ) -> Result<PgConfig> {
     let config = group(txn, pg)?.unwrap_or_default();
-    if config.version != version && !mutant!("change-of-an-older-configuration") {
+    if config.version != version {
         return Err(MetaError::PgChanged { version: config.version }.into());
     }
     if config.primary != Some(from) {
@@ -413,13 +411,11 @@ fn weight_at_start(old: Option<u32>, capacity: u64) -> u32 {
 fn rejoin(config: &mut PgConfig, server: DataServerId, said: &DataServerRegistration, is_copy: bool) -> bool {
     let mut changed = false;
     let same = |m: &Member| {
-        m.server == server
-            && (m.store == said.store || mutant!("wiped-store-keeps-its-place"))
-            && (m.incarnation != said.incarnation || is_copy)
+        m.server == server && m.store == said.store && (m.incarnation != said.incarnation || is_copy)
     };
     for member in config.in_sync.iter_mut().filter(|m| same(m)) {
         member.incarnation = said.incarnation;
-        member.uncertain |= !said.clean && !mutant!("unclean-stop-leaves-no-doubt");
+        member.uncertain |= !said.clean;
         changed = true;
     }
     for member in config.learners.iter_mut().filter(|m| same(m)) {
@@ -458,7 +454,7 @@ fn apply_change(
             }
             let remaining = config.certain().filter(|m| m.server != *server).count();
             let counts = config.in_sync_member(*server).is_some();
-            if counts && remaining < min_size && !mutant!("group-shrinks-below-min-size") {
+            if counts && remaining < min_size {
                 return Err(format!("without server {server} fewer than {min_size} members would remain"));
             }
             config.in_sync.retain(|m| m.server != *server);

@@ -31,7 +31,6 @@ use protocol::map::{ClusterMap, Member, PgConfig, Pool};
 use protocol::replication::{Holding, Position};
 use protocol::{DataServerId, PgId, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
-use zab::mutant;
 
 /// Changes of one plan: they become one transaction.
 const UPDATES_MAX: usize = 1024;
@@ -190,7 +189,7 @@ impl Step<'_> {
         if config.primary != current.primary {
             // The old primary stays a member until the new one has activated: every write of the new one needs
             // its acknowledgement, so it learns that it was replaced before anything can change behind its back.
-            config.activated = mutant!("new-primary-active-at-once");
+            config.activated = false;
         }
         self.drop_slow(&mut config);
         self.remove_surplus(&mut config);
@@ -214,10 +213,10 @@ impl Step<'_> {
         let remaining = config.certain().filter(|m| self.alive(m)).count();
         let serves = config.activated
             && config.in_sync.iter().any(|m| Some(m.server) == config.primary && self.alive(m));
-        if remaining < self.pool.min_size as usize && !mutant!("dead-members-dropped-below-min-size") {
+        if remaining < self.pool.min_size as usize {
             let has_outlived =
                 config.certain().any(|m| self.alive(m) && self.input.outlived.contains(&m.server));
-            if has_outlived && !serves && !mutant!("takeover-waits-for-the-dead") {
+            if has_outlived && !serves {
                 config.in_sync.iter_mut().filter(|m| !self.alive(m)).for_each(|m| m.uncertain = true);
             }
             return;
@@ -228,14 +227,13 @@ impl Step<'_> {
                 config.in_sync.iter_mut().filter(|m| !self.alive(m)).for_each(|m| m.uncertain = true);
             }
             // It may be as dead, and only not known to be.
-            1 if !config.primary.is_some_and(|primary| self.input.outlived.contains(&primary))
-                && !mutant!("last-copy-is-believed-to-live") => {}
+            1 if !config.primary.is_some_and(|primary| self.input.outlived.contains(&primary)) => {}
             _ => config.in_sync.retain(|m| self.alive(m)),
         }
     }
 
     fn appoint(&self, config: &mut PgConfig) {
-        let able = |m: &&Member| (!m.uncertain || mutant!("uncertain-member-leads")) && self.alive(m);
+        let able = |m: &&Member| !m.uncertain && self.alive(m);
         let members = config.in_sync.iter().filter(able).map(|m| m.server);
         let mut candidates: Vec<DataServerId> = members.filter(|server| !self.is_slow(*server)).collect();
         if candidates.iter().any(|server| !self.unreachable.contains(server)) {
@@ -278,7 +276,6 @@ impl Step<'_> {
             members.clone_from(&config.in_sync);
         }
         let all_back = members.iter().all(|m| m.uncertain && self.alive(m));
-        let all_back = all_back || mutant!("uncertain-members-do-not-wait-for-all");
         let Some(held) = members.iter().map(holding).collect::<Option<Vec<_>>>().filter(|_| all_back) else {
             return;
         };
@@ -299,7 +296,6 @@ impl Step<'_> {
             self.pool.size as usize,
             if is_restored { 1 } else { self.pool.min_size as usize },
         ) {
-            let best = if mutant!("any-uncertain-member-leads") { held.len() - 1 } else { best };
             members[best].uncertain = false;
             config.primary = Some(members[best].server);
             config.interrupt(held[best].at);
@@ -371,8 +367,7 @@ impl Step<'_> {
                 && !self.is_slow(*target)
                 && let Some(member) = self.member(*target)
             {
-                let returns = mutant!("dropped-member-returns-in-sync");
-                (if returns { &mut config.in_sync } else { &mut config.learners }).push(member);
+                config.learners.push(member);
             }
         }
     }
@@ -386,13 +381,13 @@ impl Step<'_> {
     }
 
     fn is_slow(&self, server: DataServerId) -> bool {
-        self.slow.is_some_and(|slow| slow.contains(&server)) && !mutant!("slow-disks-stay-members")
+        self.slow.is_some_and(|slow| slow.contains(&server))
     }
 
     fn remove_surplus(&self, config: &mut PgConfig) {
         let wanted = |m: &Member| self.targets.contains(&m.server);
         config.learners.retain(wanted);
-        if !self.settled(config) && !mutant!("copy-given-up-before-its-successor") {
+        if !self.settled(config) {
             return;
         }
         // The primary goes last: first another one takes over and activates.

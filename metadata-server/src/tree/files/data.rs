@@ -14,7 +14,6 @@ use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT, Pool};
 use protocol::meta::{MetaError, MetaReply, Push};
 use protocol::ticket::Ticket;
 use protocol::{Errno, FileKind, FileView, InodeId, Layout, SessionId, Truncation};
-use zab::mutant;
 
 impl Prep<'_> {
     /// Where the file's bytes are.
@@ -66,7 +65,7 @@ impl Prep<'_> {
         }
         self.draft.put(key::hold(id), encode(&session));
         self.draft.put(key::owned_hold(session, id), bytes::Bytes::new());
-        if !inode.chunked && !mutant!("spill-over-an-abandoned-one") {
+        if !inode.chunked {
             // What an earlier, abandoned spill left in objects must not show in the next one.
             inode.truncations = vec![Truncation { seq: self.revision, size: 0 }];
             inode.data_revision = self.revision;
@@ -137,17 +136,17 @@ impl Prep<'_> {
         }
         let Some(mut inode) = self.find_inode(id)? else { return Ok(()) };
         self.unseal(session, &mut inode);
-        if inode.open_end() == Some(session) && !mutant!("expiry-cuts-what-was-appended") {
+        if inode.open_end() == Some(session) {
             self.draft.put(key::measure(id), bytes::Bytes::new());
             self.put_inode(&inode);
             return Ok(());
         }
         self.end_deferral(session, &mut inode);
         inode.strays = true;
-        if inode.chunked && !mutant!("mark-not-cut-at-expiry") {
+        if inode.chunked {
             let size = inode.attr.size;
             self.cut_uncommitted(&mut inode, size);
-        } else if !inode.chunked {
+        } else {
             // A spill that was not committed may have left objects, which count against no quota.
             self.sweep_strays(&mut inode);
         }

@@ -15,7 +15,6 @@ use crate::tree::leases::writers;
 use protocol::meta::{MetaError, MetaReply, Push, REACH_MAX, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::{Errno, InodeId, SessionId, Timestamp};
-use zab::mutant;
 
 impl Prep<'_> {
     pub(super) fn defer(&mut self, session: SessionId, id: InodeId) -> Result<MetaReply> {
@@ -110,16 +109,14 @@ impl Prep<'_> {
     pub(crate) fn end_deferral(&mut self, session: SessionId, inode: &mut Inode) {
         if inode.deferred_by == Some(session) {
             self.take_deferral_back(session, inode);
-            if !mutant!("expiry-forgets-deferred-times") {
-                self.touch(inode);
-            }
+            self.touch(inode);
         }
     }
 
     /// Before the times are set by another session: what was overwritten earlier must not get a later one.
     pub(crate) fn check_deferral(&mut self, session: SessionId, inode: &Inode) -> Result<()> {
         match inode.deferred_by {
-            Some(owner) if owner != session && !mutant!("times-are-set-over-deferred-ones") => {
+            Some(owner) if owner != session => {
                 self.pushes.push((owner, Push::Settle(inode.attr.inode)));
                 Err(MetaError::Busy.into())
             }

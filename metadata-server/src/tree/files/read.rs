@@ -13,7 +13,6 @@ use protocol::meta::{
 };
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId, MapEpoch, SessionId, Timestamp};
-use zab::mutant;
 
 /// Most entries of one `Readdir`.
 const READDIR_MAX: usize = 1024;
@@ -173,9 +172,7 @@ pub(crate) fn check_settled(inode: &Inode, session: SessionId) -> Result<()> {
 
 /// Refuses to confirm bytes of which another session may be writing parts.
 pub(crate) fn check_readable(inode: &Inode, session: SessionId) -> Result<()> {
-    if let Some(writer) = inode.sealed_by.filter(|writer| *writer != session)
-        && !mutant!("sealed-files-are-read")
-    {
+    if let Some(writer) = inode.sealed_by.filter(|writer| *writer != session) {
         return Err(ReadError::Sealed { writer, inode: inode.attr.inode });
     }
     check_settled(inode, session)
@@ -193,7 +190,7 @@ fn pool_name(state: &dyn View, inode: &Inode) -> Result<MetaReply> {
 /// Its own session commits what it deferred before it asks.
 fn settled(inode: &Inode, session: SessionId, reply: MetaReply) -> Result<MetaReply> {
     match inode.deferred_by {
-        Some(holder) if holder != session && !mutant!("deferred-times-stay-hidden") => {
+        Some(holder) if holder != session => {
             Err(ReadError::Deferred { holder, inode: inode.attr.inode, committed: Box::new(reply) })
         }
         _ => Ok(reply),
@@ -226,7 +223,7 @@ fn view(state: &dyn View, session: SessionId, id: InodeId, known: u64) -> Result
 /// Nobody reads up to an end that only another session knows.
 fn ended(inode: &Inode, session: SessionId, reply: MetaReply) -> Result<MetaReply> {
     match inode.open_end() {
-        Some(_) if !mutant!("others-read-up-to-the-committed-end") => settled(inode, session, reply),
+        Some(_) => settled(inode, session, reply),
         _ => Ok(reply),
     }
 }

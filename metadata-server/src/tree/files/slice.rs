@@ -63,7 +63,7 @@ impl<'a> Prep<'a> {
     pub(crate) fn is_slice_over(&self) -> bool {
         self.slice.end.is_some_and(|(work, end)| {
             work.add(OPERATION_ROWS);
-            work.total() >= end && !protocol::mutant!("preparations-are-not-sliced")
+            work.total() >= end
         })
     }
 

@@ -18,7 +18,6 @@ use protocol::locks::{KEPT_MAX, LockTable, Obstacle, Owner, conflict, cut, obsta
 use protocol::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource, MetaError, MetaReply, Push};
 use protocol::{EntryName, Errno, SessionId};
 use std::collections::BTreeSet;
-use zab::mutant;
 
 /// Most holders plus waiters of one resource; one more gets ENOLCK.
 const ENTRIES_MAX: usize = 10_000;
@@ -198,7 +197,7 @@ pub(crate) fn release_session(
     };
     table.holders.retain(&mut stays);
     table.waiters.retain(&mut stays);
-    if !is_broken(resource, &table) && !mutant!("kept-locks-outlive-their-session") {
+    if !is_broken(resource, &table) {
         table.kept_by = table.kept_by.filter(|keeper| *keeper != session);
     }
     promote(prep, resource, &mut table)?;
@@ -218,7 +217,7 @@ pub(crate) fn keep_locks(
     prep.inode(*id)?;
     let mut table = decidable(prep, resource)?;
     let is_alone = table.waiters.is_empty() && table.holders.iter().all(|e| e.session == session);
-    if !is_alone && !mutant!("locks-are-kept-from-their-holders") || table.holders.len() > KEPT_MAX {
+    if !is_alone || table.holders.len() > KEPT_MAX {
         return Err(MetaError::Busy.into());
     }
     let fence = fence(prep)?;
@@ -268,7 +267,7 @@ pub(crate) fn return_locks(
 fn decidable(prep: &mut Prep<'_>, resource: &LockResource) -> Result<LockTable> {
     let table = lock_table(prep, resource)?;
     match keeper(resource, &table) {
-        Some(keeper) if !mutant!("kept-locks-are-granted") => {
+        Some(keeper) => {
             prep.pushes.push((keeper, Push::ReturnLocks(resource.clone())));
             Err(MetaError::Busy.into())
         }

@@ -12,7 +12,6 @@ use protocol::object::key::{KEY_BYTES_MAX, UPLOADS_NAME, common_prefix, successo
 use protocol::object::{List, Listed, PAGE_MAX, Page};
 use protocol::{FileKind, InodeId, SessionId};
 use std::ops::ControlFlow::{self, Break, Continue};
-use zab::mutant;
 
 /// A page ends after so many rows, however few of them were objects.
 const ROWS_MAX: usize = 6000;
@@ -142,7 +141,7 @@ impl Walk<'_> {
     fn look_back(&mut self, id: InodeId, bound: &[u8]) -> Result<Vec<(Vec<u8>, Dentry)>, StoreError> {
         let mut held = Vec::new();
         for (end, byte) in bound.iter().enumerate().take(KEY_BYTES_MAX) {
-            let is_candidate = *byte == b'/' || (*byte < b'/' && !mutant!("listings-do-not-look-back"));
+            let is_candidate = *byte <= b'/';
             if is_candidate
                 && let Some(entry) = self.tree.entry(id, &bound[..end])?
                 && entry.kind == FileKind::Directory

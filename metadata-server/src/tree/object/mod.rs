@@ -235,7 +235,7 @@ impl Tree<'_> {
                 return Ok(Some(Object { version, size: 0, mtime: time, digest, labels }));
             }
             (FileKind::File, Some(Record::Object { modified, digest, labels })) => {
-                let is_current = modified == version.modified || zab::mutant!("etags-outlive-their-bytes");
+                let is_current = modified == version.modified;
                 (if is_current { digest } else { derived() }, labels)
             }
             (FileKind::File, _) => (derived(), Labels::default()),

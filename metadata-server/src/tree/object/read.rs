@@ -19,7 +19,7 @@ type Result<T> = std::result::Result<T, Fault<ReadError>>;
 /// Uploads in one page. Each record may have some kilobytes.
 const UPLOADS_PAGE_MAX: usize = 256;
 
-/// Reads for one session. Listings are in [`list`](crate::tree::object::list).
+/// Reads for one session. Listings are in [`list`].
 pub(crate) struct Reader<'a> {
     pub(crate) tree: Tree<'a>,
     pub(crate) session: SessionId,

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use protocol::InodeId;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use zab::mutant;
 
 /// Rows of each kind that a scan reads at a time.
 const PAGE_MAX: usize = 256;
@@ -55,7 +54,7 @@ impl<'a> At<'a> {
 
     fn value(&self, row: &[u8]) -> Result<Option<Bytes>> {
         match history::from(self.coverage.state, row, self.id, 1)?.pop() {
-            Some(saved) if !mutant!("snapshots-show-live-rows") => Ok(saved.value),
+            Some(saved) => Ok(saved.value),
             _ => self.coverage.state.get(row),
         }
     }

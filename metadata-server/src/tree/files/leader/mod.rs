@@ -14,7 +14,6 @@ use protocol::meta::{MetaError, MetaReply, MetaResponse, Push, ReadAnswer, ReadO
 use protocol::settings::PG_AUTOSCALE;
 use protocol::version::AUTOSCALING;
 use protocol::{Errno, InodeId, Revision, SessionId};
-use zab::mutant;
 
 impl Query for ReadOp {
     fn session(&self, cx: &Context<'_>, client: ClientId) -> Result<SessionId, MetaError> {
@@ -48,11 +47,7 @@ fn read_file(cx: &mut Context<'_>, Sender { client, session }: Sender, op: &Read
         ReadOp::StatfsAt(inode) => space_at(cx, *inode),
         _ => Space::default(),
     };
-    let result = if mutant!("reads-see-speculation") {
-        read(&cx.replica.machine.proposed(), session, op, space)
-    } else {
-        read(&cx.replica.machine.committed(), session, op, space)
-    };
+    let result = read(&cx.replica.machine.committed(), session, op, space);
     if let (ReadOp::Path(_), Ok(MetaReply::Bytes(path)), Some(scope)) =
         (op, &result, cx.replica.scope(client))
         && !scope.covers(path)
@@ -99,7 +94,7 @@ impl Query for OpenFile {
 
 fn open_file(cx: &mut Context<'_>, Sender { client, session }: Sender, inode: InodeId, handle: u64) -> Flow {
     let is_there = may_open(&cx.replica.machine.proposed(), session, inode);
-    if !cx.replica.stored(is_there)? && !mutant!("open-of-what-is-being-let-go") {
+    if !cx.replica.stored(is_there)? {
         // What is committed may still have it, but this handle would not keep it.
         return settle(Step::Say(Err(Errno::ENOENT.into())));
     }
@@ -133,7 +128,7 @@ pub(crate) fn close_file(
     let is_last = machine.open.close(session, inode, handle);
     let is_pinned = machine.proposed().get(&key::pin(inode, session)).is_ok_and(|pin| pin.is_some());
     let holder = load::<SessionId>(&machine.proposed(), &key::hold(inode));
-    let unpin = is_last && is_pinned && !mutant!("close-keeps-the-pin");
+    let unpin = is_last && is_pinned;
     let release = release_hold && holder.ok().flatten() == Some(session);
     if !unpin && !release {
         return Ok(Next::Reply(MetaReply::Done));

@@ -147,10 +147,7 @@ fn is_passed_through(cx: &Context<'_>, state: &dyn View, session: SessionId, ino
     let (id, table) = (inode.attr.inode, &cx.leases.table);
     let is_leased = |id| !table.holders(id, Parts::ALL, Some(session)).is_empty();
     let has_directories = inode.is_directory() && inode.attr.nlink > 2;
-    if !has_directories
-        || !(id == InodeId::ROOT || is_leased(id))
-        || protocol::mutant!("leases-block-paths-below")
-    {
+    if !has_directories || !(id == InodeId::ROOT || is_leased(id)) {
         return Ok(false);
     }
     if inode.attr.size > LISTING_MAX {

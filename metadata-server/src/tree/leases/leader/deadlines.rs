@@ -161,8 +161,7 @@ fn judge_recalls(cx: &mut Context<'_>) {
     if recalls.condemned.is_empty() && !recalls.open.values().any(is_old) {
         return;
     }
-    let are_well =
-        cx.servers.are_well(cx.replica, now) || protocol::mutant!("evictions-ignore-the-data-servers");
+    let are_well = cx.servers.are_well(cx.replica, now);
     for ((holder, _), recall) in &mut cx.leases.recalls.open {
         let is_silent = cx.replica.clocks.get(holder).is_none_or(|clock| now > clock.heard + REPORT_MS);
         if !are_well || (is_silent && !cx.leases.recalls.condemned.contains_key(holder)) {
@@ -196,14 +195,12 @@ fn judge_recalls(cx: &mut Context<'_>) {
 fn trusts_nothing(cx: &Context<'_>, holder: SessionId) -> bool {
     let heard = cx.replica.clocks.get(&holder).map_or(u64::MAX, |clock| clock.heard);
     cx.now.ms.saturating_sub(heard) > HORIZON_MS + MARGIN_MS
-        && (has_claims(&cx.replica.machine.proposed(), holder).is_ok_and(|has| !has)
-            || protocol::mutant!("evictions-take-locks-early"))
+        && has_claims(&cx.replica.machine.proposed(), holder).is_ok_and(|has| !has)
 }
 
 /// Only a mount that has announced itself reports its progress, and saves what it loses.
 fn is_evictable(cx: &Context<'_>, holder: SessionId) -> bool {
     grace(&cx.replica.machine.proposed(), holder).is_ok_and(|grace| grace.is_some())
-        && !protocol::mutant!("recalls-have-no-deadline")
 }
 
 fn describe_holder(cx: &Context<'_>, holder: SessionId) -> Option<String> {

@@ -8,7 +8,6 @@ use protocol::meta::{MetaError, SetAttr, WriteOp};
 use protocol::object::key::Path;
 use protocol::object::{Condition, Contents, DELETED_NAMES_MAX, Object, Outcome, Put, Refusal, Version};
 use protocol::{Attr, Errno, FileKind, InodeId, attr_rules};
-use zab::mutant;
 
 type Pairs = [(String, String)];
 
@@ -32,9 +31,7 @@ impl Changer<'_, '_> {
         if old.is_some() && self.terms.protects(&put.key) {
             return Err(Refusal::ConditionFailed.into());
         }
-        if !mutant!("puts-ignore-their-condition") {
-            put.condition.check(old.as_ref().map(|old| old.digest.etag.as_str()))?;
-        }
+        put.condition.check(old.as_ref().map(|old| old.digest.etag.as_str()))?;
         let mut parent = found.deepest();
         for name in &path.parents[found.directories.len() - 1..] {
             parent = self.create((parent, name), FileKind::Directory, 0o777, b"")?;
@@ -148,10 +145,7 @@ impl Changer<'_, '_> {
         }
         let names: Vec<_> = path.parents.iter().chain([&path.name]).collect();
         for (pair, name) in directories.windows(2).zip(names).rev() {
-            if !self.is_needless(pair[1])?
-                || self.is_guarded(pair[0], pair[1])?
-                || mutant!("implicit-directories-stay")
-            {
+            if !self.is_needless(pair[1])? || self.is_guarded(pair[0], pair[1])? {
                 break;
             }
             match self.remove(pair[0], name.as_bytes(), FileKind::Directory) {

@@ -14,7 +14,6 @@ use protocol::object::{
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::qualifier::Qualifier;
 use protocol::{EntryName, Errno, FileKind, InodeId, attr_rules};
-use zab::mutant;
 
 /// Other users do not see unfinished uploads.
 const DIRECTORY_MODE: u32 = 0o700;
@@ -54,9 +53,7 @@ impl Changer<'_, '_> {
     ) -> Result<Outcome> {
         let ((directory, mut state), name) = (self.tree().open_upload(bucket, id)?, check_number(number)?);
         let earlier = self.prep.dentry(directory, &name)?;
-        if !state.takes_in_place(number, bytes)
-            || (earlier.is_some() && !mutant!("retried-parts-go-in-place"))
-        {
+        if !state.takes_in_place(number, bytes) || earlier.is_some() {
             return Ok(Outcome::Place(None));
         }
         if state.data_files.last().is_none_or(|file| file.part_bytes != bytes) {

@@ -17,7 +17,6 @@ use protocol::meta::{ClientInfo, MetaError, MetaReply, MetaResponse, SessionStat
 use protocol::{InodeId, MapEpoch, SessionId};
 use replies::{drop_seen_replies, load_replies};
 use stale::{begin_return, end_return, keep_silent};
-use zab::mutant;
 
 /// Longest text that a client may say about itself, in bytes.
 const INFO_BYTES_MAX: usize = 4096;
@@ -99,8 +98,7 @@ fn opened_first(cx: &mut Context<'_>, client: ClientId, session: SessionId) -> F
 /// The oldest session that this leader has opened for the client's nonce, or has seen attach.
 fn known_session(cx: &Context<'_>, client: ClientId, nonce: u128) -> Option<SessionId> {
     let certificate = certificate_of(cx, client);
-    let is_known =
-        |id: SessionId| cx.replica.machine.open.is_known(id) || mutant!("resumed-session-stays-unknown");
+    let is_known = |id: SessionId| cx.replica.machine.open.is_known(id);
     let mut sessions = cx.replica.clocks.iter();
     sessions
         .find(|(id, clock)| clock.is_of(&certificate, nonce) && !clock.expiring && is_known(**id))
@@ -186,9 +184,6 @@ fn hear(cx: &mut Context<'_>, session: SessionId) -> Result<bool, MetaError> {
 
 pub(crate) fn begin_heartbeat(cx: &mut Context<'_>, client: ClientId, low_water: u64) -> Flow {
     let session = cx.replica.session(client)?;
-    if mutant!("heartbeat-without-a-round") {
-        return heartbeat(cx, session, low_water);
-    }
     confirm(Step::then(move |cx| heartbeat(cx, session, low_water)).at(Pace::Heartbeat))
 }
 

@@ -5,7 +5,6 @@ use crate::tree::Context;
 use crate::tree::sessions::prep::release_pins;
 use protocol::meta::{MetaError, MetaReply, REPLIES_MAX};
 use protocol::{InodeId, SessionId};
-use zab::mutant;
 
 /// Old replies that one transaction forgets at most, so that none grows without bound.
 const FORGET_MAX: usize = 256;
@@ -17,7 +16,7 @@ pub(crate) fn stored_reply(
     sequence: u64,
 ) -> Result<Option<MetaReply>, MetaError> {
     let stored = cx.replica.clocks.get(&session).is_some_and(|c| c.replies.contains(&sequence));
-    if !stored || mutant!("retry-is-executed-again") {
+    if !stored {
         return Ok(None);
     }
     let found = load(&cx.replica.machine.proposed(), &key::reply(session, sequence));
@@ -47,9 +46,6 @@ pub(crate) fn finished_replies(
 /// What nothing but these replies keeps open: once they are forgotten, it needs no pin.
 pub(crate) fn kept_by_replies(cx: &Context<'_>, session: SessionId, replies: &[u64]) -> Vec<InodeId> {
     let open = &cx.replica.machine.open;
-    if mutant!("forgotten-replies-keep-pins") {
-        return Vec::new();
-    }
     replies.iter().filter_map(|sequence| open.kept_by_reply(session, *sequence)).collect()
 }
 
@@ -68,9 +64,7 @@ pub(super) fn load_replies(cx: &mut Context<'_>, session: SessionId) -> Result<(
     let prefix = key::prefix1(key::REPLY, session.0);
     let rows = cx.replica.machine.proposed().scan(&prefix, &key::prefix_end(&prefix), usize::MAX);
     let rows = cx.replica.stored(rows)?;
-    if let Some(clock) = cx.replica.clocks.get_mut(&session)
-        && !mutant!("new-leader-forgets-replies")
-    {
+    if let Some(clock) = cx.replica.clocks.get_mut(&session) {
         clock.replies = rows.iter().filter_map(|(row, _)| key::number_at(row, 9)).collect();
     }
     Ok(())

@@ -25,7 +25,7 @@ use protocol::meta::{LockEntry, LockRequest, LockResource, MetaError, SessionSta
 use protocol::presence::{PLACE_BYTES_MAX, Presence, Stop};
 use protocol::text::escape;
 use protocol::version::STALE_SESSIONS;
-use protocol::{SessionId, Timestamp, mutant};
+use protocol::{SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most stale sessions. Beyond it, the oldest ends.
@@ -134,7 +134,7 @@ pub(super) fn keep_silent(cx: &mut Context<'_>, session: SessionId) -> Result<bo
     };
     let may_stay = may_stay();
     drop(state);
-    if !cx.replica.stored(may_stay)? || cx.leases.is_condemned(session) || mutant!("silence-ends-a-session") {
+    if !cx.replica.stored(may_stay)? || cx.leases.is_condemned(session) {
         return Ok(false);
     }
     let open = cx.replica.machine.open.inodes_of(session, ASSUMED_HANDLE);

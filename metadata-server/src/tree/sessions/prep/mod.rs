@@ -12,7 +12,6 @@ use crate::tree::{Prep, coordination, leases, locks, znode};
 use protocol::access::Scope;
 use protocol::meta::{MetaError, MetaReply, Push};
 use protocol::{Errno, InodeId, SessionId};
-use zab::mutant;
 
 /// Most things that one transaction looks at to release them.
 const RELEASE_ROWS_MAX: usize = 2048;
@@ -51,7 +50,7 @@ pub(crate) fn end_session(prep: &mut Prep<'_>, id: SessionId, fenced: bool) -> R
     // First of all, so that whoever is granted a lock by this carries the map epoch that fences the session.
     match session.kind {
         SessionKind::Data(server) => mark_down(prep, server, id)?,
-        SessionKind::Client if fenced && !mutant!("expiry-without-a-fence") => fence_session(prep, id)?,
+        SessionKind::Client if fenced => fence_session(prep, id)?,
         SessionKind::Client => {}
     }
     prep.draft.delete(key::session(id));
@@ -96,12 +95,6 @@ fn release_slice(prep: &mut Prep<'_>, id: SessionId, from: &[u8]) -> Result<Opti
 /// Releases what a session owns, what others may wait for first. `false`: there is more.
 pub(crate) fn release_owned(prep: &mut Prep<'_>, id: SessionId) -> Result<bool> {
     for kind in [key::OWNED_LOCK, key::OWNED_HOLD, key::OWNED_WRITER, key::OWNED_PIN] {
-        let is_forgotten = (kind == key::OWNED_LOCK && mutant!("expiry-leaves-locks"))
-            || (kind == key::OWNED_HOLD && mutant!("expiry-leaves-holds"))
-            || (kind == key::OWNED_PIN && mutant!("expiry-leaves-pins"));
-        if is_forgotten {
-            continue;
-        }
         let mut prefix = key::prefix1(key::OWNED, id.0);
         prefix.push(kind);
         let rows = prep.draft.scan(&prefix, &key::prefix_end(&prefix), RELEASE_ROWS_MAX)?;

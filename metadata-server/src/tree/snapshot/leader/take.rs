@@ -27,7 +27,6 @@ use protocol::snapshot::{Reply, State};
 use protocol::text::escape;
 use protocol::{InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
-use zab::mutant;
 
 /// Writers are paused for at most so many milliseconds, and are then left alone for as long.
 const PAUSE_MS: u64 = 2_000;
@@ -116,10 +115,7 @@ impl Snapshots {
         let mut attempt = attempts.remove(&root).unwrap_or_default();
         attempt.asked_at = now;
         leases::pause_write_behind(cx, root);
-        if let Some(session) = self
-            .recall_for_snapshot(cx, purger, root, &mut attempt)?
-            .filter(|_| !mutant!("snapshots-ignore-leases"))
-        {
+        if let Some(session) = self.recall_for_snapshot(cx, purger, root, &mut attempt)? {
             self.taking.attempts.insert(root, attempt);
             return Ok(Some(format!("{} has not finished its writes", describe_session(cx, session))));
         }
@@ -218,8 +214,7 @@ impl Snapshots {
         let pools = cx.replica.machine.map().pools.keys().copied().collect();
         self.taking.barriers.update(now, &pools, &pending);
         while let Some(pool) = self.taking.barriers.due(now) {
-            let groups = cx.replica.machine.map().extents(pool);
-            let groups: Vec<_> = groups.filter(|_| !mutant!("snapshots-need-no-barrier")).collect();
+            let groups: Vec<_> = cx.replica.machine.map().extents(pool).collect();
             cx.replica.charge(groups.len());
             let sent = syncs(cx, groups, &Versioning::Barrier(fence))
                 .map(|calls| cx.replica.ask_data_servers(calls));

@@ -33,7 +33,6 @@ use protocol::text::escape;
 use protocol::version::{SAFE_BACKUPS, SNAPSHOTS};
 use protocol::{EntryName, Errno, InodeId, SessionId};
 use std::collections::BTreeMap;
-use zab::mutant;
 
 /// Most snapshots that are pending at once. An interruption deletes all of them in one transaction.
 pub(super) const PENDING_MAX: usize = 256;
@@ -111,7 +110,7 @@ pub(super) fn take_snapshot(
         .try_for_each(|file| raise_stamp_floor(prep, file, ends))?;
     let is_quiet =
         leases::deferring(&prep.draft, root)?.values().all(|is_stale| *is_stale) && writing.is_empty();
-    if !is_quiet && !mutant!("snapshots-ignore-leases") {
+    if !is_quiet {
         return Err(MetaError::Busy.into());
     }
     let (ids, path) = (rows::of(&prep.draft, root)?, read::path(&prep.draft, root)?.unwrap_or_default());

@@ -11,7 +11,6 @@ use crate::tree::{Prep, description};
 use protocol::InodeId;
 use protocol::data_call::Pruning;
 use protocol::snapshot::State;
-use zab::mutant;
 
 /// Rows of history that one transaction looks at, unless one key has more.
 const ROWS_MAX: usize = 2048;
@@ -22,7 +21,7 @@ const LARGE_ROWS_MAX: usize = 64;
 pub(crate) fn keep_for_snapshots(prep: &mut Prep<'_>, inode: &Inode) -> Result<bool> {
     let (id, base) = (inode.attr.inode, prep.draft.base());
     let coverage = Coverage::new(base)?;
-    if coverage.is_idle() || mutant!("snapshots-keep-no-inodes") {
+    if coverage.is_idle() {
         return Ok(false);
     }
     let (stamp, saved) = (coverage.stamp(id)?, history::from(&prep.draft, &key::inode(id), 0, usize::MAX)?);
@@ -112,9 +111,7 @@ fn reclaim(
     }
     let older = rows::of(&prep.draft, record.root)?.into_iter().rfind(|older| *older < snapshot);
     let is_in_older = covering.range(..snapshot).any(|(_, root)| *root == record.root);
-    if let Some(older) =
-        older.filter(|_| (is_in_older || cover.since.is_some()) && !mutant!("changes-go-with-their-snapshot"))
-    {
+    if let Some(older) = older.filter(|_| is_in_older || cover.since.is_some()) {
         prep.draft.put(rows::changed_key(older, id), bytes::Bytes::new());
     }
     prep.destroy_if_unused(id)?;

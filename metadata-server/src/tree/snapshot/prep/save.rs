@@ -12,7 +12,6 @@ use crate::tree::{Prep, description};
 use protocol::meta::{MetaError, Push};
 use protocol::{Errno, InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
-use zab::mutant;
 
 /// What a transaction does to one inode.
 #[derive(Default)]
@@ -29,7 +28,7 @@ struct Touch {
 /// The last step of every transaction. Without snapshots it costs one lookup.
 pub(crate) fn save_for_snapshots(prep: &mut Prep<'_>) -> Result<()> {
     let ledger = Ledger::load(prep.draft.base())?;
-    if ledger.pending > 0 && !mutant!("pending-snapshots-outlive-interruptions") {
+    if ledger.pending > 0 {
         heed_interruptions(prep)?;
     }
     if ledger.count == 0 {
@@ -37,9 +36,6 @@ pub(crate) fn save_for_snapshots(prep: &mut Prep<'_>) -> Result<()> {
     }
     drop_stamp_floors(prep)?;
     let coverage = Coverage::new(prep.draft.base())?;
-    if mutant!("saving-has-a-limit") && prep.created.len() > 1 {
-        return Err(Errno::ENOSPC.into());
-    }
     touches(prep).into_iter().try_for_each(|(id, touch)| save(prep, &coverage, id, touch))
 }
 
@@ -69,9 +65,6 @@ fn save(prep: &mut Prep<'_>, coverage: &Coverage<'_>, id: InodeId, mut touch: To
     let (stamp, before) =
         if old.is_some() { (coverage.stamp(id)?, Cover::load(base, id)?) } else { Default::default() };
     let (mut cover, mut listed) = (before.clone(), BTreeSet::new());
-    if old.is_some() && mutant!("uncovered-inodes-are-saved") {
-        save_row(prep, &key::inode(id), false, Ledger::load(base)?.newest)?;
-    }
     if stamp > 0 {
         listed.extend(coverage.newest_by_root(id)?.into_values());
         touch.rows.push((key::inode(id), false));
@@ -92,7 +85,7 @@ fn save(prep: &mut Prep<'_>, coverage: &Coverage<'_>, id: InodeId, mut touch: To
                     coverage.newest_by_root(*directory)?.into_values().filter(|snapshot| *snapshot > since),
                 );
             }
-            if touch.is_relinked && (stamp > 0 || !foreign.is_empty()) && !mutant!("coverage-follows-moves") {
+            if touch.is_relinked && (stamp > 0 || !foreign.is_empty()) {
                 (cover.since, cover.earlier) = (Some(prep.revision), coverage.spans(id)?.to_vec());
                 listed.extend(foreign);
             }

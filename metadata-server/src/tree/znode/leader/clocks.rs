@@ -60,7 +60,7 @@ impl Clocks {
     /// Notes a request. `false` if it has come before. Those of other connections, and of ended sessions, have no effect anyway.
     pub(super) fn admit(&mut self, session: SessionId, tag: Tag) -> bool {
         match self.sessions.get_mut(&session).filter(|clock| clock.next.connection == tag.connection) {
-            Some(clock) if tag.sequence < clock.next.sequence => protocol::mutant!("forwarded-twice"),
+            Some(clock) if tag.sequence < clock.next.sequence => false,
             Some(clock) => {
                 clock.next.sequence = tag.sequence + 1;
                 true

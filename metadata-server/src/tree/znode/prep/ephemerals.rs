@@ -105,10 +105,8 @@ fn remove_ephemerals(
                 // A repair has moved it.
                 Ok(()) | Err(Fault::Znode(_)) => {}
             }
-            match prep.is_slice_over() {
-                true if protocol::mutant!("ephemerals-go-in-slices") => return Ok(false),
-                true => return prep.pause(Progress::Ephemerals(next, removed)),
-                false => {}
+            if prep.is_slice_over() {
+                return prep.pause(Progress::Ephemerals(next, removed));
             }
         }
         if is_last {
