@@ -37,7 +37,7 @@ static IS_EAGER: LazyLock<bool> = LazyLock::new(|| std::env::var_os("ZABFS_EAGER
 /// `usize::MAX` until it is set.
 static WANTED: AtomicUsize = AtomicUsize::new(usize::MAX);
 static WORKERS: OnceLock<Vec<Worker>> = OnceLock::new();
-static RECEIVER: LazyLock<Option<Worker>> = LazyLock::new(|| Worker::start("network-receive".to_owned()));
+static RECEIVER: LazyLock<Option<Worker>> = LazyLock::new(|| Worker::start("udp-receive".to_owned()));
 
 thread_local! {
     /// Of the task that quinn is about to spawn.
