@@ -136,6 +136,16 @@ async fn take_part(process: Process, log: Rc<Log>, part: Part) {
     }
 }
 
+/// A cached write gives way to a thread that has a size to take and waits for its page (KERNEL.md).
+async fn write_words(process: &Process, file: &File, offset: Option<u64>, words: u64) -> Result<(), Errno> {
+    loop {
+        match process.kernel.write(process.caller, file, offset, filled(words, u64::MAX)).await {
+            Err(Errno::EINTR) if !file.is_direct => process.sleep(1).await,
+            written => return written,
+        }
+    }
+}
+
 impl Log {
     async fn resize(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let (Process { env, kernel, caller, .. }, mut size) = (process, WORDS_MAX);
@@ -145,7 +155,7 @@ impl Log {
                 if size < WORDS_MAX && (size == 0 || env.chance(650)) { size + 2 } else { size / 4 * 2 };
             self.sizes.borrow_mut().push(next);
             if next > size {
-                kernel.write(*caller, file, Some(size * WORD), filled(next - size, u64::MAX)).await?;
+                write_words(process, file, Some(size * WORD), next - size).await?;
             } else {
                 kernel.ftruncate(*caller, file, next * WORD).await?;
             }
@@ -160,7 +170,7 @@ impl Log {
         let (Process { env, kernel, caller, .. }, mut writes) = (process, 0);
         while !self.is_finished.get() {
             if writes < WRITES_MAX {
-                kernel.write(*caller, file, offset, filled(1, u64::MAX)).await?;
+                write_words(process, file, offset, 1).await?;
                 writes += 1;
             }
             process.sleep(1 + env.below(self.pause_ms)).await;
