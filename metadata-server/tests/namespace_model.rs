@@ -24,6 +24,26 @@ proptest! {
     }
 }
 
+#[test]
+fn a_failed_extension_leaves_nothing_although_the_leader_changes() {
+    let steps = [
+        (0, [0, 0, 3, 0, 0, 0]),
+        (0, [0; 6]),
+        (144, [0, 0, 0, 0, 0, 1]),
+        (144, [0, 0, 0, 0, 0, 12]),
+        (78, [7, 0, 0, 0, 0, 0]),
+        (170, [4, 0, 0, 0, 0, 0]),
+        (208, [65, 0, 0, 0, 48, 123]),
+        (249, [7, 0, 0, 0, 0, 71]),
+        (129, [25, 0, 49, 0, 0, 0]),
+        (169, [5, 0, 0, 0, 0, 0]),
+        (73, [0; 6]),
+        (167, [0, 0, 0, 0, 0, 51]),
+        (0, [0; 6]),
+    ];
+    play(&steps.map(|(what, with)| Step { what, with }));
+}
+
 /// More with `scripts/test --long`, and for `scripts/mutants`.
 fn cases() -> u32 {
     if std::env::var("ZABFS_TEST_SIZE").is_ok_and(|size| size != "ci") { 64 } else { 24 }

@@ -174,9 +174,8 @@ impl Player {
             28 => self.write_late(a, b, c),
             29 => {
                 let inode = self.file(a);
-                self.take_end_back(session, inode);
-                let dirty = self.dirty.remove(&(session, inode)) || b > 200;
-                drop(self.write(session, WriteOp::ReleaseHold { inode, dirty }));
+                self.clean(session, inode);
+                drop(self.write(session, WriteOp::ReleaseHold { inode, dirty: b > 200 }));
             }
             30 => {
                 let inode = self.any(a);
@@ -304,6 +303,8 @@ impl Player {
         self.take_end_back(session, inode);
         if self.dirty.remove(&(session, inode)) {
             drop(self.write(session, WriteOp::ReleaseHold { inode, dirty: true }));
+            // It would repeat a request that is lost with the leader.
+            self.world.settle();
         }
     }
 
