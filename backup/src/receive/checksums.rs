@@ -1,6 +1,7 @@
 //! Checksums of the files that a redo log is about to patch.
 //!
 //! After an interruption, each piece of a patched file has its old bytes, its new ones, or zeros. Anything else is an edit.
+//! So are new zeros where the log changes nothing.
 
 use crate::local::Handle;
 use crate::step::Step;
@@ -83,6 +84,8 @@ pub(super) struct PatchedFile {
     new_sizes: Vec<u64>,
     holes: RangeSet<u64>,
     written: RangeSet<u64>,
+    /// The examined pieces that are not all zeros.
+    filled: u64,
     is_edited: bool,
 }
 
@@ -91,7 +94,7 @@ impl PatchedFile {
     pub(super) fn open(file: &Handle, item: u64) -> Option<Self> {
         let file = file.open(OFlags::RDONLY).ok()?;
         let (size, [holes, written]) = (file.metadata().ok()?.len(), Default::default());
-        Some(Self { item, file, size, new_sizes: Vec::new(), holes, written, is_edited: false })
+        Some(Self { item, file, size, new_sizes: Vec::new(), holes, written, filled: 0, is_edited: false })
     }
 
     /// Takes the file's next step. Returns whether an edit has been found.
@@ -127,9 +130,10 @@ impl PatchedFile {
         cleared.extend(Some(self.cut()..u64::MAX).filter(|tail| !tail.is_empty()));
         let kept: Vec<_> = (&cleared | &self.written).gaps(&(0..u64::MAX)).collect();
         self.written.iter().for_each(|range| cleared.remove(range.clone()));
-        for range in cleared.into_iter().chain(kept) {
-            self.examine(sums, range, None)?;
-        }
+        cleared.into_iter().try_for_each(|range| self.examine(sums, range, None))?;
+        self.filled = 0;
+        kept.into_iter().try_for_each(|range| self.examine(sums, range, None))?;
+        self.is_edited |= !sums.is_old([self.item, u64::MAX], &self.filled.to_le_bytes())?;
         self.is_edited |=
             !self.new_sizes.contains(&self.size) && !sums.is_old([self.item, self.size], &[])?;
         Ok(())
@@ -153,6 +157,7 @@ impl PatchedFile {
             if self.file.read_exact_at(&mut found, start).is_ok() {
                 // Zeros at the end may be due to a new size.
                 found.truncate(found.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+                self.filled += u64::from(!found.is_empty());
                 let is_new = new.is_some_and(|new| new[(start - range.start) as usize..].starts_with(&found));
                 self.is_edited |= !found.is_empty() && !is_new && !sums.is_old([self.item, start], &found)?;
             }

@@ -277,6 +277,10 @@ fn a_completion_names_new_files_that_were_edited_or_removed() -> Result<()> {
 
 #[test]
 fn a_completion_names_a_large_file_that_was_edited_far_from_its_patch() -> Result<()> {
+    edit_far_from_a_patch(b"own").and_then(|()| edit_far_from_a_patch(&[0; 3]))
+}
+
+fn edit_far_from_a_patch(edit: &[u8]) -> Result<()> {
     use std::os::unix::fs::FileExt as _;
     const FAR: u64 = 1 << 30;
     let (target, end) = (tempfile::tempdir()?, Step::Write { offset: FAR, bytes: "old".into() });
@@ -289,7 +293,7 @@ fn a_completion_names_a_large_file_that_was_edited_far_from_its_patch() -> Resul
         .try_for_each(|step| receiver.apply(step))?;
     receiver.commit(true)?;
     drop(receiver);
-    std::fs::File::options().write(true).open(target.path().join("image"))?.write_all_at(b"own", FAR)?;
+    std::fs::File::options().write(true).open(target.path().join("image"))?.write_all_at(edit, FAR)?;
     let error = Receiver::open(target.path())?.complete().expect_err("the target is not the snapshot");
     assert_eq!(error.downcast::<Unpatched>()?.0, [path("image")]);
     Ok(())
