@@ -50,6 +50,7 @@ mod views;
 mod waits;
 mod workloads;
 mod write_through;
+mod writes;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
