@@ -4,6 +4,7 @@
 //! reads the sizes, seed and cache mode from the environment, and [`supervisor`] isolates a test and cleans up after it.
 
 mod accidents;
+mod allocation;
 mod appends;
 mod backup;
 mod balance;
@@ -136,6 +137,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         first_day::TESTS,
         coherence::TESTS,
         times::TESTS,
+        allocation::TESTS,
         appends::TESTS,
         locks::TESTS,
         library::TESTS,

@@ -2,6 +2,7 @@
 
 use super::commit::Commit;
 use super::holes::FileBytes;
+use super::recount::Count;
 use super::write::{Job, Round, pieces_of};
 use super::{Contents, Position, ROUNDS_MAX};
 use crate::core::write_lease::Need;
@@ -192,12 +193,23 @@ impl Contents {
                     self.zero_inline(node, &job).await?
                 }
                 Layout::Chunks => {
-                    let _using = self.files.use_lease(node, Need::Overwrite, generation).await?;
+                    let using = self.files.use_lease(node, Need::Overwrite, generation).await?;
                     node.lease.note_overwrite();
                     match self.zero_chunks(&view, &mut job).await {
                         Ok(until) => {
                             end = until;
-                            self.commit(node, &job, Commit::Chunks { view: &view, end }).await?
+                            let is_miscounted =
+                                Count { contents: self, node, cause: &job }.is_overdrawn(&view).await?;
+                            if is_miscounted {
+                                // Until the correction, too many blocks are safer than none.
+                                job.allocated = 0;
+                            }
+                            let round = self.commit(node, &job, Commit::Chunks { view: &view, end }).await?;
+                            drop((using, gate));
+                            if is_miscounted {
+                                Count { contents: self, node, cause: &job }.correct().await?;
+                            }
+                            round
                         }
                         Err(failure) => Round::after(failure)?,
                     }

@@ -70,7 +70,7 @@ impl Contents {
     }
 
     /// The first byte from `offset` on that is data, or that is not. The size if there is none.
-    async fn find(
+    pub(super) async fn find(
         &self,
         contents: &FileBytes,
         mut offset: u64,

@@ -7,6 +7,7 @@
 //! | `commit`, `commits` | telling the leader of written chunks; overwrites that share one commit |
 //! | `stream` | buffered appends that go on while their size is committed |
 //! | `allocate` | truncating, extending and punching |
+//! | `recount` | correcting the count of allocated bytes |
 //! | `holes`, `copy` | where a file has data; copies by the data servers |
 
 mod allocate;
@@ -16,6 +17,7 @@ mod commits;
 mod copy;
 mod holes;
 mod read;
+mod recount;
 mod stream;
 mod write;
 mod write_plan;

@@ -11,12 +11,13 @@
 //! under the exclusive lease, which readers wait for.
 
 use super::commit::Commit;
+use super::recount::Count;
 use super::write_plan::{Range, Way, way};
 use super::{Contents, Position, ROUNDS_MAX};
 use crate::backoff::Backoff;
 use crate::core::write_lease::Need;
 use crate::data::{Basis, ChunkedFile, DataFailure, Piece, Shape, WriteData};
-use crate::engine::files::Node;
+use crate::engine::files::{Node, Resizing};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
 use protocol::lease::Appended;
@@ -136,10 +137,7 @@ impl Contents {
                 return Err(Errno::ENXIO);
             }
             job.prepare_for(way);
-            let _resizing = match way != Way::Overwrite && !job.is_buffered && !job.never_extends {
-                true => Some(self.files.begin_resize(node).await),
-                false => None,
-            };
+            let _resizing = if way == Way::Overwrite { None } else { self.begin_resize(node, job).await };
             let done = match way {
                 Way::Inline if !job.never_extends => {
                     let _gate = node.gate.read().await;
@@ -160,12 +158,20 @@ impl Contents {
                 }
             };
             match done {
+                Round::Done if way == Way::Overwrite => {
+                    return Count { contents: self, node, cause: job }.check_overwrite().await;
+                }
                 Round::Done => return Ok(()),
                 Round::Again => node.forget_view(),
             }
         }
         tracing::error!(inode = %node.inode, "a write met {ROUNDS_MAX} truncations in a row and fails with EIO");
         Err(Errno::EIO)
+    }
+
+    /// Before a job takes the exclusive gate. Rounds and write-backs must not wait for the file's buffer.
+    pub(super) async fn begin_resize<'a>(&self, node: &'a Node, job: &Job) -> Option<Resizing<'a>> {
+        if job.is_buffered || job.never_extends { None } else { Some(self.files.begin_resize(node).await) }
     }
 
     /// Leaves out what lies behind the end of the file, which another client may have cut since the pages were read. False if

@@ -19,7 +19,7 @@ mod privileges;
 mod recovery;
 mod sync;
 
-pub(super) use buffering::RoundWriter;
+pub(super) use buffering::{Resizing, RoundWriter};
 pub(super) use leasing::Confirmed;
 pub(super) use ledger::DirectoryErrors;
 pub(super) use node::Node;
