@@ -34,6 +34,13 @@ def files(directory):
     return paths
 
 
+def paced_files(directory):
+    for number in range(ROUNDS):
+        (directory / str(number)).write_bytes(b"x")
+        # The pause after a recall ends by time, so a fast machine would fit every file into it.
+        time.sleep(0.005)
+
+
 def log(directory):
     (directory / "log").write_bytes(b"x" * 100_000)
     sync(directory)
@@ -191,11 +198,13 @@ def create_after_a_listing_elsewhere(a, b):
 
     wait_until("the mount defers", is_deferred)
     yield os.listdir(b)
-    for number in range(ROUNDS):
-        (a / str(number)).write_bytes(b"x")
-        # The pause after a recall ends by time, so a fast machine would fit every file into it.
-        time.sleep(0.005)
-    yield
+    yield paced_files(a)
+
+
+@budget(requests=12 * ROUNDS, commits=ROUNDS)
+def create_in_an_idle_directory_that_was_listed(a, b):
+    yield os.listdir(b)
+    yield paced_files(a)
 
 
 def total(directory, name="request_duration_seconds_count"):
@@ -249,7 +258,8 @@ def cached_readers_see_no_zeros(a, command):
 def all_patterns(a, b, command, sight):
     # A mount could keep leases on them, and after their recall nothing would be deferred for two seconds.
     zabfs(command, "fs", "mkdir", *(f"/{pattern.__name__}" for pattern in PATTERNS)).check_returncode()
-    # First, because removals cause searches in the background.
+    # First, because removals cause searches in the background. So does each lookup of a directory without a lease.
+    wait_until("the kernel caches the path", lambda: is_warm(a))
     cost = cached_readers_see_no_zeros(a, command)
     print("three readers", cost)
     expect((cost.searches <= 2, cost.grace_periods > 0), (True, sight == "seen"), f"few searches, and cached readers: {cost}")

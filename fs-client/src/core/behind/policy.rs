@@ -9,9 +9,9 @@ use std::time::Duration;
 pub(super) const DIRECTORY_STREAK: u32 = 3;
 pub(super) const FILE_STREAK: u32 = 2;
 const STREAK_GAP: Duration = Duration::from_secs(5);
-/// After a refusal nothing is asked for this long.
+/// After repeated refusals nothing is asked for this long.
 const PAUSE: Duration = Duration::from_secs(1);
-/// After a recall the pause begins with this and grows: the visitor may have been an occasional one.
+/// After a recall or a refusal the pause begins with this and grows: the visitor may have been an occasional one.
 const FIRST_PAUSE: Duration = Duration::from_millis(150);
 /// Each entry without a lease earns this many siblings, and each use of one earns [`HIT_CREDIT`]: in the directory's order
 /// the groups double, and random access wastes a few leases per change.
@@ -75,7 +75,7 @@ impl Policy {
 
     pub(super) fn note_refusal(&mut self, now: Duration, inode: InodeId) {
         let streak = self.streak(inode);
-        let pause = if streak.pause.is_zero() { PAUSE } else { PAUSE.min(streak.pause * 3 / 2) };
+        let pause = (streak.pause * 3 / 2).clamp(FIRST_PAUSE, PAUSE);
         *streak = Streak { paused_until: now + pause, pause, ..Streak::default() };
     }
 
@@ -101,5 +101,24 @@ impl Policy {
 
     pub(super) fn was_synced(&self, now: Duration, inode: InodeId) -> bool {
         now < self.all_synced_until || self.synced.get(&inode).is_some_and(|until| now < *until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_refusal_costs_a_short_pause_and_further_ones_a_second() {
+        let (mut policy, mut now, directory) = (Policy::default(), Duration::ZERO, InodeId(7));
+        let pauses = [(); 7].map(|()| {
+            let refused_at = now;
+            policy.note_refusal(now, directory);
+            while !policy.wants(now, directory, DIRECTORY_STREAK) {
+                now += Duration::from_millis(1);
+            }
+            (now - refused_at).as_millis()
+        });
+        assert_eq!(pauses, [150, 225, 338, 507, 760, 1000, 1000]);
     }
 }

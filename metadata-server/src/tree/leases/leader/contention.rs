@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub(super) const CONTENDED_MS: u64 = 1_000;
 /// Likewise for write-behind leases, whose recall costs a commit.
 const IN_TURN_MS: u64 = 2_000;
-/// An inode is leased again so long after another session's visit, unless that has begun within [`CALM_MS`] of the last.
+/// An inode is leased again so long after another session's visit, unless that recalled a lease within [`CALM_MS`] of the last.
 const VISIT_MS: u64 = 100;
 const CALM_MS: u64 = 400;
 /// Most inodes that are tracked; further conflicts are not.
@@ -32,9 +32,13 @@ struct Mark {
 }
 
 impl Mark {
-    /// Two sessions use the inode in turn.
+    fn follows_a_visit(&self, now: u64) -> bool {
+        self.visited > 0 && (self.visited..self.visited + CALM_MS).contains(&now)
+    }
+
+    /// Two sessions use the inode in turn. That alone is no second visit: it may be the writer that goes on.
     fn note_turn(&mut self, now: u64) {
-        if self.visited > 0 && (self.visited..self.visited + CALM_MS).contains(&now) {
+        if now < self.frequented && self.follows_a_visit(now) {
             self.frequented = now + IN_TURN_MS;
         }
         (self.write_behind, self.visited) = (now + IN_TURN_MS, now + VISIT_MS);
@@ -81,6 +85,9 @@ impl Contention {
     /// A write-behind lease had to be recalled.
     pub(super) fn note_turn(&mut self, now: u64, inode: InodeId) {
         if let Some(mark) = self.mark(now, inode) {
+            if mark.follows_a_visit(now) {
+                mark.frequented = now + IN_TURN_MS;
+            }
             mark.note_turn(now);
         }
     }
@@ -148,6 +155,23 @@ mod tests {
                 [true, is_frequent]
             );
         }
+    }
+
+    #[test]
+    fn a_writer_that_goes_on_after_a_pause_is_no_second_visit() {
+        let (mut contention, reader, writer) =
+            (Contention::default(), Some(SessionId(1)), Some(SessionId(2)));
+        contention.note_turn(1_000, DIRECTORY);
+        contention.note_use(1_150, DIRECTORY, reader);
+        contention.note_recall(1_400, DIRECTORY, Parts::CONTENTS);
+        contention.note_change(1_400, DIRECTORY, writer);
+        assert!(!contention.is_used_in_turn(1_500, DIRECTORY));
+        contention.note_turn(1_700, DIRECTORY);
+        contention.note_use(2_000, DIRECTORY, reader);
+        assert!(
+            contention.is_used_in_turn(3_900, DIRECTORY),
+            "frequent visits renew the mark without a recall"
+        );
     }
 
     #[test]
