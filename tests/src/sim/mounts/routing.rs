@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocol::call;
 use protocol::channel_kind;
-use protocol::data::{DataError, DataResponse};
-use protocol::data_call::DataCall;
+use protocol::data::{DataError, DataRequest, DataResponse};
+use protocol::data_call::{DataCall, Question, Survey, Versioning};
 use protocol::frame::decode_header;
 use protocol::lease::HORIZON_MS;
 use protocol::meta::WriteOp;
+use protocol::ranges::FileRange;
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -267,9 +268,13 @@ impl World {
         };
         let DataCall { request: asked, form, versioning, .. } =
             asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
-        if form != channel_kind::DATA {
-            return Err("nobody writes through a mapping here".to_owned());
-        }
+        let (versioning, payload) = match (form, &asked) {
+            (channel_kind::DATA, _) => (versioning, request.payload),
+            (channel_kind::RANGES, DataRequest::List { .. }) => {
+                (Some(live_survey(&request.payload)?), Bytes::new())
+            }
+            _ => return Err("nobody copies a range or writes through a mapping here".to_owned()),
+        };
         if !self.passes(link) {
             return Ok(());
         }
@@ -293,7 +298,7 @@ impl World {
                 request: part,
                 versioning: versioning.clone(),
             });
-            let (from, payload) = (link.endpoint.mount, request.payload.clone());
+            let (from, payload) = (link.endpoint.mount, payload.clone());
             self.schedule_in(
                 after,
                 Happening::Mount(Event::ToDataServer { from, to: actor, start, parcel, payload }),
@@ -320,6 +325,13 @@ impl World {
             self.schedule_in(after, Happening::Mount(Event::Inbound { link: id, inbound }));
         }
     }
+}
+
+/// A search for holes enters a real group through its driver. Here it asks about a snapshot that is newer than every write,
+/// whose findings begin with the same encoding.
+fn live_survey(range: &[u8]) -> Result<Versioning, String> {
+    let range = FileRange::decode(range).map_err(|error| format!("a mount's range is refused: {error}"))?;
+    Ok(Versioning::Survey(Box::new(Survey::new(range, u64::MAX, Question::Data))))
 }
 
 /// Whether an actor's number is that of a mount.
