@@ -183,6 +183,7 @@ pub(super) fn describe_outcome(
     (batched.digest, batched.numbers) = (outcome.digest, outcome.numbers);
     let (state, mut bytes) = (cx.replica.machine.committed(), 0);
     for Granted { inode: id, covers_names, is_named } in outcome.granted {
+        cx.leases.contention.note_grant(id);
         let Some(inode) = load::<Inode>(&state, &key::inode(id))? else {
             batched.gone.push(id);
             continue;

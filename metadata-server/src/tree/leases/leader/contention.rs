@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 pub(super) const CONTENDED_MS: u64 = 1_000;
 /// Likewise for write-behind leases, whose recall costs a commit.
 const IN_TURN_MS: u64 = 2_000;
-/// An inode is leased again so long after another session's visit, unless that recalled a lease within [`CALM_MS`] of the last.
+/// An inode is leased again so long after another session's visit, unless two of its write-behind leases were recalled
+/// with less than [`CALM_MS`] more in between.
 const VISIT_MS: u64 = 100;
 const CALM_MS: u64 = 400;
 /// Most inodes that are tracked; further conflicts are not.
@@ -25,6 +26,10 @@ struct Mark {
     /// No write-behind lease is granted while it is being visited, or is visited often.
     visited: u64,
     frequented: u64,
+    /// Until then the recall of another write-behind lease shows that visits are frequent.
+    recalled: u64,
+    /// One was granted since the last recall.
+    is_leased_again: bool,
     /// The session that read or changed it last.
     user: Option<SessionId>,
     /// The session that changed it last.
@@ -82,12 +87,18 @@ impl Contention {
         }
     }
 
-    /// A write-behind lease had to be recalled.
+    /// A write-behind lease was granted.
+    pub(super) fn note_grant(&mut self, inode: InodeId) {
+        self.marks.entry(inode).and_modify(|mark| mark.is_leased_again = true);
+    }
+
+    /// A write-behind lease had to be recalled. That is repeated while the visitor waits.
     pub(super) fn note_turn(&mut self, now: u64, inode: InodeId) {
         if let Some(mark) = self.mark(now, inode) {
-            if mark.follows_a_visit(now) {
+            if std::mem::take(&mut mark.is_leased_again) && now < mark.recalled {
                 mark.frequented = now + IN_TURN_MS;
             }
+            mark.recalled = now + VISIT_MS + CALM_MS;
             mark.note_turn(now);
         }
     }
@@ -148,6 +159,7 @@ mod tests {
     fn an_occasional_reader_keeps_a_file_synchronous_only_while_it_reads() {
         let (mut contention, file) = (Contention::default(), InodeId(8));
         for (now, is_frequent) in [(1_000, false), (2_000, false), (2_300, true)] {
+            contention.note_grant(file);
             contention.note_turn(now, file);
             contention.note_use(now + 50, file, Some(SessionId(now)));
             assert_eq!(
@@ -166,12 +178,26 @@ mod tests {
         contention.note_recall(1_400, DIRECTORY, Parts::CONTENTS);
         contention.note_change(1_400, DIRECTORY, writer);
         assert!(!contention.is_used_in_turn(1_500, DIRECTORY));
-        contention.note_turn(1_700, DIRECTORY);
-        contention.note_use(2_000, DIRECTORY, reader);
+        for now in [1_700, 1_900] {
+            contention.note_grant(DIRECTORY);
+            contention.note_turn(now, DIRECTORY);
+        }
+        contention.note_use(2_200, DIRECTORY, reader);
         assert!(
-            contention.is_used_in_turn(3_900, DIRECTORY),
+            contention.is_used_in_turn(4_100, DIRECTORY),
             "frequent visits renew the mark without a recall"
         );
+    }
+
+    #[test]
+    fn neither_an_old_read_lease_nor_a_slow_recall_makes_two_visits_of_one() {
+        let mut contention = Contention::default();
+        contention.note_recall(1_000, DIRECTORY, Parts::CONTENTS);
+        contention.note_grant(DIRECTORY);
+        for now in [1_300, 1_500] {
+            contention.note_turn(now, DIRECTORY);
+            assert!(!contention.is_used_in_turn(now + VISIT_MS, DIRECTORY), "at {now}");
+        }
     }
 
     #[test]
