@@ -333,6 +333,30 @@ fn writers_share_a_file_and_take_turns_for_more() {
 }
 
 #[test]
+fn shortening_a_file_recalls_the_shared_write_leases_of_others() {
+    let mut rig = Rig::new();
+    let (writer, cutter) = (rig.mount(1), rig.mount(2));
+    let inode = rig.chunked_file(writer);
+    let resize =
+        |size| WriteOp::Setattr { inode, change: SetAttr { size: Some(size), ..SetAttr::default() } };
+    for owner in [writer, cutter] {
+        granted(rig.lease(owner, inode, WriteMode::Shared));
+    }
+    assert!(
+        matches!(rig.change(cutter, resize(200_000), None), Ok(Reply::Changed(..))),
+        "growth recalls none"
+    );
+    let ticket = queued(rig.change(cutter, resize(50_000), None), writer);
+    assert_eq!(rig.told(writer), [Notice::Meta(Push::RecallHold(inode))]);
+    granted(rig.lease(writer, inode, WriteMode::None));
+    let place = queued(rig.lease(writer, inode, WriteMode::Shared), cutter);
+    assert_eq!(rig.told(cutter), [Notice::Retry(ticket)]);
+    rig.change(cutter, resize(50_000), Some(ticket)).expect("a truncation");
+    let grant = granted(rig.change_lease(writer, LeaseChange::new(inode, WriteMode::Shared), Some(place)));
+    assert_eq!(grant.view.expect("a file").attr.size, 50_000);
+}
+
+#[test]
 fn a_write_lease_recalls_pages_and_pages_recall_it() {
     let mut rig = Rig::new();
     let (writer, mapper) = (rig.mount(1), rig.mount(2));

@@ -7,7 +7,7 @@
 use super::Prep;
 use crate::cluster::interface::INLINE_LIMIT_MAX;
 use crate::state::{Inode, Purge, Result, StoreError, View, encode, key, load};
-use crate::tree::leases::holder;
+use crate::tree::leases::{holder, recall_other_writers};
 use crate::tree::{claim, locks, znode};
 use protocol::attr::{FILE_SIZE_MAX, TRUNCATIONS_MAX};
 use protocol::map::{CHUNK_SIZE_DEFAULT, INLINE_LIMIT_DEFAULT, Pool};
@@ -215,6 +215,10 @@ impl Prep<'_> {
         inode.reach = 0;
         if inode.chunked {
             let shorter = size < inode.attr.size;
+            if shorter {
+                // Their views would let them overwrite across the new end, of which readers would see a part.
+                recall_other_writers(self, session, inode)?;
+            }
             if !inode.truncate(self.revision, size) {
                 // The list is full: the sweep, which every entry scheduled, shortens it in a moment.
                 return Err(MetaError::Busy.into());

@@ -156,19 +156,11 @@ fn allow_documented_anomalies(records: &mut Vec<Record>) {
         let unfinished = changes.iter().filter(|change| change.mount == read.mount && change.overlaps(read));
         read.invoked = unfinished.map(|change| change.invoked).fold(read.invoked, u64::min);
     }
-    for write in &changes {
-        let overlaps = |other: &&Record| write.overlaps(other);
-        // An overwrite that races with a truncation is repeated, and one that fails may leave the part in one chunk.
-        let truncations =
-            changes.iter().filter(|other| matches!(other.op, Op::Truncate(_))).filter(overlaps).count();
-        for _ in 0..truncations.min(2) + usize::from(write.is_optional) {
-            let patches = write.op.pieces().into_iter().map(|(offset, words, value)| Op::Patch {
-                offset,
-                words,
-                value,
-            });
-            records.extend(patches.map(|op| Record { op, is_optional: true, ..write.clone() }));
-        }
+    // A write that fails may leave the part in one chunk.
+    for write in changes.iter().filter(|write| write.is_optional) {
+        let patches =
+            write.op.pieces().into_iter().map(|(offset, words, value)| Op::Patch { offset, words, value });
+        records.extend(patches.map(|op| Record { op, ..write.clone() }));
     }
 }
 

@@ -148,7 +148,8 @@ fn acquire(
     Ok(())
 }
 
-fn recall_other_writers(prep: &mut Prep<'_>, session: SessionId, inode: &Inode) -> Result<()> {
+/// *Busy*, with recalls, while another session has a write lease.
+pub(crate) fn recall_other_writers(prep: &mut Prep<'_>, session: SessionId, inode: &Inode) -> Result<()> {
     let mut others = writers(&prep.draft, inode)?;
     others.retain(|writer| *writer != session);
     prep.pushes.extend(others.iter().map(|writer| (*writer, Push::RecallHold(inode.attr.inode))));
