@@ -40,14 +40,17 @@ fn undercounted(scene: &Scene) -> Result<()> {
     let stage = stage(scene, "rw")?;
     let fill =
         "put() { yes | dd of=$1 bs=4K count=1 seek=$2 conv=notrunc,fsync iflag=fullblock status=none || :; }";
+    let punch = "punch() { fallocate --punch-hole --offset $2 --length 4K $1; }";
     for (side, other) in [("a", "b"), ("b", "a")] {
         for (name, uncounted, change, left) in [
-            ("punched", 2, "fallocate --punch-hole --offset 4M --length 4K $f", 2),
+            ("punched", 2, "punch $f 4M", 2),
+            // Each punch alone leaves a counted block.
+            ("raced", 1, "punch $f 4M & punch $other 8000K; wait $!", 1),
             ("emptied", 2, "fallocate --punch-hole --length 16M $f", 0),
             ("rewritten", 3, "put $f 1024", 3),
         ] {
             let name = format!("{name}-{side}");
-            let start = format!("{fill}; f={side}/{name}");
+            let start = format!("{fill}; {punch}; f={side}/{name} other={other}/{name}");
             scene.bash(
                 30,
                 &format!("{start}; truncate -s 16M $f; for n in 1024 2000 3000; do put $f $n; done"),

@@ -194,6 +194,10 @@ impl Contents {
                 }
                 Layout::Chunks => {
                     let using = self.files.use_lease(node, Need::Overwrite, generation).await?;
+                    if node.view().is_some_and(|now| now.truncate_seq() != view.truncate_seq()) {
+                        // It was cut before the lease came.
+                        continue;
+                    }
                     node.lease.note_overwrite();
                     match self.zero_chunks(&view, &mut job).await {
                         Ok(until) => {
@@ -208,6 +212,8 @@ impl Contents {
                             drop((using, gate));
                             if is_miscounted {
                                 Count { contents: self, node, cause: &job }.correct().await?;
+                            } else if round == Round::Done && std::mem::take(&mut job.allocated) < 0 {
+                                Count { contents: self, node, cause: &job }.check_punch().await?;
                             }
                             round
                         }

@@ -44,6 +44,16 @@ impl Count<'_> {
         Ok(())
     }
 
+    /// A punch is committed. Others may have freed the rest of what was counted while it was on its way.
+    pub(super) async fn check_punch(self) -> Result<(), Errno> {
+        // Only then does the view have the count of that commit.
+        let committed = self.node.view().filter(|_| self.node.lease.owns_size());
+        if committed.is_none_or(|view| empties_count(&view, 0)) && Box::pin(self.hides_data()).await? {
+            Box::pin(self.correct()).await?;
+        }
+        Ok(())
+    }
+
     /// Whether a punch under `view` has freed all that is counted, and yet left data.
     pub(super) async fn is_overdrawn(self, view: &FileView) -> Result<bool, Errno> {
         let is_suspect = self.cause.allocated < 0 && empties_count(view, self.cause.allocated);
