@@ -1,11 +1,13 @@
 """Checks of access on one mount, after `chmod` or `chown` on another."""
 
 import ctypes
+import mmap
 import multiprocessing
 import os
 import re
 import signal
 import struct
+import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -217,8 +219,8 @@ def allocations_keep_no_old_mode(a, b, command):
             toggle_and_check(directory, b / "f", sized(3, 50))
 
 
-def a_check_waits_for_a_blocked_resize(a, b, data_server):
-    """A copy waits for its source, so its target has no lease that would hold up the `chmod`."""
+def check_during_an_outage(a, data_server, blocked, change, seconds=15):
+    """A user checks the mode of `f` after `change`, while the call `blocked` waits for the data server. Returns both results."""
 
     def check():
         become_user(a)
@@ -229,27 +231,67 @@ def a_check_waits_for_a_blocked_resize(a, b, data_server):
         waiting = (a.parent / ".zabfs/waiting").read_text()
         return [float(seconds) for seconds in re.findall(rf"{operation} inode .* for ([0-9.]+) s", waiting)]
 
-    with open(b / "source", "wb", buffering=0) as written:
-        written.write(b"x" * MIB)
-        os.fsync(written)
-    (b / "f").touch()
-    (b / "f").chmod(0o777)
+    operation, *call = blocked
     user = Actor(check)
     expect(user.step(), ("ok", "ok"), "the checks before")
-    with open(a / "source", "rb") as source, open(a / "f", "r+b") as target, ThreadPoolExecutor() as threads:
+    with ThreadPoolExecutor() as threads:
         os.kill(int(data_server), signal.SIGSTOP)
         try:
             wait_until("the server stops", lambda: "State:\tT" in Path(f"/proc/{data_server}/status").read_text())
-            copying = threads.submit(os.copy_file_range, source.fileno(), target.fileno(), 100)
-            wait_until("the copy waits", lambda: waits("COPY_FILE_RANGE"))
-            (b / "f").chmod(0o644)
+            calling = threads.submit(*call)
+            wait_until(f"{operation} waits", lambda: waits(operation))
+            change()
             user.begin()
             # Longer than all attempts at a correction may take.
-            wait_until("the check waits or ends", lambda: user.pipe.poll() or max([0, *waits("GETATTR")]) > 15)
+            wait_until("the check waits or ends", lambda: user.pipe.poll() or max([0, *waits("GETATTR")]) > seconds)
         finally:
             os.kill(int(data_server), signal.SIGCONT)
-        expect((user.result(), copying.result()), (("EACCES", "EACCES"), 100), "the checks after chmod, and the copy")
+        results = user.result(), calling.result()
     user.stop()
+    return results
+
+
+def write_chunks(path):
+    with open(path, "wb", buffering=0) as written:
+        written.write(b"x" * MIB)
+        os.fsync(written)
+
+
+def a_check_waits_for_a_blocked_resize(a, b, data_server):
+    """A copy waits for its source, so its target has no lease that would hold up the `chmod`."""
+    write_chunks(b / "source")
+    (b / "f").touch()
+    (b / "f").chmod(0o777)
+    with open(a / "source", "rb") as source, open(a / "f", "r+b") as target:
+        copy = ("COPY_FILE_RANGE", os.copy_file_range, source.fileno(), target.fileno(), 100)
+        results = check_during_an_outage(a, data_server, copy, lambda: (b / "f").chmod(0o644))
+    expect(results, (("EACCES", "EACCES"), 100), "the checks after chmod, and the copy")
+
+
+def a_check_waits_for_a_blocked_fill(a, b, data_server):
+    """The kernel takes the last mode only with a size, and that waits for the page which a reader has locked."""
+
+    def kernel_size():
+        return int(subprocess.check_output(["stat", "--cached=always", "--format=%s", "-"], stdin=file))
+
+    def change():
+        os.truncate(b / "f", 0)
+        (b / "f").chmod(0o644)
+        threads.submit(os.stat, a / "f")
+        wait_until("the kernel takes the size", lambda: kernel_size() == 0)
+        (b / "f").chmod(0o600)
+        os.truncate(b / "f", 2 * MIB)
+
+    write_chunks(b / "f")
+    os.truncate(b / "f", MIB - 8)
+    (b / "f").chmod(0o777)
+    with open(a / "f", "rb") as file, ThreadPoolExecutor() as threads:
+        last_page = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))[-8:]
+        # A fault in a system call does not stop Python's other threads.
+        fault = ("READ", outcome, os.write, os.pipe()[1], last_page)
+        # The kernel repeats a call that was refused.
+        checks, _ = check_during_an_outage(a, data_server, fault, change, seconds=40)
+    expect(checks, ("EACCES", "EACCES"), "the checks after chmod")
 
 
 if __name__ == "__main__":

@@ -105,6 +105,9 @@ pub(crate) enum Finding {
     Taken,
     /// Or an unseen caller has yet to show that it has woken. With the time that all attempts have taken.
     Discarded(Duration),
+    /// Likewise, and a fill of the file's pages has waited for servers all through one attempt. The answer to the mount's
+    /// own GETATTR may have waited for that.
+    Stalled(Duration),
     Unreachable(FileKind),
 }
 
@@ -116,6 +119,8 @@ pub(crate) enum Step {
     Invalidate,
     /// Take the inode's lock, and try again.
     Lock,
+    /// Wait for the fills, and begin anew.
+    AwaitFills,
 }
 
 impl SentPermissions {
@@ -182,15 +187,19 @@ impl SentPermissions {
                 return Step::Invalidate;
             }
             Finding::Taken => true,
-            Finding::Discarded(spent) if spent < TIMEOUT => return Step::Lock,
-            Finding::Discarded(_) => false,
+            Finding::Discarded(spent) | Finding::Stalled(spent) if spent < TIMEOUT => return Step::Lock,
+            Finding::Discarded(_) | Finding::Stalled(_) => false,
             // Nothing will ever show them. A refusal would cut off a whole tree, or follow each `chmod` on this mount.
             Finding::Unreachable(kind) => kind == FileKind::Directory || doubt.is_due || lost == 0,
         };
         self.doubt.take_if(|_| is_over && attempt.changes == self.changes);
         // Root runs a program if anybody may.
         let applying = if uid == self.last.uid { 0o7700 } else { 0o7077 } | if uid == 0 { 0o111 } else { 0 };
-        if is_over || lost & applying == 0 { Step::Answer } else { Step::Refuse }
+        match finding {
+            _ if is_over || lost & applying == 0 => Step::Answer,
+            Finding::Stalled(_) => Step::AwaitFills,
+            _ => Step::Refuse,
+        }
     }
 
     pub(crate) fn is_in_place(&self) -> bool {
@@ -257,8 +266,8 @@ impl StickyRemovals {
 
 #[cfg(test)]
 mod tests {
-    use super::Finding::{Discarded, Taken, Unreachable};
-    use super::Step::{Answer, Invalidate, Lock, Refuse};
+    use super::Finding::{Discarded, Stalled, Taken, Unreachable};
+    use super::Step::{Answer, AwaitFills, Invalidate, Lock, Refuse};
     use super::*;
 
     const OPEN: Permissions = Permissions { mode: 0o644, uid: 1, gid: 1 };
@@ -316,6 +325,13 @@ mod tests {
                 assert_eq!(found, steps.map(Some), "{current:?} {finding:?}");
             }
         }
+    }
+
+    #[test]
+    fn nobody_is_refused_because_servers_hold_up_a_fill() {
+        let stalled = |spent, uid| step(&mut SentPermissions::new(OPEN), CLOSED, Stalled(spent), uid);
+        assert_eq!(stalled(Duration::ZERO, 2), Some(Lock));
+        assert_eq!([1, 2].map(|uid| stalled(TIMEOUT, uid)), [Some(Answer), Some(AwaitFills)]);
     }
 
     #[test]

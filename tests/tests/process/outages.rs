@@ -188,6 +188,10 @@ fn permissions(scene: &Scene) -> anyhow::Result<()> {
         stage.mounts.reverse();
     }
     stage.mounts.reverse();
+    if scene.sizes(false, true, true) {
+        // It takes an outage of 40 s.
+        stage.play("permissions", "a_check_waits_for_a_blocked_fill", &[&server])?;
+    }
     stage.play("permissions", "a_check_waits_for_a_blocked_resize", &[&server])
 }
 

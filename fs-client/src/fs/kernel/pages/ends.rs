@@ -101,7 +101,9 @@ impl ZabFs {
         // One at a time: during a correction, `size_max` says nothing.
         let mut correcting = None;
         for round in 0..CORRECTIONS_MAX {
+            let filling = self.note_filler(request);
             let parts = self.read_after_cuts(node, (handle, offset, size)).await?;
+            drop(filling);
             let end = match parts.iter().map(Bytes::len).sum::<usize>() as u64 {
                 length if length == u64::from(size) || mutant!("short-fills-become-zeros") => {
                     return Ok(parts);

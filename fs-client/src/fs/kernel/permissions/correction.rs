@@ -25,6 +25,7 @@ struct Correction<'a> {
     request: RequestHeader,
     attr: Attr,
     spent: Duration,
+    is_stalled: bool,
     cannot_lock: Rc<Cell<bool>>,
 }
 
@@ -42,8 +43,14 @@ impl ZabFs {
         if self.begin_attempt(request.node, attr).is_none() || callers::is_own(request.pid) {
             return Ok(false);
         }
-        let correction =
-            Correction { fs: self, request, attr: *attr, spent: Duration::ZERO, cannot_lock: Rc::default() };
+        let correction = Correction {
+            fs: self,
+            request,
+            attr: *attr,
+            spent: Duration::ZERO,
+            is_stalled: false,
+            cannot_lock: Rc::default(),
+        };
         Box::pin(correction.run()).await.map(|()| true)
     }
 
@@ -73,6 +80,11 @@ impl Correction<'_> {
                     return Err(Errno::ESTALE);
                 }
                 Some(Step::Invalidate) => _ = fs.kernel.invalidate_attributes(node),
+                Some(Step::AwaitFills) => {
+                    drop(excluding.take());
+                    self.outwait_requests(Role::Filler).await;
+                    (self.spent, self.is_stalled) = (Duration::ZERO, false);
+                }
                 Some(Step::Lock) => {
                     if self.attr.kind == FileKind::File {
                         excluding.get_or_insert_with(|| fs.take_role(node, Role::Excluder, self.request));
@@ -94,6 +106,7 @@ impl Correction<'_> {
     /// One at a time: all walks through a directory may come at once, and each attempt takes threads.
     async fn attempt(&mut self, attempt: Attempt) -> Finding {
         let (fs, node, begun, mut backoff) = (self.fs, self.request.node, os::boottime(), pauses());
+        let fills = fs.kernel.permissions.requests(node, Role::Filler..=Role::Filler);
         let is_busy = || fs.kernel.permissions.has(node, Role::Corrector);
         while is_busy() && os::boottime() < begun + ATTEMPT_TIMEOUT {
             backoff.wait().await;
@@ -112,9 +125,13 @@ impl Correction<'_> {
             fs.correct_permissions(self.request, self.attr, ATTEMPT_TIMEOUT).await
         };
         // A longer one has waited for servers.
-        self.spent += os::boottime().saturating_sub(begun).min(ATTEMPT_TIMEOUT);
+        let took = os::boottime().saturating_sub(begun);
+        self.spent += took.min(ATTEMPT_TIMEOUT);
+        let is_waiting = |fill| fs.kernel.permissions.roles.borrow().contains(fill);
+        self.is_stalled |= took >= ATTEMPT_TIMEOUT && fills.iter().any(is_waiting);
         match is_taken {
             Some(true) => Finding::Taken,
+            Some(false) if self.is_stalled => Finding::Stalled(self.spent),
             Some(false) => Finding::Discarded(self.spent),
             None => Finding::Unreachable(self.attr.kind),
         }
@@ -136,7 +153,7 @@ impl Correction<'_> {
         fs.outwait_takers(node, special::is_local(node).then_some(self.attr.size)).await;
     }
 
-    /// Returns when the other requests are answered that have the node's lock now, in a role up to `last`.
+    /// Returns when the other requests are answered that have the node's lock or its pages now, in a role up to `last`.
     async fn outwait_requests(&self, last: Role) {
         let (permissions, mut backoff) = (&self.fs.kernel.permissions, pauses());
         for holder in permissions.requests(self.request.node, Role::Setter..=last) {

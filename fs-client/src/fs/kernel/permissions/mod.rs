@@ -34,6 +34,8 @@ enum Role {
     Setter,
     /// It has the lock, and may keep the kernel from taking any.
     Writer,
+    /// It has pages locked, and waits for servers to fill them.
+    Filler,
     /// It is in an attempt at a correction.
     Corrector,
     /// The mount takes the lock for it.
@@ -108,6 +110,11 @@ impl ZabFs {
     fn take_role(self: &Rc<Self>, node: u64, role: Role, request: RequestHeader) -> RoleGuard {
         self.kernel.permissions.roles.borrow_mut().insert((node, role, request.unique));
         RoleGuard(self.clone(), (node, role, request.unique))
+    }
+
+    /// To be kept while a READ for the page cache waits for its bytes.
+    pub(in crate::fs) fn note_filler(self: &Rc<Self>, request: RequestHeader) -> RoleGuard {
+        self.take_role(request.node, Role::Filler, request)
     }
 
     /// To be kept until the request is answered.
