@@ -20,6 +20,19 @@ fn a_resumed_session_takes_nothing_from_its_old_connection() {
 }
 
 #[test]
+fn a_session_that_times_out_while_its_handshake_waits_is_not_resumed() {
+    let mut zoo = Zoo::new();
+    let session = zoo.client.session;
+    zoo.pass(59_000, &[]);
+    zoo.quorum.is_overloaded = true;
+    let resume = zoo.forward(9, forward::Request::Resume { session, password: PASSWORD, timeout_ms: 60_000 });
+    zoo.pass(2_000, &[]);
+    zoo.quorum.is_overloaded = false;
+    zoo.pass(1_000, &[]);
+    assert_eq!(zoo.receipt(resume), Some(Answer::Expired));
+}
+
+#[test]
 fn a_silent_session_loses_its_ephemerals_a_whole_timeout_after_a_failover_and_is_not_fenced() {
     let mut zoo = Zoo::new();
     zoo.must([ephemeral("/e")]);

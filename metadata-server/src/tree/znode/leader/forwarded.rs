@@ -65,8 +65,6 @@ impl Znodes {
                     self.figures.insert(from, (cx.now.ms, (**figures).clone()));
                     continue;
                 }
-                // It must not be told that a session goes on which is about to end.
-                Request::Resume { session, .. } if self.clocks.is_ending(*session) => *session,
                 _ => HANDSHAKES,
             };
             self.enqueue(cx, lane, Work::forwarded(from, tag, request));
@@ -109,6 +107,14 @@ impl Znodes {
 
     fn run_item(&mut self, cx: &mut Context<'_>, lane: SessionId) {
         let (item, ticket) = self.lanes.take(lane);
+        if let Work::Forwarded { request: Request::Resume { session, .. }, .. } = item.0
+            && lane == HANDSHAKES
+            && self.clocks.is_ending(session)
+        {
+            // Its client must not be told that the session goes on, so it waits for the end.
+            self.lanes.push(session, item.0, item.1);
+            return self.lanes.schedule(lane);
+        }
         cx.replica.precedence.is_lane = true;
         let result = self.attempt(cx, &item.0);
         cx.replica.precedence.is_lane = false;
