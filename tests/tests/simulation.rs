@@ -261,7 +261,7 @@ fn a_blocked_caller_outlasts_a_grace_period() {
 /// A primary cannot read a write that it alone has, and takes over again while the other member is away.
 #[test]
 fn an_unreadable_write_that_was_never_acknowledged_is_undone() {
-    let asked: u64 = [2, 3].into_iter().map(|seed| CONTENTS.live(seed).counts.reinstatements).sum();
+    let asked: u64 = [1, 2].into_iter().map(|seed| CONTENTS.live(seed).counts.reinstatements).sum();
     assert!(asked > 0, "these seeds no longer reach a reinstatement");
 }
 
