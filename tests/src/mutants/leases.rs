@@ -53,7 +53,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "body-is-leased-beside-a-writer",
         "caching: write leases",
-        DATA,
+        &[Suite::Core],
         "a body is leased beside another session's write lease",
     ),
     mutant(
