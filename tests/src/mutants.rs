@@ -25,6 +25,8 @@ pub enum Suite {
     Losses,
     /// Only the simulated workloads that starve threads.
     Overloaded,
+    /// The same with seeds in which a page is filled during a cached write, which few reach.
+    Refills,
     /// zab alone, simulated.
     ZabSim,
     /// zab, one rule per test.

@@ -25,6 +25,8 @@ const SIM_SEEDS: &str = "500000..500080";
 const CONTENTS_SEEDS: &str = "0..20";
 /// Worlds that starve threads.
 const OVERLOADED_SEEDS: &str = "0..10";
+/// Those in which a page is filled during a cached write.
+const REFILL_SEEDS: &str = "215..225";
 /// Worlds of zab alone.
 const ZAB_RUNS: &str = "3000";
 /// Worlds whose steps are compared with the model's.
@@ -46,7 +48,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 17] = [
+const SUITES: [Suite; 18] = [
     Suite::Paper,
     Suite::Core,
     Suite::Port,
@@ -58,6 +60,7 @@ const SUITES: [Suite; 17] = [
     Suite::Library,
     Suite::Losses,
     Suite::Overloaded,
+    Suite::Refills,
     Suite::Client,
     Suite::Chunks,
     Suite::Groups,
@@ -103,6 +106,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
                 | Suite::Library
                 | Suite::Losses
                 | Suite::Overloaded
+                | Suite::Refills
         )
     };
     let programs = build(!chosen.iter().flat_map(|mutant| suites(mutant)).all(is_simulated))?;
@@ -189,6 +193,7 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Library => ("tests", "bin sim", &["--library", "--seeds", SIM_SEEDS]),
         Suite::Losses => ("tests", "bin sim", &["--losses", "--seeds", SIM_SEEDS]),
         Suite::Overloaded => ("tests", "bin sim", &["--overloaded", "--seeds", OVERLOADED_SEEDS]),
+        Suite::Refills => ("tests", "bin sim", &["--overloaded", "--seeds", REFILL_SEEDS]),
         Suite::ZabSim => ("zab", "test integration", &["sim::seeds"]),
         Suite::Paper => ("zab", "test integration", &["paper::"]),
         Suite::Model => ("zab", "test integration", &["what_real"]),

@@ -16,7 +16,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     mutant(
         "refills-outlive-a-write",
         "caching: pages",
-        &[Suite::Overloaded],
+        &[Suite::Refills],
         "a page that was filled during a cached write keeps the old bytes",
     ),
     mutant(
