@@ -347,6 +347,9 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
                     }
                 }));
             }
+            (channel_kind::FRAGMENTS, Role::Data | Role::Admin) => {
+                channels.push(spawn_local(crate::driver::stripes::serve(driver.clone(), channel)));
+            }
             (channel_kind::PEER, Role::Data) => {
                 let from = DataServerId(peer.id);
                 channels.push(spawn_local(peers::receive(driver.clone(), from, channel.split().1)));

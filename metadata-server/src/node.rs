@@ -262,6 +262,9 @@ impl Node {
                 .set(stale as u64);
             all.gauge("zabfs_cluster_stopped_mounts", "Mounts that lost deferred work and refuse changes.")
                 .set(stopped as u64);
+            for pool in self.core.cold_status(&mut self.quorum, now).pools.values() {
+                metrics::add_cold(&mut all, pool);
+            }
             metrics::add_snapshots(&mut all, self.core.snapshot_counts());
             metrics::add_fleet(&mut all, self.core.fleet_figures(now.wall.seconds));
             metrics::add_quotas(&mut all, &self.core.quotas());

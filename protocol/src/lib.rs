@@ -17,6 +17,7 @@
 //! | [`ranges`] | finding holes and copying, on the data servers |
 //! | [`ends`] | what a client remembers of groups' orders |
 //! | [`replication`] | data server ↔ data server |
+//! | [`cold`] | erasure coding and compression |
 //! | [`failover`] | the primary lease of a data server |
 //! | [`version`] | protocol versions, and how peers agree on one |
 //! | [`channel_kind`] | what the channels of a connection are for |
@@ -40,6 +41,7 @@ pub mod backoff;
 pub mod batch;
 pub mod call;
 pub mod claim;
+pub mod cold;
 pub mod coordination;
 pub mod crc32c;
 pub mod data;
@@ -113,6 +115,8 @@ pub mod channel_kind {
     pub const RANGES: u8 = 10;
     /// Calls to a data server: [`DataCall`](crate::data_call::DataCall) → [`DataResponse`](crate::data::DataResponse).
     pub const DATA_CALLS: u8 = 11;
+    /// Calls to a data server about [fragments](crate::cold::fragment).
+    pub const FRAGMENTS: u8 = 12;
     /// Calls to a metadata server: [`access::Request`](crate::access::Request) → [`Response`](crate::call::Response).
     pub const ACCESS: u8 = 16;
     /// Frames of [`Revocations`](crate::access::Revocations), opened by a metadata server on a data server's connection.

@@ -1,6 +1,6 @@
 //! Monitoring and maintenance: what mounts report of their activity, and what operators ask the leader.
 //!
-//! Only [`Request::Report`] needs a session. No request here recalls a lease, so watching disturbs no workload.
+//! Only reports need a session. No request here recalls a lease, so watching disturbs no workload.
 
 use crate::coordination::LockReport;
 use crate::map::ClusterMap;
@@ -64,6 +64,8 @@ pub enum Request {
     ZooKeeper,
     /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshots`]
     Snapshots,
+    /// Since [`COLD_DATA`](crate::version::COLD_DATA) → [`Reply::Cold`]
+    Cold(crate::cold::Request),
 }
 
 /// A successful answer.
@@ -79,6 +81,7 @@ pub enum Reply {
     /// `None` if no directory is exported.
     ZooKeeper(Option<ZooKeeper>),
     Snapshots(Snapshots),
+    Cold(crate::cold::Reply),
 }
 
 /// The snapshots of a cluster.

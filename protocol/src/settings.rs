@@ -46,6 +46,8 @@ pub const ZOOKEEPER_PORT: &str = "zookeeper_port";
 pub const RECOVERY_SHARE: &str = "recovery_share";
 /// The same for scrubs.
 pub const SCRUB_SHARE: &str = "scrub_share";
+/// The share of a disk's time that erasure coding and compression get beside busy clients.
+pub const CONVERSION_SHARE: &str = "conversion_share";
 
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
@@ -59,6 +61,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "cache mode of new mounts without '-o cache'",
         since: version::OLDEST,
         parse: |text| one_of(&["strict", "full"], text),
+    },
+    Setting {
+        name: CONVERSION_SHARE,
+        default: "5%",
+        accepted: "a percentage from 1% to 100%",
+        description: "the share of a disk's time that erasure coding and compression get beside busy clients",
+        since: version::COLD_DATA,
+        parse: |text| percent(text).map(|share| format!("{share}%")),
     },
     Setting {
         name: ELECTION_TIMEOUT,
@@ -320,7 +330,7 @@ fn canonical_timeout(text: &str, range: std::ops::RangeInclusive<u64>) -> Option
     Some(format!("{}{suffix}", ms / unit))
 }
 
-/// A value of [`RECOVERY_SHARE`] or [`SCRUB_SHARE`].
+/// A value of [`RECOVERY_SHARE`], [`SCRUB_SHARE`] or [`CONVERSION_SHARE`].
 pub fn percent(value: &str) -> Option<u32> {
     value.strip_suffix('%').unwrap_or(value).trim_end().parse().ok().filter(|share| (1..=100).contains(share))
 }

@@ -74,6 +74,8 @@ pub const ACCIDENTS: u16 = 25;
 /// From this version on a connection carries the requests about a bucket's [settings](crate::object::settings), anonymous reads,
 /// objects in snapshots and [`KeyTerms`](crate::object::KeyTerms). A cluster records settings, terms and [claims](crate::claim).
 pub const GATEWAYS: u16 = 25;
+/// From this version on a connection carries the requests of [`cold`](crate::cold), and a cluster may have policies and stripes.
+pub const COLD_DATA: u16 = 25;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

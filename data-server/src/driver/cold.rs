@@ -57,6 +57,7 @@ impl Driver {
         for part in footprint.live() {
             self.warm_part(pg, part, footprint.is_read_once()).await;
         }
+        super::stripes::warm_record(self, pg, footprint.object()).await;
         let Some(manifest) = footprint.manifest() else { return };
         self.warm_part(pg, (manifest, 0..IO_MAX), false).await;
         let stored = self.store.read(key_of(pg, manifest), 0, IO_MAX as usize).ok().flatten();
@@ -73,7 +74,7 @@ impl Driver {
         }
     }
 
-    async fn warm_part(&self, pg: PgId, (object, bytes): Part, is_read_once: bool) {
+    pub(super) async fn warm_part(&self, pg: PgId, (object, bytes): Part, is_read_once: bool) {
         let (key, length) = (key_of(pg, object), bytes.len() as u32);
         self.warm_index(key, 1).await;
         if length == 0 {

@@ -10,7 +10,7 @@ use std::time::Instant;
 use protocol::PgId;
 use protocol::map::{ClusterMap, MapDelta};
 
-use super::{Driver, fences_of, view_of};
+use super::{Driver, fences_of, stripes, view_of};
 use crate::pg::GroupView;
 
 impl Driver {
@@ -31,6 +31,7 @@ impl Driver {
         self.fences.replace(fences_of(&map));
         let changed = map.pgs.keys().copied().collect();
         *self.map.borrow_mut() = Some(map);
+        stripes::update_layouts(self);
         self.show_map(changed);
     }
 
@@ -43,6 +44,7 @@ impl Driver {
             .iter()
             .map(|(_, config)| config)
             .filter(|config| config.member(self.me.server).is_some());
+        let changes_layouts = delta.data_servers.is_some() || delta.pools.is_some() || delta.crush.is_some();
         let concerns_all = has_fences
             || delta.data_servers.is_some()
             || delta.pools.is_some()
@@ -57,6 +59,9 @@ impl Driver {
             if has_fences {
                 self.fences.replace(fences_of(map));
             }
+        }
+        if changes_layouts {
+            stripes::update_layouts(self);
         }
         if concerns_all {
             self.show_map(changed);

@@ -8,7 +8,7 @@
 //! | [`session`] | the cluster map, the lease |
 //! | [`requests`] | requests of clients and of the metadata leader |
 //! | [`Driver::follow_store`] | how far the store has written and synced |
-//! | [`Driver::tick`] | time, credit for scrubs |
+//! | [`Driver::tick`] | time, credit for scrubs, turns for work on cold data |
 //! | [`Driver::recover`] | credit for recovery |
 
 mod access;
@@ -30,6 +30,7 @@ mod room;
 mod scrub;
 pub mod session;
 pub mod starts;
+pub(crate) mod stripes;
 mod sync_timer;
 mod testimony;
 mod unsettled;
@@ -47,7 +48,7 @@ use protocol::data::{DataRequest, DataResponse};
 use protocol::failover::PRIMARY_LEASE_MS;
 use protocol::map::{BLOCKED_MAX, ClusterMap, PgChange};
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport};
-use protocol::replication::{Holding, PeerMessage, StreamBody};
+use protocol::replication::{Holding, LogOp, PeerMessage, StreamBody};
 use protocol::{DataServerId, MapEpoch, PgId};
 use requests::Refinements;
 pub(crate) use room::BYTES_MAX as WRITES_BYTES_MAX;
@@ -126,6 +127,7 @@ pub struct Driver {
     pub map_needed: Notify,
     corrupt_blocks: Cell<u64>,
     admission: Admission,
+    stripes: stripes::Stripes,
     /// Objects and bytes copied to other members since the start.
     copied: Cell<(u64, u64)>,
     pace: RefCell<pace::Pace>,
@@ -197,6 +199,7 @@ impl Driver {
             map_needed: Notify::new(),
             corrupt_blocks: Cell::new(0),
             admission: Admission::default(),
+            stripes: stripes::Stripes::default(),
             copied: Cell::new((0, 0)),
             pace: RefCell::default(),
             started: now(),
@@ -333,7 +336,10 @@ impl Driver {
         if self.map.borrow().as_ref().is_some_and(|map| map.removed_pools.contains(&pg.pool)) {
             return;
         }
-        if let PeerMessage::Stream { body: StreamBody::Append { .. }, .. } = message {
+        if let PeerMessage::Stream { body: StreamBody::Append { entry, .. }, .. } = &message
+// Background work is no load of clients.
+&& (entry.request.is_some() || matches!(entry.op, LogOp::Trim { .. }))
+        {
             self.pace.borrow_mut().note_request(now().0, payload.len(), Duration::ZERO);
         }
         self.ensure(pg);
@@ -387,6 +393,10 @@ impl Driver {
             );
             replica.enable_reinstatements();
             replica.set_cluster_version(version);
+            replica.share_cold(&self.stripes.shared);
+            if replica.has_stripes() {
+                stripes::note_stripes(self, pg.pool);
+            }
             event(replica, &mut cx);
             // Small transactions are mostly written when they are submitted: no need to wait for a wake-up.
             let Progress { written, durable, .. } = cx.store.progress();
@@ -410,6 +420,7 @@ impl Driver {
         let cold = access.cold;
         drop(awaited);
         self.resume_when_warm(pg, cold);
+        stripes::run_tasks(self, pg);
         for output in outputs {
             if self.ending.borrow().is_none() {
                 self.carry_out(pg, output);
@@ -556,7 +567,7 @@ impl Driver {
 
     /// Lets time pass.
     pub async fn tick(self: Rc<Self>) {
-        tokio::join!(self.clone().scrub(), self.keep_time());
+        tokio::join!(self.clone().scrub(), stripes::run(self.clone()), self.keep_time());
     }
 
     async fn keep_time(self: Rc<Self>) {

@@ -3,7 +3,7 @@
 //! Each works for one piece, and then rests so long that it keeps its share. Beside busy clients that is the cluster's setting,
 //! and it rises as they leave the disk idle.
 
-use protocol::settings::{RECOVERY_SHARE, SCRUB_SHARE, Values, percent};
+use protocol::settings::{CONVERSION_SHARE, RECOVERY_SHARE, SCRUB_SHARE, Values, percent};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,12 +21,14 @@ const REST_MAX: Duration = Duration::from_secs(2);
 pub(super) enum Job {
     Recovery,
     Scrub,
+    /// Erasure coding and compression.
+    Conversion,
 }
 
 #[derive(Debug)]
 pub(super) struct Pace {
     /// The setting for each job, from 0.01 to 1.
-    shares: [f64; 2],
+    shares: [f64; 3],
     /// Decaying sums over the window, which is a second.
     requests: f64,
     waiting: f64,
@@ -35,7 +37,7 @@ pub(super) struct Pace {
 
 impl Default for Pace {
     fn default() -> Self {
-        let mut pace = Self { shares: [1.0; 2], requests: 0.0, waiting: 0.0, decayed_at: 0 };
+        let mut pace = Self { shares: [1.0; 3], requests: 0.0, waiting: 0.0, decayed_at: 0 };
         pace.configure(&Values::default());
         pace
     }
@@ -43,7 +45,7 @@ impl Default for Pace {
 
 impl Pace {
     pub(super) fn configure(&mut self, settings: &Values) {
-        for (share, name) in self.shares.iter_mut().zip([RECOVERY_SHARE, SCRUB_SHARE]) {
+        for (share, name) in self.shares.iter_mut().zip([RECOVERY_SHARE, SCRUB_SHARE, CONVERSION_SHARE]) {
             *share = percent(settings.of(name)).map_or(*share, |percent| f64::from(percent) / 100.0);
         }
     }
@@ -77,7 +79,7 @@ impl Pace {
     pub(super) fn rest(&self, job: Job, load: f64, took: Duration) -> Duration {
         let least = self.shares[job as usize];
         let most = match job {
-            Job::Recovery => 1.0,
+            Job::Recovery | Job::Conversion => 1.0,
             Job::Scrub => least.max(0.5),
         };
         let share = most - (most - least) * load;

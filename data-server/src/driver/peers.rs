@@ -83,7 +83,7 @@ impl QueueOut {
 
 /// The links of this server.
 pub struct Peers {
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     links: RefCell<BTreeMap<DataServerId, Link>>,
 }
 

@@ -50,7 +50,7 @@ impl Driver {
             DataRequest::Read { .. } if peer.role == Role::Data => {
                 Ok(self.serve(request, payload, Refinements::default()).await)
             }
-            DataRequest::List { pg, pg_num, .. } => self.survey(peer, Extent { pg, pg_num }, &payload),
+            DataRequest::List { pg, pg_num, .. } => self.survey(peer, Extent { pg, pg_num }, &payload).await,
             _ => Err(self.malformed(peer, "this request is not about a range of a file")),
         };
         answer.unwrap_or_else(|error| (Err(error), Bytes::new()))
@@ -72,13 +72,15 @@ impl Driver {
         Ok(range)
     }
 
-    fn survey(
+    async fn survey(
         self: &Rc<Self>,
         peer: &PeerIdentity,
         group: Extent,
         payload: &[u8],
     ) -> Result<Answer, DataError> {
         let range = self.admit_range(peer, payload)?;
+        let first = protocol::replication::GroupObject { inode: range.inode, chunk: *range.chunks().start() };
+        super::stripes::warm_records(self, group.pg, Some(first), crate::pg::SURVEYED_MAX).await;
         let mut stored = Err(self.not_primary(group.pg));
         self.step(group.pg, |replica, cx| stored = replica.survey(cx, group.pg_num, &range));
         let encoded = Bytes::from(postcard::to_stdvec(&stored?).expect("encoding into memory does not fail"));

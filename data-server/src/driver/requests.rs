@@ -1,6 +1,6 @@
 //! Requests of clients and of the metadata leader: what they presuppose, and to which group they go.
 
-use super::Driver;
+use super::{Driver, stripes};
 use crate::pg::Footprint;
 use crate::store::{ObjectInfo, ObjectKey};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use protocol::data_call::{DataCall, Versioning};
 use protocol::identity::PeerIdentity;
 use protocol::map::CHUNK_SIZE_MAX;
 use protocol::mask::WriteMask;
-use protocol::replication::Position;
+use protocol::replication::{GroupObject, Position};
 use protocol::split::Extent;
 use protocol::{InodeId, PgId, channel_kind};
 use std::rc::Rc;
@@ -102,6 +102,8 @@ impl Driver {
         if let (&DataRequest::List { pg, pg_num, after, limit }, None) = (&request, &refinements.versioning) {
             let (inode, chunk) = after.map_or((0, 0), |(inode, chunk)| (inode.0, chunk));
             self.warm_index(ObjectKey { pg: pg.to_u64(), inode, chunk }, limit.min(LIST_MAX) as usize).await;
+            let last = after.map(|(inode, chunk)| GroupObject { inode, chunk });
+            let limit = stripes::warm_records(self, pg, last, limit as usize).await as u32;
             return match self.list(Extent { pg, pg_num }, after, limit) {
                 Ok((reply, objects)) => (Ok(reply), objects),
                 Err(error) => (Err(error), Bytes::new()),
@@ -193,7 +195,7 @@ impl Driver {
 
     /// Objects of a group that this server serves.
     fn list(
-        &self,
+        self: &Rc<Self>,
         Extent { pg, pg_num }: Extent,
         after: Option<(InodeId, u32)>,
         limit: u32,
@@ -207,6 +209,7 @@ impl Driver {
         let mut rows = rows.map_err(|error| DataError::Unavailable(error.to_string()))?;
         // They come last. `fsck` would take them for chunks without a file.
         rows.retain(|(key, _)| !crate::pg::is_hidden(key.inode));
+        stripes::add_coded_bytes(self, pg, &mut rows)?;
         let end = rows.len() < limit;
         let shown = |(key, info): (ObjectKey, ObjectInfo)| ListedObject {
             inode: InodeId(key.inode),

@@ -2,7 +2,7 @@
 
 use super::leader_search::successor;
 use super::outage::Outage;
-use super::{Access, Driver, Ending, Proposal, history, now, reinstatements, starts, testimony};
+use super::{Access, Driver, Ending, Proposal, history, now, reinstatements, starts, stripes, testimony};
 use crate::config::DataServerConfig;
 use crate::pg::{Tick, holdings};
 use crate::store::{Op, Store, StoreError};
@@ -184,6 +184,7 @@ impl Session {
                 Err(ended) = self.follow_history(driver, &connection) => ended,
                 Err(why) = testimony::follow(driver, &connection, &self.config.host) => why.to_string().into(),
                 Err(ended) = follow_settings(driver, &connection) => ended,
+                Err(why) = stripes::follow_orders(driver, &connection) => why.into(),
                 Err(ended) = send_proposals(&rpc, proposals) => ended,
                 Err(why) = reinstatements::request(driver, &connection) => why.into(),
             };

@@ -110,6 +110,10 @@ impl Footprint {
         std::iter::once((self.object, read)).chain(edges.map(|(object, edge)| (object, edge - 1..edge)))
     }
 
+    pub(crate) fn object(&self) -> GroupObject {
+        self.object
+    }
+
     /// The object that lists the chunk's versions, if they matter.
     pub(crate) fn manifest(&self) -> Option<GroupObject> {
         (self.snapshot.is_some() || self.stamp.is_some()).then(|| manifest_of(self.object))

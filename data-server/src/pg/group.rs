@@ -35,6 +35,7 @@ pub(super) struct Group {
     pub(super) reinstates: bool,
     /// Servers to which this one has no link.
     pub(super) disconnected: BTreeSet<DataServerId>,
+    pub(super) cold: super::cold::Shared,
 }
 
 impl Group {

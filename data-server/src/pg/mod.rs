@@ -19,6 +19,7 @@
 //! | `absence` | when a member that was away may lead in place of the last certain one |
 //! | `survey` | where a file has data |
 //! | `versions`, `primary/versions` | what chunks held at earlier revisions |
+//! | `cold`, `primary/cold` | erasure coding and compression |
 //! | `verify`, `primary/{scrub,verdict}` | compares and reads copies, and replaces wrong ones |
 //!
 //! Invariants (DESIGN 7):
@@ -28,6 +29,7 @@
 //! * A member takes messages only of the newest configuration version that it knows, of one link, in order.
 
 mod absence;
+pub(crate) mod cold;
 mod copy;
 mod fences;
 mod footprint;
@@ -64,6 +66,7 @@ pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
 pub use fences::Fences;
 pub use holdings::holdings;
+pub(crate) use survey::OBJECTS_MAX as SURVEYED_MAX;
 pub use types::{Context, GroupView, Me, Output, PgStore, RequestToken, Settings, Tick};
 pub(crate) use upcoming::Upcoming;
 
@@ -143,6 +146,7 @@ impl Replica {
             reinstates: false,
             payloads: lost::Payloads::default(),
             disconnected: BTreeSet::new(),
+            cold: cold::Shared::default(),
         };
         Replica {
             group,
@@ -334,7 +338,15 @@ impl Replica {
     ) {
         match &mut self.role {
             Role::Primary(primary) => {
-                let request = Request { token, body, payload, mask, versioning, next_chunk: 0 };
+                let request = Request {
+                    token,
+                    body,
+                    payload,
+                    mask,
+                    versioning,
+                    next_chunk: 0,
+                    carried: Default::default(),
+                };
                 primary.handle_request(&mut self.group, cx, request);
             }
             Role::Member(member) if versioning.is_none() => {
@@ -419,6 +431,7 @@ impl Replica {
 
     /// Time passed; at least every 250 ms.
     pub fn handle_tick(&mut self, cx: &mut Context<'_>) {
+        self.tick_cold(cx);
         match &mut self.role {
             Role::Primary(primary) => primary.handle_tick(&mut self.group, cx),
             // What other groups delete makes room here too, and nothing else would tell the primary.

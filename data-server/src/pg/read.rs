@@ -95,6 +95,9 @@ impl MemberRole {
         if !in_reach || !self.may_answer(g, cx, body, context, floor) {
             return None;
         }
+        if g.copy.may_be_coded(cx, object(context), *offset..offset + length) != Ok(false) {
+            return None;
+        }
         match look(g, cx, context, (*offset, *length), *near) {
             Ok(Found { payload, crc, changed, placed }) => {
                 let (at, member) = (Position::default(), Some(g.view.epoch));

@@ -7,37 +7,44 @@ use protocol::ranges::{FileRange, Stored};
 use protocol::replication::GroupObject;
 
 use super::group::Group;
+use super::primary::Primary;
+use super::primary::cold::{self, Turn};
 use super::read::check_fresh;
 use super::types::Context;
 use super::{Replica, Role, truncation};
 use crate::store::StoreError;
 
 /// An answer ends after this many objects, or after the object with which it has this many spans.
-const OBJECTS_MAX: usize = 16;
+pub(crate) const OBJECTS_MAX: usize = 16;
 const SPANS_MAX: usize = 1024;
 
 impl Replica {
     /// The data that this group has of `range`, if it is divided as `pg_num` says.
     pub(crate) fn survey(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
         pg_num: u32,
         range: &FileRange,
     ) -> Result<Stored, DataError> {
-        let g = &self.group;
-        match &self.role {
-            Role::Primary(primary) if self.holds_under(pg_num) => {
+        let (holds, g) = (self.holds_under(pg_num), &mut self.group);
+        match &mut self.role {
+            Role::Primary(primary) if holds => {
                 if !primary.has_every_object(g, cx, range.inode) || g.view.epoch < range.fence {
                     return Err(DataError::Unavailable("its primary is not up to date".to_owned()));
                 }
-                survey(g, cx, range)
+                survey(primary, g, cx, range)
             }
             _ => Err(DataError::NotPrimary { version: g.version() }),
         }
     }
 }
 
-fn survey(g: &Group, cx: &mut Context<'_>, range: &FileRange) -> Result<Stored, DataError> {
+fn survey(
+    p: &mut Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    range: &FileRange,
+) -> Result<Stored, DataError> {
     let unavailable = |error: StoreError| DataError::Unavailable(error.to_string());
     let (inode, chunks) = (range.inode, range.chunks());
     // The garbage collector may have deleted every object that would show a newer truncation.
@@ -55,7 +62,7 @@ fn survey(g: &Group, cx: &mut Context<'_>, range: &FileRange) -> Result<Stored, 
         let mut bytes = range.within(key.chunk);
         bytes.end = bytes.end.min(cut.unwrap_or(u32::MAX));
         if !bytes.is_empty() {
-            let parts = cx.store.stored(key, bytes).map_err(unavailable)?;
+            let parts = cold::spans(&mut Turn { p, g, cx }, GroupObject { inode, chunk: key.chunk }, bytes)?;
             spans.extend(parts.iter().map(|part| start + u64::from(part.start)..start + u64::from(part.end)));
         }
     }

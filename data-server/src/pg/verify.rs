@@ -143,7 +143,8 @@ pub(super) fn summaries(
         reached = Cursor::At(object);
         if let Some(digest) = cx.store.digest(key)? {
             let ObjectInfo { size, truncate_seq, version, .. } = digest.info;
-            found.insert(object, ObjectSummary { size, truncate_seq, version, content: digest.content });
+            let content = digest.content ^ copy.digest_of_holes(cx, object, size)?;
+            found.insert(object, ObjectSummary { size, truncate_seq, version, content });
         }
     }
     Ok((found, if is_full { reached } else { upto }))

@@ -602,7 +602,7 @@ impl Core {
 }
 
 /// See [`ORDERED_BYTES`].
-pub(super) fn kept_bytes(space: &Space) -> u64 {
+pub(crate) fn kept_bytes(space: &Space) -> u64 {
     ORDERED_BYTES.min(space.preallocated / 4)
 }
 

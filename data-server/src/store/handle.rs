@@ -19,7 +19,7 @@ use super::{
     extents::locked,
     index,
     recover::{self, Opened},
-    superblock::{SuperblockFile, VERSIONS_FROM},
+    superblock::{SuperblockFile, format_for},
     types::{
         Digest, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted,
         Ticket, Transaction,
@@ -93,6 +93,13 @@ impl Store {
         self.core.uuid
     }
 
+    pub(crate) fn random(&self) -> Result<u128, StoreError> {
+        self.disk
+            .random()
+            .map(u128::from_be_bytes)
+            .map_err(|error| StoreError::io("draw a random number", &error))
+    }
+
     /// Number of times the store has been opened, this time included.
     pub fn incarnation(&self) -> u64 {
         self.core.incarnation
@@ -137,9 +144,9 @@ impl Store {
         transaction: &Transaction,
         lost: &[LostBlock],
     ) -> Result<Submitted, StoreError> {
-        if transaction.ops.iter().any(|op| matches!(op, Op::Write { key, .. } if key.inode >= VERSIONS_FROM))
-        {
-            locked(&self.superblock).raise_format()?;
+        let needed = |op: &Op| if let Op::Write { key, .. } = op { format_for(key) } else { None };
+        if let Some(format) = transaction.ops.iter().filter_map(needed).max() {
+            locked(&self.superblock).raise_format(format)?;
         }
         self.core.submit(transaction, lost, self.owns_threads)
     }

@@ -49,11 +49,13 @@ mod superblock;
 mod tests;
 mod types;
 
+pub(crate) use self::core::kept_bytes;
 pub(crate) use cold::ColdBlocks;
 pub use config::StoreConfig;
 pub use disk::{Disk, DiskFile, OsDisk};
 pub use handle::{Store, Threads};
 pub use sim_disk::SimDisk;
+pub(crate) use superblock::{FRAGMENT_SEED, STRIPE_RECORDS};
 pub use types::{
     BLOCK_BYTES, Digest, LostBlock, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectInfo,
     ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket, Transaction,

@@ -17,11 +17,22 @@ use super::{
 const FILE_NAME: &str = "superblock";
 const MAGIC: [u8; 8] = *b"zabstore";
 /// Version of everything the store writes; a newer one is refused. 2: there may be versions of chunks, which a program that
-/// knows only 1 would not heed. A store has version 1 until it gets the first.
-pub(super) const FORMAT: u32 = 2;
+/// knows only 1 would not heed. 3: holes may stand for bytes in stripes. A store keeps its version until it gets the first such
+/// object.
+pub(super) const FORMAT: u32 = 3;
 const FORMAT_FIRST: u32 = 1;
 /// Objects with inode numbers from here on are such versions, or list them.
-pub(super) const VERSIONS_FROM: u64 = 1 << 63;
+const VERSIONS_FROM: u64 = 1 << 63;
+/// The inode numbers of the objects that list a chunk's stripes.
+pub(crate) const STRIPE_RECORDS: std::ops::Range<u64> = 1 << 62..VERSIONS_FROM;
+/// The group number under which a pool's fragments are stored.
+pub(crate) const FRAGMENT_SEED: u32 = 0xffff_fffe;
+
+/// The format that a store needs for this object, if the first will not do.
+pub(super) fn format_for(key: &super::ObjectKey) -> Option<u32> {
+    let is_cold = key.pg as u32 == FRAGMENT_SEED || STRIPE_RECORDS.contains(&key.inode);
+    is_cold.then_some(3).or((key.inode >= VERSIONS_FROM).then_some(2))
+}
 const SLOT_BYTES: usize = 4096;
 const RECORD_BYTES: usize = 76;
 const FLAG_CLEAN: u32 = 1;
@@ -108,9 +119,9 @@ impl SuperblockFile {
     }
 
     /// Raises the format in both slots, so that damage to one does not lower it again.
-    pub(super) fn raise_format(&mut self) -> Result<(), StoreError> {
-        if self.current.format < FORMAT {
-            self.update(|superblock| superblock.format = FORMAT)?;
+    pub(super) fn raise_format(&mut self, format: u32) -> Result<(), StoreError> {
+        if self.current.format < format {
+            self.update(|superblock| superblock.format = format)?;
             self.update(|_| {})?;
         }
         Ok(())
@@ -237,9 +248,14 @@ mod tests {
         let mut file = SuperblockFile::create(&disk, &StoreConfig::default()).expect("is made");
         let format = || SuperblockFile::load(&disk).expect("loads").expect("is there").current.format;
         assert_eq!(format(), 1);
-        file.raise_format().expect("writes");
+        file.raise_format(2).expect("writes");
         disk.flip(FILE_NAME, (file.current.generation % 2) as usize * SLOT_BYTES, 2);
         assert_eq!(format(), 2);
+        let needs = |pg, inode| format_for(&crate::store::ObjectKey { pg, inode, chunk: 0 });
+        assert_eq!(
+            [needs(1, 5), needs(1, 1 << 63), needs(1, 1 << 62), needs(0x1_ffff_fffe, 5)],
+            [None, Some(2), Some(3), Some(3)]
+        );
     }
 
     #[test]

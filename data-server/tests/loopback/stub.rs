@@ -289,7 +289,9 @@ async fn serve(connection: Connection, state: Rc<RefCell<State>>) {
                     Request::RenewPrimaryLease => {
                         Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST))
                     }
-                    Request::PreferMapChanges | Request::Report(_) => Reply::Meta(MetaReply::Done),
+                    Request::PreferMapChanges | Request::Report(_) | Request::Monitor(_) => {
+                        Reply::Meta(MetaReply::Done)
+                    }
                     other => panic!("a data server asks for {other:?}"),
                 };
                 let response =

@@ -5,12 +5,12 @@ use super::link::SessionLink;
 use super::search::{self, Miss};
 use super::status::ask_cluster;
 use futures_util::future::LocalBoxFuture;
-use protocol::Timestamp;
 use protocol::call::{self, Call, Response};
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::monitor::{Activity, Overview, Query, Reply, Request};
 use protocol::transport::Endpoint;
 use protocol::version::{self, Versions};
+use protocol::{Timestamp, cold};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -127,6 +127,22 @@ impl Monitor {
         }
     }
 
+    /// The erasure-coded and compressed data. There is none if the leader is too old to have any.
+    pub async fn cold_status(&mut self, limit: Duration) -> Result<cold::Status, String> {
+        match self.cold(cold::Request::Status, limit).await? {
+            cold::Reply::Status(status) => Ok(status),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
+    /// The leader's answer to a request about cold data.
+    pub async fn cold(&mut self, request: cold::Request, limit: Duration) -> Result<cold::Reply, String> {
+        match self.ask_leader_since(version::COLD_DATA, Request::Cold(request), limit).await? {
+            Reply::Cold(reply) => Ok(reply),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
         match self.ask_leader_since(version::UPGRADES, request, limit).await? {
             Reply::Versions(versions) => Ok(versions),
@@ -196,6 +212,9 @@ impl Monitor {
 async fn ask_since(link: &SessionLink, since: u16, call: &Call) -> Result<Reply, Miss> {
     if link.version() < since {
         ask(link, &MetaRequest::Sync.into()).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)?;
+        if matches!(call.request, call::Request::Monitor(Request::Cold(cold::Request::Status))) {
+            return Ok(Reply::Cold(cold::Reply::Status(cold::Status::default())));
+        }
         return Err(Miss::Fatal(format!(
             "the connection to the metadata leader has protocol version {}, and this needs {since}: upgrade the \
              metadata servers first",

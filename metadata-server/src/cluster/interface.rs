@@ -90,7 +90,8 @@ pub(crate) struct Summary {
 impl DataServers {
     /// The space of a pool; `None` while none of its servers has reported.
     pub(crate) fn space(&self, map: &ClusterMap, pool: PoolId, full: FullRatios) -> Option<Space> {
-        map::pool_space(&self.reports, map, pool, full)
+        let space = map::pool_space(&self.reports, map, pool, full)?;
+        Some(Space { total: space.total.saturating_add(self.census.coded_bytes(pool)), ..space })
     }
 
     /// The space of a pool in the committed map; zero while none of its servers has reported.

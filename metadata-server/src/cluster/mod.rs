@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `map` | data servers, their sessions and reports, and the configurations of placement groups |
 //! | `pools` | pools, and the number of their groups |
+//! | `cold` | policies for erasure coding and compression, and the count of stripes |
 //! | `placement` | the CRUSH map, the planner and the balancer |
 //! | `failover`, `health` | silent data servers; slow and unreachable ones |
 //! | `machines`, `access` | joined machines and metadata servers; tokens and certificates |
@@ -16,6 +17,7 @@
 //! | `interface` | all that crosses to and from the namespace |
 
 pub(crate) mod access;
+pub(crate) mod cold;
 mod context;
 pub(crate) mod failover;
 pub(crate) mod half;

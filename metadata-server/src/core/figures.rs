@@ -50,6 +50,10 @@ impl<D: Disk, T> Core<D, T> {
         self.turn(quorum, now).in_cluster(|features, cx| status::cluster_status(cx, features.sources(), true))
     }
 
+    pub(crate) fn cold_status(&mut self, quorum: &mut dyn Broadcast, now: Now) -> protocol::cold::Status {
+        self.turn(quorum, now).in_cluster(|_, cx| crate::cluster::cold::cold_status(cx).unwrap_or_default())
+    }
+
     /// For the leader's log; empty on other servers.
     pub(crate) fn setup_warnings(&mut self, quorum: &mut dyn Broadcast, now: Now) -> Vec<String> {
         if !self.is_leader() {

@@ -140,6 +140,42 @@ fn add_pool(metrics: &mut Metrics, pool: &PoolStatus) {
     }
 }
 
+pub(crate) fn add_cold(metrics: &mut Metrics, pool: &protocol::cold::PoolState) {
+    let (label, tally) = (("pool", pool.name.as_str()), &pool.tally);
+    let mut gauge = |name, help, value: u64| _ = metrics.gauge(name, help).add(&[label], value);
+    gauge("zabfs_cluster_cold_raw_bytes", "Space that a pool's fragments take.", tally.raw);
+    gauge("zabfs_cluster_cold_saved_bytes", "Space that stripes save against replicas.", pool.saved);
+    gauge("zabfs_cluster_cold_queued_chunks", "Chunks that wait for conversion or repair.", pool.queued);
+    gauge(
+        "zabfs_cluster_cold_uncounted_groups",
+        "Placement groups that are counting their stripes.",
+        pool.uncounted.into(),
+    );
+    if let Some((disks, domains)) = pool.spare {
+        gauge(
+            "zabfs_cluster_cold_spare_disks",
+            "Further disks that the worst stripe can lose.",
+            disks.into(),
+        );
+        gauge(
+            "zabfs_cluster_cold_spare_domains",
+            "Further failure domains that the worst stripe can lose.",
+            domains.into(),
+        );
+    }
+    let mut states =
+        metrics.gauge("zabfs_cluster_cold_bytes", "Data in stripes; 'coded' includes the other states.");
+    for (state, bytes) in [
+        ("coded", tally.coded),
+        ("degraded", tally.degraded),
+        ("misplaced", tally.misplaced),
+        ("unavailable", tally.unavailable),
+        ("lost", tally.lost),
+    ] {
+        states.add(&[label, ("state", state)], bytes);
+    }
+}
+
 fn add_recovery(metrics: &mut Metrics, recovery: &[RecoveryStatus]) {
     let sum = |of: fn(&RecoveryStatus) -> u64| recovery.iter().map(of).sum::<u64>();
     metrics.gauge("zabfs_cluster_recovery_objects", "Objects left to copy.").set(sum(|part| part.objects));

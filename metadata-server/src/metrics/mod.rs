@@ -2,7 +2,7 @@
 
 mod cluster;
 
-pub(crate) use cluster::{add_cluster, add_fleet, add_quotas, add_snapshots};
+pub(crate) use cluster::{add_cluster, add_cold, add_fleet, add_quotas, add_snapshots};
 
 use crate::quorum::QuorumStatus;
 use protocol::call::Notice;

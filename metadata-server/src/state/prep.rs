@@ -77,7 +77,7 @@ pub(crate) fn refused<T>(why: String) -> Result<T> {
 impl Prep<'_> {
     /// An administrator says that what a server held is gone for good.
     pub fn declare_lost(&mut self, nonce: u128, server: DataServerId) -> Result<LossReport> {
-        map::declare_lost(self, nonce, server)
+        map::declare_lost(self, nonce, server, false)
     }
 
     /// Gives each group whose members were all declared lost another one, by what running servers said last.

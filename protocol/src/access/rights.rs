@@ -13,7 +13,7 @@ use crate::lease::WriteMode;
 use crate::meta::{LockResource, MetaRequest, WriteOp};
 use crate::object::KeyRequest;
 use crate::znode::export;
-use crate::{monitor, quota, snapshot, trash};
+use crate::{cold, monitor, quota, snapshot, trash};
 use Effect::{Reads, Writes};
 use Reach::{Cluster, Guarded, Superuser, Unrestricted};
 use Senders::{Administrators, Anyone, Clients, DataServers};
@@ -279,6 +279,13 @@ impl Rights {
             | monitor::Request::StaleSessions
             | monitor::Request::ZooKeeper
             | monitor::Request::Snapshots => row(Clients, Reads, Cluster),
+            monitor::Request::Cold(cold::Request::Status) => row(Anyone, Reads, Unrestricted),
+            monitor::Request::Cold(cold::Request::Report(_)) => {
+                data_servers("only data servers have stripes")
+            }
+            monitor::Request::Cold(cold::Request::Change { .. }) => {
+                administrators("only administrators change pools and device classes")
+            }
             monitor::Request::Maintain { .. } => {
                 administrators("only administrators start and end maintenance")
             }

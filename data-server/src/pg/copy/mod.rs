@@ -13,8 +13,10 @@
 //! g PG w            unsynced writes to those blocks
 //! g PG s            ScrubRecord
 //! g PG n            ExtentRecord
+//! g PG a            Ages
 //! ```
 
+mod cold;
 mod fill;
 mod losses;
 mod tail;
@@ -26,6 +28,7 @@ use protocol::replication::{Fill, GroupObject, LogEntry, LogOp, Position, ScrubR
 use protocol::{InodeId, PgId, mutant, split};
 use serde::{Deserialize, Serialize};
 
+use super::cold::{Ages, RECORDS};
 use super::log::OpLog;
 use super::table::Table;
 use super::types::{Context, PgStore};
@@ -115,6 +118,9 @@ pub(super) struct LocalCopy {
     pub(super) pg_num: u32,
     /// The last split that was executed here, so that the child is here too; a fill across a split does not count.
     pub(super) split_at: Position,
+    /// It has had a stripe record since it was loaded. Otherwise every hole reads as zeros.
+    pub(super) has_stripes: bool,
+    pub(super) ages: Ages,
     /// To be told outside.
     pub(super) newborn: Option<Newborn>,
     reached: Reached,
@@ -146,6 +152,8 @@ impl LocalCopy {
             scrub: ScrubRecord::default(),
             pg_num: 0,
             split_at: Position::default(),
+            has_stripes: false,
+            ages: Ages::default(),
             newborn: None,
             reached: Reached::default(),
             marks: VecDeque::new(),
@@ -157,6 +165,7 @@ impl LocalCopy {
         };
         if exists {
             copy.load_records(store)?;
+            copy.load_cold(store)?;
         }
         // What the store holds when it is opened is written; whether it is durable, the store knows.
         copy.reached.written = copy.log.head().sequence;
@@ -292,6 +301,11 @@ impl LocalCopy {
         self.last_ticket
     }
 
+    /// Whether durability up to this sequence is requested already.
+    pub(super) fn is_syncing(&self, upto: u64) -> bool {
+        self.syncs.back().is_some_and(|mark| mark.sequence >= upto)
+    }
+
     pub(super) fn key(&self, object: GroupObject) -> ObjectKey {
         ObjectKey { pg: self.pg.to_u64(), inode: object.inode.0, chunk: object.chunk }
     }
@@ -324,6 +338,8 @@ impl LocalCopy {
             ops.insert(0, keep_presence(self.pg));
             ops.insert(0, keep_extent(self.pg, self.pg_num, self.split_at));
         }
+        self.has_stripes |=
+            ops.iter().any(|op| matches!(op, Op::Write { key, .. } if RECORDS.contains(&key.inode)));
         let submitted = cx.store.submit_with_lost(Transaction { ops, use_reserve }, lost)?;
         self.exists = true;
         self.last_ticket = submitted.ticket;

@@ -82,6 +82,7 @@ impl Primary {
         self.answer_syncs(g);
         self.pump_split(g, cx);
         self.drain_queue(g, cx);
+        super::cold::Turn { p: self, g, cx }.pump();
     }
 
     /// Members answer reads of what they know to be written everywhere.
@@ -154,6 +155,7 @@ impl Primary {
         self.refuse_held(g, error);
         let mut tokens: Vec<RequestToken> = self.queue.drain(..).map(|request| request.token).collect();
         tokens.extend(self.unconfirmed.take_all().map(|request| request.token));
+        tokens.extend(self.cold.fetches.take_all());
         tokens.extend(self.take_repair_waiters().into_iter().map(|request| request.token));
         tokens.into_iter().for_each(|token| super::order::refuse(g, token, error.clone()));
     }

@@ -14,6 +14,7 @@
 //! an activated configuration, and before that all certain members were equal. So the logs of the certain
 //! members are prefixes of one log, and what was acknowledged is in each of them.
 
+pub(super) mod cold;
 mod commit;
 mod confirm;
 mod fill;
@@ -76,6 +77,7 @@ pub(super) struct Request {
     pub(super) versioning: Option<Versioning>,
     /// A request about all chunks of a file is done with those before this one.
     pub(super) next_chunk: u64,
+    pub(super) carried: cold::Carried,
 }
 
 #[derive(Debug)]
@@ -108,6 +110,7 @@ pub(super) struct Primary {
     scrub: Scrub,
     split: Split,
     leases: Leases,
+    pub(super) cold: cold::Cold,
 }
 
 impl Primary {
@@ -136,6 +139,7 @@ impl Primary {
             scrub: Scrub::default(),
             split: Split::default(),
             leases: Leases::default(),
+            cold: cold::Cold::default(),
         };
         g.stats.recount();
         primary.adopt_members(g, cx);

@@ -9,6 +9,7 @@ use protocol::mask::WriteMask;
 use protocol::replication::{GroupObject, LogEntry, LogOp, Position, Room, StreamBody, Unit};
 use protocol::{InodeId, MapEpoch, RequestId, Truncation, mutant};
 
+use super::cold::{self, Edit, Turn};
 use super::commit::{HeldRead, Pending};
 use super::peer::{Peer, Stage};
 use super::retry::Retry;
@@ -40,6 +41,7 @@ pub(super) enum Verdict {
     Refuse(DataError),
     Wait,
     Damaged { object: GroupObject, offset: u32, length: u32 },
+    Fetch(Box<cold::Want>),
 }
 
 impl From<DataError> for Verdict {
@@ -78,12 +80,19 @@ impl Primary {
 
     fn attempt(&mut self, g: &mut Group, cx: &mut Context<'_>, mut request: Request) -> Attempt {
         let before = (g.copy.head(), request.next_chunk);
-        match self.judge(g, cx, &mut request) {
+        self.cold.carried = std::mem::take(&mut request.carried);
+        let verdict = self.judge(g, cx, &mut request);
+        request.carried = std::mem::take(&mut self.cold.carried);
+        match verdict {
             Ok(()) => Attempt::Done,
             Err(Verdict::Wait) if (g.copy.head(), request.next_chunk) != before => Attempt::Begun(request),
             Err(Verdict::Wait) => Attempt::Later(request),
             Err(Verdict::Refuse(error)) => {
                 refuse(g, request.token, error);
+                Attempt::Done
+            }
+            Err(Verdict::Fetch(want)) => {
+                self.cold.fetches.park(g, cx.now, *want, request);
                 Attempt::Done
             }
             Err(Verdict::Damaged { object, offset, length }) => {
@@ -189,10 +198,13 @@ impl Primary {
             }
             DataRequest::TrimInode { inode, chunk_size, truncations, floor, .. } => {
                 let trim = Trim { inode: *inode, chunk_size: *chunk_size, truncations, floor: *floor };
+                self.cold.await_promotions(Unit::Inode(*inode), self.committed)?;
                 if let Some(stamp) = stamp {
                     self.save_trimmed(g, cx, (stamp, &mut request.next_chunk), &trim)?;
                 }
-                self.trim(g, cx, Some(token), &trim)
+                self.trim(g, cx, Some(token), &trim)?;
+                cold::note_trim(&mut Turn { p: self, g, cx }, &trim);
+                Ok(())
             }
         }
     }
@@ -228,11 +240,7 @@ impl Primary {
             return Err(DataError::Malformed(format!("a read of {length} bytes at {offset}")).into());
         }
         let object = read::object(context);
-        let found = match read::look(g, cx, context, (offset, length), near) {
-            Ok(found) => found,
-            Err(read::Failure::Refused(error)) => return Err(error.into()),
-            Err(read::Failure::Store(error)) => return Err(trouble(g, object, (offset, length), error)),
-        };
+        let found = cold::look(self, g, cx, context, (offset, length), near)?;
         let read::Found { payload, crc, changed, placed } = found;
         let leased = lease && self.leases.grant(cx.now, object);
         let reply = DataReply::Data { crc, at: Position::default(), member: None, changed, placed, leased };
@@ -330,9 +338,18 @@ impl Primary {
             let change = Change { chunk: object, chunk_size, info, cut, bytes: offset..offset + length };
             self.save(g, cx, stamp, &change, Space::Ordinary)?;
         }
+        let (size, is_punch) = (info.map_or(0, |info| info.size as u32), bytes.is_none());
+        let edit = Edit {
+            object,
+            size,
+            cut: cut.map(|size| (size, newest)),
+            bytes: offset..offset + length,
+            is_punch,
+        };
+        let coded = cold::prepare(&mut Turn { p: self, g, cx }, &edit)?;
         self.check_window(g, bytes.as_ref().map_or(0, |data| data.bytes.len()))?;
         let bytes = match (bytes, mask) {
-            (Some(data), Some(mask)) => Some(merge(g, cx, context, offset, &data.bytes, mask)?),
+            (Some(data), Some(mask)) => Some(merge(self, g, cx, context, offset, &data.bytes, mask)?),
             (bytes, _) => bytes,
         };
         let op = match &bytes {
@@ -343,7 +360,7 @@ impl Primary {
         let kept = |cut: u32| u64::from(cut).next_multiple_of(BLOCK_BYTES as u64);
         let forgotten =
             cut.zip(info).map_or(0, |(cut, info)| info.allocated_bytes.saturating_sub(kept(cut)) as i64);
-        let asked = Asked { request: Some(request), grows, forgotten, token: Some(token) };
+        let asked = Asked { request: Some(request), grows, forgotten: forgotten + coded, token: Some(token) };
         let allocated = self.order(g, cx, asked, op, bytes.unwrap_or_default())?;
         if !creates_nothing {
             g.stats.changed(object, info, allocated);
@@ -489,7 +506,7 @@ impl Primary {
 pub(super) struct Asked {
     pub(super) request: Option<RequestId>,
     pub(super) grows: bool,
-    /// Bytes here that its file does not count any more.
+    /// Bytes here that its file does not count any more, less the coded ones that it counts already.
     pub(super) forgotten: i64,
     pub(super) token: Option<RequestToken>,
 }
@@ -505,6 +522,7 @@ pub(super) struct Trim<'a> {
 /// Turns a masked write into a plain one. It is ordered in the same step, so no other write comes between the read and it, and
 /// the members and the log never see a mask.
 fn merge(
+    primary: &Primary,
     g: &mut Group,
     cx: &mut Context<'_>,
     context: &ObjectContext,
@@ -513,11 +531,7 @@ fn merge(
     mask: &WriteMask,
 ) -> Judged<OpBytes> {
     let span = (offset, data.len() as u32);
-    let current = match read::look(g, cx, context, span, false) {
-        Ok(found) => found.payload,
-        Err(read::Failure::Refused(error)) => return Err(error.into()),
-        Err(read::Failure::Store(error)) => return Err(trouble(g, read::object(context), span, error)),
-    };
+    let current = cold::look(primary, g, cx, context, span, false)?.payload;
     let bytes = mask.merge(&current, data);
     Ok(OpBytes { crc: crc32c(&bytes), bytes })
 }

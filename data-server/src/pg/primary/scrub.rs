@@ -114,6 +114,7 @@ impl Primary {
     pub(in crate::pg) fn start_scrub(&mut self, g: &mut Group, deep: bool) {
         let goes_on = g.copy.scrub.run.is_some_and(|run| run.deep || !deep);
         if !goes_on {
+            self.cold.audit.forget_scrub();
             g.copy.scrub.run = Some(ScrubRun { deep, cursor: Cursor::Start, objects: 0, undecided: 0 });
             self.scrub.range = None;
             self.scrub.lost.clear();
@@ -141,7 +142,7 @@ impl Primary {
 
     pub(in crate::pg) fn upcoming_scrub(&self, g: &Group) -> Option<crate::pg::Upcoming> {
         match &self.scrub.range {
-            _ if g.stalled => None,
+            _ if g.stalled || self.cold.audit.holds_up_scrub() => None,
             Some(range) => (!range.is_verified).then(|| range.verify.upcoming()),
             None => g
                 .copy
@@ -178,6 +179,9 @@ impl Primary {
 
     fn advance_scrub(&mut self, g: &mut Group, cx: &mut Context<'_>) -> Result<(), StoreError> {
         let Some(run) = g.copy.scrub.run else { return Ok(()) };
+        if run.cursor == Cursor::Start && g.copy.has_stripes && !self.cold.audit.scrub(run.deep) {
+            return Ok(());
+        }
         let links = self.certain_links();
         if let Some(range) = &self.scrub.range
             && (range.asked.iter().any(|(server, link)| links.get(server) != Some(&Some(*link)))
@@ -600,6 +604,7 @@ impl Primary {
         match g.copy.submit(cx, ops, true) {
             Ok(_) => {
                 g.stats.recount();
+                self.cold.start_over();
                 g.copy.scrub.repaired += 1;
                 tracing::warn!(
                     "placement group {}: replaced this server's copy of {:x}.{:08x} by that of server {}",

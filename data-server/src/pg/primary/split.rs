@@ -44,6 +44,12 @@ pub(super) struct Split {
     since: Option<Tick>,
 }
 
+impl Split {
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining
+    }
+}
+
 impl Primary {
     /// Whether a request has to wait for a split. Reads go on until the objects move.
     pub(super) fn waits_for_split(&self, g: &Group, body: &DataRequest) -> bool {
@@ -121,6 +127,7 @@ impl Primary {
         }
         tracing::info!("placement group {} is split at {position:?} for {pg_num} groups", g.copy.pg);
         g.stats.recount();
+        self.cold.start_over();
         for peer in self.peers.values_mut().filter(|peer| peer.stage == Stage::Streaming) {
             peer.split_at = position;
         }

@@ -13,7 +13,7 @@ use super::{Phase, Primary};
 use crate::pg::copy::{Tail, split_tail};
 use crate::pg::group::Group;
 use crate::pg::types::Context;
-use crate::pg::versions;
+use crate::pg::{cold, versions};
 use crate::store::StoreError;
 use protocol::replication::Cursor;
 
@@ -300,7 +300,8 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
     let log = &g.copy.log;
     let missing = log.after(status.head.sequence);
     let splits = missing.clone().any(|entry| matches!(entry.op, LogOp::Split { .. }));
-    let overtakes = versions::tail_overtakes(missing.clone().map(|entry| &entry.op));
+    let overtakes = versions::tail_overtakes(missing.clone().map(|entry| &entry.op))
+        || cold::tail_overtakes(missing.clone().take(g.settings.window_ops));
     let (count, bytes) = missing.fold((0, 0), |(n, bytes), entry| (n + 1, bytes + entry.op.payload_len()));
     let fits = count == 1 || (count <= g.settings.window_ops && bytes <= g.settings.window_bytes);
     if !prefix || !fits || splits {

@@ -10,6 +10,7 @@
 //! * that nobody acknowledges while another primary serves,
 //! * truncations, against a model of the file,
 //! * in `snapshots`, that each shows its file as it was, and leaves nothing behind,
+//! * in `cold`, all of this while chunks are erasure-coded and compressed,
 //! * that what a sync was answered for is on the disk of every certain member,
 //! * after the faults: the groups become whole, all copies are equal, every object is in the group that it belongs to, and nobody waits for an answer that never comes.
 //!
@@ -19,6 +20,7 @@
 mod absence;
 mod check;
 mod clients;
+mod cold;
 mod failover;
 mod lost;
 mod masks;

@@ -13,11 +13,11 @@ fn begin(seed: u64, faults: Faults, for_ms: u64) -> World {
     world
 }
 
-fn file(world: &mut World) -> &mut SnapshottedFile {
+pub(super) fn file(world: &mut World) -> &mut SnapshottedFile {
     world.file.as_mut().expect("this world has one")
 }
 
-fn go_on(world: &mut World, seed: u64, for_ms: u64) {
+pub(super) fn go_on(world: &mut World, seed: u64, for_ms: u64) {
     file(world).mode = Mode::Everything;
     world.run_until(for_ms, |_| false);
     check(world, seed);
@@ -31,7 +31,7 @@ fn come_to_rest(world: &mut World, seed: u64) {
 }
 
 /// Ends the faults, and reads all of every snapshot.
-fn verify(world: &mut World, seed: u64) {
+pub(super) fn verify(world: &mut World, seed: u64) {
     world.heal();
     come_to_rest(world, seed);
     file(world).check_all();
@@ -39,7 +39,7 @@ fn verify(world: &mut World, seed: u64) {
 }
 
 /// The snapshots are right, also after half of them are deleted, and nothing is left after the last.
-fn end(mut world: World, seed: u64) -> Counts {
+pub(super) fn end(mut world: World, seed: u64) -> Counts {
     verify(&mut world, seed);
     file(&mut world).delete(|revision| revision % 2 == 0);
     verify(&mut world, seed);

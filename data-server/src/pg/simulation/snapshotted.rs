@@ -95,6 +95,8 @@ pub(super) struct Counts {
 pub(super) struct SnapshottedFile {
     pub(super) mode: Mode,
     pub(super) counts: Counts,
+    /// Saving coded bytes needs space, so a trim may have to wait for that.
+    pub(super) may_be_coded: bool,
     /// Shorter than `SIZE` where zeros follow.
     contents: Vec<u8>,
     /// Chunks whose contents are not known, until they are written anew.
@@ -360,7 +362,12 @@ impl SnapshottedFile {
                 job.retry_at = job.retry_at.min(now + 15);
                 return Ok(());
             }
-            Err(DataError::Full) if lane == Lane::Writer => return Ok(()),
+            Err(DataError::Full)
+                if lane == Lane::Writer
+                    || (self.may_be_coded && lane == Lane::Collector && job.versioning.is_some()) =>
+            {
+                return Ok(());
+            }
             Err(error) => return Err(format!("{error:?} answers {job:?}")),
         }
         job.groups.pop();

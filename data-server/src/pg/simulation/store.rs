@@ -14,16 +14,24 @@ use crate::store::{
     Submitted, Ticket, Transaction,
 };
 
+/// The size of holes in a store that has them. Checksums and damage keep their real size.
+pub(super) const HOLE_BYTES: usize = 8;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SimObject {
     pub(super) data: Vec<u8>,
+    /// The blocks that are no holes, in a store that has them.
+    pub(super) blocks: Option<BTreeSet<usize>>,
     truncate_seq: u64,
     version: u64,
 }
 
 impl SimObject {
     pub(super) fn allocated_bytes(&self) -> u64 {
-        self.data.len().next_multiple_of(BLOCK_BYTES) as u64
+        self.blocks
+            .as_ref()
+            .map_or(self.data.len().next_multiple_of(BLOCK_BYTES), |blocks| blocks.len() * HOLE_BYTES)
+            as u64
     }
 }
 
@@ -33,10 +41,13 @@ pub(super) enum Spoil {
     Lose,
     Alter,
     Invent,
+    /// Its first block is stored, with the bytes that it reads as.
+    FillHole,
 }
 
 #[derive(Clone, Debug, Default)]
 struct State {
+    has_holes: bool,
     objects: BTreeMap<ObjectKey, SimObject>,
     meta: BTreeMap<Vec<u8>, Bytes>,
 }
@@ -67,6 +78,15 @@ pub(super) struct SimStore {
 }
 
 impl SimStore {
+    pub(super) fn with_holes() -> Self {
+        let state = State { has_holes: true, ..State::default() };
+        Self { durable_state: state.clone(), now: state, ..Self::default() }
+    }
+
+    pub(super) fn durable_objects(&self) -> &BTreeMap<ObjectKey, SimObject> {
+        &self.durable_state.objects
+    }
+
     /// Transactions submitted so far.
     pub(super) fn submitted(&self) -> u64 {
         self.submitted
@@ -164,9 +184,21 @@ impl SimStore {
                         *byte ^= 0x40;
                     }
                 }
+                Spoil::FillHole => {
+                    _ = state
+                        .objects
+                        .get_mut(&key)
+                        .and_then(|object| object.blocks.as_mut())
+                        .map(|blocks| blocks.insert(0))
+                }
                 Spoil::Invent => {
                     let data = b"nobody wrote this".to_vec();
-                    state.objects.entry(key).or_insert(SimObject { data, truncate_seq: 0, version: 1 });
+                    state.objects.entry(key).or_insert(SimObject {
+                        data,
+                        blocks: None,
+                        truncate_seq: 0,
+                        version: 1,
+                    });
                 }
             }
         }
@@ -265,6 +297,13 @@ fn complete_to(pg: protocol::PgId, state: State) -> u64 {
 }
 
 fn apply(state: &mut State, transaction: &Transaction) {
+    // A repair rewrites a checksummed block, within which a real store has no holes to fill.
+    if let [Op::Write { key, data, version, .. }] = &transaction.ops[..]
+        && state.has_holes
+        && state.objects.get(key).is_some_and(|old| old.version == *version && old.data == *data)
+    {
+        return;
+    }
     for op in &transaction.ops {
         apply_op(state, op);
     }
@@ -275,6 +314,9 @@ fn apply_op(state: &mut State, op: &Op) {
         Op::Write { key, offset, data, truncate_seq, version, .. } => {
             let object = state.objects.entry(*key).or_default();
             let (from, to) = (*offset as usize, *offset as usize + data.len());
+            if state.has_holes {
+                object.blocks.get_or_insert_default().extend((from..to).map(|at| at / HOLE_BYTES));
+            }
             if !data.is_empty() {
                 object.data.resize(object.data.len().max(to), 0);
                 object.data[from..to].copy_from_slice(data);
@@ -285,6 +327,10 @@ fn apply_op(state: &mut State, op: &Op) {
         Op::Truncate { key, size, truncate_seq, version } => {
             if let Some(object) = state.objects.get_mut(key) {
                 object.data.resize(*size as usize, 0);
+                object
+                    .blocks
+                    .iter_mut()
+                    .for_each(|blocks| blocks.retain(|block| block * HOLE_BYTES < *size as usize));
                 object.truncate_seq = object.truncate_seq.max(*truncate_seq);
                 object.version = *version;
             }
@@ -294,6 +340,10 @@ fn apply_op(state: &mut State, op: &Op) {
                 let end = ((offset + len) as usize).min(object.data.len());
                 let start = (*offset as usize).min(end);
                 object.data[start..end].fill(0);
+                let is_kept = |block: &usize| {
+                    block * HOLE_BYTES < start || object.data.len().min((block + 1) * HOLE_BYTES) > end
+                };
+                object.blocks.iter_mut().for_each(|blocks| blocks.retain(is_kept));
                 object.version = *version;
             }
         }
@@ -458,9 +508,18 @@ impl PgStore for SimStore {
         Ok(self.now.objects.get(&key).map(digest))
     }
 
-    /// Zeros are holes here.
+    /// In a store without real holes, zeros count as holes.
     fn stored(&mut self, key: ObjectKey, bytes: Range<u32>) -> Result<Vec<Range<u32>>, StoreError> {
         let Some(object) = self.now.objects.get(&key) else { return Ok(Vec::new()) };
+        if let Some(blocks) = &object.blocks {
+            let stored =
+                blocks.iter().map(|block| (block * HOLE_BYTES) as u32..((block + 1) * HOLE_BYTES) as u32);
+            return Ok(rangemap::RangeSet::from_iter(
+                stored.filter_map(|block| crate::pg::cold::overlap(&block, &bytes)),
+            )
+            .into_iter()
+            .collect());
+        }
         let is_hole = object.data.iter().skip(bytes.start as usize).take(bytes.len()).all(|byte| *byte == 0);
         Ok((!is_hole).then_some(bytes).into_iter().collect())
     }

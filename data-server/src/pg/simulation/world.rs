@@ -195,11 +195,13 @@ enum Event {
         payload: Bytes,
     },
     ClientStep(usize),
+    Cold(cold::ColdEvent),
     Fault,
 }
 
 mod absences;
 mod checks;
+mod cold;
 mod coverage;
 mod events;
 mod faults;
@@ -207,6 +209,7 @@ mod known;
 mod maps;
 mod snapshots;
 
+pub(super) use cold::policy;
 pub(super) use coverage::Coverage;
 
 /// Objects of a store.
@@ -222,6 +225,8 @@ pub(super) struct World {
     pub(super) clients: Clients,
     /// In worlds with snapshots.
     pub(super) file: Option<SnapshottedFile>,
+    /// In worlds with erasure coding or compression.
+    cold: Option<cold::ColdWorld>,
     /// The map that each client knows; without splits the newest.
     client_maps: Vec<Rc<ClusterMap>>,
     /// Number of the connection between two servers, and when it was cut.
@@ -297,6 +302,7 @@ impl World {
             meta: Metadata::new(if faults.split { 1 + (seed % 3) as u32 } else { 1 }),
             clients: Clients::new(clients, if faults.split { 4 } else { 2 }),
             file: None,
+            cold: None,
             client_maps: vec![Rc::default(); clients],
             links: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -347,7 +353,7 @@ impl World {
     pub(super) fn run_until(&mut self, limit_ms: u64, done: impl Fn(&World) -> bool) -> bool {
         let limit = self.now + limit_ms;
         let mut checked = 0;
-        while self.problem.is_none() {
+        while self.problem.is_none() && !self.is_halted() {
             if self.now >= checked {
                 if done(self) {
                     return true;
@@ -437,7 +443,7 @@ impl World {
 
     /// Lets a replica do something, and does what it wants.
     fn with(&mut self, server: DataServerId, pg: PgId, act: impl FnOnce(&mut Replica, &mut Context<'_>)) {
-        let (now, version) = (self.now, self.cluster_version);
+        let (now, version, shared) = (self.now, self.cluster_version, self.shared(server));
         let node = self.node(server);
         let Some(mut replica) = node.replicas.remove(&pg) else { return };
         let mut outputs = Vec::new();
@@ -452,6 +458,7 @@ impl World {
         };
         replica.enable_reinstatements();
         replica.set_cluster_version(version);
+        shared.iter().for_each(|shared| replica.share_cold(shared));
         let before = short(&replica).then(|| replica.position());
         act(&mut replica, &mut cx);
         if before.is_some_and(|before| short(&replica) && replica.position() > before) {
@@ -470,6 +477,7 @@ impl World {
             let delay = 1 + self.rng.below(3) + self.slowness(server);
             self.at(delay, Event::Written(server, incarnation));
         }
+        shared.iter().for_each(|shared| self.run_tasks(server, pg, shared));
         for output in outputs {
             // It stops at once where its disk failed.
             if self.nodes[&server].alive {

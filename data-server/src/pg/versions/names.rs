@@ -2,9 +2,11 @@
 //!
 //! | object | `inode` | `chunk` |
 //! |---|---|---|
+//! | a chunk's [stripe record](crate::pg::cold) | 2⁶² + its inode | its index |
 //! | a chunk's manifest | 2⁶³ + its inode | its index |
 //! | the bytes of one of its versions | 2⁶³ + 2⁶² + the log sequence that named them | the hash that places it |
 
+use crate::pg::cold::RECORDS;
 use protocol::replication::{GroupObject, LogOp};
 use protocol::{InodeId, ObjectId, PgId, PoolId};
 use std::collections::BTreeSet;
@@ -14,7 +16,7 @@ const SAVED: u64 = MANIFESTS + (1 << 62);
 
 /// Whether objects with this inode number are no chunks of a file.
 pub(crate) fn is_hidden(inode: u64) -> bool {
-    inode >= MANIFESTS
+    inode >= RECORDS.start
 }
 
 /// The inode number of a file's manifests.
@@ -36,7 +38,7 @@ fn hash(GroupObject { inode, chunk }: GroupObject) -> u32 {
     match inode.0 {
         SAVED.. => chunk,
         // The pool is no part of the hash.
-        number => ObjectId { pool: PoolId(0), inode: InodeId(number % MANIFESTS), chunk }.hash(),
+        number => ObjectId { pool: PoolId(0), inode: InodeId(number % RECORDS.start), chunk }.hash(),
     }
 }
 

@@ -86,7 +86,13 @@ pub(super) fn begin_fleet(cx: &mut Context<'_>, client: ClientId, request: Reque
             cx.change(|txn| reserve_certificate(txn, &name, role, &key, servers), done)
         }
         Request::TakeOut(server) => cx.change(|txn| take_out(txn, server, asker), done),
-        Request::Retire(server) => cx.change(|txn| retire(txn, server, asker), done),
+        Request::Retire(server) => {
+            let obstacle = crate::cluster::cold::removal_obstacle(cx, server);
+            cx.change(
+                |txn| retire(txn, server, asker).and(obstacle.map_or(Ok(()), crate::state::refused)),
+                done,
+            )
+        }
         Request::Leave => {
             let members = metadata_members(cx).members.iter().map(|member| member.id.0).collect();
             let machine = access::machine_of(&name).unwrap_or(&name);

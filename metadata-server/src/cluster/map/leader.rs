@@ -1,10 +1,11 @@
 //! The leader publishes the map, takes absent servers out, and serves administrators' requests about lost ones.
 
 use super::lost::{declare_lost, salvage};
-use super::prep::{set_full_ratios, set_in};
+use super::prep::{remove_server, set_full_ratios, set_in};
 use super::reports::{self, led_groups};
-use crate::cluster::{Context, Flow, Step, machines};
+use crate::cluster::{Context, Flow, Step, cold, machines};
 use crate::replica::{ClientId, Kind, Message, Next, done};
+use crate::state::refused;
 use protocol::call::Notice;
 use protocol::map::MapDelta;
 use protocol::meta::{FullRatios, MetaReply, Push};
@@ -22,6 +23,7 @@ pub(crate) fn subscribe(cx: &mut Context<'_>, client: ClientId, known: MapEpoch)
 
 pub(crate) fn publish_map(cx: &mut Context<'_>, delta: &MapDelta) {
     cx.replan();
+    cx.servers.census.handle_map(cx.replica.machine.map(), delta);
     let Some(change) = cx.replica.machine.take_map_change() else { return };
     // Data servers alone turn away whom it blocks, and thousands may be on the list.
     let others = LazyCell::new(|| MapDelta { blocked: None, ..delta.clone() });
@@ -70,7 +72,13 @@ pub(crate) fn order_loss(cx: &mut Context<'_>, nonce: u128, server: DataServerId
     tracing::warn!("an administrator says that data server {server} will not come back");
     let declared = |report| Step::Say(Ok(MetaReply::DeclaredLost(report)));
     let event = |_: &_| (Kind::Repair, format!("the store of data server {server} is declared lost"));
-    cx.change_and_note(|txn| declare_lost(txn, nonce, server), event, declared)
+    let is_awaited = cold::is_awaited(cx, server);
+    cx.change_and_note(|txn| declare_lost(txn, nonce, server, is_awaited), event, declared)
+}
+
+pub(crate) fn order_removal(cx: &mut Context<'_>, server: DataServerId) -> Flow {
+    let obstacle = cold::removal_obstacle(cx, server);
+    cx.change(|txn| remove_server(txn, server).and(obstacle.map_or(Ok(()), refused)), done)
 }
 
 pub(crate) fn order_salvage(cx: &mut Context<'_>, nonce: u128, or_empty: bool) -> Flow {

@@ -18,6 +18,7 @@ pub(crate) fn declare_lost(
     txn: &mut dyn Transaction,
     nonce: u128,
     server: DataServerId,
+    do_stripes_wait: bool,
 ) -> Result<LossReport> {
     let mut report = LossReport::default();
     if !pools::is_new_order(txn, nonce)? {
@@ -44,7 +45,7 @@ pub(crate) fn declare_lost(
         let holds = config.in_sync.iter().any(is_lost);
         waiting += u32::from(holds && (living(txn, config)? < min_size || !config.activated));
     }
-    if waiting == 0 {
+    if waiting == 0 && !do_stripes_wait {
         let why = format!(
             "no placement group waits for data server {server}, all have enough copies without it: take it out with \
              'zabfs data out {server}', and when it is empty, forget it with 'zabfs data remove {server}'"

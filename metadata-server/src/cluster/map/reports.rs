@@ -49,6 +49,7 @@ type Since = BTreeMap<DataServerId, u64>;
 pub(crate) struct DataServers {
     pub(in crate::cluster) reports: Reports,
     pub(in crate::cluster) rates: Rates,
+    pub(in crate::cluster) census: crate::cluster::cold::Census,
     /// Positions of groups as data servers registered.
     pub(in crate::cluster) positions: Positions,
     /// Data servers that came back with another store in this leadership, and when.

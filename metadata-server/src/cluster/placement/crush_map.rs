@@ -5,8 +5,8 @@
 //! are placed by a copy in which servers that are out weigh nothing, so that removing them later moves nothing more.
 
 use super::balance;
-use crate::cluster::Transaction;
 use crate::cluster::pools::{self, PLACED_AT_ONCE};
+use crate::cluster::{Transaction, cold};
 use crate::state::{Result, View, encode, key, refused};
 use crush::{Bucket, CrushMap, Draft, EditError, Scratch};
 use protocol::map::{DataServerInfo, Pool};
@@ -75,6 +75,7 @@ pub(crate) fn set_crush(txn: &mut dyn Transaction, text: &str, dry_run: bool) ->
         change.replicas += (replicas * pool.pg_num as usize / sample) as u32;
         change.moving += (moving * pool.pg_num as usize / sample) as u32;
     }
+    cold::check_crush(txn, &after)?;
     if !dry_run {
         txn.raise_format();
         keep_own(txn, &own);
@@ -115,7 +116,7 @@ pub(crate) fn set_class(txn: &mut dyn Transaction, server: DataServerId, class: 
     } else {
         txn.delete(key::map_class(server));
     }
-    rebuild_crush(txn)
+    cold::keep_places(txn, rebuild_crush)
 }
 
 /// A pool that takes devices of one class keeps at least one.

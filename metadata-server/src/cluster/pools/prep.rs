@@ -2,7 +2,7 @@
 
 use crate::cluster::placement::{self, places};
 use crate::cluster::settings::cluster_version;
-use crate::cluster::{Transaction, map};
+use crate::cluster::{Transaction, cold, map};
 use crate::state::{DEFAULT_POOL, Result, View, encode, key, refused};
 use crush::{CrushMap, Spread};
 use protocol::map::{
@@ -51,19 +51,30 @@ pub(crate) fn change_pool(
     nonce: u128,
     change: &PoolChange,
 ) -> Result<Vec<String>> {
+    let (name, _) = cold::keep_places(txn, |txn| apply_change(txn, nonce, change))?;
+    match pool_named(txn, name)? {
+        Some((id, pool)) => pool_warnings(txn, id, &pool),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Returns the pool's name, and whether the nonce is new.
+pub(crate) fn apply_change<'a>(
+    txn: &mut dyn Transaction,
+    nonce: u128,
+    change: &'a PoolChange,
+) -> Result<(&'a str, bool)> {
     let (PoolChange::Create { name, .. } | PoolChange::Set { name, .. } | PoolChange::Remove { name }) =
         change;
-    if is_new_order(txn, nonce)? {
+    let is_new = is_new_order(txn, nonce)?;
+    if is_new {
         match change {
             PoolChange::Create { settings, .. } => create_pool(txn, name, settings)?,
             PoolChange::Set { settings, .. } => set_pool(txn, name, settings)?,
             PoolChange::Remove { .. } => remove_pool(txn, name)?,
         }
     }
-    match pool_named(txn, name)? {
-        Some((id, pool)) => pool_warnings(txn, id, &pool),
-        None => Ok(Vec::new()),
-    }
+    Ok((name, is_new))
 }
 
 /// Whether an administrator's order is none that was carried out before; from now on it is one.
@@ -260,7 +271,7 @@ fn rule_of(txn: &dyn Transaction, settings: &PoolSettings, old: u32) -> Result<u
     )
 }
 
-fn pool_warnings(txn: &dyn Transaction, id: PoolId, pool: &Pool) -> Result<Vec<String>> {
+pub(crate) fn pool_warnings(txn: &dyn Transaction, id: PoolId, pool: &Pool) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     let (crush, servers) = (placement::placing_crush(txn)?, all_servers(txn)?);
     let spread = crush.spread(pool.rule);
@@ -338,7 +349,7 @@ pub(crate) fn pool_named(txn: &dyn Transaction, name: &str) -> Result<Option<(Po
     Ok(all_pools(txn)?.into_iter().find(|(_, pool)| pool.name == name))
 }
 
-fn known_pool(txn: &dyn Transaction, name: &str) -> Result<(PoolId, Pool)> {
+pub(crate) fn known_pool(txn: &dyn Transaction, name: &str) -> Result<(PoolId, Pool)> {
     match pool_named(txn, name)? {
         Some(known) => Ok(known),
         None => refused(format!("there is no pool '{name}': 'zabfs pool list' shows those there are")),

@@ -12,7 +12,7 @@ use crate::cluster::health::{self, Disks};
 use crate::cluster::interface::Summary;
 use crate::cluster::placement::{self, Planner};
 use crate::cluster::pools::{self, failure_domain, rule_name};
-use crate::cluster::{Context, machines, map};
+use crate::cluster::{Context, cold, machines, map};
 use crate::state::DEFAULT_POOL;
 use crush::CrushMap;
 use protocol::meta::{
@@ -37,7 +37,9 @@ pub(crate) fn cluster_status(
     if !shows_mounts {
         (summary.sessions, summary.stop_warnings, summary.recall_warnings) = Default::default();
     }
-    describe(cx, sources, summary)
+    let mut status = describe(cx, sources, summary);
+    cold::amend_status(cx, &sources.0.committed_crush(cx), &mut status);
+    status
 }
 
 fn describe(cx: &Context<'_>, (planner, failovers, disks): Sources<'_>, summary: Summary) -> ClusterStatus {

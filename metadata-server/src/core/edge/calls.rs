@@ -194,6 +194,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let with_sessions = self.sees_cluster(client)?;
                 return self.cluster(|_, cx| settings::show_versions(cx, with_sessions));
             }
+            Request::Cold(request) => return self.cluster(|_, cx| cluster::cold::serve(cx, client, request)),
             Request::FinishUpgrade => return self.cluster(|_, _| settings::begin_upgrade()),
             _ => return Err(MetaError::Refused("this server does not know the request".into())),
         };
@@ -216,6 +217,7 @@ pub(crate) fn call_label(request: &Request) -> &'static str {
         | Request::RenewPrimaryLease
         | Request::Report(_)
         | Request::History(_)
+        | Request::Monitor(monitor::Request::Cold(protocol::cold::Request::Report(_)))
         | Request::Testify(_) => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
         Request::Batch { .. } | Request::ExtendedBatch { .. } => "batch",

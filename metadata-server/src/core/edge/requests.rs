@@ -90,9 +90,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::SetIn { server, in_cluster } => {
                 self.cluster(|_, cx| cx.change(|txn| map::set_in(txn, server, in_cluster, false), done))
             }
-            MetaRequest::RemoveDataServer { server } => {
-                self.cluster(|_, cx| cx.change(|txn| map::remove_server(txn, server), done))
-            }
+            MetaRequest::RemoveDataServer { server } => self.cluster(|_, cx| map::order_removal(cx, server)),
             MetaRequest::SetClass { server, class } => self
                 .cluster(|_, cx| cx.change(|txn| placement::set_class(txn, server, class.as_deref()), done)),
             MetaRequest::SetFullRatios(ratios) => self.cluster(|_, cx| map::order_full_ratios(cx, ratios)),

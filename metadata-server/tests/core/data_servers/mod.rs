@@ -2,6 +2,7 @@
 
 mod accidents;
 mod autoscale;
+mod cold;
 mod failover;
 mod illness;
 mod snapshots;

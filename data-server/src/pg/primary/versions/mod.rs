@@ -76,6 +76,9 @@ impl Primary {
         bytes: Range<u32>,
     ) -> Judged<Option<Piece>> {
         self.check_settled(object)?;
+        if let Some(piece) = super::cold::read(self, g, cx, object, &bytes)? {
+            return Ok(Some(piece));
+        }
         let piece = cx.store.read(g.copy.key(object), bytes.start.into(), bytes.len());
         piece.map_err(|error| trouble(g, object, (bytes.start, bytes.end - bytes.start), error))
     }
@@ -84,7 +87,7 @@ impl Primary {
         if self.is_pulling(Unit::Object(object)) { Err(Verdict::Wait) } else { Ok(()) }
     }
 
-    fn info_of(
+    pub(super) fn info_of(
         &self,
         g: &mut Group,
         cx: &mut Context<'_>,
@@ -181,7 +184,7 @@ impl Primary {
         Ok(())
     }
 
-    fn write_own(
+    pub(super) fn write_own(
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,
@@ -195,13 +198,19 @@ impl Primary {
     }
 
     /// Cuts an object, and leaves its truncation sequence.
-    fn cut_own(&mut self, g: &mut Group, cx: &mut Context<'_>, object: GroupObject, size: u32) -> Judged<()> {
+    pub(super) fn cut_own(
+        &mut self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        object: GroupObject,
+        size: u32,
+    ) -> Judged<()> {
         let op = LogOp::Zero { object, cut: Some(size), truncate_seq: 0, offset: size, length: 1 };
         self.order_own(g, cx, op, OpBytes::default(), Space::Reserve)
     }
 
     /// Orders an operation on one object that no client waits for.
-    fn order_own(
+    pub(super) fn order_own(
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,

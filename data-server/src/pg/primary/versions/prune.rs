@@ -110,7 +110,12 @@ impl Primary {
     }
 
     /// Deletes the manifests or the saved object with this inode number.
-    fn delete_own(&mut self, g: &mut Group, cx: &mut Context<'_>, inode: InodeId) -> Judged<()> {
+    pub(in crate::pg::primary) fn delete_own(
+        &mut self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        inode: InodeId,
+    ) -> Judged<()> {
         if self.is_pulling(Unit::Inode(inode)) {
             return Err(Verdict::Wait);
         }

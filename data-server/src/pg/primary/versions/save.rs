@@ -8,8 +8,8 @@ use protocol::{InodeId, Truncation};
 
 use super::{LISTINGS_MAX, Space, Stored, objects_from};
 use crate::pg::group::Group;
-use crate::pg::primary::Primary;
-use crate::pg::primary::order::{Judged, Trim, Verdict, trouble};
+use crate::pg::primary::order::{Judged, Trim, Verdict};
+use crate::pg::primary::{Primary, cold};
 use crate::pg::truncation;
 use crate::pg::types::Context;
 use crate::pg::versions::{Record, saved_object, units_around};
@@ -71,19 +71,19 @@ impl Primary {
         let most = (g.settings.window_bytes / 4).clamp(1, IO_MAX as usize) as u32;
         bytes.end = bytes.end.min(bytes.start + most);
         let present = bytes.start..bytes.end.min(change.info.size as u32);
-        let spans = if present.is_empty() {
-            Ok(Vec::new())
-        } else {
-            cx.store.stored(g.copy.key(change.chunk), present)
-        };
-        let mut spans = spans.map_err(|error| trouble(g, change.chunk, (0, 0), error))?;
+        // Cutting coded bytes frees nothing in this group.
+        let space =
+            if cold::is_coded(self, g, cx, change.chunk, &present)? { Space::Ordinary } else { space };
+        let mut spans = cold::data_in(self, g, cx, change.chunk, present)?;
         let left = spans.split_off(spans.len().min(g.settings.window_ops.div_ceil(4)));
         bytes.end = left.first().map_or(bytes.end, |left| left.start);
         self.prepare_record(g, cx, stored, (spans.len(), bytes.len()), space)?;
         let (stamp, version) = stored.manifest.first_from(stamp).expect("the version is added first");
         let target = saved_object(change.chunk, version.name);
-        for span in spans {
-            let piece = self.read_part(g, cx, change.chunk, span.clone())?.expect("it has these bytes");
+        // Any of them may have to be fetched, so none is written before all are read.
+        let pieces = spans.iter().map(|span| self.read_part(g, cx, change.chunk, span.clone()));
+        for (piece, span) in pieces.collect::<Judged<Vec<_>>>()?.into_iter().zip(spans) {
+            let piece = piece.expect("it has these bytes");
             self.write_own(g, cx, target, (None, span.start), piece.data, space)?;
         }
         self.append_record(g, cx, stored, Record::Saved { stamp, bytes }, space)
@@ -115,6 +115,7 @@ impl Primary {
                         Space::Reserve,
                     )?;
                     self.cut_own(g, cx, chunk, size)?;
+                    self.cold.note_cut(g, chunk);
                 }
                 *next_chunk = u64::from(chunk.chunk) + 1;
             }

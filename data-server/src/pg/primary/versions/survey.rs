@@ -12,8 +12,8 @@ use protocol::replication::{GroupObject, Unit};
 
 use super::objects_from;
 use crate::pg::group::Group;
-use crate::pg::primary::Primary;
-use crate::pg::primary::order::{Judged, Verdict, trouble};
+use crate::pg::primary::order::{Judged, Verdict};
+use crate::pg::primary::{Primary, cold};
 use crate::pg::truncation;
 use crate::pg::types::{Context, RequestToken};
 use crate::pg::versions::{Manifest, Pruning, manifests_of, saved_object};
@@ -140,6 +140,6 @@ impl Primary {
         if bytes.is_empty() {
             return Ok(Vec::new());
         }
-        cx.store.stored(g.copy.key(object), bytes).map_err(|error| trouble(g, object, (0, 0), error))
+        cold::data_in(self, g, cx, object, bytes)
     }
 }

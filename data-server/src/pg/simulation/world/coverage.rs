@@ -63,6 +63,7 @@ impl World {
             Event::Answer { client, payload, .. } => (16, *client as u32 ^ crc32c(payload)),
             Event::ClientStep(client) => (17, *client as u32),
             Event::Fault => (18, 0),
+            Event::Cold(_) => (21, 0),
             Event::Forget(server) => (19, server.0),
             Event::ClientMap { client, .. } => (20, *client as u32),
         };

@@ -146,6 +146,7 @@ impl World {
             Event::Answer { client: snapshots::CLIENT, attempt, response, payload } => {
                 self.answer_snapshots(attempt, response, &payload);
             }
+            Event::ClientStep(_) if self.rest_of_clients() > 0 => self.at(self.rest_of_clients(), event),
             Event::ClientStep(snapshots::CLIENT) => self.step_snapshots(),
             Event::Answer { client, attempt, response, payload } => {
                 if self.faults.split && matches!(response, Err(DataError::NotPrimary { .. })) {
@@ -159,6 +160,7 @@ impl World {
             }
             Event::ClientStep(client) => self.client_step(client),
             Event::Fault => self.fault(),
+            Event::Cold(event) => self.handle_cold(event),
         }
     }
 

@@ -32,6 +32,9 @@ impl World {
         if takes_members && self.nodes.iter().any(is_exposed) {
             kind = u64::MAX;
         }
+        if matches!(kind, 9 | 15 | 16) && !self.are_stripes_whole() {
+            kind = u64::MAX;
+        }
         if self.trace {
             println!("{} fault {kind} {one} {other}", self.now);
         }
@@ -193,10 +196,17 @@ impl World {
         node.store = SimStore::default();
         let fresh = DataServerId(self.nodes.len() as u32);
         self.nodes.insert(fresh, Node::default());
+        self.replace_disk(server, fresh);
         let delay = 100 + self.rng.below(3000);
         self.at(delay, Event::Restart(fresh));
         let delay = 500 + self.rng.below(4000);
         self.at(delay, Event::Forget(server));
+    }
+
+    pub(in crate::pg::simulation) fn resize(&mut self, size: usize) {
+        let before = self.meta.epoch;
+        self.meta.set_pool(size, size - 1);
+        self.publish(before);
     }
 
     /// The pool wants more groups.

@@ -50,7 +50,10 @@ impl World {
         let of_member = members.flat_map(|(pg, member)| {
             self.nodes[&member.server].store.objects().keys().filter(|key| key.pg == pg.to_u64())
         });
-        of_member.filter(|key| is_hidden(key.inode)).copied().collect()
+        of_member
+            .filter(|key| is_hidden(key.inode) && !crate::pg::cold::RECORDS.contains(&key.inode))
+            .copied()
+            .collect()
     }
 
     pub(in crate::pg::simulation) fn fill_all_stores(&mut self) {

@@ -1,0 +1,96 @@
+//! The next job of a chunk, from its record alone. So a job that was cut short needs no other memory.
+
+use super::Turn;
+use super::chunk::{ALL, Chunk};
+use crate::pg::cold::{Layout, Place, Presence, Record, Urgency, total};
+use protocol::DataServerId;
+use std::ops::Range;
+
+/// From so many loose fragments on, no job adds more, and those on servers that are down are left to their sweeps.
+const LOOSE_MAX: usize = 64;
+
+#[derive(Clone, Debug)]
+pub(super) enum Plan {
+    Cleanup,
+    /// Gives these fragments of a segment's stripe new holders.
+    Mend(u32, Vec<(usize, DataServerId)>),
+    Encode(Range<u32>),
+    Promote(Range<u32>),
+}
+
+/// The record without what the chunk has no use for.
+pub(super) fn tidied(chunk: &Chunk, layout: &Layout) -> Record {
+    let (mut record, coded) = (chunk.record.clone(), chunk.coded(&ALL));
+    record.uncover(chunk.size()..ALL.end);
+    for (segment, _) in
+        chunk.record.stripes.iter().filter(|(_, stripe)| coded.iter().all(|(_, used)| used.id != stripe.id))
+    {
+        record.retire(*segment);
+    }
+    record
+        .skipped
+        .retain(|segment, _| *segment < chunk.size() && layout.wanted().is_some_and(|(code, _)| code.k == 1));
+    record
+}
+
+/// The loose fragments that can be deleted or forgotten now.
+pub(super) fn disposable<'a>(record: &'a Record, layout: &Layout) -> impl Iterator<Item = &'a Place> {
+    record
+        .loose
+        .iter()
+        .filter(|place| record.loose.len() >= LOOSE_MAX || layout.presence(place) != Presence::Down)
+}
+
+impl Turn<'_, '_> {
+    /// Queues the chunk if it needs a job.
+    pub(super) fn examine(&mut self, chunk: &Chunk) {
+        if let Some((urgency, _)) = self.plan(chunk) {
+            self.p.cold.queue.push(urgency, chunk.object);
+        }
+    }
+
+    pub(super) fn plan(&self, chunk: &Chunk) -> Option<(Urgency, Plan)> {
+        let (placer, record) = (self.placer(), &chunk.record);
+        let (layout, tidied) = (&placer.layout, tidied(chunk, &placer.layout));
+        let needs_cleanup = tidied != *record || disposable(record, layout).next().is_some();
+        let mends = tidied.stripes.iter().filter(|_| record.loose.len() < LOOSE_MAX).filter_map(
+            |(segment, stripe)| {
+                let moves =
+                    Some(placer.moves(chunk.object, *segment, stripe)).filter(|moves| !moves.is_empty())?;
+                let rebuilds =
+                    moves.iter().any(|(index, _)| layout.state(&stripe.fragments[*index]) != Presence::Up);
+                let urgency =
+                    layout.spare(stripe).filter(|_| rebuilds).map_or(Urgency::Move, Urgency::Rebuild);
+                Some((urgency, Plan::Mend(*segment, moves)))
+            },
+        );
+        let urgent = mends
+            .chain(needs_cleanup.then_some((Urgency::Upkeep, Plan::Cleanup)))
+            .min_by_key(|(urgency, _)| *urgency);
+        urgent.or_else(|| {
+            let step = self.g.cold.geometry().segment;
+            let mut segments = (0..chunk.size()).step_by(step as usize).map(|start| start..start + step);
+            Some((Urgency::Conversion, segments.find_map(|segment| self.conversion(chunk, layout, segment))?))
+        })
+    }
+
+    pub(super) fn is_cold(&self, chunk: &Chunk) -> bool {
+        chunk.info.version <= self.p.cold.cold_upto || chunk.info.version == chunk.record.cold_version
+    }
+
+    fn conversion(&self, chunk: &Chunk, layout: &Layout, segment: Range<u32>) -> Option<Plan> {
+        layout.policy.as_ref()?;
+        let wanted =
+            layout.wanted().filter(|_| total(&chunk.data_in(&segment)) >= self.g.cold.geometry().least);
+        let Some(stripe) = chunk.record.stripes.get(&segment.start) else {
+            let is_skipped = chunk.record.skipped.get(&segment.start) == Some(&chunk.info.version);
+            return (wanted.is_some() && self.is_cold(chunk) && !is_skipped).then_some(Plan::Encode(segment));
+        };
+        layout.spare(stripe)?;
+        let Some((code, policy)) = wanted else { return Some(Plan::Promote(segment)) };
+        let changed = total(&chunk.stored_in(&segment)) + stripe.data_bytes() - total(&stripe.cover);
+        let is_stale = self.is_cold(chunk) && changed * 8 >= stripe.data_bytes();
+        (is_stale || (stripe.code, stripe.is_compressed) != (code, policy.is_compressed))
+            .then_some(Plan::Encode(segment))
+    }
+}

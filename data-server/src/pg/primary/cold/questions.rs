@@ -1,0 +1,85 @@
+//! Questions that a primary answers at once, or tells to be asked again.
+
+use super::chunk::{ALL, Chunk};
+use super::scan::RECORDS_PER_STEP;
+use super::{Turn, Work, data_in, holds_still, unavailable};
+use crate::pg::cold::RECORDS;
+use crate::pg::primary::order::Judged;
+use crate::pg::versions::group_of;
+use protocol::cold::fragment::{FragmentId, NAMED_MAX, Refusal, Reply, Request, Response};
+use protocol::data::DataError;
+use protocol::replication::GroupObject;
+use std::ops::Range;
+
+pub(in crate::pg) fn answer(t: &mut Turn<'_, '_>, request: &Request) -> Response {
+    let reply = match request {
+        _ if !holds_still(t.p, t.g) || !t.cx.leased() || !t.g.has_primary_lease(t.cx) => {
+            unavailable("its primary is not up to date")
+        }
+        Request::Orphans { fragments, .. } if fragments.len() <= NAMED_MAX => orphans(t, fragments),
+        Request::Unreadable { group, .. } if group.pg_num != t.g.copy.pg_num => unavailable("it was split"),
+        Request::Unreadable { after, .. } => unreadable(t, *after),
+        _ => return Err(Refusal::Invalid("the request is too large, or not for a primary".into())),
+    };
+    reply.map_err(|verdict| Refusal::Unavailable(t.explain(verdict).to_string()))
+}
+
+fn orphans(t: &mut Turn<'_, '_>, fragments: &[(FragmentId, GroupObject)]) -> Judged<Reply> {
+    let (mut orphans, mut upto) = (Vec::new(), t.p.inherited.max(t.p.cold.deleted_at));
+    for (id, object) in fragments {
+        if object.inode.0 >= RECORDS.start
+            || group_of(t.g.copy.pg.pool, *object, t.g.copy.pg_num) != t.g.copy.pg
+        {
+            return unavailable("the chunk is in another group");
+        }
+        let is_written = matches!(&t.p.cold.work, Some((Work::Job(job), ..)) if job.writes(*id));
+        if let Some(chunk) = t
+            .load(*object)?
+            .filter(|chunk| !is_written && chunk.record.fragments().all(|one| one.place.id != *id))
+        {
+            upto = upto.max(chunk.recorded_at);
+            orphans.push(*id);
+        }
+    }
+    if !orphans.is_empty() {
+        t.settle(upto)?;
+    }
+    Ok(Reply::Fragments(orphans))
+}
+
+fn unreadable(t: &mut Turn<'_, '_>, after: Option<GroupObject>) -> Judged<Reply> {
+    let (page, mut found) = (t.recorded(after, RECORDS_PER_STEP)?, Vec::new());
+    for object in &page {
+        let Some(layout) = t.g.cold.layout(t.g.copy.pg.pool) else {
+            return unavailable("its primary has just started");
+        };
+        let may_return = t.load(*object)?.map_or(Some(false), |chunk| {
+            let short = chunk.coded(&ALL).into_iter().filter(|(_, stripe)| layout.spare(stripe).is_none());
+            short.map(|(_, stripe)| !layout.is_lost(stripe)).min()
+        });
+        found.extend(may_return.map(|may_return| (*object, may_return)));
+    }
+    Ok(Reply::Unreadable(found, page.get(RECORDS_PER_STEP - 1).copied()))
+}
+
+/// Every hole of a chunk with an unreadable record counts as data.
+pub(in crate::pg) fn coded_bytes(t: &mut Turn<'_, '_>, object: GroupObject) -> Result<u64, DataError> {
+    let info = t.p.info_of(t.g, t.cx, object).map_err(|verdict| t.explain(verdict))?.unwrap_or_default();
+    match Chunk::load_if_coded(t.p, t.g, t.cx, object, &(0..info.size as u32))
+        .map_err(|verdict| t.explain(verdict))
+    {
+        Err(DataError::Corrupt(_)) => {
+            Ok(info.size.next_multiple_of(t.g.cold.geometry().block.into()) - info.allocated_bytes)
+        }
+        chunk => Ok(chunk?.map_or(0, |chunk| chunk.coded_bytes(&ALL).into())),
+    }
+}
+
+/// The parts of a chunk's bytes that are stored or coded.
+pub(in crate::pg) fn spans(
+    t: &mut Turn<'_, '_>,
+    object: GroupObject,
+    bytes: Range<u32>,
+) -> Result<Vec<Range<u32>>, DataError> {
+    data_in(t.p, t.g, t.cx, object, bytes).map_err(|verdict| t.explain(verdict))
+}

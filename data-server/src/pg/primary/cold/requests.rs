@@ -1,0 +1,163 @@
+//! What clients' requests need of a chunk that may have stripes. In a group without any, none of this reads the store.
+
+use super::Turn;
+use super::chunk::{ALL, Chunk, stored};
+use crate::pg::cold::{Urgency, aligned, encloses, record_of, total};
+use crate::pg::copy::OpBytes;
+use crate::pg::group::Group;
+use crate::pg::primary::Primary;
+use crate::pg::primary::order::{Judged, Trim, Verdict, trouble};
+use crate::pg::primary::versions::Space;
+use crate::pg::read::{self, Found};
+use crate::pg::truncation;
+use crate::pg::types::Context;
+use crate::store::Piece;
+use protocol::crc32c::crc32c;
+use protocol::data::ObjectContext;
+use protocol::replication::{GroupObject, LogOp, Unit};
+use std::ops::Range;
+
+pub(in crate::pg::primary) fn is_coded(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    object: GroupObject,
+    bytes: &Range<u32>,
+) -> Judged<bool> {
+    Ok(Chunk::load_if_coded(p, g, cx, object, bytes)?.is_some())
+}
+
+/// The parts of an object's bytes that are stored or coded.
+pub(in crate::pg::primary) fn data_in(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    object: GroupObject,
+    bytes: Range<u32>,
+) -> Judged<Vec<Range<u32>>> {
+    match Chunk::load_if_coded(p, g, cx, object, &bytes)? {
+        Some(chunk) => Ok(chunk.data_in(&bytes)),
+        None => stored(g, cx, object, bytes),
+    }
+}
+
+/// Some bytes of an object, or fewer where it ends. `None` if the store has all of them.
+pub(in crate::pg::primary) fn read(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    object: GroupObject,
+    bytes: &Range<u32>,
+) -> Judged<Option<Piece>> {
+    let Some(chunk) = Chunk::load_if_coded(p, g, cx, object, bytes)? else { return Ok(None) };
+    let within = bytes.start.min(chunk.size())..bytes.end.min(chunk.size());
+    let data = chunk.read(g, cx, &within, &p.cold.carried.fetched)?;
+    Ok(Some(Piece { crc: crc32c(&data), data, info: chunk.info }))
+}
+
+/// [`read::look`] with the coded bytes. Those are never read by short circuit.
+pub(in crate::pg::primary) fn look(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    context: &ObjectContext,
+    span @ (offset, length): (u32, u32),
+    near: bool,
+) -> Judged<Found> {
+    let object = read::object(context);
+    let judge = |g: &mut Group, failure| match failure {
+        read::Failure::Refused(error) => Verdict::Refuse(error),
+        read::Failure::Store(error) => trouble(g, object, span, error),
+    };
+    if g.copy.has_stripes {
+        let end = read::length(g, cx, context).map_err(|failure| judge(g, failure))? as u32;
+        if let Some(Piece { data, crc, info }) = read(p, g, cx, object, &(offset..end.min(offset + length)))?
+        {
+            return Ok(Found { payload: data, crc, changed: info.version, placed: None });
+        }
+    }
+    read::look(g, cx, context, span, near).map_err(|failure| judge(g, failure))
+}
+
+/// A client's write or punch.
+pub(in crate::pg::primary) struct Edit {
+    pub(in crate::pg::primary) object: GroupObject,
+    pub(in crate::pg::primary) size: u32,
+    /// The object is first cut to this size, and gets this truncation sequence.
+    pub(in crate::pg::primary) cut: Option<(u32, u64)>,
+    pub(in crate::pg::primary) bytes: Range<u32>,
+    pub(in crate::pg::primary) is_punch: bool,
+}
+
+/// Succeeds when the edit has the same effect as it would without stripes. Returns what its file counts beyond the store's
+/// change of allocated bytes.
+pub(in crate::pg::primary) fn prepare(t: &mut Turn<'_, '_>, edit: &Edit) -> Judged<i64> {
+    if !t.g.copy.has_stripes {
+        return Ok(0);
+    }
+    t.p.cold.await_promotions(Unit::Object(edit.object), t.p.committed)?;
+    let (cut, bytes) = (edit.cut.filter(|(size, _)| *size < edit.size), &edit.bytes);
+    let is_overwrite = !edit.is_punch && cut.is_none() && bytes.end <= edit.size;
+    if is_overwrite && total(&stored(t.g, t.cx, edit.object, bytes.clone())?) as usize == bytes.len() {
+        return Ok(t.p.cold.carried.allocated);
+    }
+    let mut chunk = t.chunk(edit.object)?;
+    if let Some(cut) = cut.filter(|_| !chunk.record.stripes.is_empty()) {
+        return apply_cut(t, &chunk, cut).and(Err(Verdict::Wait));
+    }
+    let block = t.g.cold.geometry().block;
+    let (blocks, fetched) = (aligned(bytes, block), t.p.cold.carried.fetched.clone());
+    let has_promoted = if edit.is_punch {
+        t.promote(&chunk, &blocks, &fetched, Space::Reserve)?
+    } else {
+        let keeps_some = |edge: &Range<u32>| chunk.coded(edge).iter().any(|(hole, _)| !encloses(bytes, hole));
+        let edge =
+            [blocks.start..blocks.start + block, blocks.end - block..blocks.end].into_iter().find(keeps_some);
+        edge.map_or(Ok(false), |edge| t.promote(&chunk, &edge, &fetched, Space::Ordinary))?
+    };
+    let (mut record, overwritten) = (chunk.record.clone(), chunk.coded_bytes(bytes));
+    if has_promoted || overwritten > 0 || !chunk.record.stripes.is_empty() && edit.is_punch {
+        // The stripe may have nothing left to supply.
+        t.p.cold.queue.push(Urgency::Upkeep, edit.object);
+    }
+    if has_promoted {
+        return Err(Verdict::Wait);
+    }
+    record.uncover(chunk.size()..ALL.end);
+    record.uncover(if edit.is_punch { blocks } else { 0..0 });
+    t.store(&mut chunk, record)?;
+    Ok(t.p.cold.carried.allocated - i64::from(overwritten))
+}
+
+/// Applies a truncation by itself, so that the cover can be clipped before the edit extends the chunk.
+fn apply_cut(t: &mut Turn<'_, '_>, chunk: &Chunk, (size, truncate_seq): (u32, u64)) -> Judged<()> {
+    let kept = aligned(&(0..size), t.g.cold.geometry().block);
+    let (before, after) = (total(&chunk.data_in(&ALL)), total(&chunk.data_in(&kept)));
+    let op = LogOp::Zero { object: chunk.object, cut: Some(size), truncate_seq, offset: size, length: 1 };
+    t.p.order_own(t.g, t.cx, op, OpBytes::default(), Space::Reserve)?;
+    // Since the truncation, the file counts at most the kept blocks.
+    t.p.cold.carried.allocated += i64::from(after) - i64::from(before.min(kept.end));
+    t.p.cold.queue.push(Urgency::Upkeep, chunk.object);
+    Ok(())
+}
+
+/// Queues the chunks whose stripes a trim has shortened or ended.
+pub(in crate::pg::primary) fn note_trim(
+    t: &mut Turn<'_, '_>,
+    &Trim { inode, chunk_size, truncations, .. }: &Trim<'_>,
+) {
+    if !t.g.copy.has_stripes {
+        return;
+    }
+    match t.g.copy.objects_of(t.cx, record_of(GroupObject { inode, chunk: 0 }).inode.0) {
+        Ok(records) => {
+            let is_cut = |chunk: &u32| {
+                truncation::cut(truncations, 0, *chunk, chunk_size).is_some_and(|size| size < chunk_size)
+            };
+            for chunk in records.iter().map(|(key, _)| key.chunk).filter(is_cut) {
+                t.p.cold.queue.push(Urgency::Upkeep, GroupObject { inode, chunk });
+            }
+        }
+        Err(error) => t.g.note("listing stripe records", error),
+    }
+}
