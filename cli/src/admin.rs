@@ -20,7 +20,7 @@ pub(crate) const WRONG_KIND: &str =
     "the leader gave an answer of the wrong kind; compare the versions of both sides";
 
 /// How long a leader is looked for.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -115,9 +115,11 @@ impl Admin {
 
     /// Starts or ends the maintenance of a host.
     pub(crate) async fn maintain(&self, host: &str, on: bool) -> anyhow::Result<()> {
-        let mut monitor =
-            fs_client::meta::monitor::Monitor::new(self.endpoint.clone(), self.metadata.clone());
-        monitor.maintain(host, on, PATIENCE).await.map_err(|why| anyhow!(why))
+        self.monitor().maintain(host, on, PATIENCE).await.map_err(|why| anyhow!(why))
+    }
+
+    pub(crate) fn monitor(&self) -> fs_client::meta::monitor::Monitor {
+        fs_client::meta::monitor::Monitor::new(self.endpoint.clone(), self.metadata.clone())
     }
 
     /// Asks the leader of `status` first from now on.

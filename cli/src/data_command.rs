@@ -6,7 +6,7 @@ use crate::client_arguments::ClientArguments;
 use crate::lost_command::{LostCommand, SalvageCommand};
 use crate::progress::Progress;
 use crate::recovery_command::{LOOK_EVERY, left};
-use crate::runtime;
+use crate::{cold, runtime};
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use fs_client::status_text::bytes;
@@ -208,12 +208,16 @@ impl DrainCommand {
     async fn run(self) -> anyhow::Result<()> {
         let id = DataServerId(self.server.id);
         let admin = Admin::new(&self.server.client)?;
+        let stripes = cold::stripes(&admin).await?;
+        if let Err(why) = stripes.can_do_without(&[id]).and(stripes.growth_without(&[id])) {
+            bail!("{why}. Nothing was changed");
+        }
         admin.ask(&MetaRequest::SetIn { server: id, in_cluster: false }).await?;
         wait_until_empty(&admin, id, self.timeout).await
     }
 }
 
-/// Waits until a server that is out belongs to no placement group; at most `timeout` seconds.
+/// Waits until a server that is out belongs to no placement group and holds no fragment; at most `timeout` seconds.
 pub(crate) async fn wait_until_empty(
     admin: &Admin,
     id: DataServerId,
@@ -237,6 +241,7 @@ pub(crate) async fn wait_until_empty(
         };
         let server = find(&status, id)?;
         if server.groups == 0 {
+            cold::wait_until_empty(admin, id, &mut progress, is_late).await?;
             progress.end(&format!("data server {id} holds no placement group any more: it can be removed"));
             return Ok(());
         }
@@ -258,7 +263,7 @@ pub(crate) async fn wait_until_empty(
                 full.id
             );
         }
-        if status.recovering == 0 && moved.1.elapsed() >= STUCK_AFTER {
+        if status.recovery.is_empty() && moved.1.elapsed() >= STUCK_AFTER {
             anyhow::ensure!(
                 server.up,
                 "{} groups wait for data server {id}, which is down and may have their only current copy. Bring it back, or \

@@ -27,7 +27,12 @@ pub(crate) struct Problem {
 
 /// Parts of an outdated leader's warning, and of others that mean waiting or failing calls.
 const OUTDATED: [&str; 2] = ["the metadata was rolled back", "from before a restore"];
-const GRAVE: [&str; 3] = [" is full (", "placement groups wait for", "placement groups have moved"];
+const GRAVE: [&str; 4] = [
+    protocol::cold::PoolState::UNREADABLE,
+    " is full (",
+    "placement groups wait for",
+    "placement groups have moved",
+];
 const DISSENTER: &str =
     "It may have the newest metadata: run 'zabfs machine restore --survivor' on its machine.";
 

@@ -39,6 +39,11 @@ impl LostCommand {
             bail!(WRONG_KIND);
         };
         print!("{}", text(server, report));
+        if !crate::cold::status(&Admin::new(&self.client)?).await?.pools.is_empty() {
+            println!(
+                "its fragments of cold data are given up too; 'zabfs fsck' names the files that have too few left"
+            );
+        }
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ mod balance_command;
 mod bench_command;
 mod client_arguments;
 mod cluster_file;
+mod cold;
 mod config_command;
 mod coordination_command;
 mod crush_command;

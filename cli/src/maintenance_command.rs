@@ -1,8 +1,9 @@
 //! `zabfs maintenance`: hosts whose data servers stay in however long they are down.
 
+use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
-use crate::runtime;
 use crate::sampler::{Sample, Sampler, map_query};
+use crate::{cold, runtime};
 use anyhow::{anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use fs_client::status_text;
@@ -67,7 +68,8 @@ impl MaintenanceCommand {
         runtime::block_on_local(async {
             match self {
                 Self::On { target, force } => {
-                    Cluster::read(&target.client).await?.start(&target.host, force).await?
+                    let stripes = cold::stripes(&Admin::new(&target.client)?).await?;
+                    Cluster::read(&target.client).await?.start(&target.host, force, &stripes).await?
                 }
                 Self::Off { target } => Cluster::read(&target.client).await?.end(&target.host).await?,
                 Self::List { client, json } => Cluster::read(&client).await?.list(json),
@@ -84,7 +86,7 @@ impl Cluster {
         Ok(Self { sampler, status, overview: overview.map_err(|why| anyhow!(why))? })
     }
 
-    async fn start(mut self, given: &str, force: bool) -> anyhow::Result<()> {
+    async fn start(mut self, given: &str, force: bool, stripes: &cold::Stripes) -> anyhow::Result<()> {
         let (map, maintenance) = (&self.sampler.map, &self.overview.maintenance);
         let host = find_host(given, map, maintenance)?;
         let blocked = groups_blocked_without(&host, map, maintenance);
@@ -94,6 +96,15 @@ impl Cluster {
              End other maintenance and run 'zabfs recovery wait' first, or give --force",
             escape(&host)
         );
+        if let Some(pool) =
+            stripes.blocked_without(&host, maintenance).filter(|_| !force && !maintenance.contains_key(&host))
+        {
+            bail!(
+                "without host {}, cold data of pool '{pool}' may have too few fragments, and reads would wait. End other \
+                 maintenance and run 'zabfs recovery wait' first, or give --force",
+                escape(&host)
+            );
+        }
         self.sampler.monitor.maintain(&host, true, TIMEOUT).await.map_err(|why| anyhow!(why))?;
         for absence in self.status.away(|_| false) {
             eprintln!("zabfs: warning: {absence}; stopping another one may cost the quorum");

@@ -1,11 +1,12 @@
 //! `zabfs pool`: pools of a cluster, as an administrator sees and changes them.
 
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin::{Admin, PATIENCE, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
-use crate::runtime;
+use crate::{cold, runtime};
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
 use fs_client::status_text::{bytes, pool_text};
+use protocol::cold::{PoolState, Reply, Request, Setting};
 use protocol::meta::{MetaReply, MetaRequest, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN};
 use protocol::units;
 use std::io::Read as _;
@@ -21,6 +22,8 @@ pub(crate) enum PoolCommand {
     /// Make a pool; directories choose it with 'setfattr -n zabfs.pool -v POOL DIR'
     Create(CreateCommand),
     /// Change settings of a pool while it is in use: size, min_size, pg_num, rule, failure_domain, class, chunk_size, inline_limit
+    ///
+    /// For cold data: erasure=K+M|off, compression=zstd|off, cold_after=DURATION, cold_class=CLASS|none, per_domain=N|auto
     Set(SetCommand),
     /// Remove a pool that no file and no directory names
     Remove(RemoveCommand),
@@ -79,6 +82,21 @@ pub(crate) struct CreateCommand {
     /// Largest file that stays in the namespace, in bytes or as a size such as 8K [default: 16K]
     #[arg(long, value_parser = units::bytes::<u32>)]
     inline_limit: Option<u32>,
+    /// Erasure-code cold data in K data and M parity fragments, such as 4+2 [default: off]
+    #[arg(long, value_name = "K+M")]
+    erasure: Option<String>,
+    /// Compress cold data [default: off]
+    #[arg(long, value_name = "zstd")]
+    compression: Option<String>,
+    /// Data is cold after so long without a change [default: 1h]
+    #[arg(long, value_name = "DURATION")]
+    cold_after: Option<String>,
+    /// Put fragments on devices of this class [default: that of the replicas]
+    #[arg(long, value_name = "CLASS")]
+    cold_class: Option<String>,
+    /// Most fragments of a stripe in one failure domain [default: the fewest that fit]
+    #[arg(long, value_name = "N")]
+    per_domain: Option<String>,
 }
 
 /// Change settings of a pool
@@ -111,16 +129,25 @@ impl PoolCommand {
                 Self::Show(show) => show.run().await?,
                 Self::Create(create) => create.run().await?,
                 Self::Set(set) => {
-                    let settings = parse_settings(&set.settings)?;
+                    let (settings, policy) = parse_settings(&set.settings)?;
                     let effect = match settings.chunk_size {
                         Some(_) => "files that exist keep the size of their chunks",
                         None => "groups move one safe step at a time",
                     };
-                    order(&set.client, PoolChange::Set { name: set.name.clone(), settings }).await?;
-                    println!("pool {} is changed; {effect}", set.name);
+                    let coded =
+                        order(&set.client, PoolChange::Set { name: set.name.clone(), settings }, policy)
+                            .await?;
+                    println!("pool {} is changed; {}", set.name, coded.as_deref().unwrap_or(effect));
+                    if coded.is_some() {
+                        println!(
+                            "files convert in the background; 'zabfs pool show {}' shows the progress",
+                            set.name
+                        );
+                    }
                 }
                 Self::Remove(remove) => {
-                    order(&remove.client, PoolChange::Remove { name: remove.name.clone() }).await?;
+                    order(&remove.client, PoolChange::Remove { name: remove.name.clone() }, Vec::new())
+                        .await?;
                     println!("pool {} is removed", remove.name);
                 }
             }
@@ -133,14 +160,36 @@ async fn pools(client: &ClientArguments) -> anyhow::Result<Vec<PoolStatus>> {
     Ok(Admin::new(client)?.status().await?.pools)
 }
 
-/// Has the leader change a pool, and shows what it has to say.
-async fn order(client: &ClientArguments, change: PoolChange) -> anyhow::Result<()> {
-    let request = MetaRequest::ChangePool { nonce: nonce()?, change };
-    let MetaReply::PoolChanged(warnings) = Admin::new(client)?.ask(&request).await? else {
-        bail!(WRONG_KIND);
+/// Has the leader change a pool, and shows its warnings. With `settings` for cold data, returns their effect.
+async fn order(
+    client: &ClientArguments,
+    change: PoolChange,
+    settings: Vec<Setting>,
+) -> anyhow::Result<Option<String>> {
+    let (admin, nonce) = (Admin::new(client)?, nonce()?);
+    let (effect, warnings) = if settings.is_empty() {
+        let MetaReply::PoolChanged(warnings) = admin.ask(&MetaRequest::ChangePool { nonce, change }).await?
+        else {
+            bail!(WRONG_KIND)
+        };
+        (None, warnings)
+    } else {
+        let reply = admin.monitor().cold(Request::Change { nonce, pool: change, settings }, PATIENCE).await;
+        let Reply::Changed { effect, warnings } = reply.map_err(|why| anyhow!(why))? else {
+            bail!(WRONG_KIND)
+        };
+        (Some(effect), warnings)
     };
     warnings.iter().for_each(|warning| eprintln!("zabfs: note: {warning}"));
-    Ok(())
+    Ok(effect)
+}
+
+/// The output of `pool show --json`.
+#[derive(serde::Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    pool: &'a PoolStatus,
+    cold: Option<serde_json::Value>,
 }
 
 /// Names the order, so that its repetition after a lost answer is recognised.
@@ -168,13 +217,21 @@ impl ListCommand {
 
 impl ShowCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let pools = pools(&self.client).await?;
+        let mut admin = Admin::new(&self.client)?;
+        let status = admin.status().await?;
+        admin.prefer_leader(&status);
+        let (pools, has_leader) = (&status.pools, status.leader == Some(status.answered_by));
         let Some(pool) = pools.iter().find(|pool| pool.name == self.name) else {
             let names: Vec<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
             bail!("there is no pool '{}'; there are {}", self.name, names.join(", "));
         };
+        let state: Option<PoolState> =
+            if has_leader { cold::status(&admin).await?.pools.remove(&pool.id) } else { None };
         if self.json {
-            println!("{}", serde_json::to_string_pretty(pool)?);
+            println!(
+                "{}",
+                serde_json::to_string_pretty(&Shown { pool, cold: state.as_ref().map(cold::json) })?
+            );
             return Ok(());
         }
         println!("name            {}", pool.name);
@@ -197,6 +254,9 @@ impl ShowCommand {
         for (state, count) in &pool.groups {
             println!("groups          {count} {state}");
         }
+        for (name, value) in cold::lines(state.as_ref(), &pool.failure_domain).iter().filter(|_| has_leader) {
+            println!("{name:<15} {value}");
+        }
         Ok(())
     }
 }
@@ -213,11 +273,22 @@ impl CreateCommand {
             chunk_size: self.chunk_size,
             inline_limit: self.inline_limit,
         };
-        order(&self.client, PoolChange::Create { name: self.name.clone(), settings }).await?;
+        let given = [
+            ("erasure", self.erasure),
+            ("compression", self.compression),
+            ("cold_after", self.cold_after),
+            ("cold_class", self.cold_class),
+            ("per_domain", self.per_domain),
+        ];
+        let policy: Result<_, _> =
+            given.into_iter().filter_map(|(name, value)| Setting::parse(name, &value?)).collect();
+        let change = PoolChange::Create { name: self.name.clone(), settings };
+        let effect = order(&self.client, change, policy.map_err(|why| anyhow!(why))?).await?;
         println!(
             "pool {name} is made; 'setfattr -n zabfs.pool -v {name} DIR' gives it to what is made in DIR from then on",
             name = self.name
         );
+        effect.iter().for_each(|effect| println!("{effect}"));
         Ok(())
     }
 }
@@ -232,7 +303,7 @@ fn domain(name: &str) -> String {
 }
 
 /// Reads 'NAME VALUE' pairs or 'NAME=VALUE's.
-fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
+fn parse_settings(words: &[String]) -> anyhow::Result<(PoolSettings, Vec<Setting>)> {
     let pairs: Vec<(&str, &str)> = if words.iter().all(|word| word.contains('=')) {
         words.iter().filter_map(|word| word.split_once('=')).collect()
     } else if words.len().is_multiple_of(2) {
@@ -240,7 +311,7 @@ fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
     } else {
         bail!("write a setting and its value, for instance 'size 3', or several as 'size=2 min_size=1'");
     };
-    let mut settings = PoolSettings::default();
+    let (mut settings, mut policy) = (PoolSettings::default(), Vec::new());
     for (name, value) in pairs {
         let number = || value.parse::<u32>().with_context(|| format!("{name} is a number, not '{value}'"));
         let size = || units::bytes(value).map_err(|why| anyhow!("{name}: {why}"));
@@ -253,13 +324,16 @@ fn parse_settings(words: &[String]) -> anyhow::Result<PoolSettings> {
             "class" => settings.class = Some(class(value)),
             "failure_domain" => settings.failure_domain = Some(domain(value)),
             "rule" => settings.rule = Some(value.to_owned()),
+            _ if let Some(setting) = Setting::parse(name, value) => {
+                policy.push(setting.map_err(|why| anyhow!(why))?)
+            }
             _ => bail!(
                 "there is no setting '{name}'; there are size, min_size, pg_num, rule, failure_domain, class, chunk_size, \
-                 inline_limit"
+                 inline_limit, erasure, compression, cold_after, cold_class, per_domain"
             ),
         }
     }
-    Ok(settings)
+    Ok((settings, policy))
 }
 
 #[cfg(test)]
@@ -273,12 +347,13 @@ mod tests {
     #[test]
     fn settings_come_as_pairs_or_with_equals_signs() {
         let expected = PoolSettings { size: Some(2), min_size: Some(1), ..PoolSettings::default() };
-        assert_eq!(parse_settings(&words("size 2 min_size 1")).expect("pairs"), expected);
-        assert_eq!(parse_settings(&words("size=2 min_size=1")).expect("equals signs"), expected);
-        let other = parse_settings(&words("failure_domain osd class none inline_limit 8K")).expect("others");
+        assert_eq!(parse_settings(&words("size 2 min_size 1")).expect("pairs").0, expected);
+        assert_eq!(parse_settings(&words("size=2 min_size=1")).expect("equals signs").0, expected);
+        let other =
+            parse_settings(&words("failure_domain osd class none inline_limit 8K")).expect("others").0;
         assert_eq!(other.failure_domain.as_deref(), Some(SERVER_DOMAIN));
         assert_eq!((other.class, other.inline_limit), (Some(None), Some(8192)));
-        let sizes = parse_settings(&words("chunk_size=8MiB inline_limit=1.5k")).expect("sizes");
+        let sizes = parse_settings(&words("chunk_size=8MiB inline_limit=1.5k")).expect("sizes").0;
         assert_eq!((sizes.chunk_size, sizes.inline_limit), (Some(8 << 20), Some(1536)));
         for wrong in ["size", "size x", "colour red", "inline_limit 5G"] {
             assert!(parse_settings(&words(wrong)).is_err(), "{wrong}");

@@ -112,12 +112,16 @@ pub(crate) fn left(status: &ClusterStatus) -> String {
     for server in away(status) {
         text += &format!(", {server}");
     }
-    if status.recovering == 0 {
+    let objects: u64 = status.recovery.iter().map(|r| r.objects).sum();
+    if status.recovering > objects {
+        text += &format!(", {} stripes of cold data to check, rebuild or move", status.recovering - objects);
+    }
+    if objects == 0 {
         return text;
     }
     let size = status.recovery.iter().map(|r| r.bytes).sum();
     let speed = status.recovery.iter().map(|r| r.bytes_per_second).sum();
-    text += &format!(", {} objects ({}) to copy at {}/s", status.recovering, bytes(size), bytes(speed));
+    text += &format!(", {objects} objects ({}) to copy at {}/s", bytes(size), bytes(speed));
     // Servers copy at the same time: the slowest one ends last.
     if let Some(seconds) = status.recovery.iter().filter_map(|r| r.seconds_left).max() {
         text += &format!(", about {} left", duration(seconds));

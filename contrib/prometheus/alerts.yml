@@ -74,6 +74,22 @@ groups:
           summary: "{{ $value }} placement groups of pool {{ $labels.pool }} take no writes."
           description: Start the data servers that 'zabfs status' names.
 
+      - alert: ZabfsStripesUnreadable
+        expr: max by (job, pool, state) (zabfs_cluster_cold_bytes{state=~"unavailable|lost"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanize1024 }}B of pool {{ $labels.pool }} have too few fragments."
+          description: Start the data servers that are down. 'zabfs fsck' names the files.
+
+      - alert: ZabfsStripesDegraded
+        expr: max by (job, pool) (zabfs_cluster_cold_bytes{state="degraded"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize1024 }}B of pool {{ $labels.pool }} lack fragments."
+          description: Start or replace the disks that are down. 'zabfs pool show' says what may still be lost.
+
       - alert: ZabfsGroupsDegraded
         expr: max by (job, pool) (zabfs_cluster_groups{state="degraded"}) > 0
         for: 30m

@@ -27,13 +27,14 @@ const FLEET_INTERVAL: Duration = Duration::from_secs(3);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Path, type and contents of the page's files.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/main.js", SCRIPT, include_str!("page/main.js")),
     ("/panels.js", SCRIPT, include_str!("page/panels.js")),
     ("/fleet.js", SCRIPT, include_str!("page/fleet.js")),
+    ("/cold.js", SCRIPT, include_str!("page/cold.js")),
     ("/groups.js", SCRIPT, include_str!("page/groups.js")),
     ("/plot.js", SCRIPT, include_str!("page/plot.js")),
     ("/text.js", SCRIPT, include_str!("page/text.js")),
@@ -96,6 +97,8 @@ async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
             shown["zookeeper"] = zookeeper.as_ref().map(state::zookeeper).into();
             let snapshots = sampler.monitor.snapshots(SAMPLE_TIMEOUT).await.ok();
             shown["snapshots"] = snapshots.as_ref().map(state::snapshots).into();
+            let cold = sampler.monitor.cold_status(SAMPLE_TIMEOUT).await.ok();
+            shown["cold"] = cold.as_ref().map(state::cold).into();
         }
         if let Ok(sample) = &sample {
             // These cost the leader more, and change less often.

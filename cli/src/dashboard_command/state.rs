@@ -74,6 +74,10 @@ pub(super) fn snapshots(all: &protocol::monitor::Snapshots) -> Value {
     json!({"count": all.count, "deleting": all.deleting, "directories": directories.collect::<Value>()})
 }
 
+pub(super) fn cold(status: &protocol::cold::Status) -> Value {
+    status.pools.values().map(|pool| (pool.name.clone(), crate::cold::json(pool))).collect()
+}
+
 fn lock(lock: &Lock, now: Timestamp) -> Value {
     let path = |inode| lock.path.as_ref().map_or(format!("inode {inode}"), |path| escape(path).to_string());
     let (kind, name) = match &lock.resource {

@@ -4,15 +4,18 @@ use crate::admin::WRONG_KIND;
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use fs_client::meta::leader::Leader;
+use protocol::cold::fragment;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, DataResponse, LIST_MAX, ListedObject};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::meta::{FsckAnswer, FsckRequest, MetaError, MetaReply, MetaRequest};
+use protocol::replication::GroupObject;
 use protocol::split::Extent;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
 use protocol::{DataServerId, EntryName, InodeId, MapEpoch, PgId, PoolId, channel_kind};
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,14 +27,16 @@ const CALL_PATIENCE: Duration = Duration::from_secs(10);
 /// Before a group is asked for again.
 const AGAIN: Duration = Duration::from_millis(300);
 
-type DataClient = RpcClient<DataRequest, DataResponse>;
+/// An older server would close its connection over the second, so that opens with its first call.
+type Channels =
+    (RpcClient<DataRequest, DataResponse>, OnceCell<RpcClient<fragment::Request, fragment::Response>>);
 
 /// Connections to the leader and to primaries, made when needed.
 pub(crate) struct Ask {
     endpoint: Endpoint,
     leader: Leader,
     pub(crate) map: ClusterMap,
-    clients: BTreeMap<DataServerId, DataClient>,
+    clients: BTreeMap<DataServerId, Channels>,
 }
 
 impl Ask {
@@ -70,6 +75,41 @@ impl Ask {
         after: Option<(InodeId, u32)>,
         limit: u32,
     ) -> anyhow::Result<(Vec<ListedObject>, bool)> {
+        self.of_primary(pg, async |(server, (client, _)), Extent { pg, pg_num }| {
+            let (response, payload) =
+                client.call(&DataRequest::List { pg, pg_num, after, limit }, Bytes::new()).await?;
+            let DataReply::Objects { crc, end } = response? else {
+                bail!("data server {server} gave an answer of the wrong kind")
+            };
+            if crc32c(&payload) != crc {
+                bail!("a list of data server {server} came with a wrong checksum");
+            }
+            Ok((postcard::from_bytes(&payload)?, end))
+        })
+        .await
+    }
+
+    /// A page of a group's chunks that have too few fragments, as in [`fragment::Reply::Unreadable`].
+    pub(crate) async fn unreadable(
+        &mut self,
+        pg: PgId,
+        after: Option<GroupObject>,
+    ) -> anyhow::Result<(Vec<(GroupObject, bool)>, Option<GroupObject>)> {
+        self.of_primary(pg, async |(server, (plain, client)), group| {
+            let client = client.get_or_init(|| RpcClient::new(plain.connection(), channel_kind::FRAGMENTS));
+            match client.call(&fragment::Request::Unreadable { group, after }, Bytes::new()).await?.0? {
+                fragment::Reply::Unreadable(chunks, next) => Ok((chunks, next)),
+                _ => bail!("data server {server} gave an answer of the wrong kind"),
+            }
+        })
+        .await
+    }
+
+    async fn of_primary<T>(
+        &mut self,
+        pg: PgId,
+        ask: impl AsyncFn((DataServerId, &Channels), Extent) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let pg_num = self.map.pools.get(&pg.pool).map(|pool| pool.pg_num);
@@ -81,7 +121,7 @@ impl Ask {
                 );
             }
             let extent = Extent { pg, pg_num: pg_num.unwrap_or_default() };
-            let problem = match self.try_list(extent, after, limit).await {
+            let problem = match self.try_primary(extent, &ask).await {
                 Ok(listed) => return Ok(listed),
                 Err(problem) => problem,
             };
@@ -96,33 +136,20 @@ impl Ask {
         }
     }
 
-    async fn try_list(
+    async fn try_primary<T>(
         &mut self,
-        Extent { pg, pg_num }: Extent,
-        after: Option<(InodeId, u32)>,
-        limit: u32,
-    ) -> anyhow::Result<(Vec<ListedObject>, bool)> {
-        let (server, address) = self.map.primary_address(pg).ok_or_else(|| anyhow!("it has no primary"))?;
+        extent: Extent,
+        ask: &impl AsyncFn((DataServerId, &Channels), Extent) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let (server, address) =
+            self.map.primary_address(extent.pg).ok_or_else(|| anyhow!("it has no primary"))?;
         let asking = async {
-            let client = match self.clients.get(&server) {
-                Some(client) if !client.connection().is_closed() => client.clone(),
-                _ => {
-                    let expect = Expect::server(Role::Data, server.0);
-                    let connection = self.endpoint.connect(address, expect).await?;
-                    let client = DataClient::new(&connection, channel_kind::DATA);
-                    self.clients.insert(server, client.clone());
-                    client
-                }
-            };
-            let (response, payload) =
-                client.call(&DataRequest::List { pg, pg_num, after, limit }, Bytes::new()).await?;
-            let DataReply::Objects { crc, end } = response? else {
-                bail!("data server {server} gave an answer of the wrong kind")
-            };
-            if crc32c(&payload) != crc {
-                bail!("a list of data server {server} came with a wrong checksum");
+            if self.clients.get(&server).is_none_or(|(client, _)| client.connection().is_closed()) {
+                let connection = self.endpoint.connect(address, Expect::server(Role::Data, server.0)).await?;
+                self.clients
+                    .insert(server, (RpcClient::new(&connection, channel_kind::DATA), OnceCell::new()));
             }
-            anyhow::Ok((postcard::from_bytes(&payload)?, end))
+            ask((server, &self.clients[&server]), extent).await
         };
         let listed = timeout(CALL_PATIENCE, asking).await;
         if !matches!(listed, Ok(Ok(_))) {

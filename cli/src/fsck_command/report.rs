@@ -28,6 +28,10 @@ pub(crate) enum Outcome {
 #[derive(Clone, Debug, Serialize)]
 enum Problem {
     Totals,
+    Fragments {
+        chunks: BTreeSet<u32>,
+        may_return: bool,
+    },
     #[serde(untagged)]
     Other(FsckProblem),
 }
@@ -93,9 +97,29 @@ impl Report {
         self.push(Some(directory), path, Problem::Totals, outcome);
     }
 
+    pub(crate) fn add_fragments(
+        &mut self,
+        file: InodeId,
+        path: Option<&[u8]>,
+        chunks: BTreeSet<u32>,
+        may_return: bool,
+    ) {
+        self.push(Some(file), path, Problem::Fragments { chunks, may_return }, Outcome::Left);
+    }
+
     fn push(&mut self, inode: Option<InodeId>, path: Option<&[u8]>, problem: Problem, outcome: Outcome) {
         let (is_note, message) = match &problem {
             Problem::Totals => (false, "its recursive totals differ from what is in it".to_owned()),
+            Problem::Fragments { chunks, may_return } => {
+                let cure = match (may_return, path) {
+                    (true, _) => "start the data servers that are down",
+                    (false, Some(_)) => "restore the file from a backup, or remove it",
+                    (false, None) => {
+                        "it is removed, and a snapshot, the trash or an open descriptor may keep it"
+                    }
+                };
+                (false, format!("{} of its chunks have too few fragments to be read; {cure}", chunks.len()))
+            }
             Problem::Other(problem) => (problem.is_note(), problem.to_string()),
         };
         self.findings.push(Finding {

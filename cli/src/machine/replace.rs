@@ -23,6 +23,7 @@ pub(super) async fn retire(machine: &Machine, lost: &str) -> anyhow::Result<()> 
     let (metadata, data) = server_ids(&holders);
     let status = wait_until_down(&admin, lost, metadata, &data).await?;
     can_do_without(&forecast(&admin, &data).await?, &data)
+        .and(crate::cold::stripes(&admin).await?.can_do_without(&data))
         .map_err(|why| anyhow!("{lost} is not replaced: {why}"))?;
     if let Some(id) = metadata {
         metadata_command::ensure_member(&machine.client(), id, None).await?;

@@ -1,5 +1,6 @@
 // Polls state.json and draws it. What is no longer current turns gray.
 
+import { cold } from "./cold.js";
 import * as fleet from "./fleet.js";
 import { groups } from "./groups.js";
 import * as panels from "./panels.js";
@@ -37,7 +38,7 @@ function draw(state) {
   show("cluster", `cluster ${state.status.cluster.slice(0, 8)}`);
   show("updated", `updated ${clock(state.time)}`);
   plots.forEach((drawPlot) => drawPlot(state.history, state.time));
-  [panels.figures, panels.quorum, panels.recovery, panels.tree, groups, fleet.events, fleet.usage, panels.zookeeper, panels.snapshots, panels.sessions, panels.locks].forEach((panel) => panel(state));
+  [panels.figures, panels.quorum, panels.recovery, panels.tree, groups, cold, fleet.events, fleet.usage, panels.zookeeper, panels.snapshots, panels.sessions, panels.locks].forEach((panel) => panel(state));
 }
 
 async function fetchState() {

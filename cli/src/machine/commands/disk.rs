@@ -139,10 +139,11 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
     if dry.dry_run {
         check_replacement(&check_disk(&new)?, Some(&old))?;
         let leaving = [DataServerId(old.id)];
-        let found = runtime::block_on_local(async {
-            forecast(&connect(&machine.client()).await?.0, &leaving).await
+        let (found, stripes) = runtime::block_on_local(async {
+            let (admin, _) = connect(&machine.client()).await?;
+            Ok((forecast(&admin, &leaving).await?, crate::cold::stripes(&admin).await?))
         })?;
-        can_do_without(&found, &leaving).map_err(|why| anyhow!(why))?;
+        can_do_without(&found, &leaving).and(stripes.can_do_without(&leaving)).map_err(|why| anyhow!(why))?;
     }
     if dry.ends(format_args!("{} would replace data server {}", escape_path(&new), old.id)) {
         return Ok(());

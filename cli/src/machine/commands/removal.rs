@@ -6,7 +6,8 @@ use crate::access_command::certificates;
 use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::machine::replace::{of_machine, server_ids};
-use crate::{data_command, metadata_command};
+use crate::progress::Progress;
+use crate::{cold, data_command, metadata_command};
 use anyhow::{anyhow, bail};
 use metadata_server::state::forecast::Forecast;
 use protocol::fleet::Reply;
@@ -69,9 +70,16 @@ impl Removal {
         let Reply::Hosts(hosts) = admin.fleet(fleet::Request::Hosts).await? else { bail!(WRONG_KIND) };
         let is_here = |id: &DataServerId| host.zip(hosts.data.get(id)).is_none_or(|(own, now)| own == now);
         let data: Vec<_> = data.iter().copied().filter(is_here).collect();
-        let forecast = if data.is_empty() { Forecast::default() } else { forecast(&admin, &data).await? };
+        let mut forecast =
+            if data.is_empty() { Forecast::default() } else { forecast(&admin, &data).await? };
+        let stripes = if data.is_empty() { cold::Stripes::default() } else { cold::stripes(&admin).await? };
+        let fragments = stripes.can_do_without(&data).and(stripes.growth_without(&data));
+        for (server, bytes) in fragments.iter().flatten() {
+            *forecast.growth.entry(*server).or_default() += bytes;
+        }
         can_spare_disks(&status, &hosts, &data)
             .and(can_do_without(&forecast, &data))
+            .and(fragments)
             .and(has_room(&status, &forecast))
             .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
             .map_err(|why| anyhow!("{why}. Nothing was changed"))?;
@@ -98,6 +106,8 @@ impl Removal {
     /// Removes them, once they are drained.
     pub(super) async fn finish(self) -> anyhow::Result<()> {
         for (id, _) in self.data {
+            // A new leader or primary has to count the fragments again.
+            cold::wait_until_empty(&self.admin, id, &mut Progress::new(), || false).await?;
             self.admin.fleet(fleet::Request::Retire(id)).await?;
         }
         match self.metadata {

@@ -1,0 +1,108 @@
+//! Whether stripes can do without some data servers. Pure.
+
+use crush::CrushMap;
+use protocol::DataServerId;
+use protocol::cold::{Disks, PoolState, Status};
+use protocol::map::{ClusterMap, DataServerInfo, Pool};
+use protocol::monitor::Maintenance;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// So many stripes are placed to estimate each disk's share.
+const SAMPLES: u32 = 1024;
+
+#[derive(Default)]
+pub(crate) struct Stripes {
+    pub(super) status: Status,
+    pub(super) map: ClusterMap,
+}
+
+impl Stripes {
+    /// Each pool, with the disks that pass `is_in`.
+    fn pools(
+        &self,
+        is_in: impl Fn(DataServerId, &DataServerInfo) -> bool,
+    ) -> Vec<(&Pool, &PoolState, Disks)> {
+        let crush = CrushMap::parse_text(&self.map.crush).unwrap_or_else(|_| crush::flat_hosts(&[]));
+        let is_in = |id| self.map.data_servers.get(&id).is_some_and(|info| is_in(id, info));
+        let pools = self.status.pools.iter().filter_map(|(id, state)| {
+            let (pool, class) =
+                (self.map.pools.get(id)?, state.policy.as_ref().and_then(|policy| policy.class.as_deref()));
+            Some((pool, state, Disks::new(&crush, pool.rule, class, is_in)))
+        });
+        pools.collect()
+    }
+
+    fn is_up(&self, server: &DataServerId) -> bool {
+        self.map.data_servers.get(server).is_some_and(|info| info.up)
+    }
+
+    /// Refuses if stripes wait for one of these servers.
+    pub(crate) fn can_do_without(&self, leaving: &[DataServerId]) -> Result<(), String> {
+        for PoolState { name, tally, .. } in
+            self.status.pools.values().filter(|pool| pool.tally.unavailable + pool.tally.lost > 0)
+        {
+            if let Some(id) = leaving.iter().find(|id| !self.is_up(id) && tally.held.contains_key(id)) {
+                return Err(format!(
+                    "cold data of pool '{name}' has too few fragments without data server {id}. Bring the disks back that are \
+                     down, on any machine ('zabfs disk add', 'zabfs join --disk'), or give it up with 'zabfs data lost {id}'"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses if the others have too few places. Returns about how many bytes each of them gains.
+    pub(crate) fn growth_without(
+        &self,
+        leaving: &[DataServerId],
+    ) -> Result<BTreeMap<DataServerId, i64>, String> {
+        let mut growth = BTreeMap::new();
+        // Dead disks are replaced one after the other, so the others' places count while a dead one leaves.
+        let others_down =
+            self.map.data_servers.keys().filter(|id| !leaving.contains(id) && !self.is_up(id)).count();
+        let expected = if leaving.iter().any(|id| self.is_up(id)) { 0 } else { others_down };
+        let (now, after) = (
+            self.pools(|_, info| info.reweight > 0),
+            self.pools(|id, info| info.up && info.reweight > 0 && !leaving.contains(&id)),
+        );
+        for ((pool, PoolState { policy, tally, .. }, disks), (.., before)) in after.into_iter().zip(now) {
+            let is_concerned =
+                leaving.iter().any(|id| before.is_eligible(*id) || tally.held.contains_key(id));
+            let wanted =
+                policy.as_ref().and_then(|policy| Some((policy.code(pool.size)?, policy.per_domain)));
+            let Some((code, per_domain)) = wanted.filter(|_| is_concerned) else { continue };
+            if disks.places(per_domain) + expected < code.width() {
+                disks.check(code, per_domain).map_err(|why| {
+                    format!("pool '{}' could not place its cold data: {why}. First add or start a disk, or change that with 'zabfs pool set'", pool.name)
+                })?;
+            }
+            let share = (tally.raw / u64::from(SAMPLES) / code.width() as u64).cast_signed();
+            for server in (0..SAMPLES).flat_map(|hash| disks.choose(&disks.ranked(hash), code, per_domain)) {
+                *growth.entry(server).or_default() += share;
+            }
+            for (server, held) in tally.held.iter().filter(|(server, _)| disks.is_eligible(**server)) {
+                *growth.entry(*server).or_default() -= held.cast_signed();
+            }
+        }
+        Ok(growth)
+    }
+
+    /// A pool whose stripes may become unreadable if this host and those in maintenance are down.
+    pub(crate) fn blocked_without(&self, host: &str, maintenance: &Maintenance) -> Option<&str> {
+        let is_blocked = |(_, PoolState { tally, uncounted, .. }, disks): &(_, &PoolState, Disks)| {
+            let holders =
+                self.map.data_servers.iter().filter(|(id, info)| info.up && tally.held.contains_key(id));
+            let stopped = Vec::from_iter(
+                holders.filter(|(_, info)| info.host == host || maintenance.contains_key(&info.host)),
+            );
+            let domains = BTreeSet::from_iter(stopped.iter().map(|(id, _)| disks.domain(**id)));
+            let exceeds =
+                |spare: Option<&u8>, count: usize| spare.is_some_and(|spare| count > usize::from(*spare));
+            *uncounted > 0
+                || (stopped.iter().any(|(_, info)| info.host == host)
+                    && exceeds(tally.spare_disks.keys().next(), stopped.len())
+                    && exceeds(tally.spare_domains.keys().next(), domains.len()))
+        };
+        self.pools(|_, _| true).into_iter().find(is_blocked).map(|(pool, ..)| pool.name.as_str())
+    }
+}
