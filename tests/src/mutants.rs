@@ -9,6 +9,7 @@ mod data;
 mod leases;
 mod objects;
 mod snapshots;
+mod stripes;
 
 /// Something that may notice a bug. Each is a bounded run with fixed seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +42,8 @@ pub enum Suite {
     Units,
     /// A placement group: its rules, and its simulation.
     Groups,
+    /// The same with erasure coding and compression.
+    Stripes,
     /// The chunk store: beside its model, on disks that fail, lose and damage.
     Chunks,
     /// The client library, beside small servers.
@@ -92,6 +95,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         .chain(leases::MUTANTS)
         .chain(snapshots::MUTANTS)
         .chain(objects::MUTANTS)
+        .chain(stripes::MUTANTS)
 }
 
 /// Those of zab, of the metadata and of mounts.

@@ -48,7 +48,7 @@ struct Cli {
     every_suite: bool,
 }
 
-const SUITES: [Suite; 18] = [
+const SUITES: [Suite; 19] = [
     Suite::Paper,
     Suite::Core,
     Suite::Port,
@@ -64,6 +64,7 @@ const SUITES: [Suite; 18] = [
     Suite::Client,
     Suite::Chunks,
     Suite::Groups,
+    Suite::Stripes,
     Suite::Contents,
     Suite::Snapshots,
     Suite::Backup,
@@ -200,7 +201,8 @@ fn ask(programs: &Programs, suite: Suite, mutant: &str) -> anyhow::Result<Option
         Suite::Core => ("metadata-server", "test integration", &["core::"]),
         Suite::Namespace => ("metadata-server", "test integration", &["namespace"]),
         Suite::Units => ("metadata-server", "test metadata_server", &[]),
-        Suite::Groups => ("data-server", "test data_server", &["pg::"]),
+        Suite::Groups => ("data-server", "test data_server", &["pg::", "--skip", "::cold::"]),
+        Suite::Stripes => ("data-server", "test data_server", &["pg::simulation::cold"]),
         Suite::Chunks => ("data-server", "test data_server", &["store::"]),
         Suite::Port => ("zookeeper", "test server", &[]),
         Suite::Backup => ("backup", "test backup", &[]),
