@@ -30,6 +30,9 @@ enum Command {
         /// Number of data servers of a new cluster
         #[arg(long, default_value_t = 3)]
         data: u32,
+        /// Deal the data servers out to this many hosts; without it, each has its own
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+        hosts: Option<u32>,
         /// Bytes that each data server may use; without it, what the disk has
         #[arg(long)]
         capacity: Option<u64>,
@@ -109,8 +112,8 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Up { dir, metadata, data, capacity, down_out, zookeeper_port, cache } => {
-            let settings = Settings { capacity, down_out, zookeeper_port, ..Settings::default() };
+        Command::Up { dir, metadata, data, hosts, capacity, down_out, zookeeper_port, cache } => {
+            let settings = Settings { hosts, capacity, down_out, zookeeper_port, ..Settings::default() };
             up(&full(&dir)?, Options { metadata, data, settings, ..Options::default() }, cache)
         }
         Command::Mount { dir, mountpoint, options, identity } => {

@@ -64,7 +64,7 @@ fn power_cut(scene: &Scene) -> anyhow::Result<()> {
 }
 
 /// Mounts `a`, and prepares pytest with the environment that `conftest.py` describes.
-fn pytest(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
+pub(crate) fn pytest(scene: &Scene, cluster: &Cluster) -> anyhow::Result<Command> {
     scene.mount_with(cluster, "a", "cache=strict")?;
     let mut command = pytest_in("gateways", scene, cluster)?;
     command.current_dir(programs::workspace().join("tests/gateways")).arg("--durations=3");

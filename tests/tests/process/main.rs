@@ -12,6 +12,7 @@ mod bit_rot;
 mod bounds;
 mod callers;
 mod coherence;
+mod cold;
 mod config;
 mod coordination;
 mod crash;
@@ -120,7 +121,11 @@ fn planned(plan: &Plan) -> Vec<Test> {
             variant,
         })
     };
-    let long = shutdown::TESTS.iter().chain(gateways::LONG_TESTS).filter(|_| plan.size != Size::Ci);
+    let long = shutdown::TESTS
+        .iter()
+        .chain(gateways::LONG_TESTS)
+        .chain(cold::LONG_TESTS)
+        .filter(|_| plan.size != Size::Ci);
     rows().chain(long).flat_map(in_modes).collect()
 }
 
@@ -155,6 +160,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         bit_rot::TESTS,
         crash::TESTS,
         disks::TESTS,
+        cold::TESTS,
         illness::TESTS,
         maintenance::TESTS,
         upgrade::TESTS,

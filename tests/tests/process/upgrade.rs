@@ -90,6 +90,7 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     wait_for_versions(&cluster, OLDEST, &[NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, OLDEST, OLDEST, NEWEST])?;
     refused(&cluster, "upgrade finish", &format!("data server 3 speaks protocol versions up to {OLDEST}"))?;
     refused(&cluster, "config set pg_autoscale on", "zabfs upgrade finish")?;
+    refused(&cluster, "pool set data erasure=2+1", "zabfs upgrade finish")?;
 
     // Until the upgrade is finished, a server can go back.
     for arguments in [&[capped.as_str()][..], &[]] {
@@ -186,6 +187,8 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
         run(&new, "upgrade finish").map_err(|error| format!("{error:#}"))
     })?;
 
+    crate::cold::convert(&new)?;
+    verify_files(&mounts[0], FILES).context("coded, on an old mount")?;
     // The old mounts have kept their sessions, and old commands still work.
     loads.iter().try_for_each(|load| load.wait_for_progress(LIMIT))?;
     let fresh = scene.mount(&new, "fresh")?;

@@ -214,6 +214,9 @@ impl Cluster {
                 .with_context(|| format!("TCP port {address} of {server} is not free"))?;
             command.args(["--zookeeper-listen", &address.to_string()]);
         }
+        if let Some(hosts) = settings.hosts.filter(|_| server.role == ServerRole::Data) {
+            command.args(["--host", &format!("host-{}", server.id % hosts)]);
+        }
         if let Some(base) = settings.metrics_port {
             let offset = if server.role == ServerRole::Data { 100 } else { 0 };
             command.args(["--metrics-listen", &(u32::from(base) + offset + server.id).to_string()]);

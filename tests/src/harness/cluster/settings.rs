@@ -34,6 +34,8 @@ pub struct Options {
 pub struct Settings {
     /// `--capacity` of each data server, in bytes.
     pub capacity: Option<u64>,
+    /// Data server N is on host N modulo this. Otherwise each is a host.
+    pub hosts: Option<u32>,
     /// `--down-out` of each metadata server: seconds until a data server that stays away is given up.
     pub down_out: Option<u64>,
     /// Metadata server N serves ZooKeeper clients on this TCP port + N - 1, and `/zk` is exported.
