@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import subprocess
 
 import pytest
@@ -107,6 +108,32 @@ def test_rot_and_an_old_copy_of_a_disk():
     at_rest()
     stop(1, 4)
     verify()
+
+
+def rot(*offsets):
+    """Corrupts these bytes of the file, wherever they are stored."""
+    data = (LOCAL / "file").read_bytes()
+    for extents in SERVERS.glob("data-*/store/extent*"):
+        with extents.open("r+b") as file:
+            stored = file.read(32 * MIB)
+            for offset in offsets:
+                for found in re.finditer(re.escape(data[offset : offset + 32]), stored):
+                    os.pwrite(file.fileno(), b"rotten", found.start())
+
+
+def test_bad_blocks_lose_data_only_where_too_many_meet():
+    coded("erasure=4+2", 4)
+    cell = 65536
+    rot(0, cell, 2 * cell + 4096, 3 * cell + 8192)
+    verify()
+    until(lambda: json.loads(zabfs("status", "--json"))["scrub"]["repaired"] == 4)
+    assert at_rest()["spare_disks"] == 2
+
+    rot(0, cell, 2 * cell)
+    failure("fs", "cat", "/file")
+    assert counted(lambda cold: cold["lost"])["spare_disks"] == 0
+    with (A / "file").open("r+b", buffering=0) as file:
+        assert os.pread(file.fileno(), MIB, 3 * cell) == (LOCAL / "file").read_bytes()[3 * cell :][:MIB]
 
 
 def test_a_restore_loses_the_settings_and_no_data():

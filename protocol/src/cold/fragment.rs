@@ -15,6 +15,8 @@ pub const NAMED_MAX: usize = 4096;
 
 /// Random, and never used for other bytes.
 pub type FragmentId = [u8; 12];
+/// The ranges of a fragment that are missing or corrupt, in order.
+pub type Damage = Vec<Range<u32>>;
 
 /// How full a holder may be that takes a fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +39,9 @@ pub enum Request {
     Put { pool: PoolId, id: FragmentId, store: StoreUuid, chunk: GroupObject, crc: u32, allowance: Allowance },
     /// → [`Reply::Data`]
     Read { pool: PoolId, id: FragmentId, bytes: Range<u32> },
-    /// Looks for fragments, and reads those that come with a checksum → [`Reply::Fragments`], the missing and damaged ones
+    /// Reads around corrupt blocks → [`Reply::Data`] if there are none, else [`Reply::Salvaged`]
+    Salvage { pool: PoolId, id: FragmentId, bytes: Range<u32> },
+    /// Looks for fragments, and reads those that come with a checksum → [`Reply::Verified`]
     Verify { pool: PoolId, fragments: Vec<(FragmentId, Option<u32>)> },
     /// → [`Reply::Done`]
     Delete { pool: PoolId, ids: Vec<FragmentId> },
@@ -55,6 +59,10 @@ pub enum Reply {
     Done,
     /// The payload has the bytes, and this crc32c.
     Data(u32),
+    /// The same, with zeros for the damage.
+    Salvaged(u32, Damage),
+    /// The damage of each of the request's fragments.
+    Verified(Vec<Damage>),
     /// Some of the request's fragments.
     Fragments(Vec<FragmentId>),
     /// Chunks, each with whether a returning holder would make it readable; and the next page's `after`.

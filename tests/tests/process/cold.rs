@@ -19,6 +19,9 @@ pub(crate) const TESTS: &[Row] = &[
         run(scene, &layout(3, 2), "test_conversion.py", "")
     }),
     ("cold::programs_run_through_kills_and_a_power_cut", (600, 1200), programs_and_faults),
+    ("cold::bad_blocks_on_many_disks_are_repaired", (300, 300), |scene| {
+        run(scene, &layout(3, 2), "test_losses.py", "bad_blocks")
+    }),
 ];
 
 pub(crate) const LONG_TESTS: &[Row] = &[

@@ -73,7 +73,8 @@ async fn as_holder(driver: &Driver, request: Request, payload: Bytes) -> Result<
             .await;
     }
     let (store, own, began) = (driver.store.clone(), driver.me.store, Instant::now());
-    let (is_slow, bytes) = (matches!(request, Request::Verify { .. }), payload.len());
+    let (is_slow, bytes) =
+        (matches!(request, Request::Verify { .. } | Request::Salvage { .. }), payload.len());
     let serve = move || holder::serve(&mut Access::new(&store), (own, store.space()), &request, &payload);
     if is_slow {
         let served = tokio::task::spawn_blocking(serve).await;

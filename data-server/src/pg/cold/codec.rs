@@ -6,9 +6,11 @@
 use super::record::{Fragment, Place, Stripe, Unit};
 use super::{Geometry, aligned, encloses, indices, overlap};
 use bytes::Bytes;
+use protocol::cold::fragment::Damage;
 use protocol::cold::{Code, Policy};
 use protocol::crc32c::crc32c;
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 const ZSTD_LEVEL: i32 = 3;
@@ -72,7 +74,7 @@ pub(in crate::pg) fn encode(source: Source) -> Option<(Stripe, Vec<Bytes>)> {
         (restore(&stripe, &parts, &(0..stripe.fragment_bytes))? == fragments[..stripe.k()]).then_some(())?;
     }
     let describe =
-        |(place, bytes): (Place, &Bytes)| Fragment { place, crc: crc32c(bytes), is_damaged: false };
+        |(place, bytes): (Place, &Bytes)| Fragment { place, crc: crc32c(bytes), damage: Damage::new() };
     stripe.fragments = source.places.into_iter().zip(&fragments).map(describe).collect();
     Some((stripe, fragments))
 }
@@ -200,6 +202,34 @@ pub(super) fn rebuild(stripe: &Stripe, parts: &[Option<Part>], wanted: &[usize])
         .zip(&fragments)
         .all(|(index, bytes)| crc32c(bytes) == stripe.fragments[*index].crc)
         .then_some(fragments)
+}
+
+/// The window of the data fragments, from damaged parts. Where too few are intact, it has bytes that fail their checksums.
+pub(super) fn salvage(
+    stripe: &Stripe,
+    parts: &[Option<Part>],
+    damage: &[Damage],
+    window: &Range<u32>,
+) -> Vec<Option<Part>> {
+    let edges = damage.iter().flatten().flat_map(|range| [range.start, range.end]);
+    let ends =
+        BTreeSet::from_iter(edges.filter(|at| window.start < *at && *at < window.end).chain([window.end]));
+    let (mut data, mut start) = (vec![Vec::new(); stripe.k()], window.start);
+    for end in ends {
+        let piece = std::mem::replace(&mut start, end)..end;
+        let is_intact = |damage: &Damage| !damage.iter().any(|range| range.contains(&piece.start));
+        let intact = Vec::from_iter(
+            parts.iter().zip(damage).map(|(part, damage)| part.clone().filter(|_| is_intact(damage))),
+        );
+        let as_read = || intact.iter().map(|part| cut(part, &piece).unwrap_or_default()).collect();
+        for (all, bytes) in data.iter_mut().zip(restore(stripe, &intact, &piece).unwrap_or_else(as_read)) {
+            all.extend_from_slice(&bytes);
+            all.resize((end - window.start) as usize, 0);
+        }
+    }
+    let mut salvaged = Vec::from_iter(data.into_iter().map(|bytes| Some((window.clone(), bytes.into()))));
+    salvaged.resize(parts.len(), None);
+    salvaged
 }
 
 fn slices(length: usize) -> impl Iterator<Item = Range<usize>> {

@@ -73,6 +73,28 @@ fn a_wrong_fragment_gives_nothing() {
     }
 }
 
+#[test]
+fn bad_blocks_lose_only_the_offsets_at_which_more_than_m_meet() {
+    for (k, m, blocks, is_lost) in
+        [(1, 2, [0, 0, 5], false), (2, 1, [0, 1, 40], false), (2, 1, [0, 0, 40], true)]
+    {
+        let (bytes, mut stripe, mut fragments) = coded(Code::new(k, m), true);
+        let (whole, before) = (0..stripe.fragment_bytes, fragments.clone());
+        let damage = blocks.map(|block| Damage::from_iter(Some(block * 4096..(block + 1) * 4096)));
+        for (index, damage) in damage.iter().enumerate() {
+            let mut rotten = fragments[index].to_vec();
+            rotten[indices(&damage[0], 0)].fill(0);
+            (fragments[index], stripe.fragments[index].damage) = (rotten.into(), damage.clone());
+        }
+        assert_eq!(stripe.intact(|_| true) < stripe.k(), is_lost);
+        let parts = salvage(&stripe, &parts(&fragments, &whole, 0), &damage, &whole);
+        assert!(rebuild(&stripe, &parts, &[0, 1, 2]) == (!is_lost).then_some(before));
+        assert_eq!(decode(&stripe, &parts, &(0..1)).is_none(), is_lost);
+        let others = 2..stripe.units.len();
+        assert!(decode(&stripe, &parts, &others).unwrap() == bytes[indices(&stripe.span(&others), START)]);
+    }
+}
+
 /// A record has the checksums of its fragments, so this pins the cells, the parity of every code, and the record's encoding.
 #[test]
 fn stored_stripes_keep_their_format() {

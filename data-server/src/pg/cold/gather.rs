@@ -1,14 +1,15 @@
 //! One read of a stripe.
 //!
 //! It asks the holders that have the bytes. If one fails or is late, it takes the same window of any `k`. If the result fails
-//! its checksum, it reads whole fragments, whose recorded checksums tell which one is wrong.
+//! its checksum, it reads whole fragments, whose recorded checksums tell which one is wrong. If fewer than `k` are
+//! intact, it *salvages*: it takes the good blocks of all.
 
 use super::codec::{self, Part};
-use super::{Answer, Layout, Presence, Slot, Stripe, encloses};
+use super::{Answer, Layout, Place, Presence, Slot, Stripe, encloses};
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 use bytes::Bytes;
-use protocol::cold::fragment::{Refusal, Reply, Request};
+use protocol::cold::fragment::{Damage, Refusal, Reply, Request};
 use protocol::crc32c::crc32c;
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,6 +61,12 @@ pub(in crate::pg) struct Gather {
     pub(in crate::pg) has_found_damage: bool,
     needs: Vec<Option<Range<u32>>>,
     reads_whole: bool,
+    /// A holder has refused for damage, which may be only some of the bytes.
+    may_salvage: bool,
+    /// While it salvages: what each source's part lacks.
+    salvaged: Option<Vec<Damage>>,
+    /// What it means if whole fragments do not decode.
+    failure: Failure,
     sources: Vec<Source>,
     decoding: Option<Slot<Option<Vec<Bytes>>>>,
 }
@@ -80,6 +87,10 @@ impl Gather {
             has_found_damage: false,
             needs,
             reads_whole,
+            may_salvage: false,
+            salvaged: None,
+            // Right fragments fail only through a fault of this server.
+            failure: Failure::Unavailable,
             sources,
             decoding: None,
         }
@@ -90,16 +101,19 @@ impl Gather {
         if let Some(decoding) = &self.decoding {
             match decoding.take()? {
                 Some(buffers) => return Some(Ok(buffers)),
-                // The fragments are right, so the fault was this server's.
-                None if self.reads_whole => return Some(Err(Failure::Unavailable)),
+                None if self.reads_whole => return Some(Err(self.failure)),
                 None => self.start_over_whole(),
             }
         }
         let Some(layout) = g.cold.layout(g.copy.pg.pool) else { return Some(Err(Failure::Unavailable)) };
         (0..self.sources.len()).for_each(|index| self.update(g, &layout, now, index));
         let window = codec::window(&self.stripe, &self.needs);
+        if self.salvaged.is_some() {
+            self.salvage(g, now, &window);
+            return None;
+        }
         if self.suffices(&window, Source::has) {
-            self.decode(g);
+            self.decode(g, window);
             return None;
         }
         if !self.suffices(&window, Source::promises) {
@@ -111,6 +125,11 @@ impl Gather {
                 "an answer is awaited"
             );
             return None;
+        }
+        if self.may_salvage {
+            self.salvaged = Some(vec![Damage::new(); self.sources.len()]);
+            self.sources.fill_with(|| Source::Idle);
+            return self.poll(g, now);
         }
         if self.suffices(&window, |source, _| !matches!(source, Source::Failed(Failure::Lost))) {
             // An outstanding answer may still show that waiting is in vain.
@@ -130,7 +149,22 @@ impl Gather {
             || self.sources.iter().filter(|source| test(source, window)).count() >= self.stripe.k()
     }
 
+    fn salvage(&mut self, g: &Group, now: Tick, window: &Range<u32>) {
+        for index in 0..self.sources.len() {
+            if matches!(self.sources[index], Source::Idle) {
+                self.ask(g, now, index, window.clone());
+            }
+        }
+        if !self.sources.iter().any(|source| matches!(source, Source::Asked { .. })) {
+            let may_return =
+                self.sources.iter().any(|source| matches!(source, Source::Failed(Failure::Unavailable)));
+            self.failure = if may_return { Failure::Unavailable } else { Failure::Lost };
+            self.decode(g, window.clone());
+        }
+    }
+
     fn start_over_whole(&mut self) {
+        self.salvaged.iter_mut().flatten().for_each(Damage::clear);
         (self.reads_whole, self.decoding) = (true, None);
         self.needs.iter_mut().flatten().for_each(|need| *need = 0..self.stripe.fragment_bytes);
         self.sources.fill_with(|| Source::Idle);
@@ -140,11 +174,10 @@ impl Gather {
         let (fragment, source) = (&self.stripe.fragments[index], &mut self.sources[index]);
         let avoid =
             || g.cold.avoid(fragment.place.server, Tick(now.0 + AVOIDED_FACTOR * g.settings.retry_ms));
+        let is_ruined = fragment.damage.iter().any(|range| encloses(range, &(0..self.stripe.fragment_bytes)));
         *source = match (&mut *source, layout.presence(&fragment.place)) {
             (Source::Read(_) | Source::Failed(_), _) | (Source::Idle, Presence::Up) => return,
-            (_, Presence::Down | Presence::Out) if !fragment.is_damaged => {
-                Source::Failed(Failure::Unavailable)
-            }
+            (_, Presence::Down | Presence::Out) if !is_ruined => Source::Failed(Failure::Unavailable),
             (_, Presence::Down | Presence::Out | Presence::Gone) => Source::Failed(Failure::Lost),
             (Source::Asked { bytes, answer, late_at }, Presence::Up) => match answer.take() {
                 None => return late_at.take_if(|at| *at <= now).into_iter().for_each(|_| avoid()),
@@ -154,8 +187,19 @@ impl Gather {
                         false => Source::Failed(Failure::Unavailable),
                     }
                 }
-                Some((Ok(Reply::Data(_)) | Err(Refusal::Damaged), _)) => {
-                    self.has_found_damage |= !fragment.is_damaged;
+                Some((Ok(Reply::Salvaged(crc, damage)), data))
+                    if let Some(all) = &mut self.salvaged
+                        && data.len() == bytes.len()
+                        && crc32c(&data) == crc =>
+                {
+                    let is_known = |range| fragment.damage.iter().any(|known| encloses(known, range));
+                    self.has_found_damage |= !damage.iter().all(is_known);
+                    all[index] = damage;
+                    Source::Read((bytes.clone(), data))
+                }
+                Some((response @ (Ok(Reply::Data(_)) | Err(Refusal::Damaged)), _)) => {
+                    self.has_found_damage |= !fragment.is_damaged();
+                    self.may_salvage |= response.is_err() && !is_ruined;
                     Source::Failed(Failure::Lost)
                 }
                 Some(_) => {
@@ -170,7 +214,7 @@ impl Gather {
         let (stripe, sources) = (&self.stripe, &self.sources);
         let server = |index: usize| stripe.fragments[index].place.server;
         let is_doubtful =
-            |index: usize| stripe.fragments[index].is_damaged || g.cold.avoids(server(index), now);
+            |index: usize| stripe.fragments[index].is_damaged() || g.cold.avoids(server(index), now);
         let mut asked = Vec::from_iter(
             self.needs.iter().enumerate().filter_map(|(index, need)| Some((index, need.clone()?))),
         );
@@ -188,24 +232,34 @@ impl Gather {
             free.truncate(stripe.k() - sources.iter().filter(|source| source.promises(window)).count());
             asked = free.into_iter().map(|index| (index, window.clone())).collect();
         }
-        for (index, bytes) in asked {
-            let place = self.stripe.fragments[index].place;
-            let request = Request::Read { pool: g.copy.pg.pool, id: place.id, bytes: bytes.clone() };
-            let late_at = Some(Tick(now.0 + g.settings.retry_ms / LATE_DIVISOR));
-            self.sources[index] =
-                Source::Asked { bytes, answer: g.cold.call(place.server, request, Bytes::new()), late_at };
-        }
+        asked.into_iter().for_each(|(index, bytes)| self.ask(g, now, index, bytes));
     }
 
-    fn decode(&mut self, g: &Group) {
+    fn ask(&mut self, g: &Group, now: Tick, index: usize, bytes: Range<u32>) {
+        let (pool, Place { id, server, .. }) = (g.copy.pg.pool, self.stripe.fragments[index].place);
+        let request = match self.salvaged {
+            Some(_) => Request::Salvage { pool, id, bytes: bytes.clone() },
+            None => Request::Read { pool, id, bytes: bytes.clone() },
+        };
+        let late_at = Some(Tick(now.0 + g.settings.retry_ms / LATE_DIVISOR));
+        self.sources[index] =
+            Source::Asked { bytes, answer: g.cold.call(server, request, Bytes::new()), late_at };
+    }
+
+    fn decode(&mut self, g: &Group, window: Range<u32>) {
         let take = |source: &mut Source| {
             if let Source::Read(part) = std::mem::replace(source, Source::Idle) { Some(part) } else { None }
         };
-        let (stripe, goal, parts) =
-            (self.stripe.clone(), self.goal.clone(), Vec::from_iter(self.sources.iter_mut().map(take)));
-        self.decoding = Some(g.cold.compute(move || match goal {
-            Goal::Units(units) => codec::decode(&stripe, &parts, &units).map(|bytes| vec![bytes]),
-            Goal::Fragments(wanted) => codec::rebuild(&stripe, &parts, &wanted),
+        let (stripe, goal, salvaged) = (self.stripe.clone(), self.goal.clone(), self.salvaged.clone());
+        let mut parts = Vec::from_iter(self.sources.iter_mut().map(take));
+        self.decoding = Some(g.cold.compute(move || {
+            if let Some(damage) = salvaged {
+                parts = codec::salvage(&stripe, &parts, &damage, &window);
+            }
+            match goal {
+                Goal::Units(units) => codec::decode(&stripe, &parts, &units).map(|bytes| vec![bytes]),
+                Goal::Fragments(wanted) => codec::rebuild(&stripe, &parts, &wanted),
+            }
         }));
     }
 }

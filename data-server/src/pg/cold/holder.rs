@@ -2,16 +2,23 @@
 //!
 //! Each is an object under a reserved group number of its pool, and a record `f POOL ID` that names its chunk.
 
+use super::{aligned, indices, overlap};
 use crate::pg::types::PgStore;
-use crate::store::{FRAGMENT_SEED, ObjectKey, Op, Space, StoreError, Ticket, Transaction};
+use crate::store::{BLOCK_BYTES, FRAGMENT_SEED, ObjectKey, Op, Space, StoreError, Ticket, Transaction};
 use bytes::Bytes;
-use protocol::cold::fragment::{Allowance, BYTES_MAX, FragmentId, NAMED_MAX, Refusal, Reply, Request};
+use protocol::cold::fragment::{
+    Allowance, BYTES_MAX, Damage, FragmentId, NAMED_MAX, Refusal, Reply, Request,
+};
+use protocol::crc32c::crc32c;
 use protocol::replication::{GroupObject, Room};
 use protocol::{PgId, PoolId, StoreUuid};
+use std::ops::Range;
 
 const PREFIX: &[u8] = b"f";
 /// The most that fragments take beyond the full ratio.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
+/// A record has so many damaged ranges of a fragment. The last one includes all further damage.
+const DAMAGE_MAX: usize = 64;
 
 /// A fragment as its holder knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,11 +95,14 @@ pub(crate) fn serve(
             }
         }
         Request::Verify { pool, ref fragments } if fragments.len() <= NAMED_MAX => {
-            let mut damaged = Vec::new();
-            for (id, crc) in fragments {
-                damaged.extend((!is_intact(store, key(pool, *id), *crc)?).then_some(*id));
-            }
-            Ok(Reply::Fragments(damaged))
+            let found = fragments.iter().map(|(id, crc)| verify(store, key(pool, *id), *crc));
+            Ok(Reply::Verified(found.collect::<Result<_, _>>()?))
+        }
+        Request::Salvage { pool, id, ref bytes } if bytes.end <= BYTES_MAX => {
+            let (data, damage) = salvage(store, key(pool, id), bytes)?;
+            let crc = crc32c(&data);
+            let reply = if damage.is_empty() { Reply::Data(crc) } else { Reply::Salvaged(crc, damage) };
+            return Ok(((Ok(reply), data), None));
         }
         Request::Delete { pool, ref ids } if ids.len() <= NAMED_MAX => {
             // A crash may undo it. The sweep after the restart then finds the orphans.
@@ -113,12 +123,38 @@ pub(crate) fn refusal(error: &StoreError) -> Refusal {
     }
 }
 
-fn is_intact(store: &mut dyn PgStore, key: ObjectKey, crc: Option<u32>) -> Result<bool, StoreError> {
-    match crc.map(|_| store.read(key, 0, BYTES_MAX as usize)) {
-        None => Ok(store.info(key)?.is_some()),
-        Some(Err(StoreError::Corrupt { .. })) => Ok(false),
-        Some(read) => Ok(read?.map(|piece| piece.crc) == crc),
+fn verify(store: &mut dyn PgStore, key: ObjectKey, crc: Option<u32>) -> Result<Damage, StoreError> {
+    let is_intact = match (store.info(key)?, crc.map(|_| store.read(key, 0, BYTES_MAX as usize))) {
+        (info, None) => info.is_some(),
+        (Some(info), Some(Err(StoreError::Corrupt { .. }))) => {
+            let (_, mut damage) = salvage(store, key, &(0..info.size as u32))?;
+            let last =
+                damage.drain(damage.len().min(DAMAGE_MAX - 1)..).reduce(|one, next| one.start..next.end);
+            damage.extend(last);
+            return Ok(damage);
+        }
+        (_, Some(read)) => read?.map(|piece| piece.crc) == crc,
+    };
+    Ok(Damage::from_iter((!is_intact).then_some(0..BYTES_MAX)))
+}
+
+/// Reads block by block.
+fn salvage(
+    store: &mut dyn PgStore,
+    key: ObjectKey,
+    bytes: &Range<u32>,
+) -> Result<(Bytes, Damage), StoreError> {
+    let (mut data, mut damage, step) = (vec![0; bytes.len()], rangemap::RangeSet::new(), BLOCK_BYTES as u32);
+    for block in aligned(bytes, step).step_by(BLOCK_BYTES).filter_map(|at| overlap(bytes, &(at..at + step))) {
+        match store.read(key, block.start.into(), block.len()) {
+            Ok(Some(piece)) if piece.data.len() == block.len() => {
+                data[indices(&block, bytes.start)].copy_from_slice(&piece.data)
+            }
+            Ok(_) | Err(StoreError::Corrupt { .. }) => damage.insert(block),
+            Err(error) => return Err(error),
+        }
     }
+    Ok((data.into(), damage.into_iter().collect()))
 }
 
 pub(crate) fn deletion(pool: PoolId, ids: &[FragmentId]) -> Vec<Op> {

@@ -71,9 +71,9 @@ impl Layout {
         }
     }
 
-    /// A damaged fragment counts as gone.
+    /// For repairs, a damaged fragment counts as gone.
     pub(in crate::pg) fn state(&self, fragment: &Fragment) -> Presence {
-        if fragment.is_damaged { Presence::Gone } else { self.presence(&fragment.place) }
+        if fragment.is_damaged() { Presence::Gone } else { self.presence(&fragment.place) }
     }
 
     pub(in crate::pg) fn accepts(&self, place: &Place) -> bool {
@@ -82,17 +82,16 @@ impl Layout {
 
     /// How many more fragments the stripe can lose; `None` if it is unreadable.
     pub(in crate::pg) fn spare(&self, stripe: &Stripe) -> Option<u8> {
-        (stripe.fragments.iter().filter(|one| self.state(one) == Presence::Up).count() as u8)
-            .checked_sub(stripe.code.k)
+        (stripe.intact(|place| self.presence(place) == Presence::Up) as u8).checked_sub(stripe.code.k)
     }
 
     pub(in crate::pg) fn is_lost(&self, stripe: &Stripe) -> bool {
-        stripe.fragments.iter().filter(|one| self.state(one) != Presence::Gone).count() < stripe.k()
+        stripe.intact(|place| self.presence(place) != Presence::Gone) < stripe.k()
     }
 
     fn spare_domains(&self, stripe: &Stripe, spare: u8) -> u8 {
         let mut counts = BTreeMap::<Domain, u8>::new();
-        for fragment in stripe.fragments.iter().filter(|one| self.state(one) == Presence::Up) {
+        for fragment in stripe.fragments.iter().filter(|one| self.presence(&one.place) == Presence::Up) {
             *counts.entry(self.disks.domain(fragment.place.server)).or_default() += 1;
         }
         let mut counts: Vec<u8> = counts.into_values().collect();
@@ -199,7 +198,7 @@ impl Placer {
         order.sort_by_key(|index| is_up(*index));
         for index in order {
             let must_go =
-                stripe.fragments[index].is_damaged || !seats[index].is_some_and(|own| layout.may_keep(own));
+                stripe.fragments[index].is_damaged() || !seats[index].is_some_and(|own| layout.may_keep(own));
             if !must_go && self.is_well_placed(stripe, &seats, index) {
                 continue;
             }

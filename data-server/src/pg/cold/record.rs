@@ -6,7 +6,7 @@ use crate::pg::types::PgStore;
 use crate::store::StoreError;
 use bytes::Bytes;
 use protocol::cold::Code;
-use protocol::cold::fragment::FragmentId;
+use protocol::cold::fragment::{Damage, FragmentId};
 use protocol::replication::{GroupObject, LogEntry, LogOp, Unit as LogUnit};
 use protocol::{DataServerId, InodeId, PgId, StoreUuid};
 use serde::{Deserialize, Serialize};
@@ -57,12 +57,18 @@ pub(in crate::pg) struct Place {
     pub(in crate::pg) store: StoreUuid,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::pg) struct Fragment {
     pub(in crate::pg) place: Place,
     pub(in crate::pg) crc: u32,
-    /// Its holder found it missing or corrupt at the last check.
-    pub(in crate::pg) is_damaged: bool,
+    /// What its holder found at the last check.
+    pub(in crate::pg) damage: Damage,
+}
+
+impl Fragment {
+    pub(in crate::pg) fn is_damaged(&self) -> bool {
+        !self.damage.is_empty()
+    }
 }
 
 /// A run of a chunk's data.
@@ -98,6 +104,14 @@ impl Stripe {
 
     pub(in crate::pg) fn raw_bytes(&self) -> u64 {
         u64::from(self.fragment_bytes) * self.fragments.len() as u64
+    }
+
+    /// How many of some fragments are intact at the offset where the fewest are. Each offset decodes by itself.
+    pub(super) fn intact(&self, counts: impl Fn(&Place) -> bool) -> usize {
+        let fragments = || self.fragments.iter().filter(|one| counts(&one.place));
+        let damage = || fragments().flat_map(|one| &one.damage);
+        let worst = damage().map(|first| damage().filter(|range| range.contains(&first.start)).count()).max();
+        fragments().count() - worst.unwrap_or(0)
     }
 
     /// The size of its first cover.

@@ -14,7 +14,7 @@ use crate::pg::cold::{Answer, Layout, Presence, Slot, Urgency};
 use crate::pg::primary::order::{Judged, Verdict};
 use crate::pg::types::Tick;
 use bytes::Bytes;
-use protocol::cold::fragment::{FragmentId, Reply, Request};
+use protocol::cold::fragment::{Damage, FragmentId, Reply, Request};
 use protocol::replication::GroupObject;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +56,7 @@ struct Batch {
     /// The chunks whose records are still to be updated; `None` before the holders are asked.
     chunks: Option<Vec<GroupObject>>,
     calls: Vec<(Vec<FragmentId>, Slot<Answer>)>,
-    is_damaged: BTreeMap<FragmentId, bool>,
+    damage: BTreeMap<FragmentId, Damage>,
     is_complete: bool,
 }
 
@@ -126,14 +126,14 @@ impl Audit {
     }
 
     pub(super) fn start(&mut self, deadline: Tick) {
-        let (chunks, calls, is_damaged) = Default::default();
+        let (chunks, calls, damage) = Default::default();
         self.batch = self.next().map(|(occasion, pass)| Batch {
             occasion,
             pass,
             deadline,
             chunks,
             calls,
-            is_damaged,
+            damage,
             is_complete: true,
         });
     }
@@ -159,9 +159,7 @@ impl Batch {
         wait_unless(self.calls.iter().all(|(_, answer)| answer.is_filled()))?;
         for (ids, answer) in self.calls.drain(..) {
             match answer.take() {
-                Some((Ok(Reply::Fragments(damaged)), _)) => {
-                    self.is_damaged.extend(ids.iter().map(|id| (*id, damaged.contains(id))))
-                }
+                Some((Ok(Reply::Verified(damage)), _)) => self.damage.extend(ids.into_iter().zip(damage)),
                 _ => self.is_complete = false,
             }
         }
@@ -185,7 +183,7 @@ impl Batch {
                 for fragment in
                     stripe.fragments.iter().filter(|one| layout.presence(&one.place) == Presence::Up)
                 {
-                    let crc = (self.pass.is_deep || fragment.is_damaged).then_some(fragment.crc);
+                    let crc = (self.pass.is_deep || fragment.is_damaged()).then_some(fragment.crc);
                     bytes += crc.map_or(0, |_| u64::from(stripe.fragment_bytes));
                     asked.entry(fragment.place.server).or_default().push((fragment.place.id, crc));
                 }
@@ -208,9 +206,9 @@ impl Batch {
         let Some(mut chunk) = t.load(object)? else { return Ok(()) };
         let (mut record, mut found) = (chunk.record.clone(), Vec::new());
         for fragment in record.stripes.values_mut().flat_map(|stripe| &mut stripe.fragments) {
-            let is_damaged = self.is_damaged.get(&fragment.place.id).copied().unwrap_or(fragment.is_damaged);
-            found.extend((is_damaged && !fragment.is_damaged).then_some(fragment.place.server));
-            fragment.is_damaged = is_damaged;
+            let Some(damage) = self.damage.get(&fragment.place.id) else { continue };
+            found.extend((!damage.is_empty() && !fragment.is_damaged()).then_some(fragment.place.server));
+            fragment.damage.clone_from(damage);
         }
         if record != chunk.record {
             t.store(&mut chunk, record)?;

@@ -238,7 +238,7 @@ impl Job {
                 for (index, place) in &self.targets {
                     let fragment = &mut stripe.fragments[*index];
                     record.loose.push(std::mem::replace(&mut fragment.place, *place));
-                    repaired += u64::from(std::mem::take(&mut fragment.is_damaged));
+                    repaired += u64::from(!std::mem::take(&mut fragment.damage).is_empty());
                 }
             }
             (Some(mut new), current) if is_unchanged || current.is_some() => {

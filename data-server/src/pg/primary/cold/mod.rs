@@ -229,7 +229,10 @@ impl Turn<'_, '_> {
             }
             Ok(()) => self.p.cold.queue.note_success(urgency),
             Err(verdict) => {
-                let why = self.explain(verdict);
+                let why = match self.explain(verdict) {
+                    DataError::Unavailable(why) => why,
+                    other => other.to_string(),
+                };
                 if self.p.cold.queue.note_failure(urgency, self.cx.now, self.g.settings.retry_ms) {
                     tracing::warn!(
                         "placement group {}: work on cold data ({urgency:?}) keeps failing: {why}",
