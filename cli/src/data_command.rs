@@ -183,7 +183,10 @@ impl ServerCommand {
 
     async fn remove(self) -> anyhow::Result<()> {
         let server = DataServerId(self.id);
-        Admin::new(&self.client)?.ask(&MetaRequest::RemoveDataServer { server }).await?;
+        let admin = Admin::new(&self.client)?;
+        // The leader refuses while groups count their stripes.
+        cold::stripes(&admin).await?;
+        admin.ask(&MetaRequest::RemoveDataServer { server }).await?;
         println!(
             "data server {server} is removed; a process that still runs for it stops, and its store is not taken back"
         );

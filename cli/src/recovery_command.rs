@@ -58,6 +58,13 @@ impl RecoveryCommand {
                 let unheard = unheard(&status, waited);
                 if is_whole(&status) && unheard.is_empty() {
                     progress.end("every server is there, and every placement group is active and clean");
+                    for loss in status
+                        .warnings
+                        .iter()
+                        .filter(|text| text.contains(protocol::cold::PoolState::UNREADABLE))
+                    {
+                        eprintln!("zabfs: warning: {}", protocol::text::escape_message(loss));
+                    }
                     return Ok(ExitCode::SUCCESS);
                 }
                 if is_whole(&status) && waited < REPORTS_WITHIN {

@@ -63,6 +63,10 @@ pub(crate) async fn wait_until_empty(
                 return Ok(());
             }
             Some(0) => format!("{} placement groups have not counted their fragments yet", uncounted(&cold)),
+            Some(held) if cold.pools.values().any(|pool| pool.tally.lost > 0) => format!(
+                "{} of fragments are still on data server {id} (those of lost files may stay until you remove the files; 'zabfs fsck' names them)",
+                bytes(*held)
+            ),
             Some(held) => format!("{} of fragments are still on data server {id}", bytes(*held)),
         };
         progress.show(cold.holders[&id], &left);

@@ -40,7 +40,7 @@ pub(crate) fn lines(state: Option<&PoolState>, domain: &str) -> Vec<(&'static st
     lines.extend(
         unreadable.map(|(name, count)| (name, format!("{}; {}", bytes(count), PoolState::UNREADABLE))),
     );
-    lines.push(("queued", format!("{} chunks", state.queued)));
+    lines.push(("queued", format!("{} chunk{}", state.queued, if state.queued == 1 { "" } else { "s" })));
     let more = |count: u8, noun: &str| format!("{count} more {noun}{}", if count == 1 { "" } else { "s" });
     lines.extend(state.spare.map(|(disks, domains)| {
         (

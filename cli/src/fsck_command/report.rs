@@ -113,7 +113,9 @@ impl Report {
             Problem::Fragments { chunks, may_return } => {
                 let cure = match (may_return, path) {
                     (true, _) => "start the data servers that are down",
-                    (false, Some(_)) => "restore the file from a backup, or remove it",
+                    (false, Some(_)) => {
+                        "restore the file from a backup, or copy its readable parts and remove it"
+                    }
                     (false, None) => {
                         "it is removed, and a snapshot, the trash or an open descriptor may keep it"
                     }

@@ -62,6 +62,10 @@ impl Census {
         self.sums.get(&pool).map_or(0, |tally| tally.coded)
     }
 
+    pub(crate) fn has_unreadable_stripes(&self) -> bool {
+        self.sums.values().any(|tally| tally.lost + tally.unavailable > 0)
+    }
+
     fn reports_of(&self, pool: PoolId) -> impl Iterator<Item = (DataServerId, MapEpoch, &PoolReport)> {
         self.reports
             .iter()

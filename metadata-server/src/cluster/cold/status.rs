@@ -20,6 +20,7 @@ pub(crate) fn cold_status(cx: &Context<'_>) -> Result<Status, StoreError> {
         state.replicated = groups.map(|(.., report)| report.bytes).sum();
         state.saved = state.tally.coded.saturating_mul(pool.size.into()).saturating_sub(state.tally.raw);
         let worst = state.tally.spare_disks.keys().next().zip(state.tally.spare_domains.keys().next());
+        let worst = if state.tally.lost + state.tally.unavailable > 0 { Some((&0, &0)) } else { worst };
         let replicas = spare_replicas(map, id);
         state.spare = worst.map(|(disks, domains)| (replicas.min(*disks), replicas.min(*domains)));
         for (server, _) in map.data_servers.iter().filter(|(_, info)| !info.up || info.reweight == 0) {

@@ -29,6 +29,7 @@ pub(super) fn store_state(
     map: &ClusterMap,
     server: DataServerId,
     certificate: &str,
+    lacks_fragments: bool,
 ) -> std::result::Result<StoreState, StoreError> {
     if let Some(info) = map.data_servers.get(&server).filter(|info| info.up) {
         return Ok(StoreState::Alive(info.host.clone()));
@@ -38,8 +39,8 @@ pub(super) fn store_state(
     }
     let is_up = |member: &Member| map.data_servers.get(&member.server).is_some_and(|info| info.up);
     let mut waiting = map.pgs.values().filter(|config| !config.certain().any(is_up));
-    let is_needed =
-        waiting.any(|config| config.in_sync.is_empty() || config.in_sync_member(server).is_some());
+    let is_needed = lacks_fragments
+        || waiting.any(|config| config.in_sync.is_empty() || config.in_sync_member(server).is_some());
     Ok(StoreState::Barred { is_needed })
 }
 

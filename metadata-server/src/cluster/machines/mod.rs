@@ -149,9 +149,13 @@ fn read_fleet(cx: &mut Context<'_>, request: &Request) -> Flow {
                 hosts.data = servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
                 Reply::Hosts(hosts)
             }
-            Request::Store(server, name) => {
-                Reply::Store(adoption::store_state(&state, cx.replica.machine.map(), *server, name)?)
-            }
+            Request::Store(server, name) => Reply::Store(adoption::store_state(
+                &state,
+                cx.replica.machine.map(),
+                *server,
+                name,
+                cx.servers.census.has_unreadable_stripes(),
+            )?),
             Request::Expiries(after) => Reply::Expiries(rows::expiry_page(&state, after.as_deref())?),
             Request::Events { after, limit } => {
                 Reply::Events(rows::events(&state, *after, EVENTS_PAGE_MAX.min(*limit))?)
