@@ -9,7 +9,7 @@ use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::transport::Expect;
 use protocol::transport::rpc::RpcClient;
-use protocol::{DataServerId, PgId, StoreUuid, channel_kind};
+use protocol::{DataServerId, PgId, SessionId, channel_kind};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ type Client = RpcClient<Request, Response>;
 /// One handshake, which all callers await.
 type Attempt = Rc<OnceCell<Result<Client, String>>>;
 /// A start of a server, and its address.
-type Start = (StoreUuid, u64, SocketAddr);
+type Start = (SessionId, SocketAddr);
 
 /// Connections to other data servers, made when they are needed.
 pub(super) struct Holders {
@@ -43,10 +43,7 @@ impl Default for Holders {
 }
 
 fn start_of(map: &ClusterMap, server: DataServerId) -> Option<Start> {
-    map.data_servers
-        .get(&server)
-        .filter(|info| info.up)
-        .map(|info| (info.store, info.incarnation, info.address))
+    map.data_servers.get(&server).filter(|info| info.up).map(|info| (info.session, info.address))
 }
 
 impl Holders {
@@ -77,7 +74,7 @@ impl Holders {
         let attempt = known.map(|(_, attempt)| attempt).unwrap_or_default();
         self.clients.borrow_mut().insert(server, (start, attempt.clone()));
         let connect = async || {
-            let connecting = driver.peers.endpoint.connect(start.2, Expect::server(Role::Data, server.0));
+            let connecting = driver.peers.endpoint.connect(start.1, Expect::server(Role::Data, server.0));
             let connection = timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "it does not answer")?;
             Ok(Client::new(&connection.map_err(|error| error.to_string())?, channel_kind::FRAGMENTS))
         };

@@ -6,15 +6,15 @@ use crush::CrushMap;
 use protocol::cold::{Code, Disks, Domain, Fullness, Orders, Policy, Tally};
 use protocol::map::ClusterMap;
 use protocol::replication::GroupObject;
-use protocol::{DataServerId, PoolId, StoreUuid};
+use protocol::{DataServerId, PoolId, SessionId, StoreUuid};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pg) struct Server {
     pub(in crate::pg) store: StoreUuid,
-    /// `None` while it is down.
-    pub(in crate::pg) incarnation: Option<u64>,
+    /// `None` while it is down. Every start has a new one, while an older copy of a store can repeat an incarnation.
+    pub(in crate::pg) session: Option<SessionId>,
     is_in: bool,
     pub(in crate::pg) fullness: Fullness,
 }
@@ -46,10 +46,9 @@ impl Layout {
         let (pool, policy, mut servers) =
             (map.pools.get(&id)?, orders.pools.get(&id).cloned().flatten(), BTreeMap::new());
         for (id, info) in map.data_servers.iter().filter(|(id, info)| info.up || !orders.lost.contains(id)) {
-            let (incarnation, fullness) =
-                (info.up.then_some(info.incarnation), orders.fullness.get(id).copied().unwrap_or_default());
-            servers
-                .insert(*id, Server { store: info.store, incarnation, is_in: info.reweight > 0, fullness });
+            let (session, fullness) =
+                (info.up.then_some(info.session), orders.fullness.get(id).copied().unwrap_or_default());
+            servers.insert(*id, Server { store: info.store, session, is_in: info.reweight > 0, fullness });
         }
         let class = policy.as_ref().and_then(|policy| policy.class.as_deref());
         let disks =
@@ -64,7 +63,7 @@ impl Layout {
 
     pub(in crate::pg) fn presence(&self, place: &Place) -> Presence {
         match self.servers.get(&place.server).filter(|server| server.store == place.store) {
-            Some(Server { incarnation: Some(_), .. }) => Presence::Up,
+            Some(Server { session: Some(_), .. }) => Presence::Up,
             Some(Server { is_in: true, .. }) => Presence::Down,
             Some(_) => Presence::Out,
             None => Presence::Gone,
@@ -112,7 +111,7 @@ impl Layout {
     /// Those that are up and at most so full, the emptiest class first.
     fn takers(&self, ranked: &[DataServerId], most: Fullness) -> Vec<DataServerId> {
         let takes =
-            |id: &DataServerId| self.servers[id].incarnation.is_some() && self.servers[id].fullness <= most;
+            |id: &DataServerId| self.servers[id].session.is_some() && self.servers[id].fullness <= most;
         let mut takers: Vec<_> = ranked.iter().copied().filter(takes).collect();
         takers.sort_by_key(|id| self.servers[id].fullness);
         takers

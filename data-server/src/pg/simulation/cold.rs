@@ -297,6 +297,18 @@ fn wrong_and_missing_fragments_are_read_around_and_scrubbed() {
 }
 
 #[test]
+fn a_holder_that_starts_without_its_fragments_gets_them_back() {
+    for seed in seeds(2) {
+        let (mut world, id) = (coded(seed, SHAPES[1], 0), DataServerId(5));
+        let held = world.fragments_on(id);
+        held.iter().for_each(|fragment| world.spoil_fragment(id, *fragment, Spoil::Lose));
+        world.stop(id, false, Some(20));
+        rest(&mut world, seed);
+        assert_eq!(world.fragments_on(id).len(), held.len(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_scrub_finds_zeros_that_hide_coded_bytes() {
     for seed in seeds(6) {
         let mut world = coded(seed, SHAPES[0], 0);

@@ -67,7 +67,7 @@ impl Audit {
 
     pub(super) fn handle_layout(&mut self, before: Option<&Layout>, now: &Layout) {
         let start_of = |layout: &Layout, id| {
-            layout.servers.get(&id).and_then(|server| Some((server.store, server.incarnation?)))
+            layout.servers.get(&id).and_then(|server| Some((server.store, server.session?)))
         };
         let has_started = |id| {
             start_of(now, id)

@@ -148,9 +148,10 @@ impl World {
                 address: ([127, 0, 0, 1], 0).into(),
                 host: format!("h{}", cold.hosts[id.0 as usize]),
                 up: server.up,
-                session: SessionId(0),
+                session: SessionId(server.incarnation),
                 store: server.store,
-                incarnation: server.incarnation,
+                // As if every start were from an older copy of the store.
+                incarnation: 1,
                 crush_weight: WEIGHT_ONE,
                 reweight: if is_out { 0 } else { WEIGHT_ONE },
                 failure: None,
