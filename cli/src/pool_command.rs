@@ -20,7 +20,7 @@ pub(crate) enum PoolCommand {
     /// Show one pool
     Show(ShowCommand),
     /// Make a pool; directories choose it with 'setfattr -n zabfs.pool -v POOL DIR'
-    Create(CreateCommand),
+    Create(Box<CreateCommand>),
     /// Change settings of a pool while it is in use: size, min_size, pg_num, rule, failure_domain, class, chunk_size, inline_limit;
     /// for cold data: erasure=K+M|off, compression=zstd|off, cold_after=DURATION, cold_class=CLASS|none, per_domain=N|auto
     Set(SetCommand),

@@ -73,7 +73,7 @@ impl Stripes {
             let Some((code, per_domain)) = wanted.filter(|_| is_concerned) else { continue };
             if disks.places(per_domain) + expected < code.width() {
                 disks.check(code, per_domain).map_err(|why| {
-                    format!("pool '{}' could not place its cold data: {why}. First add or start a disk, or change that with 'zabfs pool set'", pool.name)
+                    format!("pool '{}' could not place its cold data: {why}. First add or start a disk of the right class, or change that with 'zabfs pool set'", pool.name)
                 })?;
             }
             let share = (tally.raw / u64::from(SAMPLES) / code.width() as u64).cast_signed();

@@ -150,9 +150,9 @@ fn machines(site: &Site<'_>) -> anyhow::Result<()> {
     node2.refuses("zabfs disk remove b", "erasure=3+2 fits")?;
     node3.run("zabfs disk replace b c; [ -z \"$(ls b)\" ]")?;
     node1.run(is_whole)?;
-    node2.run("umount -l a; pkill -KILL -f '^[^ ]*zabfs data-server --id=2 '")?;
+    node2.run("zabfs data class 2 hdd; umount -l a; pkill -KILL -f '^[^ ]*zabfs data-server --id=2 '")?;
     node2.wait("zabfs disk list | grep '^2 .*missing'")?;
-    node2.run("mount -t tmpfs -o size=2G disk a; zabfs disk replace a")?;
+    node2.run("mount -t tmpfs -o size=2G disk a; zabfs disk replace a; zabfs data list | grep hdd")?;
     node1.run(is_whole)?;
 
     node4.serve(&format!("zabfs join {} --disk a", node1.run("zabfs token create")?))?;

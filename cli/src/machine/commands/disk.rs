@@ -13,6 +13,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Subcommand;
 use fs_client::status_text::bytes;
 use protocol::DataServerId;
+use protocol::meta::MetaRequest;
 use protocol::text::{escape, escape_path};
 use serde::Serialize;
 use std::net::{SocketAddr, UdpSocket};
@@ -158,6 +159,7 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
         return Ok(());
     }
     let (old, mut new) = (find(machine, &old.id.to_string())?, find(machine, &id.to_string())?);
+    runtime::block_on_local(inherit_class(machine, old.id, id))?;
     // Firewalls open a machine's first ports.
     new.listen = new.listen.min(old.listen);
     runtime::block_on_local(remove(machine, &old, Some(&new), dry))
@@ -167,6 +169,26 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
         "Data server {id} has replaced {}. 'zabfs recovery wait' waits until all replicas are back.",
         old.id
     );
+    Ok(())
+}
+
+/// Only a machine with an administrator's certificate can do it.
+async fn inherit_class(machine: &Machine, old: u32, new: u32) -> anyhow::Result<()> {
+    let (admin, status) = connect(&machine.client()).await?;
+    let class_of =
+        |id| status.data.iter().find(|server| server.id.0 == id).and_then(|server| server.class.clone());
+    if let (Some(class), None) = (class_of(old), class_of(new)) {
+        match admin
+            .ask(&MetaRequest::SetClass { server: DataServerId(new), class: Some(class.clone()) })
+            .await
+        {
+            Ok(_) => println!("Data server {new} has the class {}, as {old} had.", escape(&class)),
+            Err(error) => eprintln!(
+                "zabfs: warning: the new disk still needs 'zabfs data class {new} {}': {error:#}",
+                escape(&class)
+            ),
+        }
+    }
     Ok(())
 }
 
