@@ -3,7 +3,6 @@
 Data server N is on host N modulo the number of hosts. TEST_DIR/a is a strict mount, and TEST_DIR/b has cache=full.
 """
 
-import filecmp
 import json
 import os
 import shutil
@@ -75,10 +74,8 @@ def remove(name: str) -> None:
 
 
 def verify() -> None:
-    """Through the strict mount, which caches nothing."""
-    filecmp.clear_cache()
-    for file in LOCAL.iterdir():
-        assert filecmp.cmp(file, A / file.name, shallow=False), file.name
+    """O_DIRECT bypasses the mount's block cache."""
+    shell('for file in *; do dd if="../a/$file" bs=1M iflag=direct | cmp - "$file"; done', LOCAL)
 
 
 def kill(*servers: int, signal: str = "KILL") -> None:

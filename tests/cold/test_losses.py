@@ -132,8 +132,7 @@ def test_bad_blocks_lose_data_only_where_too_many_meet():
     rot(0, cell, 2 * cell)
     failure("fs", "cat", "/file")
     assert counted(lambda cold: cold["lost"])["spare_disks"] == 0
-    with (A / "file").open("r+b", buffering=0) as file:
-        assert os.pread(file.fileno(), MIB, 3 * cell) == (LOCAL / "file").read_bytes()[3 * cell :][:MIB]
+    shell(f"dd if=a/file bs={3 * cell} skip=1 iflag=direct | cmp -i 0:{3 * cell} - local/file", HERE)
 
 
 def test_a_restore_loses_the_settings_and_no_data():

@@ -4,7 +4,9 @@ import errno
 import itertools
 import os
 import random
+import signal
 import sqlite3
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -31,20 +33,31 @@ from pool import (
     used,
     verify,
 )
-from support import zabfs
+from support import run, zabfs
 
 FSX = "flen = 9000000\n[opsize]\nmax = 400000\n[weights]\npunch_hole = 3\ncopy_file_range = 3\nfsync = 1\ntruncate = 1\n"
 
 
 def fsx():
     (HERE / "fsx.toml").write_text(FSX)
-    for seed in itertools.count(1):
-        yield shell(f'"$FSX" -f fsx.toml -N {400 if IS_LONG else 60} -S {seed} -P . {"ab"[seed % 2]}/fsx', HERE)
+    with subprocess.Popen([os.environ["FSX"], "-f", "fsx.toml", "-S", "1", "-P", ".", "a/fsx"], cwd=HERE) as process:
+        try:
+            until((B / "fsx").exists)
+            while True:
+                process.send_signal(signal.SIGCONT)
+                with pytest.raises(subprocess.TimeoutExpired):
+                    process.wait(0.3)
+                process.send_signal(signal.SIGSTOP)
+                # Another writer empties the mount's block cache.
+                os.utime(B / "fsx")
+                yield
+        finally:
+            process.kill()
 
 
 def sqlite():
     for number in itertools.count():
-        for top in (B, LOCAL):
+        for top in ((B, A)[number % 2], LOCAL):
             with closing(sqlite3.connect(top / "db")) as db, db:
                 db.execute("create table if not exists t(id integer primary key, data)")
                 ids = random.Random(number).sample(range(200), 5 if number else 200)
@@ -57,7 +70,8 @@ def git():
     shell("git init repo; cd repo; git config user.name t; git config user.email t@t; git config core.fsync all", B)
     for number in itertools.count():
         (B / "repo/file").write_bytes(noise(400_000, number % 8) + str(number).encode())
-        yield shell(f"git add file; git commit -m {number}; git repack -ad; git fsck", B / "repo")
+        yield shell(f"git add file; git commit -m {number}; git repack -ad", B / "repo")
+        shell("git fsck", A / "repo")
 
 
 def objects(gateway):
@@ -75,6 +89,7 @@ def disk(gateway):
     handle.connect_uri(gateway.url)
     with (LOCAL / "image").open("r+b", buffering=0) as model:
         for number in itertools.count():
+            shell("dd if=a/image bs=1M iflag=direct | cmp - local/image", HERE)
             at, length = rng.randrange(14_000) * 512, rng.randrange(1, 1500) * 512
             assert handle.pread(length, at) == os.pread(model.fileno(), length, at)
             data = noise(length, number) if number % 4 else bytes(length)
@@ -119,9 +134,10 @@ def test_before_the_cut():
 
     def work(program):
         # The pause lets its chunks be coded between two rounds.
-        while not done.wait(random.random() * 2):
-            next(program)
-            progressed.add(program)
+        with closing(program):
+            while not done.wait(random.random() * 2):
+                next(program)
+                progressed.add(program)
 
     with ThreadPoolExecutor(len(programs)) as threads:
         running = [threads.submit(work, program) for program in programs]
@@ -151,7 +167,15 @@ def test_after_the_cut():
     for snapshot in os.listdir(A / ".snap"):
         zabfs("snapshot", "delete", "/", snapshot)
     shell("rm -r b/*", HERE)
-    until(lambda: used() == 0)
+
+    def is_empty():
+        # The clients from before the cut keep the files that they had open.
+        for line in zabfs("session", "list").splitlines():
+            if line.endswith("stale"):
+                run("session", "evict", line.split()[0])
+        return used() == 0
+
+    until(is_empty)
 
 
 def fill(name):
@@ -173,7 +197,7 @@ def test_a_full_pool_converts_refuses_and_deletes():
         for number in range(first // MIB):
             file.write(noise(MIB, number))
     assert error.value.errno == errno.ENOSPC
-    assert (A / "first").read_bytes() == b"".join(noise(MIB, number) for number in range(first // MIB))
+    assert (B / "first").read_bytes() == b"".join(noise(MIB, number) for number in range(first // MIB))
     shell("fallocate -p -o 1 -l 5M a/kept; fallocate -p -o 1 -l 5M local/kept", HERE)
     configure("erasure=off")
     assert counted(lambda cold: cold["queued"])["coded"] > 0
