@@ -121,7 +121,7 @@ pub(crate) fn left(status: &ClusterStatus) -> String {
     }
     let objects: u64 = status.recovery.iter().map(|r| r.objects).sum();
     if status.recovering > objects {
-        text += &format!(", {} stripes of cold data to check, rebuild or move", status.recovering - objects);
+        text += &format!(", {} checks, rebuilds or moves of cold data", status.recovering - objects);
     }
     if objects == 0 {
         return text;

@@ -133,6 +133,10 @@ def test_bad_blocks_lose_data_only_where_too_many_meet():
     failure("fs", "cat", "/file")
     assert counted(lambda cold: cold["lost"])["spare_disks"] == 0
     shell(f"dd if=a/file bs={3 * cell} skip=1 iflag=direct | cmp -i 0:{3 * cell} - local/file", HERE)
+    counted(lambda cold: cold["replicated"] > 4 * MIB - 4 * cell)
+    shell(f"dd if=local/file of=a/file bs={4 * cell} count=1 conv=notrunc", HERE)
+    assert at_rest(4 * MIB)["spare_disks"] == 2
+    verify()
 
 
 def test_a_restore_loses_the_settings_and_no_data():

@@ -113,9 +113,7 @@ impl Report {
             Problem::Fragments { chunks, may_return } => {
                 let cure = match (may_return, path) {
                     (true, _) => "start the data servers that are down",
-                    (false, Some(_)) => {
-                        "restore the file from a backup, or copy its readable parts and remove it"
-                    }
+                    (false, Some(_)) => "save its readable parts, remove it, and copy it from a backup",
                     (false, None) => {
                         "it is removed, and a snapshot, the trash or an open descriptor may keep it"
                     }

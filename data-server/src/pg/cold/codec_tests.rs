@@ -86,7 +86,7 @@ fn bad_blocks_lose_only_the_offsets_at_which_more_than_m_meet() {
             rotten[indices(&damage[0], 0)].fill(0);
             (fragments[index], stripe.fragments[index].damage) = (rotten.into(), damage.clone());
         }
-        assert_eq!(stripe.intact(|_| true) < stripe.k(), is_lost);
+        assert_eq!(stripe.intact(&whole, |_| true) < stripe.k(), is_lost);
         let parts = salvage(&stripe, &parts(&fragments, &whole, 0), &damage, &whole);
         assert!(rebuild(&stripe, &parts, &[0, 1, 2]) == (!is_lost).then_some(before));
         assert_eq!(decode(&stripe, &parts, &(0..1)).is_none(), is_lost);

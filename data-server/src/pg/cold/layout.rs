@@ -1,7 +1,7 @@
 //! Where a pool's fragments belong, and how well its stripes are.
 
 use super::record::{Fragment, Place, Record, Stripe};
-use super::total;
+use super::{codec, total};
 use crush::CrushMap;
 use protocol::cold::{Code, Disks, Domain, Fullness, Orders, Policy, Tally};
 use protocol::map::ClusterMap;
@@ -81,11 +81,19 @@ impl Layout {
 
     /// How many more fragments the stripe can lose; `None` if it is unreadable.
     pub(in crate::pg) fn spare(&self, stripe: &Stripe) -> Option<u8> {
-        (stripe.intact(|place| self.presence(place) == Presence::Up) as u8).checked_sub(stripe.code.k)
+        (stripe.intact(&(0..stripe.fragment_bytes), |place| self.presence(place) == Presence::Up) as u8)
+            .checked_sub(stripe.code.k)
     }
 
     pub(in crate::pg) fn is_lost(&self, stripe: &Stripe) -> bool {
-        stripe.intact(|place| self.presence(place) != Presence::Gone) < stripe.k()
+        stripe.intact(&(0..stripe.fragment_bytes), |place| self.presence(place) != Presence::Gone)
+            < stripe.k()
+    }
+
+    /// Whether `k` fragments are up and intact where this unit is.
+    pub(in crate::pg) fn can_decode(&self, stripe: &Stripe, unit: usize) -> bool {
+        let window = codec::window(stripe, &codec::needs(stripe, &(unit..unit + 1)));
+        stripe.intact(&window, |place| self.presence(place) == Presence::Up) >= stripe.k()
     }
 
     fn spare_domains(&self, stripe: &Stripe, spare: u8) -> u8 {

@@ -106,11 +106,16 @@ impl Stripe {
         u64::from(self.fragment_bytes) * self.fragments.len() as u64
     }
 
-    /// How many of some fragments are intact at the offset where the fewest are. Each offset decodes by itself.
-    pub(super) fn intact(&self, counts: impl Fn(&Place) -> bool) -> usize {
+    /// How many of some fragments are intact at the window's offset where the fewest are. Each offset decodes by itself.
+    pub(super) fn intact(&self, window: &Range<u32>, counts: impl Fn(&Place) -> bool) -> usize {
         let fragments = || self.fragments.iter().filter(|one| counts(&one.place));
-        let damage = || fragments().flat_map(|one| &one.damage);
-        let worst = damage().map(|first| damage().filter(|range| range.contains(&first.start)).count()).max();
+        let damage = Vec::from_iter(
+            fragments().flat_map(|one| &one.damage).filter_map(|range| overlap(range, window)),
+        );
+        let worst = damage
+            .iter()
+            .map(|first| damage.iter().filter(|range| range.contains(&first.start)).count())
+            .max();
         fragments().count() - worst.unwrap_or(0)
     }
 

@@ -2,7 +2,7 @@
 
 use super::Turn;
 use super::chunk::{ALL, Chunk};
-use crate::pg::cold::{Layout, Place, Presence, Record, Urgency, total};
+use crate::pg::cold::{Layout, Place, Presence, Record, Urgency, aligned, total};
 use protocol::DataServerId;
 use std::ops::Range;
 
@@ -86,6 +86,12 @@ impl Turn<'_, '_> {
             let is_skipped = chunk.record.skipped.get(&segment.start) == Some(&chunk.info.version);
             return (wanted.is_some() && self.is_cold(chunk) && !is_skipped).then_some(Plan::Encode(segment));
         };
+        if layout.is_lost(stripe) {
+            // Its fragments cannot be rebuilt, so only replicas protect what is left.
+            let left = (0..stripe.units.len()).filter(|unit| layout.can_decode(stripe, *unit));
+            let mut left = left.map(|unit| aligned(&stripe.units[unit].bytes, self.g.cold.geometry().block));
+            return left.find(|bytes| chunk.coded_bytes(bytes) > 0).map(Plan::Promote);
+        }
         layout.spare(stripe)?;
         let Some((code, policy)) = wanted else { return Some(Plan::Promote(segment)) };
         let changed = total(&chunk.stored_in(&segment)) + stripe.data_bytes() - total(&stripe.cover);
