@@ -179,10 +179,13 @@ impl World {
                 .expect("it has a group");
             for member in &config.in_sync {
                 let store = &self.nodes[&member.server].store;
-                let mut records = [store.objects(), store.durable_objects()]
+                let records = [store.objects(), store.durable_objects()]
                     .into_iter()
-                    .filter_map(|objects| record_in(objects, pg, chunk));
-                if records.any(|record| record.fragments().any(|fragment| fragment.place.id == *id)) {
+                    .flat_map(|objects| self.records_in(objects, pg));
+                if records
+                    .into_iter()
+                    .any(|record| record.fragments().any(|fragment| fragment.place.id == *id))
+                {
                     self.problem = Some(format!(
                         "a fragment of {chunk:?} is deleted that {member:?} needs ({})",
                         self.now
@@ -199,11 +202,16 @@ impl World {
             .groups
             .iter()
             .flat_map(|(pg, config)| config.in_sync.iter().map(move |member| (pg, member.server)));
-        let objects = members.flat_map(|(pg, server)| {
-            self.nodes[&server].store.objects().iter().filter(|(key, _)| key.pg == pg.to_u64())
-        });
+        members.flat_map(|(pg, server)| self.records_in(self.nodes[&server].store.objects(), *pg))
+    }
+
+    /// Those of a group, and of children that a split has made and the map does not have yet.
+    fn records_in<'a>(&'a self, objects: &'a Objects, pg: PgId) -> impl Iterator<Item = Record> {
+        let counts =
+            move |own: PgId| own == pg || (own.seed != FRAGMENT_SEED && !self.meta.groups.contains_key(&own));
         objects
-            .filter(|(key, _)| RECORDS.contains(&key.inode))
+            .iter()
+            .filter(move |(key, _)| RECORDS.contains(&key.inode) && counts(PgId::from_u64(key.pg)))
             .filter_map(|(_, object)| Record::decode(&object.data))
     }
 

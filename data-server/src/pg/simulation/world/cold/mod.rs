@@ -319,6 +319,9 @@ impl World {
         fragment: FragmentId,
         how: Spoil,
     ) {
+        if self.trace {
+            println!("{} server {id}: {how:?} fragment {fragment:?}", self.now);
+        }
         self.node(id).store.spoil(holder::key(PG.pool, fragment), how);
         self.cold().oracle.spoiled.insert(fragment);
     }
