@@ -4,11 +4,13 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 
+import pytest
 from steps import REPOSITORY, eventually, http
-from support import TIMEOUT, failure, session, zabfs
+from support import TIMEOUT, failure, run, session, zabfs
 
 METADATA, DATA, MOUNT = [9101, 9102, 9103], [9201, 9202, 9203, 9204], [9300]
 RULES = REPOSITORY / "contrib/prometheus/alerts.yml"
@@ -112,7 +114,19 @@ def test_the_used_part_of_a_quota_is_shown(a):
     eventually(lambda: total(scrape(METADATA), "cluster_quota_used_ratio", 'limit="bytes"'), lambda ratio: ratio == 0.25)
 
 
-def test_rules_grafana_and_manual_name_the_metrics_that_exist():
+@pytest.fixture
+def coded_pool(a):
+    zabfs("pool", "create", "coded", "--pg-num", "1", "--erasure", "2+1", "--cold-after", "0")
+    (a / "coded").mkdir()
+    os.setxattr(a / "coded", "zabfs.pool", b"coded")
+    (a / "coded/file").write_bytes(os.urandom(1 << 20))
+    eventually(lambda: total(scrape(METADATA), "cluster_cold_spare_disks"), lambda spare: spare == 1)
+    yield
+    shutil.rmtree(a / "coded")
+    eventually(lambda: run("pool", "remove", "coded").returncode, lambda status: status == 0)
+
+
+def test_rules_grafana_and_manual_name_the_metrics_that_exist(coded_pool):
     def names(text):
         return {re.sub("_(bucket|count|sum)$", "", name) for name in re.findall(r"\bzabfs_[a-z_]*[a-z]\b", text)}
 
