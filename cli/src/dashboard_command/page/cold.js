@@ -1,6 +1,6 @@
 // The panel of erasure-coded and compressed data.
 
-import { bar, bytes, count, el, muted, name, pill, plural, show, table } from "./text.js";
+import { bytes, count, el, muted, name, pill, plural, show, table } from "./text.js";
 
 const TROUBLES = { lost: "error", unavailable: "error", degraded: "warning", misplaced: "idle" };
 
@@ -22,12 +22,11 @@ export function cold({ cold: pools, stale, status }) {
       pool.erasure === null ? muted("unknown") : form.join(", ") || "off",
       state(pool),
       pool.spare_disks === null ? muted("–") : `${plural(pool.spare_domains, domain)} or ${plural(pool.spare_disks, "disk")}`,
-      bar("ok", pool.coded / Math.max(1, pool.coded + pool.replicated)),
       `${bytes(pool.coded)} of ${bytes(pool.coded + pool.replicated)}`,
       bytes(pool.saved),
       count(pool.queued),
     ];
   };
-  const head = ["Pool", "Code", "State", "Worst stripe can lose", "", "Coded", "Saved", "Queued chunks"];
-  show("cold", table(head, 5, Object.entries(pools).map(row)));
+  const head = ["Pool", "Code", "State", "Worst stripe can lose", "Coded", "Saved", "Queued chunks"];
+  show("cold", table(head, 4, Object.entries(pools).map(row)));
 }
