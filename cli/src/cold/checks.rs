@@ -62,16 +62,21 @@ impl Stripes {
             self.map.data_servers.keys().filter(|id| !leaving.contains(id) && !self.is_up(id)).count();
         let expected = if leaving.iter().any(|id| self.is_up(id)) { 0 } else { others_down };
         let (now, after) = (
-            self.pools(|_, info| info.reweight > 0),
+            self.pools(|id, info| (info.up && info.reweight > 0) || leaving.contains(&id)),
             self.pools(|id, info| info.up && info.reweight > 0 && !leaving.contains(&id)),
         );
         for ((pool, PoolState { policy, tally, .. }, disks), (.., before)) in after.into_iter().zip(now) {
-            let is_concerned =
-                leaving.iter().any(|id| before.is_eligible(*id) || tally.held.contains_key(id));
+            let is_concerned = leaving.iter().any(|id| {
+                (before.is_eligible(*id) && self.map.data_servers[id].reweight > 0)
+                    || tally.held.contains_key(id)
+            });
             let wanted =
                 policy.as_ref().and_then(|policy| Some((policy.code(pool.size)?, policy.per_domain)));
             let Some((code, per_domain)) = wanted.filter(|_| is_concerned) else { continue };
-            if disks.places(per_domain) + expected < code.width() {
+            // A disk whose successor is there takes no place away.
+            let is_replaced = leaving.iter().all(|id| before.is_eligible(*id))
+                && disks.places(per_domain) >= before.places(per_domain);
+            if !is_replaced && disks.places(per_domain) + expected < code.width() {
                 disks.check(code, per_domain).map_err(|why| {
                     format!("pool '{}' could not place its cold data: {why}. First add or start a disk of the right class, or change that with 'zabfs pool set'", pool.name)
                 })?;

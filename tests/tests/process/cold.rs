@@ -148,10 +148,11 @@ fn machines(site: &Site<'_>) -> anyhow::Result<()> {
     ))?;
 
     node2.refuses("zabfs disk remove b", "erasure=3+2 fits")?;
-    node3.run("zabfs disk replace b c; [ -z \"$(ls b)\" ]")?;
-    node1.run(is_whole)?;
+
     node2.run("zabfs data class 2 hdd; umount -l a; pkill -KILL -f '^[^ ]*zabfs data-server --id=2 '")?;
     node2.wait("zabfs disk list | grep '^2 .*missing'")?;
+    node1.wait("zabfs data list | grep '^ *2 .*down'")?;
+    node3.run("zabfs disk replace b c; [ -z \"$(ls b)\" ]")?;
     node2.run("mount -t tmpfs -o size=2G disk a; zabfs disk replace a; zabfs data list | grep hdd")?;
     node1.run(is_whole)?;
 

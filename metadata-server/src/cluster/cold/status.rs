@@ -105,5 +105,10 @@ fn policy_warning(map: &ClusterMap, crush: &CrushMap, id: PoolId, state: &PoolSt
     let is_in = |server| map.data_servers.get(&server).is_some_and(|info| info.reweight > 0);
     let disks = Disks::new(crush, pool.rule, policy.class.as_deref(), is_in);
     let why = disks.check(policy.code(pool.size)?, policy.per_domain).err()?;
-    Some(format!("pool '{name}' cannot place its cold data until a disk is added or replaced: {why}"))
+    let class = policy
+        .class
+        .as_ref()
+        .map(|class| format!(" of class '{class}' (see 'zabfs data class')"))
+        .unwrap_or_default();
+    Some(format!("pool '{name}' cannot place its cold data until a disk{class} is added or replaced: {why}"))
 }
