@@ -96,7 +96,7 @@ async fn sweep_orphans(driver: &Rc<Driver>) -> Result<(), StoreError> {
             .zip(answers)
             .for_each(|(question, (response, _))| sweep.handle_answer(question, &response));
         for (pool, ids) in std::mem::take(&mut sweep.orphans) {
-            tracing::debug!("{} fragments of pool {pool} are orphans", ids.len());
+            tracing::info!("deleting {} fragments of pool {pool} that no chunk needs", ids.len());
             driver.store.keep(holder::deletion(pool, &ids)).await?;
         }
         let load = driver.pace.borrow_mut().load(now().0);
