@@ -89,6 +89,20 @@ def test_below_k_fragments():
     assert_clean()
 
 
+def test_a_nearly_full_class_takes_no_new_stripes():
+    for server in range(1, 7):
+        zabfs("data", "class", str(server), "ssd" if server < 4 else "hdd")
+    coded("class=ssd cold_class=hdd erasure=2+1")
+    zabfs("data", "set-nearfull-ratio", "0.01")
+    configure("cold_after=0")
+    at_rest()
+    store("later", 4)
+    until(lambda: any("have space for a new stripe" in log.read_text() for log in SERVERS.glob("log/data*")))
+    assert show()["coded"] == 32 * MIB
+    zabfs("data", "set-nearfull-ratio", "0.85")
+    at_rest(36 * MIB)
+
+
 def test_rot_and_an_old_copy_of_a_disk():
     stop(2)
     shell("cp -a --sparse=always data-2/store old", SERVERS)

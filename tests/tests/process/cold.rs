@@ -30,6 +30,11 @@ pub(crate) const LONG_TESTS: &[Row] = &[
         options.settings.capacity = Some(256 << 20);
         run(scene, &options, "test_programs.py", "full_pool")
     }),
+    ("cold::a_nearly_full_class_waits", (300, 300), |scene| {
+        let mut options = layout(6, 1);
+        options.settings.capacity = Some(256 << 20);
+        run(scene, &options, "test_losses.py", "nearly_full")
+    }),
     ("cold::loss_at_2_1_on_3_hosts", (300, 300), |scene| lose(scene, &layout(3, 1), "2+1 1")),
     ("cold::loss_at_4_2_on_3_hosts", (300, 300), |scene| lose(scene, &layout(3, 2), "4+2 1 2")),
     ("cold::loss_at_5_4_on_3_hosts", (300, 300), |scene| lose(scene, &layout(3, 3), "5+4 1 4 7 2")),
@@ -152,7 +157,7 @@ fn machines(site: &Site<'_>) -> anyhow::Result<()> {
     node2.run("zabfs data class 2 hdd; umount -l a; pkill -KILL -f '^[^ ]*zabfs data-server --id=2 '")?;
     node2.wait("zabfs disk list | grep '^2 .*missing'")?;
     node1.wait("zabfs data list | grep '^ *2 .*down'")?;
-    node3.run("zabfs disk replace b c; [ -z \"$(ls b)\" ]")?;
+    node3.run("zabfs data out 2; zabfs disk replace b c; [ -z \"$(ls b)\" ]")?;
     node2.run("mount -t tmpfs -o size=2G disk a; zabfs disk replace a; zabfs data list | grep hdd")?;
     node1.run(is_whole)?;
 

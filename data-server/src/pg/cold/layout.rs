@@ -37,7 +37,7 @@ pub(crate) struct Layout {
     pub(in crate::pg) policy: Option<Policy>,
     pub(in crate::pg) size: u32,
     pub(in crate::pg) servers: BTreeMap<DataServerId, Server>,
-    disks: Disks,
+    pub(in crate::pg) disks: Disks,
 }
 
 impl Layout {
@@ -212,9 +212,12 @@ impl Placer {
             let find = |limit| {
                 takers.iter().copied().find(|server| layout.disks.fits(*server, others(&seats, index), limit))
             };
+            // Even a full disk can exchange a damaged fragment.
+            let fragment = &stripe.fragments[index];
+            let in_place = seats[index].filter(|_| fragment.is_damaged() && layout.accepts(&fragment.place));
             // The stripe still survives the loss of a domain with `m` fragments.
             if let Some(server) =
-                find(limit).or_else(|| find(stripe.code.m).filter(|_| must_go && stripe.k() > 1))
+                find(limit).or(in_place).or_else(|| find(stripe.code.m).filter(|_| must_go && stripe.k() > 1))
             {
                 seats[index] = Some(server);
                 moves.push((index, server));

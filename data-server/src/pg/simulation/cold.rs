@@ -322,12 +322,16 @@ fn a_scrub_finds_zeros_that_hide_coded_bytes() {
 }
 
 #[test]
-fn full_stores_convert_and_delete_but_promote_nothing() {
+fn full_stores_convert_repair_and_delete_but_promote_nothing() {
     for seed in seeds(4) {
         let mut world = quiet(seed, 6, 3);
         world.fill_all_stores();
         world.cold().policy = policy(Some((4, 2)), 2, false);
         let coded = rest(&mut world, seed).coded;
+        let holder = DataServerId(4);
+        world.spoil_fragment(holder, world.fragments_on(holder)[0], Spoil::Alter);
+        world.scrub_all(true);
+        rest(&mut world, seed);
         world.cold().policy = off();
         world.run_until(3000, |_| false);
         assert!(

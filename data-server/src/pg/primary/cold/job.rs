@@ -174,7 +174,11 @@ impl Job {
     fn encode(&mut self, t: &mut Turn<'_, '_>, chunk: &Chunk, segment: Range<u32>) -> Judged<Stage> {
         let (placer, data) = (t.placer(), chunk.data_in(&segment));
         let (code, policy) = placer.layout.wanted().expect("a policy has asked for it");
-        let replicas = u64::from(total(&chunk.stored_in(&segment)) * placer.layout.size);
+        // Replicas on another class of disks make no room for fragments.
+        let shares_disks =
+            t.g.config().in_sync.iter().any(|member| placer.layout.disks.is_eligible(member.server));
+        let replicas =
+            if shares_disks { u64::from(total(&chunk.stored_in(&segment)) * placer.layout.size) } else { 0 };
         let freed = replicas + chunk.record.stripes.get(&segment.start).map_or(0, Stripe::raw_bytes);
         self.frees_space = freed * u64::from(code.k) >= u64::from(total(&data)) * code.width() as u64;
         let Some(holders) = placer.place(self.chunk, segment.start, self.frees_space) else {
@@ -197,9 +201,11 @@ impl Job {
         (index, Place { id, server, store }): (usize, Place),
         bytes: Bytes,
     ) -> Slot<Answer> {
-        let crc =
-            self.new.as_ref().or(self.old.as_ref()).expect("a fragment has a stripe").fragments[index].crc;
+        let fragment =
+            &self.new.as_ref().or(self.old.as_ref()).expect("a fragment has a stripe").fragments[index];
+        let crc = fragment.crc;
         let allowance = match (self.frees_space, t.g.config().in_sync_member(server)) {
+            _ if fragment.is_damaged() && fragment.place.server == server => Allowance::FreesHere,
             (false, _) => Allowance::Ordinary,
             (true, None) => Allowance::FreesElsewhere,
             (true, Some(_)) => Allowance::FreesHere,
