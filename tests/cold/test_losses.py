@@ -18,6 +18,7 @@ from pool import (
     at_rest,
     configure,
     counted,
+    kill,
     remove,
     show,
     start,
@@ -122,6 +123,17 @@ def test_rot_and_an_old_copy_of_a_disk():
     at_rest()
     stop(1, 4)
     verify()
+
+
+def test_a_rollback_of_all_disks_shows_after_a_clean_stop():
+    kill(1, 2, 3, signal="STOP")
+    shell("for n in 1 2 3; do cp -a --sparse=always data-$n/store old-$n; done", SERVERS)
+    kill(1, 2, 3, signal="CONT")
+    coded("erasure=2+1", 8)
+    stop(1, 2, 3)
+    shell("for n in 1 2 3; do rm -r data-$n/store; mv old-$n data-$n/store; done", SERVERS)
+    start(1, 2, 3)
+    until(lambda: sum(log.read_text().count("from an older copy") for log in SERVERS.glob("log/metadata*")) == 3)
 
 
 def rot(*offsets):

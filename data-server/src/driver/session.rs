@@ -175,11 +175,13 @@ impl Session {
             }
             *outage = None;
             tracing::info!("registered with the metadata leader at {address}");
+            // Its channels outlast `leave`: the leader closes a connection on which it cannot push.
+            let following = std::pin::pin!(self.follow_map(driver, &connection, &rpc));
             let ended = tokio::select! {
                 lost = connection.closed() => lost.to_string().into(),
                 () = until_ending(driver) => leave(driver, &rpc).await,
                 Err(ended) = self.send_heartbeats(driver, &rpc, &confirmed) => ended,
-                Err(ended) = self.follow_map(driver, &connection, &rpc) => ended,
+                Err(ended) = following => ended,
                 Err(ended) = follow_servers(&rpc, servers) => ended,
                 Err(ended) = self.follow_history(driver, &connection) => ended,
                 Err(why) = testimony::follow(driver, &connection, &self.config.host) => why.to_string().into(),

@@ -50,6 +50,9 @@ pub(crate) const LONG_TESTS: &[Row] = &[
     ("cold::restored_metadata_keeps_stripes", (300, 300), |scene| {
         run(scene, &layout(3, 2), "test_losses.py", "a_restore")
     }),
+    ("cold::a_clean_stop_reveals_a_rollback", (300, 300), |scene| {
+        run(scene, &layout(3, 1), "test_losses.py", "clean_stop")
+    }),
     ("cold::orphans_are_deleted", (300, 300), |scene| {
         run(scene, &layout(3, 2), "test_losses.py", "returning_holder")
     }),
