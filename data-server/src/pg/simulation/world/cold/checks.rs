@@ -221,8 +221,11 @@ impl World {
         self.records().all(|record| {
             record.fragments().map(|fragment| &fragment.place).chain(&record.loose).all(|place| {
                 let node = &self.nodes[&place.server];
+                // A restart replays a put that was not durable yet, which undoes its spoiling.
+                let stored = node.store.objects().get(&holder::key(PG.pool, place.id));
+                let is_as_sent = || stored.is_some_and(|object| object.data == cold.oracle.sent[&place.id].1);
                 !node.destroyed
-                    && !cold.oracle.spoiled.contains(&place.id)
+                    && (!cold.oracle.spoiled.contains(&place.id) || is_as_sent())
                     && !node.store.damaged.contains(&(holder::key(PG.pool, place.id), 0))
             })
         })
