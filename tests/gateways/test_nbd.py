@@ -199,5 +199,8 @@ def test_failovers_give_the_guest_no_error(start, image):
                 if is_last:
                     break
             happening.result()
-        assert guest.communicate()[0].strip() == "qemu-io>"
+        # communicate() would skip what the reader has buffered, and so the last prompt or an error.
+        assert guest.stdin and guest.stdout
+        guest.stdin.close()
+        assert guest.stdout.read().strip() == "qemu-io>"
     assert image.read_bytes()[rounds % 16 * 4 * MIB] == rounds % 256
