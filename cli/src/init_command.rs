@@ -97,6 +97,9 @@ pub(crate) struct IssueCommand {
     read_write: bool,
     #[command(flatten)]
     scope: ScopeFlags,
+    /// A client that may set quotas, and take, schedule and delete snapshots, below its --subtree
+    #[arg(long, requires = "subtree", conflicts_with_all = ["read_only", "root_squash"])]
+    manage: bool,
     /// For how long the certificate is valid: days, or a duration such as 52w
     #[arg(long, default_value_t = DAYS, value_parser = flag_values::days(1..=DAYS_MAX))]
     days: u32,
@@ -236,12 +239,15 @@ impl IssueCommand {
             );
         }
         let limits = Limits { read_only: self.read_only };
-        let scope = self.scope.scope()?;
+        let mut scope = self.scope.scope()?;
+        if self.manage {
+            scope = scope.managing().map_err(anyhow::Error::msg)?;
+        }
         if !self.force
             && Identity::load(&out).is_ok_and(|old| old.scope().is_limited() && *old.scope() != scope)
         {
             bail!(
-                "the certificate in {} has other limits; repeat its --subtree and --root-squash, or change them with --force",
+                "the certificate in {} has other limits; repeat its --subtree, --root-squash and --manage, or change them with --force",
                 out.display()
             );
         }

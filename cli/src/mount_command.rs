@@ -39,6 +39,7 @@ pub(crate) struct MountCommand {
     /// 'zabfs resume'), rescue_dir=/PATH (where that work is saved), fuseblk, nofuseblk (whether sync and umount wait;
     /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), bg (mounts although the cluster does not
     /// answer, and calls wait; the default in fstab with _netdev or nofail), fg, metrics_listen=ADDRESS, network_threads=COUNT,
+    /// private_names (the locks and queues in .zabfs belong to the mounted directory),
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
@@ -55,6 +56,9 @@ pub(crate) struct MountCommand {
     /// Further metadata servers to try, and the directory to mount, as for 'mount -t zabfs'
     #[arg(long, value_name = "HOST:/PATH")]
     source: Option<Source>,
+    /// The directory to mount, as with '-o subtree='; its path may have commas
+    #[arg(long, value_name = "PATH", conflicts_with = "source")]
+    subtree: Option<String>,
     #[command(flatten)]
     metrics: MetricsFlags,
     /// Where to mount: a directory
@@ -92,6 +96,10 @@ impl MountCommand {
             config.options.source = std::path::absolute(dir)?.display().to_string();
         }
         let remainder = options.for_mount(&mut config)?;
+        if let Some(path) = self.subtree {
+            anyhow::ensure!(path.starts_with('/'), "--subtree needs an absolute path in the cluster");
+            config.subtree = path;
+        }
         if !daemon::is_child() {
             print_warnings(&remainder.warnings);
         }
@@ -99,6 +107,7 @@ impl MountCommand {
         let mut run = RunOptions::default();
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
         (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
+        run.private_names = remainder.private_names;
         if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(dir, upkeep::MOUNT_INTERVAL);
         }

@@ -109,6 +109,8 @@ pub struct RunOptions {
     pub fuseblk: Option<bool>,
     /// Mounts although the cluster does not answer; calls wait for it then. The value stands for the cluster's setting `fuseblk`.
     pub early: Option<bool>,
+    /// The locks, queues, barriers and services in `.zabfs` belong to the mounted directory, not to the whole cluster.
+    pub private_names: bool,
 }
 
 /// As [`run`], with further settings.
@@ -237,6 +239,12 @@ impl Session {
         let settings = meta.settings().await;
         let settings =
             settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
+        if options.private_names
+            && let Err(failure) = meta.use_private_names(connection.root).await
+        {
+            meta.close(connection::CLOSE_TIMEOUT).await;
+            return Err(RunError::Subtree { path: config.subtree.clone(), why: failure.to_string() });
+        }
         let (mode, chosen_by) = match cache.mode {
             Some(mode) => (mode, "mount options"),
             None => (default_cache_mode(settings.of(CACHE)).map_err(RunError::Cluster)?, "cluster setting"),

@@ -16,7 +16,9 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 21] = [
+const FIXED_AT_MOUNT: [&str; 23] = [
+    "private_names",
+    "noprivate_names",
     "errors",
     "rescue_dir",
     "fuseblk",
@@ -63,7 +65,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through, nosnapdir, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through, nosnapdir, private_names, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -178,6 +180,8 @@ pub struct Remainder {
     pub rescue_dir: Option<PathBuf>,
     /// Likewise.
     pub fuseblk: Option<bool>,
+    /// For [`RunOptions`](crate::mount::RunOptions).
+    pub private_names: bool,
 }
 
 /// Whether a mount may defer work (`docs/use/CACHING.md`).
@@ -379,6 +383,10 @@ impl<'a> OptionList<'a> {
         }
         if let "fuseblk" | "nofuseblk" = option {
             remainder.fuseblk = Some(option == "fuseblk");
+            return Ok(());
+        }
+        if let "private_names" | "noprivate_names" = option {
+            remainder.private_names = option == "private_names";
             return Ok(());
         }
         if let Some(path) = option.strip_prefix("rescue_dir=") {

@@ -58,6 +58,8 @@ mod stale;
 mod totals;
 #[path = "core/trash.rs"]
 mod trash;
+#[path = "core/volumes.rs"]
+mod volumes;
 #[path = "core/znodes/mod.rs"]
 mod znodes;
 

@@ -76,6 +76,9 @@ pub const ACCIDENTS: u16 = 25;
 pub const GATEWAYS: u16 = 25;
 /// From this version on a connection carries the requests of [`cold`](crate::cold), and a cluster may have policies and stripes.
 pub const COLD_DATA: u16 = 25;
+/// From this version on a connection carries the listings of [private names](crate::coordination::private), and servers accept
+/// certificates that [manage](crate::access::Scope::manages) a subtree.
+pub const VOLUMES: u16 = 25;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

@@ -70,6 +70,7 @@ fn limits_text(read_only: bool, scope: &Scope) -> String {
     let limits = [
         read_only.then(|| "read-only".to_owned()),
         scope.root_squash.then(|| "root-squash".to_owned()),
+        scope.manages.then(|| "manage".to_owned()),
         scope.subtree.as_ref().map(|path| format!("subtree={}", escape_word(path))),
     ];
     let limits: Vec<String> = limits.into_iter().flatten().collect();

@@ -24,6 +24,7 @@ mod dir;
 mod error;
 mod file;
 mod lock;
+mod management;
 mod metadata;
 #[doc(hidden)]
 pub mod objects;

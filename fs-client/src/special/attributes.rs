@@ -7,15 +7,16 @@ use crate::engine::rechecking;
 use crate::fs::{Answer, Right, UNCACHED, ZabFs};
 use crate::fuse::operation::SetAttr;
 use crate::fuse::{Entry, Reply, RequestHeader};
+use crate::meta::MetaClient;
 use protocol::coordination::{Permissions, Subject, barrier_parties};
 use protocol::meta::ReadOp;
 use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 use std::rc::Rc;
 
 /// What `chown` and `chmod` of the node change.
-fn subject(node: &Node) -> Option<Subject> {
+fn subject(meta: &MetaClient, node: &Node) -> Option<Subject> {
     match node {
-        Node::Family(family) => Some((family.kind()?, None)),
+        Node::Family(family) => Some(meta.parent_subject(family.kind()?)),
         Node::Named(family, name) => Some((family.kind()?, Some(name.clone()))),
         _ => None,
     }
@@ -35,7 +36,7 @@ impl ZabFs {
                 FIXED.iter().find(|(entry, _)| *entry == name).ok_or(Errno::ENOENT)?.1.clone()
             }
             (Node::Family(family), _) => {
-                let name = EntryName::new(name)?;
+                let name = self.meta.qualified_name(&name)?;
                 if family == Family::Barriers && barrier_parties(&name).is_none() {
                     return Err(Errno::EINVAL);
                 }
@@ -157,7 +158,7 @@ impl ZabFs {
         node: &Node,
         change: &protocol::meta::SetAttr,
     ) -> Result<(), Errno> {
-        let subject = subject(node).ok_or(Errno::EPERM)?;
+        let subject = subject(&self.meta, node).ok_or(Errno::EPERM)?;
         self.meta.refresh_permissions().await?;
         let (old, attr) = (self.meta.permissions(&subject), self.known_attr(request.node, node));
         self.check_special(request, &attr, Right::Change(change)).await?;
@@ -184,7 +185,7 @@ impl ZabFs {
     }
 
     fn permissions_of(&self, node: &Node) -> Permissions {
-        let set = subject(node).and_then(|subject| self.meta.permissions(&subject));
+        let set = subject(&self.meta, node).and_then(|subject| self.meta.permissions(&subject));
         set.unwrap_or_else(|| self.default_permissions(node))
     }
 

@@ -32,9 +32,9 @@ impl ZabFs {
             Node::Family(family) => {
                 if let Some(kind) = family.kind() {
                     let names = self.meta.names_in_use(kind).await?;
-                    items.extend(
-                        names.iter().map(|name| item(name.as_bytes(), Node::Named(family, name.clone()))),
-                    );
+                    items.extend(names.iter().filter_map(|name| {
+                        Some(item(self.meta.shown_name(name)?, Node::Named(family, name.clone())))
+                    }));
                 }
             }
             Node::Named(Family::Services, service) => {

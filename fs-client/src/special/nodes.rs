@@ -2,6 +2,7 @@
 
 use crate::fs::ViewId;
 use protocol::coordination::Kind;
+use protocol::coordination::private::PrivateNames;
 use protocol::{Attr, EntryName, InodeId};
 use std::collections::BTreeMap;
 
@@ -82,7 +83,10 @@ impl Node {
     /// Below the mount point, for those whose permissions can change.
     pub(crate) fn path(&self) -> Option<Vec<u8>> {
         let (parent, name) = match self {
-            Self::Named(family, name) => (Self::Family(*family).path()?, name.as_bytes()),
+            Self::Named(family, name) => {
+                let shown = PrivateNames::split(name).map_or(name.as_bytes(), |(_, shown)| shown);
+                (Self::Family(*family).path()?, shown)
+            }
             _ => (super::NAME.to_vec(), FIXED.iter().find(|(_, node)| node == self)?.0),
         };
         Some([&parent[..], b"/", name].concat())

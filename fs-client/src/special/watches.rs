@@ -29,8 +29,10 @@ pub(super) struct WatchHandle {
     pub(super) feed: Feed,
     /// `None` while a task reads from it.
     watch: RefCell<Option<TreeWatch>>,
-    /// The path that the mount shows as `/`.
+    /// The path that the mount shows as `shown_root`.
     root: Vec<u8>,
+    /// `/`, or `/.zabfs` for private names.
+    shown_root: Vec<u8>,
     is_replayed: bool,
 }
 
@@ -44,7 +46,7 @@ impl WatchHandle {
         let in_mount = |event| match event {
             Event::Change(revision, kind, path) if self.root != b"/" => {
                 let inside = path.strip_prefix(&self.root[..]).filter(|_| is_within(&path, &self.root))?;
-                Some(Event::Change(revision, kind, normalize(&join(b"/", inside))?))
+                Some(Event::Change(revision, kind, normalize(&join(&self.shown_root, inside))?))
             }
             event => Some(event),
         };
@@ -111,14 +113,16 @@ impl ZabFs {
             self.handles.specials().iter().filter(|open| matches!(open.what, What::Watch(_))).count()
                 >= WATCHES_MAX
         };
-        let root = match self.config.root {
-            root if root == InodeId::ROOT || is_within(path, &join(b"/", NAME)) => b"/".to_vec(),
-            root => match self.meta.read(ReadOp::Path(root)).await? {
-                MetaReply::Bytes(path) => path,
+        let (special, top) = (join(b"/", NAME), b"/".to_vec());
+        let (root, shown_root) = match (self.config.root, self.meta.private_names()) {
+            (_, Some(names)) if is_within(path, &special) => (names.watched_path(), special),
+            (root, _) if root == InodeId::ROOT || is_within(path, &special) => (top.clone(), top),
+            (root, _) => match self.meta.read(ReadOp::Path(root)).await? {
+                MetaReply::Bytes(path) => (path, top),
                 _ => return Err(MetaFailure::Unexpected("a path").into()),
             },
         };
-        let path = normalize(&join(&root, path)).ok_or(Errno::ENAMETOOLONG)?;
+        let path = normalize(&join(&root, &path[shown_root.len()..])).ok_or(Errno::ENAMETOOLONG)?;
         let groups = callers::status_field(request.pid, "Groups:").unwrap_or_default();
         let gids =
             groups.split_whitespace().filter_map(|gid| gid.parse().ok()).chain([request.gid]).collect();
@@ -130,6 +134,7 @@ impl ZabFs {
             feed: Feed::default(),
             watch: Some(watch.foreign_only(is_replayed)).into(),
             root,
+            shown_root,
             is_replayed,
         };
         let opened =

@@ -23,6 +23,7 @@ pub(super) const JOBS: &[Job] = &[
     chore("ended sessions", Work::Tree(|_, cx| sessions::release_ended(cx))),
     chore("znodes", Work::Tree(|all, cx| all.znodes.tend_znodes(cx))),
     chore("change log", Work::Tree(|_, cx| coordination::tend_change_log(cx))),
+    chore("private names", Work::Tree(|all, cx| all.leftovers.tend(cx))),
     chore("totals", Work::Tree(|_, cx| quota::tend_totals(cx))),
     chore("trash", Work::Tree(|_, cx| trash::tend_trash(cx))),
     chore("snapshots", Work::Tree(|all, cx| all.snapshots.tend_snapshots(cx, &all.purger))),

@@ -7,7 +7,7 @@ use crate::state::{SessionKind, StoreError};
 use crate::tree::activity::Activities;
 use crate::tree::check::Audit;
 use crate::tree::context::Slices;
-use crate::tree::coordination::Watchers;
+use crate::tree::coordination::{Leftovers, Watchers};
 use crate::tree::leases::{self, LEASES_MAX_DEFAULT, Leases};
 use crate::tree::locks::Inquiries;
 use crate::tree::object::Downloads;
@@ -29,6 +29,7 @@ pub(crate) struct Features {
     pub(crate) downloads: Downloads,
     pub(crate) znodes: Znodes,
     pub(crate) watchers: Watchers,
+    pub(crate) leftovers: Leftovers,
     pub(crate) purger: Purger,
     pub(crate) audit: Audit,
     pub(crate) activities: Activities,

@@ -6,6 +6,7 @@
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
 use crate::call::Request;
+use crate::coordination::private::PrivateNames;
 use crate::coordination::{Op, Read, Target};
 use crate::health::Report;
 use crate::identity::Role;
@@ -157,6 +158,20 @@ impl Rights {
         }
     }
 
+    /// The row of a call from a certificate that [manages](super::Scope::manages) its subtree. Holds stay with administrators.
+    pub fn of_managers_call(request: &Request) -> Self {
+        let is_delegated = matches!(
+            request,
+            Request::Quota(quota::Request::Set(..))
+                | Request::Snapshot(
+                    snapshot::Request::Create { is_held: false, .. }
+                        | snapshot::Request::Delete { force: false, .. }
+                        | snapshot::Request::Schedule { .. }
+                )
+        );
+        if is_delegated { row(Clients, Writes, Guarded) } else { Self::of_call(request) }
+    }
+
     fn of_snapshots(request: &snapshot::Request) -> Self {
         use snapshot::Request;
         match request {
@@ -252,7 +267,10 @@ impl Rights {
             | Op::Claim { target: Target::Record(_) | Target::Instance(..) | Target::Token(..), .. } => {
                 row(Clients, Writes, Guarded)
             }
-            Op::SetPermissions(..) | Op::ReplacePermissions { .. } => row(Clients, Writes, Superuser),
+            Op::SetPermissions((_, name), _) | Op::ReplacePermissions { subject: (_, name), .. } => {
+                let is_private = name.as_ref().and_then(PrivateNames::split).is_some();
+                row(Clients, Writes, if is_private { Guarded } else { Superuser })
+            }
         }
     }
 
@@ -266,7 +284,9 @@ impl Rights {
             | Read::Instances(_)
             | Read::Instance(..)
             | Read::Backlog(_)
-            | Read::Permissions => row(Clients, Reads, Guarded),
+            | Read::Permissions
+            | Read::PrivateNames(..)
+            | Read::PrivatePermissions(_) => row(Clients, Reads, Guarded),
         }
     }
 

@@ -21,6 +21,10 @@ pub struct Scope {
     pub subtree: Option<String>,
     /// The client has the rights of every user and group but root.
     pub root_squash: bool,
+    /// The client may set quotas, and take, schedule and delete snapshots, of the directories below its subtree. Only a
+    /// certificate carries this right: the encoding of join tokens has no place for it.
+    #[serde(skip)]
+    pub manages: bool,
 }
 
 impl Scope {
@@ -39,13 +43,28 @@ impl Scope {
                 )
             })
         };
-        Ok(Self { subtree: subtree.map(normalized).transpose()?.filter(|path| path != "/"), root_squash })
+        let subtree = subtree.map(normalized).transpose()?.filter(|path| path != "/");
+        Ok(Self { subtree, root_squash, manages: false })
+    }
+
+    /// The same scope with the right to [manage](Self::manages).
+    ///
+    /// # Errors
+    /// It has no subtree, or squashes root.
+    pub fn managing(self) -> Result<Self, String> {
+        if self.subtree.is_none() || self.root_squash {
+            return Err(
+                "managing quotas and snapshots needs a subtree other than /, without root squashing".into()
+            );
+        }
+        Ok(Self { manages: true, ..self })
     }
 
     /// # Errors
     /// [`Self::new`] would not have made it.
     pub fn validate(&self) -> Result<(), String> {
-        let is_normal = Self::new(self.subtree.as_deref(), self.root_squash)? == *self;
+        let plain = Self::new(self.subtree.as_deref(), self.root_squash)?;
+        let is_normal = if self.manages { plain.managing()? } else { plain } == *self;
         if is_normal { Ok(()) } else { Err("the path of the subtree is not normalized".into()) }
     }
 

@@ -3,11 +3,12 @@
 //! Whatever a session holds or waits for, other than a lock, is a *claim*. The session numbers its claims, the leader
 //! sends [`Topic::Claim`] when one changes, and all of them end with the session.
 
+pub mod private;
 pub mod transaction;
 pub mod watch;
 
 use crate::meta::{LockEntry, LockHolderInfo, LockRequest, LockResource};
-use crate::{EntryName, SessionId, Timestamp};
+use crate::{EntryName, InodeId, SessionId, Timestamp};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -133,6 +134,11 @@ pub enum Read {
     Permissions,
     /// A page of the change log.
     Changes(watch::Cursor),
+    /// The [private] names of a directory that are in use. Since [`VOLUMES`](crate::version::VOLUMES) → [`Reading::Names`]
+    PrivateNames(InodeId, Kind),
+    /// The permissions that were set on the [private] names of a directory. Since [`VOLUMES`](crate::version::VOLUMES) →
+    /// [`Reading::Permissions`]
+    PrivatePermissions(InodeId),
 }
 
 /// The result of a [`Read`].

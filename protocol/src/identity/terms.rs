@@ -3,6 +3,7 @@
 //! ```text
 //! path=/home/a%20b   the subtree, percent-encoded
 //! squash=1           root is squashed
+//! manage=1           it manages the quotas and snapshots below the subtree
 //! renew=1            the cluster renews it
 //! first=HEX          the fingerprint of the first certificate in its series of renewals
 //! ```
@@ -27,6 +28,7 @@ impl Terms {
         let keys = [
             self.scope.subtree.as_ref().map(|path| format!("path={}", encode(path))),
             self.scope.root_squash.then(|| "squash=1".to_owned()),
+            self.scope.manages.then(|| "manage=1".to_owned()),
             self.is_renewable.then(|| "renew=1".to_owned()),
             self.first.map(|first| format!("first={first}")),
         ];
@@ -42,6 +44,7 @@ impl Terms {
             match key.split_once('=') {
                 Some(("path", path)) => terms.scope.subtree = decode(path),
                 Some(("squash", "1")) => terms.scope.root_squash = true,
+                Some(("manage", "1")) => terms.scope.manages = true,
                 Some(("renew", "1")) => terms.is_renewable = true,
                 Some(("first", first)) => terms.first = from_hex(first).map(Fingerprint),
                 _ => rest = with_key(&rest, key),
@@ -98,5 +101,9 @@ mod tests {
             assert!(Terms::parse(&format!("{base}?{wrong}")).is_err(), "{wrong} was accepted");
         }
         assert!(Terms::parse(&format!("{}?path=/a", base.replace("client", "admin"))).is_err());
+        assert!(Terms::parse(&format!("{base}?path=/a&manage=1")).unwrap().1.scope.manages);
+        for wrong in ["manage=1", "path=/a&squash=1&manage=1"] {
+            assert!(Terms::parse(&format!("{base}?{wrong}")).is_err(), "{wrong} was accepted");
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 mod claim;
 mod lock;
+mod private;
 mod record;
 mod watch;
 
@@ -18,6 +19,7 @@ use crate::backoff::Backoff;
 use crate::core::cache::Targets;
 use crate::map_holder::MapHolder;
 use protocol::call::{Call, QueueTicket, Reply, Request};
+use protocol::coordination::private::PrivateNames;
 use protocol::coordination::transaction::{Failure, Step};
 use protocol::coordination::{Kind, LockReport, Op, Permissions, Read, Reading, Subject, Topic};
 use protocol::meta::{LockResource, MetaReply};
@@ -34,6 +36,8 @@ const WRONG_REPLY: MetaFailure = MetaFailure::Unexpected("a request of coordinat
 pub(super) struct Listeners {
     claims: RefCell<BTreeMap<u64, Rc<Notify>>>,
     last_claim: Cell<u64>,
+    /// The names that a mount shows in `.zabfs`, unless those of the whole cluster.
+    private: Cell<Option<PrivateNames>>,
     /// Changes when the change log has grown.
     changes: crate::watch::Sender<()>,
     /// Changes when the leader asks about one of the session's locks.
@@ -92,7 +96,9 @@ impl MetaClient {
 
     /// The names that are in use or have an owner or mode of their own.
     pub(crate) async fn names_in_use(&self, kind: Kind) -> Result<Vec<EntryName>, MetaFailure> {
-        let Reading::Names(mut names) = self.read_coordination(Read::Names(kind)).await? else {
+        let read =
+            self.private_names().map_or(Read::Names(kind), |own| Read::PrivateNames(own.directory(), kind));
+        let Reading::Names(mut names) = self.read_coordination(read).await? else {
             return Err(WRONG_REPLY);
         };
         self.refresh_permissions().await?;
@@ -122,8 +128,10 @@ impl MetaClient {
             {
                 return Ok(());
             }
-            let (attachment, Reading::Permissions(all)) = self.read_on_attachment(Read::Permissions).await?
-            else {
+            let read = self
+                .private_names()
+                .map_or(Read::Permissions, |own| Read::PrivatePermissions(own.directory()));
+            let (attachment, Reading::Permissions(all)) = self.read_on_attachment(read).await? else {
                 return Err(WRONG_REPLY);
             };
             listeners.permissions.replace(all.into_iter().collect());

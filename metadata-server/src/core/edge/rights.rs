@@ -45,9 +45,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
 
     /// Checks a call. The refusal of a call for administrators or data servers does not name the role, and is not counted.
     pub(super) fn authorize_call(&mut self, client: ClientId, request: &Request) -> Result<(), MetaError> {
-        let rights = Rights::of_call(request);
-        let role = self.core.replica.clients.get(&client).ok_or(MetaError::NotAttached)?.peer.role;
-        match rights.senders.refusal(role) {
+        let asking = self.core.replica.clients.get(&client).ok_or(MetaError::NotAttached)?;
+        let manages = asking.scope.as_ref().is_some_and(|scope| scope.manages);
+        let rights = if manages { Rights::of_managers_call(request) } else { Rights::of_call(request) };
+        match rights.senders.refusal(asking.peer.role) {
             Some(why) if rights.senders != Senders::Clients => Err(MetaError::Refused(why.into())),
             Some(_) | None => self.authorize(client, rights),
         }

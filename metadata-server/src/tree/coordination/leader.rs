@@ -16,7 +16,7 @@ use protocol::coordination::transaction::{self, STEPS_MAX};
 use protocol::coordination::watch::{Cursor, normalize};
 use protocol::coordination::{Op, Read, Reading, Topic};
 use protocol::meta::{LockResource, MetaError, MetaReply};
-use protocol::{EntryName, InodeId, SessionId};
+use protocol::{EntryName, InodeId, SessionId, version};
 use std::collections::BTreeSet;
 
 /// Whether it is refused while the leader's disk is nearly full.
@@ -154,6 +154,11 @@ fn check_steps(
 fn read_coordination(cx: &mut Context<'_>, Sender { client, session }: Sender, mut read: Read) -> Flow {
     if let (Read::Changes(Cursor { user, .. }), Some(scope)) = (&mut read, cx.replica.scope(client)) {
         user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
+    }
+    if matches!(read, Read::PrivateNames(..) | Read::PrivatePermissions(_))
+        && cx.replica.machine.cluster_version() < version::VOLUMES
+    {
+        return Err(MetaError::Refused("private names need 'zabfs upgrade finish'".into()));
     }
     let reading = read::read(&cx.replica.machine.committed(), cx.replica.revision().0, session, &read);
     let mut reading = reading.map_err(|error| files::refuse_read(cx, error))?;

@@ -6,12 +6,14 @@
 //! | `named` | what a named lock has beyond its lock table |
 //! | `znodes` | named locks as ZooKeeper's clients read them |
 //! | `changes` | the change log of the tree |
+//! | `leftovers` | the private names of removed directories |
 //! | `read` | all other reads |
 //!
 //! `prep` has the changes, and `leader` serves the requests.
 
 mod changes;
 mod leader;
+mod leftovers;
 mod named;
 mod prep;
 pub(super) mod read;
@@ -19,6 +21,7 @@ pub(super) mod rows;
 pub(super) mod znodes;
 
 pub(crate) use leader::{Coordinate, Watchers, tend_change_log};
+pub(crate) use leftovers::Leftovers;
 pub(crate) use prep::changes::{Noted, as_step, has_followed_steps, has_watcher};
 pub(crate) use prep::claims::release_claims;
 pub(crate) use prep::finish_coordination;

@@ -6,8 +6,9 @@ use super::rows::{self, Claim, ClaimId, Queue};
 use crate::state::{StoreError, View, key, load};
 use crate::tree::files::ReadError;
 use bytes::Bytes;
+use protocol::coordination::private::PrivateNames;
 use protocol::coordination::watch::PATH_BYTES_MAX;
-use protocol::coordination::{ClaimState, Contender, Kind, LockReport, Read, Reading};
+use protocol::coordination::{ClaimState, Contender, Kind, LockReport, Permissions, Read, Reading, Subject};
 use protocol::locks::{LockTable, owner_of};
 use protocol::meta::{LockEntry, LockResource};
 use protocol::{EntryName, Errno, SessionId};
@@ -33,15 +34,20 @@ pub(crate) fn read(
             Reading::Locks(found.iter().filter_map(|(row, _)| key::parse_lock(&row[1..])).collect())
         }
         Read::Names(kind) => Reading::Names(names(state, *kind)?),
-        Read::Instances(service) => Reading::Names(names_after(state, &rows::service(service))?),
+        Read::PrivateNames(directory, kind) => {
+            Reading::Names(names_with(state, *kind, &PrivateNames::of(*directory).prefix())?)
+        }
+        Read::Instances(service) => Reading::Names(names_after(state, &rows::service(service), b"")?),
         Read::Instance(service, id) => Reading::Instance(load(state, &rows::instance(service, id))?),
         Read::Backlog(name) => Reading::Backlog(
             load::<Queue>(state, &rows::named(key::QUEUE, name))?.unwrap_or_default().records(),
         ),
-        Read::Permissions => {
+        Read::Permissions => Reading::Permissions(permissions(state, &[key::PERMISSION])?),
+        Read::PrivatePermissions(directory) => {
             let mut all = Vec::new();
-            for (row, _) in state.scan(&[key::PERMISSION], &[key::PERMISSION + 1], usize::MAX)? {
-                all.extend(rows::parse_permissions(&row).zip(load(state, &row)?));
+            for kind in rows::KINDS {
+                let first = rows::permissions(&PrivateNames::of(*directory).parent(kind));
+                all.extend(permissions(state, &first.expect("it is a known kind"))?);
             }
             Reading::Permissions(all)
         }
@@ -88,25 +94,40 @@ fn lock(state: &dyn View, resource: &LockResource) -> Result<LockReport, StoreEr
     Ok(report)
 }
 
+fn permissions(state: &dyn View, prefix: &[u8]) -> Result<Vec<(Subject, Permissions)>, StoreError> {
+    let mut all = Vec::new();
+    for (row, _) in state.scan(prefix, &key::prefix_end(prefix), usize::MAX)? {
+        all.extend(rows::parse_permissions(&row).zip(load(state, &row)?));
+    }
+    Ok(all)
+}
+
 pub(super) fn names(state: &dyn View, kind: Kind) -> Result<Vec<EntryName>, StoreError> {
+    names_with(state, kind, b"")
+}
+
+/// The names in use that begin with `start`.
+fn names_with(state: &dyn View, kind: Kind, start: &[u8]) -> Result<Vec<EntryName>, StoreError> {
     match kind {
-        Kind::Lock => names_after(state, &[key::LOCK, key::LOCK_NAMED]),
-        Kind::Queue => names_after(state, &[key::QUEUE]),
-        Kind::Barrier => names_after(state, &[key::BARRIER]),
-        _ => services(state),
+        Kind::Lock => names_after(state, &[key::LOCK, key::LOCK_NAMED], start),
+        Kind::Queue => names_after(state, &[key::QUEUE], start),
+        Kind::Barrier => names_after(state, &[key::BARRIER], start),
+        _ => services(state, start),
     }
 }
 
-/// The names that follow `prefix` in keys.
-fn names_after(state: &dyn View, prefix: &[u8]) -> Result<Vec<EntryName>, StoreError> {
-    let found = state.scan(prefix, &key::prefix_end(prefix), NAMES_MAX)?;
+/// The names that follow `prefix` in keys, and begin with `start`.
+fn names_after(state: &dyn View, prefix: &[u8], start: &[u8]) -> Result<Vec<EntryName>, StoreError> {
+    let from = [prefix, start].concat();
+    let found = state.scan(&from, &key::prefix_end(&from), NAMES_MAX)?;
     Ok(found.iter().filter_map(|(row, _)| EntryName::new(&row[prefix.len()..]).ok()).collect())
 }
 
-fn services(state: &dyn View) -> Result<Vec<EntryName>, StoreError> {
-    let (mut from, mut names) = (vec![key::INSTANCE], Vec::new());
+fn services(state: &dyn View, start: &[u8]) -> Result<Vec<EntryName>, StoreError> {
+    let (mut from, mut names) = ([&[key::INSTANCE], start].concat(), Vec::new());
+    let end = key::prefix_end(&from);
     while names.len() < NAMES_MAX
-        && let Some((row, _)) = state.scan(&from, &[key::INSTANCE + 1], 1)?.first()
+        && let Some((row, _)) = state.scan(&from, &end, 1)?.first()
         && let Some(Ok(name)) = row[1..].split(|byte| *byte == 0).next().map(EntryName::new)
     {
         from = key::prefix_end(&rows::service(&name));

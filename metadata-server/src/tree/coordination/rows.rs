@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 /// A claim's session and number.
 pub(crate) type ClaimId = (SessionId, u64);
 
-const KINDS: [Kind; 4] = [Kind::Lock, Kind::Queue, Kind::Barrier, Kind::Service];
+pub(super) const KINDS: [Kind; 4] = [Kind::Lock, Kind::Queue, Kind::Barrier, Kind::Service];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Claim {

@@ -8,6 +8,7 @@ use crate::tree::znode::{Fault, milliseconds};
 use bytes::Bytes;
 use protocol::EntryName;
 use protocol::coordination::Kind;
+use protocol::coordination::private::PrivateNames;
 use protocol::locks::owner_of;
 use protocol::znode::{Acl, Error, Read, Reading, Stat, path};
 
@@ -28,7 +29,7 @@ impl<'a> LockPath<'a> {
         let rest = text.strip_prefix(LOCKS).filter(|_| path::is_within(text, LOCKS))?;
         let Some(rest) = rest.strip_prefix('/') else { return Some(Self::Directory) };
         let (name, child) = rest.split_once('/').map_or((rest, None), |(name, child)| (name, Some(child)));
-        Some(match (EntryName::new(name).ok().filter(|_| path::is_legal_name(name)), child) {
+        Some(match (EntryName::new(name).ok().filter(|name| legal_name(name).is_some()), child) {
             (Some(name), None) => Self::Lock(name),
             (Some(name), Some(child)) if !child.contains('/') => Self::Child(name, child),
             _ => Self::Illegal,
@@ -36,9 +37,10 @@ impl<'a> LockPath<'a> {
     }
 }
 
-/// The lock's name, if ZooKeeper allows it.
+/// The lock's name, if ZooKeeper allows it and it is not private.
 fn legal_name(name: &EntryName) -> Option<&str> {
-    std::str::from_utf8(name.as_bytes()).ok().filter(|name| path::is_legal_name(name))
+    let text = std::str::from_utf8(name.as_bytes()).ok();
+    text.filter(|text| path::is_legal_name(text) && PrivateNames::split(name).is_none())
 }
 
 pub(super) fn child_path(name: &EntryName, place: &Place) -> Option<String> {

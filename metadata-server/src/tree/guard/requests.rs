@@ -7,6 +7,7 @@ use crate::state::{Dentry, Inode, StoreError, key, load};
 use crate::tree::coordination::rows;
 use crate::tree::leases::write_mode;
 use protocol::batch::Batch;
+use protocol::coordination::private::PrivateNames;
 use protocol::coordination::transaction::Step;
 use protocol::coordination::watch::normalize;
 use protocol::coordination::{Kind, Op, Permissions, Read, Target};
@@ -34,11 +35,28 @@ impl Guard<'_> {
         if self.scope.root_squash { NEEDS_ROOT } else { Ok(()) }
     }
 
+    /// For a directory's quota and snapshots. Those of the subtree's own directory bind its manager.
+    pub(crate) fn manage(&self, directory: InodeId) -> Verdict {
+        if !self.scope.manages || self.top == Some(directory) {
+            return Err(Denial::Outside);
+        }
+        self.check(directory, 0)
+    }
+
+    /// For any use of a name: a private one goes with its directory, and any other with the whole cluster.
+    fn name(&self, name: &EntryName) -> Verdict {
+        match PrivateNames::split(name) {
+            Some((names, _)) => self.check(names.directory(), SEARCH),
+            None => self.global(),
+        }
+    }
+
     /// For a named lock, queue, barrier or service. Their default modes allow everything to every user.
     fn named(&self, kind: Kind, name: &EntryName, wanted: u32) -> Verdict {
-        self.global()?;
-        for (name, wanted) in [(None, SEARCH), (Some(name.clone()), wanted)] {
-            let Some(row) = rows::permissions(&(kind, name)).filter(|_| self.scope.root_squash) else {
+        self.name(name)?;
+        let subjects = [(PrivateNames::parent_of(kind, name), SEARCH), ((kind, Some(name.clone())), wanted)];
+        for (subject, wanted) in subjects {
+            let Some(row) = rows::permissions(&subject).filter(|_| self.scope.root_squash) else {
                 continue;
             };
             let granted = match load(self.state, &row)? {
@@ -66,7 +84,7 @@ impl Guard<'_> {
     fn resource(&self, resource: &LockResource) -> Verdict {
         match resource {
             LockResource::Flock(inode) | LockResource::Posix(inode) => self.check(*inode, READ),
-            LockResource::Named(_) => self.global(),
+            LockResource::Named(name) => self.name(name),
         }
     }
 
@@ -146,7 +164,7 @@ impl Guard<'_> {
                 self.named_lock(name, request)
             }
             WriteOp::Lock { resource, .. } | WriteOp::KeepLocks(resource) => self.resource(resource),
-            WriteOp::BreakLock { .. } => self.global(),
+            WriteOp::BreakLock { name } => self.name(name),
             WriteOp::ReleaseHold { .. }
             | WriteOp::Settle { .. }
             | WriteOp::Unlock { .. }
@@ -243,14 +261,17 @@ impl Guard<'_> {
         match op {
             Op::Watch(path) => self.watch(path),
             Op::Transact(steps) => steps.iter().try_for_each(|step| self.step(step)),
-            Op::Release { .. } => Ok(()),
-            Op::SetPermissions(..) | Op::ReplacePermissions { .. } => self.superuser(),
+            Op::Release { .. } | Op::Update(..) => Ok(()),
+            Op::SetPermissions((_, name), _) | Op::ReplacePermissions { subject: (_, name), .. } => {
+                name.as_ref().map_or_else(|| self.global(), |name| self.name(name))?;
+                if self.scope.root_squash { NEEDS_ROOT } else { Ok(()) }
+            }
             Op::Lock { name, request, .. } => self.named_lock(name, request),
             Op::Enqueue(name, _) => self.named(Kind::Queue, name, WRITE),
             Op::Claim { target: Target::Record(name), .. } => self.named(Kind::Queue, name, READ),
             Op::Claim { target: Target::Barrier(name), .. } => self.named(Kind::Barrier, name, READ),
             Op::Claim { target: Target::Instance(name, ..), .. } => self.named(Kind::Service, name, WRITE),
-            Op::Publish(..) | Op::Update(..) | Op::Claim { target: Target::Token(..), .. } => self.global(),
+            Op::Publish(name, ..) | Op::Claim { target: Target::Token(name, _), .. } => self.name(name),
             _ => Err(Denial::Outside),
         }
     }
@@ -260,17 +281,19 @@ impl Guard<'_> {
             Read::Claim(_) => Ok(()),
             Read::Lock(resource) => self.resource(resource),
             Read::Changes(cursor) => self.watch(&cursor.path),
-            Read::Locks(_)
-            | Read::Names(_)
-            | Read::Instances(_)
-            | Read::Instance(..)
-            | Read::Backlog(_)
-            | Read::Permissions => self.global(),
+            Read::Instances(name) | Read::Instance(name, _) | Read::Backlog(name) => self.name(name),
+            Read::PrivateNames(directory, _) | Read::PrivatePermissions(directory) => {
+                self.check(*directory, SEARCH)
+            }
+            Read::Locks(_) | Read::Names(_) | Read::Permissions => self.global(),
             _ => Err(Denial::Outside),
         }
     }
 
     fn watch(&self, path: &[u8]) -> Verdict {
+        if let Some(names) = PrivateNames::of_watched(path) {
+            return self.check(names.directory(), SEARCH);
+        }
         let path = normalize(path).filter(|path| self.scope.covers(path)).ok_or(Denial::Outside)?;
         if !self.scope.root_squash {
             return Ok(());
@@ -297,7 +320,7 @@ impl Guard<'_> {
             Step::Version(path, _) => below(path, true),
             Step::Write(path, ..) | Step::Remove(path) => below(path, false),
             Step::Rename(from, to) => below(from, false).and_then(|()| below(to, false)),
-            Step::Token(..) => self.global(),
+            Step::Token(name, _) => self.name(name),
             _ => Err(Denial::Outside),
         }
     }

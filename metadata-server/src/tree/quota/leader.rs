@@ -66,7 +66,7 @@ impl Operation for SetQuota {
     const UPDATES_SENDER: bool = false;
 
     fn guard(&mut self, guard: &Guard<'_>) -> Verdict {
-        guard.superuser()
+        guard.manage(self.directory)
     }
 
     fn subjects(&self) -> Subjects<'_> {

@@ -13,6 +13,7 @@ use crate::tree::coordination::changes::{
 };
 use crate::tree::coordination::rows;
 use crate::tree::files::without_acl;
+use protocol::coordination::private::PrivateNames;
 use protocol::coordination::watch::{ChangeKind, join};
 use protocol::coordination::{Kind, Permissions};
 use protocol::{EntryName, FileKind, InodeId, Timestamp};
@@ -145,12 +146,20 @@ fn special_change(
     id: Option<EntryName>,
 ) -> Result<Change> {
     let directory: &[u8] = if kind == Kind::Service { b"services" } else { b"elections" };
-    let (mut path, mut guards) = (join(&join(b"/", RESERVED_NAME), directory), Vec::new());
-    for (subject, below) in [(None, Some(name.clone())), (Some(name), id)] {
+    let (top, shown) = match PrivateNames::split(&name) {
+        Some((names, shown)) => (names.watched_path(), shown),
+        None => (join(b"/", RESERVED_NAME), name.as_bytes()),
+    };
+    let (mut path, mut guards) = (join(&top, directory), Vec::new());
+    let levels = [
+        (PrivateNames::parent_of(kind, &name), Some(shown)),
+        ((kind, Some(name.clone())), id.as_ref().map(EntryName::as_bytes)),
+    ];
+    for (subject, below) in levels {
         let Some(below) = below else { break };
-        let row = rows::permissions(&(kind, subject)).expect("it is a known kind");
+        let row = rows::permissions(&subject).expect("it is a known kind");
         guards.extend(prep.load::<Permissions>(&row)?.map(|set| (path.len() as u32, set)));
-        path = join(&path, below.as_bytes());
+        path = join(&path, below);
     }
     Ok(Change { kind: change, path, guards })
 }

@@ -13,7 +13,7 @@
 pub(super) mod changes;
 pub(super) mod claims;
 pub(super) mod named;
-mod queue;
+pub(super) mod queue;
 mod transaction;
 pub(super) mod watch;
 pub(super) mod znodes;
@@ -78,7 +78,11 @@ pub(crate) fn finish_coordination(prep: &mut Prep<'_>) -> Result<()> {
     Ok(())
 }
 
-fn set_permissions(prep: &mut Prep<'_>, subject: &Subject, permissions: Option<Permissions>) -> Result<()> {
+pub(super) fn set_permissions(
+    prep: &mut Prep<'_>,
+    subject: &Subject,
+    permissions: Option<Permissions>,
+) -> Result<()> {
     let row = rows::permissions(subject).ok_or(Errno::EINVAL)?;
     let before = u64::from(prep.draft.get(&row)?.is_some());
     let usage = change_usage(prep, |usage| {

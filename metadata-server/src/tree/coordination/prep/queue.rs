@@ -59,17 +59,31 @@ pub(super) fn leave_queue(
     queue.taken = queue.taken.saturating_sub(record.is_some().into());
     match record {
         None => queue.waiters.retain(|waiter| *waiter != id),
-        Some(record) if consume => {
-            let row = rows::record(name, record);
-            let freed = cost(name, &prep.draft.get(&row)?.unwrap_or_default());
-            prep.draft.delete(row);
-            queue.bytes = queue.bytes.saturating_sub(freed);
-            change_usage(prep, |usage| usage.record_bytes = usage.record_bytes.saturating_sub(freed))?;
-        }
+        Some(record) if consume => delete_record(prep, name, &mut queue, record)?,
         Some(record) => drop(queue.returned.insert(record)),
     }
     put_queue(prep, name, queue);
     Ok(())
+}
+
+/// Deletes up to `most` records that no consumer has, and returns how many.
+pub(crate) fn discard_records(prep: &mut Prep<'_>, name: &EntryName, most: usize) -> Result<usize> {
+    let mut queue = queue(prep, name)?;
+    let records: Vec<u64> = std::iter::from_fn(|| queue.take()).take(most).collect();
+    if !records.is_empty() {
+        queue.taken -= records.len() as u64;
+        records.iter().try_for_each(|record| delete_record(prep, name, &mut queue, *record))?;
+        put_queue(prep, name, queue);
+    }
+    Ok(records.len())
+}
+
+fn delete_record(prep: &mut Prep<'_>, name: &EntryName, queue: &mut Queue, record: u64) -> Result<()> {
+    let row = rows::record(name, record);
+    let freed = cost(name, &prep.draft.get(&row)?.unwrap_or_default());
+    prep.draft.delete(row);
+    queue.bytes = queue.bytes.saturating_sub(freed);
+    change_usage(prep, |usage| usage.record_bytes = usage.record_bytes.saturating_sub(freed)).map(drop)
 }
 
 fn queue(prep: &Prep<'_>, name: &EntryName) -> Result<Queue> {

@@ -23,9 +23,10 @@ mod take;
 use super::prep::{
     Wanted, change_mirror, delete_snapshot, hold_snapshot, hold_snapshot_for, schedule_snapshots,
 };
-use super::rows::Ledger;
+use super::rows::{Ledger, Record};
 use crate::replica::{Calls, ClientId, Next, TrimFailed};
 use crate::state::View;
+use crate::tree::guard::{self, Basis, Guard, Verdict};
 use crate::tree::leases::{self, holder};
 use crate::tree::pipeline::{self, Growth};
 use crate::tree::purge::Purger;
@@ -63,6 +64,17 @@ fn say(reply: Reply) -> Flow {
     Ok(Next::Answer(call::Reply::Snapshot(reply)))
 }
 
+/// Checks the changes that a client with a scope can have the right to. Reads have their own guard.
+fn check_change(guard: &Guard<'_>, request: &Request) -> Verdict {
+    match request {
+        Request::Create { directory, .. } | Request::Schedule { directory, .. } => guard.manage(*directory),
+        Request::Delete { snapshot, .. } => {
+            Record::load(guard.state(), *snapshot)?.map_or(Ok(()), |record| guard.manage(record.root))
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Snapshots {
     /// The counts of snapshots, of the schedules that have missed one, and of late mirrors.
     pub(crate) fn snapshot_counts(&self, state: &dyn View) -> (Ledger, usize, usize) {
@@ -77,6 +89,7 @@ impl Snapshots {
         request: Request,
     ) -> Flow {
         let session = cx.replica.session(client)?;
+        guard::enforce(cx, client, Basis::Proposed, |guard| check_change(guard, &request))?;
         let done = |()| answer(Reply::Done);
         match request {
             Request::Create { directory, name, nonce, is_held } => self.create_snapshot(
