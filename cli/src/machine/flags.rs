@@ -1,7 +1,7 @@
 //! What `bootstrap` and `join` share: where things go, the machine's name and address, and its keys.
 
 use super::commands::{self, check_disk};
-use super::{CLUSTER_FILE, DEFAULT_DIR, Machine, Server, clones};
+use super::{CLUSTER_FILE, DEFAULT_DIR, Machine, Server, clones, naming};
 use crate::cluster_file::ClusterFile;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
@@ -26,7 +26,8 @@ pub(super) struct MachineFlags {
     /// This machine's name; replicas go to machines of different names [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// The host name or IP address at which the other machines reach this one [default: found out]
+    /// The host name or IP address at which the other machines reach this one; a name is followed to a new address
+    /// [default: found out]
     #[arg(long, value_name = "HOST")]
     address: Option<Host>,
     /// The metadata server listens on this UDP port + 1, the data servers from this port + 101 on
@@ -137,6 +138,7 @@ impl MachineFlags {
         let machine = Machine {
             dir: std::path::absolute(&self.dir)?,
             name: name.to_owned(),
+            address: self.address.as_ref().and_then(naming::name_of),
             metadata: server(Role::Metadata, &self.state)?,
             data: server(Role::Data, self.disk.first().unwrap_or(&self.state))?,
             system_id: clones::system_id(),
@@ -151,6 +153,11 @@ impl MachineFlags {
         }
         for (role, certificate, dir) in places {
             self.key(role)?.install(ca, certificate, &dir)?;
+        }
+        let mut cluster = cluster.clone();
+        if let Some(own) = machine.metadata.as_ref().filter(|_| machine.address.is_some()) {
+            let listed = cluster.metadata.iter_mut().filter(|entry| entry.id == own.id);
+            listed.for_each(|entry| entry.address = machine.public_address(own.listen));
         }
         cluster.save(&self.dir.join(CLUSTER_FILE))?;
         machine.save()?;

@@ -6,14 +6,15 @@ use super::stores::{self, Store};
 use super::{Machine, Server, cluster_file, hosts, install, listed, reachability, rejoin, replace};
 use crate::access_command::parse_token_role;
 use crate::admin::Admin;
+use crate::cluster_file::ServerEntry;
 use crate::{metadata_command, runtime};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use fs_client::meta::search::Search;
 use protocol::access::{JoinRequest, Joined, Token};
 use protocol::identity::{Identity, PeerIdentity, Role};
-use protocol::meta::MetaError;
-use protocol::transport::{JoinError, join};
+use protocol::meta::{MetaError, MetadataServers};
+use protocol::transport::{HostPort, JoinError, join};
 use protocol::{DataServerId, MetadataServerId, fleet};
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -129,8 +130,8 @@ impl JoinCommand {
         let has_servers =
             joined.certificates.iter().any(|(holder, _)| holder.role.is_some_and(Role::is_server));
         let ip = has_servers.then(|| self.flags.own_address(Some(server))).transpose()?.map(|(ip, _)| ip);
-        let cluster =
-            cluster_file(PeerIdentity::from_pem(&ca)?.cluster.to_string(), listed(&joined.servers, &[]));
+        let servers = listed(&joined.servers, &named_members(token, &joined.servers));
+        let cluster = cluster_file(PeerIdentity::from_pem(&ca)?.cluster.to_string(), servers);
         // A repeated request keeps the name of the first.
         let name = first.machine.as_deref().unwrap_or(&request.machine);
         self.flags.install((name, ip), &ca, &joined.certificates, &cluster)
@@ -170,6 +171,17 @@ impl JoinCommand {
             .await
             .context("cannot add the metadata server (--replace MACHINE takes the place of a lost one)")
     }
+}
+
+/// The metadata servers that the token has by host name. Blocks.
+fn named_members(token: &Token, servers: &MetadataServers) -> Vec<ServerEntry<HostPort>> {
+    let entry = |named: &HostPort| {
+        let found = named.resolve_blocking().ok()?;
+        let member =
+            servers.members.iter().find(|member| member.address.is_some_and(|at| found.contains(&at)))?;
+        Some(ServerEntry { id: member.id.0, address: named.clone() })
+    };
+    token.servers.iter().filter(|server| server.literal().is_none()).filter_map(entry).collect()
 }
 
 /// Asks the token's servers, and the leader that they name, until one decides.

@@ -20,6 +20,7 @@ mod history;
 pub(crate) mod hosts;
 mod install;
 mod join;
+mod naming;
 mod reachability;
 mod rejoin;
 mod replace;
@@ -98,6 +99,9 @@ struct Machine {
     #[serde(skip)]
     dir: PathBuf,
     name: String,
+    /// The host name that was given as its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
     metadata: Option<Server>,
     /// The first disk. Release 0.1.1 reads only this one.
     data: Option<Server>,

@@ -1,7 +1,7 @@
 //! A background thread that renews a machine's certificates, and keeps its files and the cluster's records of it up to date.
 
 use super::commands::{enroll, follow};
-use super::{CLUSTER_FILE, Machine, SETTINGS_FILE, history, hosts, known_settings, listed};
+use super::{CLUSTER_FILE, Machine, SETTINGS_FILE, history, hosts, known_settings, listed, naming};
 use crate::address::Seeds;
 use crate::admin::{self, Admin, WRONG_KIND};
 use crate::cluster_file::save_json;
@@ -76,6 +76,11 @@ impl Upkeep {
     async fn run(&mut self, mut machine: Machine, interval: Duration) -> anyhow::Result<()> {
         loop {
             machine = Machine::load(&machine.dir).ok().flatten().unwrap_or(machine);
+            if self.is_removed.is_some()
+                && let Err(error) = naming::follow_name(&mut machine)
+            {
+                tracing::warn!("cannot follow this machine's name to its address: {error:#}");
+            }
             let found = find_leader(&machine).await;
             if let Some(is_removed) = &self.is_removed {
                 let is_revoked = found.as_ref().is_err_and(admin::is_revoked);
@@ -158,7 +163,7 @@ impl Upkeep {
         if !is_removed.swap(!is_member, Ordering::Relaxed) && !is_member {
             tracing::error!("{REMOVED}");
         }
-        Ok(())
+        naming::announce(machine, servers).await
     }
 
     async fn tend_records(&mut self, machine: &Machine, leader: SocketAddr) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use super::Here;
 use crate::cluster_file::ServerEntry;
 use crate::machine::serve::wait_until_serving;
-use crate::machine::{LISTED_MAX, Machine};
+use crate::machine::{Machine, naming};
 use crate::{metadata_command, runtime};
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 pub(crate) struct AddressCommand {
     #[command(flatten)]
     here: Here,
-    /// The new IP address, or a host name for it
+    /// The new IP address, or a host name, which the machine follows from now on
     address: Host,
     /// It is the address of this metadata server on another machine. For a machine that reaches none of the others
     #[arg(long, value_name = "ID")]
@@ -39,15 +39,17 @@ impl AddressCommand {
             machine.has_servers(),
             "a client needs no fixed address; --server ID names a metadata server that has moved"
         );
+        let name = naming::name_of(&self.address);
         let found = HostPort::new(self.address, 0).resolve_blocking()?;
         let ip = found.iter().map(SocketAddr::ip).find(|ip| !ip.is_unspecified() && is_own_address(*ip));
         let ip = ip.context("that is not an address of this machine; run this on the machine that has it")?;
         machine.update(|machine| {
-            machine.metadata.iter_mut().for_each(|server| server.listen.set_ip(ip));
-            machine.change_disks(|disks| disks.iter_mut().for_each(|disk| disk.listen.set_ip(ip)));
+            machine.address = name;
+            machine.set_ip(ip);
         })?;
         if let Some(own) = machine.metadata.clone() {
-            point_to(&mut machine, ServerEntry { id: own.id, address: own.listen.into() })?;
+            let address = machine.public_address(own.listen);
+            point_to(&mut machine, ServerEntry { id: own.id, address })?;
         }
         super::start(&machine)?;
         let again =
@@ -76,10 +78,6 @@ impl AddressCommand {
 
 /// Lists a metadata server first in `cluster.json`, and restarts this machine's servers so that they know it.
 pub(super) fn point_to(machine: &mut Machine, server: ServerEntry<HostPort>) -> anyhow::Result<()> {
-    machine.change_cluster_file(|entries| {
-        entries.retain(|entry| entry.id != server.id && entry.address != server.address);
-        entries.insert(0, server);
-        entries.truncate(LISTED_MAX);
-    })?;
+    machine.change_cluster_file(|entries| naming::list_first(entries, server))?;
     machine.update(|machine| machine.restarts = machine.restarts.wrapping_add(1))
 }

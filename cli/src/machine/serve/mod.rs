@@ -4,7 +4,7 @@ pub(super) mod locks;
 mod plan;
 mod supervisor;
 
-use super::{DEFAULT_DIR, Machine, Server, has_systemd, install};
+use super::{DEFAULT_DIR, Machine, Server, has_systemd, install, naming};
 use crate::admin::{Admin, LOOK_EVERY};
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
@@ -33,10 +33,14 @@ pub(crate) struct ServeCommand {
 
 impl ServeCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let machine = Machine::open(&self.dir)?;
+        let mut machine = Machine::open(&self.dir)?;
         match self.update_unit {
             true => install::update_unit(&machine)?,
-            false => supervise(&machine, std::future::pending())?,
+            false => {
+                // The upkeep tries again, and logs the cause.
+                _ = naming::follow_name(&mut machine);
+                supervise(&machine, std::future::pending())?
+            }
         }
         Ok(ExitCode::SUCCESS)
     }
