@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A data server that runs reports twice in this time.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
+/// `check` ends within this time, whatever the servers do.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Recovery after servers came or went
 #[derive(Debug, Subcommand)]
@@ -21,6 +23,46 @@ pub(crate) enum RecoveryCommand {
     /// Wait until every server is there and every placement group is active and clean; exit code 1 if that took longer than
     /// --timeout
     Wait(WaitCommand),
+    /// Exit with 0 if a server may stop now, and otherwise say why not; for readiness probes
+    Check(CheckCommand),
+}
+
+/// Ask once whether every server is there and every placement group is active and clean
+#[derive(Debug, Args)]
+pub(crate) struct CheckCommand {
+    #[command(flatten)]
+    client: ClientArguments,
+}
+
+impl CheckCommand {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let obstacle = runtime::block_on_local(async {
+            let admin = Admin::new(&self.client)?;
+            let found = tokio::time::timeout(CHECK_TIMEOUT, obstacle(&admin)).await;
+            admin.endpoint.close("the answer is there");
+            let found = found.unwrap_or_else(|_| Ok(Some("no metadata leader answers".to_owned())));
+            Ok(found.unwrap_or_else(|error| Some(format!("{error:#}"))))
+        })?;
+        match &obstacle {
+            None => println!("a server may stop"),
+            Some(why) => println!("no server may stop: {}", protocol::text::escape_message(why)),
+        }
+        Ok(if obstacle.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+/// Why no server may stop now. It waits only for the next report of each data server.
+async fn obstacle(admin: &Admin) -> anyhow::Result<Option<String>> {
+    let began = Instant::now();
+    loop {
+        let (waited, status) = (began.elapsed(), admin.status().await?);
+        match unheard(&status, waited) {
+            _ if !is_whole(&status) => return Ok(Some(left(&status))),
+            unheard if unheard.is_empty() => return Ok(None),
+            unheard if waited >= REPORTS_WITHIN => return Ok(Some(unheard.join(", "))),
+            _ => tokio::time::sleep(LOOK_EVERY).await,
+        }
+    }
 }
 
 /// Wait until every server is there and every placement group is active and clean
@@ -36,7 +78,10 @@ pub(crate) struct WaitCommand {
 impl RecoveryCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let Self::Wait(wait) = self;
+        let wait = match self {
+            Self::Wait(wait) => wait,
+            Self::Check(check) => return check.run(),
+        };
         runtime::block_on_local(async {
             let admin = Admin::new(&wait.client)?;
             let (began, mut progress) = (Instant::now(), Progress::new());
