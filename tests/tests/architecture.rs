@@ -51,6 +51,7 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
             "nbd-gateway",
         ],
     ),
+    ("csi-driver", &["protocol", "fs-client"]),
     ("bench/zkload", &[]),
 ];
 

@@ -1,0 +1,357 @@
+//! CSI's Node service. Every call can be repeated, and ends within its deadline with a cause.
+//!
+//! Staging mounts the volume in the driver's own directory, where kubelet never looks at it. Publishing is a bind mount.
+
+use super::messages::{Publish, Stage, VolumeAt, VolumeCondition, VolumeStats, VolumeUsage, unit};
+use super::probes::{Health, Probes};
+use super::records::{Pod, Published, Records, Staged, missing_is_none};
+use super::requests;
+use crate::access::{Access, IDENTITY_FILES, parse_servers};
+use crate::events::{self, Events};
+use crate::monitoring::Metrics;
+use crate::mounter::message::{self, Reply, Request};
+use crate::mounts::{self, Device};
+use fs_client::fuse::mountinfo;
+use protocol::text::{escape, escape_path};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+use tonic::Status;
+
+/// For the mounter. A mount that reaches no server fails before that, with the cause.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
+/// For an earlier call on the same volume or target. With the other timeouts it stays below kubelet's two minutes.
+const TURN_TIMEOUT: Duration = Duration::from_secs(55);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A `fuseblk` mount would make detaching it wait for the servers.
+const FIXED_OPTIONS: &str = "nosuid,nodev,nofuseblk,private_names";
+
+pub(super) struct Plugin {
+    pub(super) driver: String,
+    pub(super) node: String,
+    /// The driver's directory on the node, without symbolic links.
+    pub(super) dir: PathBuf,
+    pub(super) endpoint: PathBuf,
+    pub(super) access: Access,
+    pub(super) probes: Probes,
+    pub(super) events: Events,
+    pub(super) metrics: Metrics,
+    /// The mountpoints and targets that a call is changing.
+    pub(super) turns: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+/// Names the action in an error of the node.
+fn failed(action: &str) -> impl Fn(io::Error) -> Status {
+    move |error| Status::internal(format!("cannot {action}: {error}"))
+}
+
+/// The path as `mountinfo` has it. Only its parent is looked at, because it may be a mount itself.
+fn resolve(path: &Path) -> Result<Option<PathBuf>, Status> {
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+    Ok(missing_is_none(parent.canonicalize())
+        .map_err(failed("resolve the path"))?
+        .map(|parent| parent.join(name)))
+}
+
+fn zabfs_at(path: &Path) -> Result<Option<Device>, Status> {
+    mounts::zabfs_at(path).map_err(failed("list the mounts"))
+}
+
+/// Whether a pod may still use the volume.
+fn is_in_use(records: &Records) -> Result<bool, Status> {
+    let (all, published) = (mountinfo::all().map_err(failed("list the mounts"))?, records.published());
+    let published = published.map_err(failed("read the volume's records"))?;
+    Ok(published.iter().any(|one| all.iter().any(|mount| mount.mountpoint == one.target)))
+}
+
+/// After a reboot or a failed mount, kubelet can remove the staging directory without a call.
+pub(super) fn is_abandoned(staged: &Staged) -> bool {
+    staged.staging.try_exists().is_ok_and(|exists| !exists)
+}
+
+impl Plugin {
+    pub(super) async fn stage(self: Arc<Self>, request: Stage) -> Result<(), Status> {
+        let staged = requests::staged(&request)?;
+        if !staged.staging.is_dir() {
+            return Err(Status::failed_precondition("staging_target_path is no directory"));
+        }
+        let records = Records::of(&self.dir, &staged.id);
+        let _turn = self.turn(&records.mountpoint()).await?;
+        let old = records.staged().map_err(failed("read the volume's records"))?;
+        let differs = |old: Staged| {
+            (old.staging, old.directory, old.options)
+                != (staged.staging.clone(), staged.directory.clone(), staged.options.clone())
+        };
+        if old.is_some_and(differs) {
+            if zabfs_at(&records.mountpoint())?.is_some() {
+                return Err(Status::already_exists(
+                    "the volume is staged on this node with another path or other options",
+                ));
+            }
+            // An earlier mount with the old options may still be starting.
+            self.unmount(&records).await?;
+        }
+        records.stage(&staged).map_err(failed("record the volume"))?;
+        self.mount(&records, &staged).await.map(drop)
+    }
+
+    pub(super) async fn unstage(self: Arc<Self>, request: VolumeAt) -> Result<(), Status> {
+        let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
+        let staging = requests::absolute("staging_target_path", &request.path)?;
+        let _turn = self.turn(&records.mountpoint()).await?;
+        let staged = records.staged().map_err(failed("read the volume's records"))?;
+        if staged.is_some_and(|staged| staged.staging != staging) {
+            return Ok(());
+        }
+        if is_in_use(&records)? {
+            return Err(Status::failed_precondition("the volume is still published on this node"));
+        }
+        self.unmount(&records).await?;
+        records.unstage().map_err(failed("remove the volume's records"))
+    }
+
+    /// Unstages a volume that kubelet has [abandoned](is_abandoned), unless it has come back for it.
+    pub(super) async fn forget(self: Arc<Self>, records: Records) -> Result<(), Status> {
+        let _turn = self.turn(&records.mountpoint()).await?;
+        if records.staged()?.is_some_and(|staged| is_abandoned(&staged)) && !is_in_use(&records)? {
+            self.unmount(&records).await?;
+            records.unstage()?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn publish(self: Arc<Self>, request: Publish) -> Result<(), Status> {
+        let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
+        let target = requests::absolute("target_path", &request.target_path)?;
+        let (is_read_only, pod) = requests::publication(&request)?;
+        let target = resolve(&target)?
+            .ok_or_else(|| Status::failed_precondition("the parent of target_path does not exist"))?;
+        let _turns = (self.turn(&records.mountpoint()).await?, self.turn(&target).await?);
+        let staged = records.staged().map_err(failed("read the volume's records"))?;
+        let staged = staged.filter(|staged| staged.staging == Path::new(&request.staging_target_path));
+        let staged = staged
+            .ok_or_else(|| Status::failed_precondition("the volume is not staged at staging_target_path"))?;
+
+        let present = mountinfo::top_at(&target).map_err(failed("list the mounts"))?;
+        let old = records.published_at(&target).map_err(failed("read the volume's records"))?;
+        if let Some(present) = present {
+            if !present.is_zabfs() || old.is_none_or(|old| old.is_read_only != is_read_only) {
+                return Err(Status::already_exists("target_path has another mount"));
+            }
+            if self.probes.health(&target, PROBE_TIMEOUT).await != Health::Dead {
+                return Ok(());
+            }
+            self.warn_of_pod(pod.as_ref(), "VolumeMountDied", &super::watch::death_notice(&staged.directory))
+                .await;
+        }
+        // kubelet does not stage again while another pod has the volume, although its mount may have died.
+        let device = self.mount(&records, &staged).await?;
+        records
+            .publish(&Published { target: target.clone(), is_read_only, pod })
+            .map_err(failed("record the target"))?;
+        bind(&records, &staged, &target, is_read_only).map_err(failed("bind the volume"))?;
+        // The mount may have ended meanwhile, and left an empty directory of the node.
+        if zabfs_at(&target)? != Some(device) {
+            _ = rustix::mount::unmount(&target, rustix::mount::UnmountFlags::DETACH);
+            return Err(Status::unavailable("the volume's mount has just ended"));
+        }
+        Ok(())
+    }
+
+    /// It needs neither the servers nor the mounter.
+    pub(super) async fn unpublish(self: Arc<Self>, request: VolumeAt) -> Result<(), Status> {
+        let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
+        let Some(target) = resolve(&requests::absolute("target_path", &request.path)?)? else {
+            return Ok(());
+        };
+        let _turn = self.turn(&target).await?;
+        let published = records.published_at(&target).map_err(failed("read the volume's records"))?;
+        mounts::detach(&target).map_err(failed("unmount target_path"))?;
+        missing_is_none(std::fs::remove_dir(&target)).map_err(failed("remove target_path"))?;
+        // A drain ends with the pods, before the volume is unstaged. An earlier sync could take another pod's error away.
+        if let Some(published) = published.filter(|_| is_in_use(&records).is_ok_and(|is_used| !is_used))
+            && zabfs_at(&records.mountpoint())?.is_some()
+            && let Err(error) = self.probes.sync(&records.mountpoint(), PROBE_TIMEOUT).await
+        {
+            let message = format!(
+                "the last writes to {} are not on stable storage: {error}",
+                escape(&request.volume_id)
+            );
+            self.warn_of_pod(published.pod.as_ref(), "VolumeNotSynced", &message).await;
+        }
+        records.unpublish(&target).map_err(failed("remove the target's record"))
+    }
+
+    pub(super) async fn stats(self: Arc<Self>, request: VolumeAt) -> Result<VolumeStats, Status> {
+        let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
+        if request.path.is_empty() {
+            return Err(Status::invalid_argument("volume_path is missing"));
+        }
+        let is_staging = records
+            .staged()
+            .is_ok_and(|staged| staged.is_some_and(|staged| staged.staging == Path::new(&request.path)));
+        let is_target =
+            |path: &PathBuf| records.published_at(path).is_ok_and(|published| published.is_some());
+        let path = if is_staging {
+            Some(records.mountpoint())
+        } else {
+            resolve(Path::new(&request.path))?.filter(is_target)
+        };
+        let path = path.filter(|path| mounts::zabfs_at(path).is_ok_and(|device| device.is_some()));
+        let path = path.ok_or_else(|| Status::not_found("the volume is not mounted at volume_path"))?;
+
+        let (health, space) =
+            tokio::join!(self.probes.health(&path, PROBE_TIMEOUT), self.probes.space(&path, PROBE_TIMEOUT));
+        let problem = match health {
+            Health::Running => space.as_ref().err().map(ToString::to_string),
+            Health::Dead => Some("the mount's process has ended".to_owned()),
+            Health::Stopped(why) | Health::Unknown(why) => Some(why),
+        };
+        let usage = |unit, size: u64, [total, free, available]: [u64; 3]| {
+            let scaled = |count: u64| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX);
+            VolumeUsage {
+                available: scaled(available),
+                total: scaled(total),
+                used: scaled(total.saturating_sub(free)),
+                unit,
+            }
+        };
+        let both = |space: Arc<rustix::fs::StatVfs>| {
+            vec![
+                usage(unit::BYTES, space.f_frsize, [space.f_blocks, space.f_bfree, space.f_bavail]),
+                usage(unit::INODES, 1, [space.f_files, space.f_ffree, space.f_ffree]),
+            ]
+        };
+        let condition = VolumeCondition {
+            abnormal: problem.is_some(),
+            message: problem.unwrap_or_else(|| "the mount runs".into()),
+        };
+        Ok(VolumeStats { usage: space.map(both).unwrap_or_default(), volume_condition: Some(condition) })
+    }
+
+    /// Sees to it that the volume's mount runs and takes changes.
+    async fn mount(&self, records: &Records, staged: &Staged) -> Result<Device, Status> {
+        let unusable =
+            |why: String| Status::unavailable(format!("cannot mount {}: {why}", escape(&staged.directory)));
+        let (mountpoint, arguments) = (
+            records.mountpoint(),
+            self.arguments(records, staged).map_err(|error| unusable(format!("{error:#}")))?,
+        );
+        match self.ask(&Request::Mount { mountpoint: mountpoint.clone(), arguments }).await {
+            Ok(Reply::Done) => {}
+            Ok(Reply::Failed(why)) => return Err(unusable(why)),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                return Err(unusable("the cluster does not answer".into()));
+            }
+            Err(error) => {
+                return Err(unusable(format!("the mounter on node {} does not run: {error}", self.node)));
+            }
+        }
+        let device = zabfs_at(&mountpoint)?
+            .ok_or_else(|| unusable("the mounter's mounts do not propagate to the node plugin".into()))?;
+        match self.probes.health(&mountpoint, PROBE_TIMEOUT).await {
+            Health::Running => Ok(device),
+            Health::Dead => Err(unusable("its mount has just ended".into())),
+            Health::Stopped(why) | Health::Unknown(why) => Err(unusable(why)),
+        }
+    }
+
+    /// The arguments of `zabfs mount`. The certificate is copied each time, so a corrected Secret counts.
+    fn arguments(&self, records: &Records, staged: &Staged) -> anyhow::Result<Vec<String>> {
+        let own = |name: &str| {
+            let text = protocol::text::read(&self.access.identity.join(name));
+            text.map(|text| (name.to_owned(), text))
+                .map_err(|error| anyhow::anyhow!("cannot read {name} of the nodes' Secret: {error}"))
+        };
+        let (files, servers) = match staged.credentials.clone() {
+            Some(credentials) => (credentials.files, credentials.servers),
+            None => (IDENTITY_FILES.into_iter().map(own).collect::<Result<_, _>>()?, None),
+        };
+        records.set_identity(&files)?;
+        let servers = servers.map_or_else(|| parse_servers(&self.access.servers), Ok)?;
+        let mut arguments = vec![
+            format!("--metadata={}", servers.join(",")),
+            format!("--identity={}", records.identity().display()),
+            format!("--subtree={}", staged.directory),
+        ];
+        let options = staged.options.iter().map(String::as_str).chain([FIXED_OPTIONS]);
+        arguments.extend(options.flat_map(|option| ["-o".to_owned(), option.to_owned()]));
+        Ok(arguments)
+    }
+
+    /// Ends the volume's mount, after it has committed or saved its work.
+    async fn unmount(&self, records: &Records) -> Result<(), Status> {
+        let mountpoint = records.mountpoint();
+        match self.ask(&Request::Unmount { mountpoint: mountpoint.clone() }).await {
+            Ok(Reply::Done) => {}
+            Ok(Reply::Failed(why)) => {
+                let message = format!(
+                    "{}: {why}; 'zabfs rescue list' on this node shows saved work",
+                    escape_path(&mountpoint)
+                );
+                self.warn_of_node("VolumeMountFailed", &message).await;
+            }
+            // Its mounts have ended with it.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
+            Err(error) => {
+                return Err(Status::unavailable(format!(
+                    "the mount has not committed its last writes yet: {error}"
+                )));
+            }
+        }
+        mounts::detach(&mountpoint)
+            .and_then(|()| mounts::detach(&records.scratch()))
+            .map_err(failed("detach the dead mount"))
+    }
+
+    async fn ask(&self, request: &Request) -> io::Result<Reply> {
+        timeout(MOUNT_TIMEOUT, message::ask(&self.dir.join(message::SOCKET), request)).await?
+    }
+
+    /// Waits until no other call changes the mount at `path`.
+    async fn turn(&self, path: &Path) -> Result<OwnedMutexGuard<()>, Status> {
+        let turn = {
+            let mut all = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|_, turn| turn.strong_count() > 0);
+            let turn = all.get(path).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(path.to_owned(), Arc::downgrade(&turn));
+            turn
+        };
+        let busy = |_| Status::aborted("earlier calls for this volume still wait for the cluster");
+        timeout(TURN_TIMEOUT, turn.lock_owned()).await.map_err(busy)
+    }
+
+    pub(super) async fn warn_of_node(&self, reason: &str, message: &str) {
+        // `kubectl describe node` looks for the name in place of the UID.
+        self.events
+            .warn(&events::reference("Node", None, &self.node, Some(&self.node)), reason, message)
+            .await;
+    }
+
+    pub(super) async fn warn_of_pod(&self, pod: Option<&Pod>, reason: &str, message: &str) {
+        let Some(Pod { namespace, name, uid }) = pod else { return self.warn_of_node(reason, message).await };
+        self.events.warn(&events::reference("Pod", Some(namespace), name, Some(uid)), reason, message).await;
+    }
+}
+
+fn bind(records: &Records, staged: &Staged, target: &Path, is_read_only: bool) -> io::Result<()> {
+    mounts::detach(target)?;
+    match std::fs::create_dir(target) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+        _ if !target.symlink_metadata()?.is_dir() => return Err(ErrorKind::NotADirectory.into()),
+        _ => {}
+    }
+    match is_read_only {
+        true => mounts::bind_read_only(
+            &records.mountpoint(),
+            staged.options.contains(&"noexec".to_owned()),
+            &records.scratch(),
+            target,
+        ),
+        false => mounts::bind(&records.mountpoint(), target),
+    }
+}

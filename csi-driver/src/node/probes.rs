@@ -1,0 +1,93 @@
+//! System calls on mounts. They can wait as long as the servers are gone, so each runs on a thread, and its caller gives up.
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared};
+use rustix::fs::StatVfs;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// How a mount is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Running,
+    /// It has lost deferred work, and refuses changes.
+    Stopped(String),
+    /// Its process is gone.
+    Dead,
+    /// It gave no answer in time, or another error.
+    Unknown(String),
+}
+
+type Outcome<T> = Result<T, Arc<io::Error>>;
+
+/// At most one call per path. A later caller shares the result of one that still waits.
+struct Calls<T>(Mutex<BTreeMap<PathBuf, Shared<BoxFuture<'static, Outcome<T>>>>>);
+
+impl<T> Default for Calls<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> Calls<T> {
+    async fn run(&self, path: PathBuf, limit: Duration, call: fn(&Path) -> io::Result<T>) -> Outcome<T> {
+        let running = {
+            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|_, earlier| earlier.clone().now_or_never().is_none());
+            all.entry(path.clone()).or_insert_with(|| start(path, call).shared()).clone()
+        };
+        let silence = || {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the mount has not answered for {} s", limit.as_secs()),
+            )
+        };
+        tokio::time::timeout(limit, running).await.unwrap_or_else(|_| Err(Arc::new(silence())))
+    }
+}
+
+/// Not in the runtime's pool of threads, which calls that wait could use up.
+fn start<T: Send + 'static>(
+    path: PathBuf,
+    call: fn(&Path) -> io::Result<T>,
+) -> BoxFuture<'static, Outcome<T>> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let thread =
+        std::thread::Builder::new().name("probe".into()).spawn(move || drop(sender.send(call(&path))));
+    async move {
+        thread?;
+        Ok(receiver.await.map_err(io::Error::other)??)
+    }
+    .boxed()
+}
+
+#[derive(Default)]
+pub(super) struct Probes {
+    reads: Calls<String>,
+    spaces: Calls<Arc<StatVfs>>,
+}
+
+impl Probes {
+    pub(super) async fn health(&self, mount: &Path, limit: Duration) -> Health {
+        match self.reads.run(mount.join(".zabfs/errors"), limit, |path| std::fs::read_to_string(path)).await {
+            Ok(text) if text.is_empty() => Health::Running,
+            Ok(text) => Health::Stopped(text.trim_end().to_owned()),
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => {
+                Health::Dead
+            }
+            Err(error) => Health::Unknown(error.to_string()),
+        }
+    }
+
+    /// Makes everything durable that was written through the mount.
+    pub(super) async fn sync(&self, mount: &Path, limit: Duration) -> Outcome<()> {
+        self.reads.run(mount.join(".zabfs/sync"), limit, |path| std::fs::read_to_string(path)).await.map(drop)
+    }
+
+    pub(super) async fn space(&self, mount: &Path, limit: Duration) -> Outcome<Arc<StatVfs>> {
+        self.spaces.run(mount.to_owned(), limit, |path| Ok(Arc::new(rustix::fs::statvfs(path)?))).await
+    }
+}
