@@ -1,0 +1,15 @@
+{{- if .Values.metrics.podMonitor }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: zabfs
+      app.kubernetes.io/instance: {{ quote .Release.Name }}
+  podMetricsEndpoints:
+    - port: metrics
+    - port: meta-metrics
+    - port: data-metrics
+{{- end }}

@@ -1,0 +1,58 @@
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ .Release.Name }}-node
+---
+{{ include "zabfs.binding" (list . "node" "ClusterRole") }}
+rules:
+  - {apiGroups: [""], resources: [events], verbs: [get, create, update]}
+  {{- if .Values.node.evictPods }}
+  - {apiGroups: [""], resources: [pods], verbs: [get]}
+  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+  {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ .Release.Name }}-node
+spec:
+  selector:
+    matchLabels: {{- include "zabfs.selector" (list . "node") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "zabfs.selector" (list . "node") | nindent 8 }}
+    spec:
+      serviceAccountName: {{ .Release.Name }}-node
+      priorityClassName: system-node-critical
+      {{- include "zabfs.placement" (list . .Values.node) | nindent 6 }}
+      tolerations: [{operator: Exists}]
+      containers:
+        - name: node
+          {{- include "zabfs.image" . | nindent 10 }}
+          command:
+            - zabfs-csi
+            - node
+            - --driver={{ .Values.driverName }}
+            - {{ printf "--dir=%s" (include "zabfs.driverDir" .) | quote }}
+            - {{ printf "--registry=%s/plugins_registry" (include "zabfs.kubeletDir" .) | quote }}
+            - {{ printf "--servers=%s" (include "zabfs.servers" .) | quote }}
+            - --identity=/etc/zabfs-csi
+            - --http-port=9703
+            {{- if .Values.node.evictPods }}
+            - --evict
+            {{- end }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          {{- include "zabfs.probes" . | nindent 10 }}
+          resources: {{ toJson .Values.node.resources }}
+          securityContext: {privileged: true, readOnlyRootFilesystem: true}
+          volumeMounts:
+            - {name: kubelet, mountPath: {{ include "zabfs.kubeletDir" . | quote }}, mountPropagation: Bidirectional}
+            - {name: identity, mountPath: /etc/zabfs-csi, readOnly: true}
+      volumes:
+        - name: kubelet
+          hostPath: {path: {{ include "zabfs.kubeletDir" . | quote }}, type: Directory}
+        - name: identity
+          secret:
+            secretName: {{ .Values.cluster.nodeSecret | default (printf "%s-node" .Release.Name) | quote }}
+            defaultMode: 0400
