@@ -27,6 +27,7 @@ mod hosts;
 mod illness;
 mod install;
 mod joining;
+mod kubernetes;
 mod library;
 mod load;
 mod local;
@@ -125,6 +126,7 @@ fn planned(plan: &Plan) -> Vec<Test> {
         .iter()
         .chain(gateways::LONG_TESTS)
         .chain(cold::LONG_TESTS)
+        .chain(kubernetes::LONG_TESTS)
         .filter(|_| plan.size != Size::Ci);
     rows().chain(long).flat_map(in_modes).collect()
 }
@@ -161,6 +163,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         crash::TESTS,
         disks::TESTS,
         cold::TESTS,
+        kubernetes::TESTS,
         illness::TESTS,
         maintenance::TESTS,
         upgrade::TESTS,

@@ -1,0 +1,148 @@
+"""A real Kubernetes from `scripts/kubernetes-lab`, with the shipped image. TEST_DIR is the test's directory."""
+
+import json
+import os
+import re
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+ROOT, HERE = Path(__file__).resolve().parents[2], Path(os.environ["TEST_DIR"])
+LAB, NODES = HERE / "lab", ["node1", "node2", "node3"]
+IMAGE = "busybox:stable"
+TIMEOUT = 400
+T = TypeVar("T")
+
+
+def lab(verb: str, *arguments: str | Path, stdin: str = "") -> str:
+    command = [ROOT / "scripts/kubernetes-lab", verb, LAB, *arguments]
+    done = subprocess.run(command, cwd=ROOT, input=stdin, capture_output=True, text=True, timeout=900, check=False)
+    assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def shell(script: str, host: str = "control") -> str:
+    return lab("on", host, "bash", "-euo", "pipefail", "-c", script)
+
+
+def kubectl(*arguments: str, stdin: str = "") -> str:
+    return lab("on", "control", "kubectl", *arguments, stdin=stdin)
+
+
+def get(*arguments: str) -> Any:
+    return json.loads(kubectl("get", "-o", "json", *arguments))
+
+
+def apply(*objects: dict[str, Any]) -> None:
+    kubectl("apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+
+
+def helm(verb: str, *flags: str) -> None:
+    lab("on", "control", "helm", verb, "zabfs", "contrib/helm/zabfs", "-n", "zabfs", "--timeout=10m", *flags)
+
+
+def zabfs(*arguments: str) -> str:
+    return kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "zabfs", *arguments)
+
+
+def inside(pod: str, script: str) -> str:
+    return kubectl("exec", pod, "--", "sh", "-ec", script)
+
+
+def until(condition: Callable[[], T], seconds: float = TIMEOUT) -> T:
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline, kubectl("get", "pods,pvc,pv,events", "-A")[-8000:]
+        time.sleep(1)
+    return result
+
+
+def events(name: str, reason: str) -> str:
+    found = get("events", "-A", f"--field-selector=involvedObject.name={name},reason={reason}")["items"]
+    return "\n".join(event["message"] for event in found)
+
+
+def part(component: str) -> list[str]:
+    """The arguments that select the pods of a component."""
+    return ["-n", "zabfs", "pods", "-l", f"app.kubernetes.io/component={component}"]
+
+
+def is_ready(pod: dict[str, Any]) -> bool:
+    is_up = any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", []))
+    return is_up and "deletionTimestamp" not in pod["metadata"]
+
+
+def settle() -> None:
+    """Waits until the release's pods are ready."""
+    for component, count in (("server", 3), ("node", 3), ("mounter", 3), ("controller", 2)):
+        wait_for_pods(count, *part(component))
+
+
+def wait_for_pods(count: int, *selection: str) -> list[dict[str, Any]]:
+    def all_ready() -> list[dict[str, Any]]:
+        pods = get(*selection)["items"]
+        return pods if len(pods) == count and all(map(is_ready, pods)) else []
+
+    return until(all_ready)
+
+
+def claim(name: str, size: str = "1Gi", **spec: Any) -> dict[str, Any]:
+    usual = {"storageClassName": "zabfs", "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": size}}}
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": usual | spec}
+
+
+def storage_class(name: str, **fields: Any) -> dict[str, Any]:
+    usual = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": "csi.zabfs"}
+    return usual | {"metadata": {"name": name}} | fields
+
+
+def persistent_volume(name: str, **spec: Any) -> dict[str, Any]:
+    usual = {"capacity": {"storage": "100Gi"}, "accessModes": ["ReadWriteMany"]}
+    return {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": usual | spec}
+
+
+def pod(name: str, claimed: str, node: str = "", script: str = "exec sleep 1000000", **mount: Any) -> dict[str, Any]:
+    """A pod without root, with the claim at /data."""
+    container = {"name": "main", "image": IMAGE, "command": ["sh", "-ec", script]}
+    spec = {
+        "containers": [container | {"volumeMounts": [{"name": "data", "mountPath": "/data"} | mount]}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claimed}}],
+        "securityContext": {"runAsUser": 1000, "fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"},
+        "nodeSelector": {"kubernetes.io/hostname": node} if node else {},
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 1,
+    }
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+
+
+def start(*objects: dict[str, Any]) -> None:
+    """Creates the objects, and waits for the pods among them."""
+    apply(*objects)
+    names = [one["metadata"]["name"] for one in objects if one["kind"] == "Pod"]
+    until(lambda: all(is_ready(get("pod", name)) for name in names))
+
+
+def manual_commands() -> list[str]:
+    return re.findall(r"```bash\n(.*?)```", (ROOT / "docs/use/KUBERNETES.md").read_text(), re.DOTALL)
+
+
+def load_image() -> None:
+    subprocess.run([ROOT / "scripts/image", HERE / "image.tar"], check=True, capture_output=True)
+    lab("load", HERE / "image.tar")
+
+
+def bring_up() -> None:
+    """Starts the nodes, with the images and a local disk each."""
+    lab("up", str(len(NODES)))
+    lab("image", IMAGE, LAB / "busybox")
+    load_image()
+    local = storage_class("local", provisioner="kubernetes.io/no-provisioner", volumeBindingMode="WaitForFirstConsumer")
+    local["metadata"]["annotations"] = {"storageclass.kubernetes.io/is-default-class": "true"}
+    apply(local)
+    for node in NODES:
+        shell("mkdir /var/lib/disk", node)
+        here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+        place = {"local": {"path": "/var/lib/disk"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}}}
+        apply(persistent_volume(f"disk-{node}", storageClassName="local", accessModes=["ReadWriteOnce"], **place))

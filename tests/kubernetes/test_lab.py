@@ -1,0 +1,293 @@
+"""The chart on a real Kubernetes. The tests build on each other. With KEEP_LAB, they use a lab that runs, and leave it."""
+
+import json
+import os
+import re
+import time
+
+import pytest
+from lab import (
+    LAB,
+    NODES,
+    apply,
+    bring_up,
+    claim,
+    events,
+    get,
+    helm,
+    inside,
+    kubectl,
+    lab,
+    manual_commands,
+    part,
+    persistent_volume,
+    pod,
+    settle,
+    shell,
+    start,
+    storage_class,
+    until,
+    wait_for_pods,
+    zabfs,
+)
+
+# Each round writes, replaces, syncs and compares. The pod fails at the first error.
+WRITER = """
+    head -c 300000 /dev/urandom > /tmp/seed; cd /data; n=0
+    while :; do
+        n=$((n + 1))
+        { echo $n; cat /tmp/seed; } > new; mv new file-$((n % 5)); cat .zabfs/sync > /dev/null
+        { echo $n; cat /tmp/seed; } | cmp - file-$((n % 5))
+        echo $n; usleep 200000
+    done"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cluster():
+    try:
+        if not LAB.exists():
+            bring_up()
+        yield
+    finally:
+        if not os.environ.get("KEEP_LAB"):
+            lab("down")
+
+
+def volume_of(name):
+    return until(lambda: get("pvc", name)["spec"].get("volumeName"))
+
+
+def directories(path="/volumes"):
+    return {name.rstrip("/") for name in zabfs("fs", "ls", path).split()} - {".new", ".deleted"}
+
+
+def delete(*arguments):
+    kubectl("delete", "--timeout=400s", *arguments)
+
+
+def web_pods():
+    return wait_for_pods(2, "pods", "-l", "app=web")
+
+
+def test_the_manual_leads_to_two_pods_that_elect_a_leader():
+    printed = [shell(commands) for commands in manual_commands()]
+    leader, pods = printed[1].split()[-1], web_pods()
+    assert len({one["spec"]["nodeName"] for one in pods}) == 2
+    (standby,) = {one["metadata"]["name"] for one in pods} - {leader}
+    assert inside(leader, "id -u; echo hello > /data/file") + inside(standby, "cat /data/file") == "1000\nhello\n"
+    delete("pod", leader)
+    until(lambda: inside(standby, "cat /data/.zabfs/elections/web") == f"{standby}\n")
+
+
+def test_sub_paths_read_only_and_static_volumes():
+    reader = pod("reader", "shared")
+    reader["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
+    start(reader, pod("part", "shared", subPath="part"), pod("static", "reports"))
+    inside("part", "echo x > /data/file")
+    assert "Read-only" in inside("reader", "cat /data/part/file; ! touch /data/new 2>&1")
+    assert inside("static", "echo y > /data/file; cat /data/.zabfs/sync > /dev/null; ls /data/.zabfs/locks") == ""
+    assert inside("reader", "ls /data/.zabfs/locks") == "web\n" and zabfs("fs", "cat", "/volumes/reports/file") == "y\n"
+    delete("pod", "reader", "part", "static")
+    delete("pvc/reports", "pv/reports")
+    assert "reports" in directories()
+
+
+def test_a_full_claim_grows():
+    parameters = {"snapshots": "minutely=2", "inodes": "1k", "cache": "strict", "pool": "data"}
+    late = storage_class("late", volumeBindingMode="WaitForFirstConsumer", allowVolumeExpansion=True, parameters=parameters)
+    apply(late, claim("small", "8Mi", storageClassName="late"))
+    until(lambda: events("small", "WaitForFirstConsumer"))
+    assert "volumeName" not in get("pvc", "small")["spec"]
+    start(pod("filler", "small", "node1"))
+    fill = "dd if=/dev/urandom of=/data/file bs=1M count=12 2>&1"
+    assert "quota exceeded" in inside("filler", f"! {fill}")
+    kubectl("patch", "pvc", "small", "-p", json.dumps({"spec": {"resources": {"requests": {"storage": "16Mi"}}}}))
+    until(lambda: get("pvc", "small")["status"]["capacity"]["storage"] == "16Mi")
+    inside("filler", fill)
+    until(lambda: inside("filler", "df -k /data").split()[-5:-2] == ["16384", "12288", "4096"])
+
+    def statistics():
+        pods = json.loads(kubectl("get", "--raw", "/api/v1/nodes/node1/proxy/stats/summary"))["pods"]
+        found = [use for one in pods for use in one.get("volume", []) if use.get("pvcRef", {}).get("name") == "small"]
+        return [(use["capacityBytes"], use["usedBytes"], use["availableBytes"], use["inodes"]) for use in found]
+
+    until(lambda: statistics() == [(16 << 20, 12 << 20, 4 << 20, 1000)])
+    until(lambda: "minutely" in inside("filler", "ls /data/.snap || true"))
+    name = volume_of("small")
+    delete("pod/filler", "pvc/small")
+    until(lambda: name not in directories() and not directories("/volumes/.deleted"))
+    until(lambda: name not in zabfs("snapshot", "list") + zabfs("snapshot", "schedule") + zabfs("quota", "list"))
+
+
+def test_a_wrong_claim_gets_its_cause_and_no_volume():
+    before = directories()
+    wrong = {
+        "clone": claim("clone", dataSource={"kind": "PersistentVolumeClaim", "name": "shared"}),
+        "typo": claim("typo", storageClassName="typo"),
+        "nopool": claim("nopool", storageClassName="nopool"),
+    }
+    apply(storage_class("typo", parameters={"cach": "full"}), storage_class("nopool", parameters={"pool": "no such"}))
+    apply(*wrong.values())
+    for name, cause in (("clone", "dataSource"), ("typo", "'cach' is not known"), ("nopool", "pool 'no such'")):
+        until(lambda name=name, cause=cause: cause in events(name, "ProvisioningFailed"), 60)
+    delete("pvc", *wrong)
+    assert directories() == before and not directories("/volumes/.new")
+
+
+def test_a_writer_sees_no_error_during_upgrades_and_restarts():
+    def goes_on():
+        def rounds():
+            assert get("pod", "writer")["status"]["phase"] == "Running", kubectl("logs", "--tail=5", "writer")
+            return kubectl("logs", "--tail=1", "writer")
+
+        before = rounds()
+        until(lambda: rounds() != before)
+
+    def uids(component):
+        return {one["metadata"]["uid"] for one in get(*part(component))["items"]}
+
+    start(claim("written"), pod("writer", "written", "node2", WRITER))
+    before = {component: uids(component) for component in ("server", "node", "mounter")}
+    helm("upgrade", "--wait", "--set", "servers.dataFlags={--store-memory=128},node.evictPods=true")
+    settle()
+    assert [bool(before[component] & uids(component)) for component in before] == [False, False, True]
+    goes_on()
+    for component in ("node", "server"):
+        delete(*part(component))
+        settle()
+        goes_on()
+    delete("pod/writer", "pvc/written")
+    with pytest.raises(AssertionError, match="cannot be changed"):
+        helm("upgrade", "--reuse-values", "--set", "servers.replicas=1")
+
+
+def test_a_killed_mounter_is_reported_and_replaced():
+    victim = web_pods()[0]
+    node = victim["spec"]["nodeName"]
+    start(pod("old", "shared", node), pod("old-part", "shared", node, subPath="part"))
+    (pid,) = shell("pgrep -f '^zabfs-csi mounter'", node).split()
+    shell(f"kill -KILL {pid}", node)
+    until(lambda: "ENOTCONN" in events("old", "VolumeMountDied"), 60)
+    assert "not connected" in inside("old", "! cat /data/file 2>&1")
+    start(pod("new", "shared", node))
+    assert inside("new", "cat /data/file") == "hello\n"
+    until(lambda: victim["metadata"]["uid"] not in [one["metadata"]["uid"] for one in web_pods()])
+    delete("pod", "old", "old-part", "new")
+    delete("deployment", "web", "--cascade=foreground")
+    until(lambda: not any("zabfs" in shell("findmnt -rn -o FSTYPE", one) for one in NODES))
+
+
+def test_a_drain_loses_nothing():
+    # It writes until its last moment, and syncs nothing.
+    script = "trap 'seq 100000 > /data/last; echo $n > /data/count; exit' TERM; n=0; mkdir /data/many"
+    busy = pod("busy", "shared", "node3", f"{script}; while :; do n=$((n + 1)); echo $n > /data/many/$n; usleep 20000; done")
+    busy["spec"]["terminationGracePeriodSeconds"] = 60
+    start(busy, pod("witness", "shared", "node1"))
+    until(lambda: inside("witness", "ls /data/many 2> /dev/null || true"))
+    kubectl("drain", "node3", "--force", "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=400s")
+    # As if the node were switched off.
+    shell("ip link set node3 down")
+    check = "cd /data; seq 100000 | cmp - last; for n in $(seq $(($(cat count) - 1))); do [ $(cat many/$n) = $n ]; done"
+    inside("witness", check)
+    shell("ip link set node3 up")
+    kubectl("uncordon", "node3")
+    settle()
+
+
+def test_the_locks_of_a_cut_off_node_pass_on():
+    elect = 'exec 9<> /data/.zabfs/elections/db; echo "$HOSTNAME" >&9; exec sleep 1000000'
+
+    def leader():
+        return inside("witness", "cat /data/.zabfs/elections/db")
+
+    start(pod("first", "shared", "node2", elect))
+    until(lambda: leader() == "first\n")
+    start(pod("second", "shared", "node1", elect))
+    shell("ip link set node2 down")
+    until(lambda: leader() == "second\n", 90)
+    shell("ip link set node2 up")
+    settle()
+    delete("pod", "first", "second")
+
+
+def test_a_killed_controller_leaks_nothing():
+    def kill_controllers():
+        for node in NODES:
+            for pid in shell("pgrep -f '^zabfs-csi controller' || true", node).split():
+                shell(f"kill -KILL {pid} || true", node)
+
+    def state():
+        return directories(), {one["metadata"]["name"] for one in get("pv")["items"]}, zabfs("quota", "list").count("\n")
+
+    before, names = state(), [f"many-{number}" for number in range(50)]
+    apply(*(claim(name) for name in names))
+    kill_controllers()
+    kubectl("delete", "--wait=false", "pvc", *names[::2])
+    until(lambda: all(one["spec"].get("volumeName") for one in get("pvc", *names[1::2])["items"]))
+    kubectl("delete", "--wait=false", "pvc", *names[1::2])
+    kill_controllers()
+    until(lambda: state() == before and "many-" not in kubectl("get", "pvc"))
+    until(lambda: not directories("/volumes/.new") | directories("/volumes/.deleted"))
+
+
+def test_small_files_are_as_fast_as_on_a_plain_mount():
+    script = "mkdir $1; cd $1; n=0; while [ $n -lt 3000 ]; do n=$((n + 1)); echo $n > $n; done; cat $2/.zabfs/sync"
+    timed = f"cat /proc/uptime; busybox sh -ec '{script}' sh {{0}}/{{1}} {{0}}; cat /proc/uptime"
+
+    def seconds(output):
+        began, ended = (float(text) for text in re.findall(r"^([\d.]+) ", output, re.MULTILINE))
+        return ended - began
+
+    servers = ",".join(f"zabfs-server-{number}.zabfs-server.zabfs.svc.cluster.local:7101" for number in range(3))
+    shell(f"mkdir -p {LAB}/tls; for f in ca cert key; do kubectl -n zabfs get secret zabfs-node -o jsonpath={{.data.$f\\\\.pem}} | base64 -d > {LAB}/tls/$f.pem; done")
+    flags = f"--metadata {servers} --identity {LAB}/tls -o subtree=/volumes/{volume_of('shared')},rescue_dir=/var/lib/rescue"
+    shell(f"mkdir -p /run/plain; {os.environ['ZABFS_BIN']} mount {flags} /run/plain", "node1")
+    in_pod, plain = [], []
+    for turn in range(7):
+        in_pod.append(seconds(inside("witness", timed.format("/data", f"pod-{turn}"))))
+        plain.append(seconds(shell(timed.format("/run/plain", f"plain-{turn}"), "node1")))
+    shell(f"{os.environ['ZABFS_BIN']} umount /run/plain", "node1")
+    print(f"seconds for 3,000 files in a pod: {sorted(in_pod)}, on a plain mount: {sorted(plain)}")
+    assert min(in_pod) <= 1.1 * min(plain)
+
+
+def test_data_survives_a_reinstallation():
+    start(storage_class("keep", reclaimPolicy="Retain"), claim("kept", storageClassName="keep"), pod("keeper", "kept"))
+    inside("keeper", "echo precious > /data/file")
+    name = volume_of("kept")
+    delete("pod/keeper", "pod/witness", "pvc/kept")
+    delete("pv", name)
+    shell("helm uninstall zabfs -n zabfs --wait --timeout 10m")
+    until(lambda: not get("pods", "-n", "zabfs")["items"])
+    helm("install", "--wait", "--wait-for-jobs")
+    again = persistent_volume("again", csi={"driver": "csi.zabfs", "volumeHandle": f"/volumes/{name}"})
+    start(again, claim("again", storageClassName="", volumeName="again"), pod("keeper", "again"), pod("witness", "shared"))
+    assert inside("keeper", "cat /data/file") + inside("witness", "cat /data/file") == "precious\nhello\n"
+    delete("pod", "keeper", "witness")
+
+
+@pytest.mark.parametrize("mistake", ["address", "certificate"])
+def test_a_wrong_cluster_gives_events_within_a_minute(mistake):
+    """A second release, which uses the first one's servers as an existing cluster."""
+    server = "zabfs-server-0.zabfs-server.zabfs.svc.cluster.local"
+    values = {"driverName": "second.zabfs", "storageClass.name": "second", "controller.replicas": "1"}
+    if mistake == "address":
+        cause, secrets = ":7999", {"cluster.controllerSecret": "zabfs-controller", "cluster.nodeSecret": "zabfs-node"}
+        server += cause
+    else:
+        cause, secrets = "cluster", {"cluster.controllerSecret": "foreign", "cluster.nodeSecret": "foreign"}
+        shell(f"{os.environ['ZABFS_BIN']} init --dir {LAB}/foreign")
+        kubectl("-n", "zabfs", "create", "secret", "generic", "foreign", f"--from-file={LAB}/foreign/client/tls")
+    settings = ",".join(f"{key}={value}" for key, value in (values | secrets | {"cluster.servers[0]": server}).items())
+    shell(f"helm install second contrib/helm/zabfs -n zabfs --wait --set '{settings}'")
+    static = persistent_volume(mistake, csi={"driver": "second.zabfs", "volumeHandle": "/volumes/reports"})
+    began = time.monotonic()
+    apply(claim(f"new-{mistake}", storageClassName="second"), static, claim(mistake, storageClassName="", volumeName=mistake))
+    apply(pod(mistake, mistake))
+    for name, reason in ((f"new-{mistake}", "ProvisioningFailed"), (mistake, "FailedMount")):
+        message = until(lambda name=name, reason=reason: events(name, reason), began + 60 - time.monotonic())
+        print(message)
+        assert cause in message
+    assert get("pod", mistake)["status"]["phase"] == "Pending"
+    delete(f"pod/{mistake}", f"pvc/{mistake}", f"pvc/new-{mistake}", f"pv/{mistake}")
+    shell("helm uninstall second -n zabfs --wait")

@@ -1,0 +1,246 @@
+"""CSI's calls on the node plugin's socket. TEST_DIR/a is a mount of the whole cluster, and PID_SERVERS its servers."""
+
+import itertools
+import json
+import os
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import pytest
+from plugin import MANY_WRITERS, MESSAGES, SERVICES, Node, children, mountpoints
+from support import TIMEOUT, error_of, failure, run, wait_until, zabfs
+
+HERE, SITE = Path(os.environ["TEST_DIR"]), Path(os.environ["ZABFS_DIR"])
+A = HERE / "a"
+SERVERS = ",".join(server["address"] for server in json.loads((SITE / "cluster.json").read_text())["metadata"])
+NUMBERS = itertools.count()
+Code = grpc.StatusCode
+
+
+def issue(name, *flags):
+    zabfs("cert", "issue", "--dir", SITE, "--role", "client", "--name", name, *flags)
+    return SITE / name / "tls"
+
+
+def secret(identity):
+    return {file.name: file.read_text() for file in identity.iterdir()}
+
+
+@pytest.fixture(scope="module")
+def identity():
+    (A / "volumes").mkdir()
+    return issue("node", "--subtree", "/volumes")
+
+
+@pytest.fixture
+def node(identity):
+    node = Node(HERE / f"node{next(NUMBERS)}", SERVERS, identity)
+    yield node
+    node.close()
+
+
+def volume(name=""):
+    path = f"/volumes/{name or next(NUMBERS)}"
+    (A / path[1:]).mkdir()
+    return path
+
+
+def refusal(call, *arguments, **fields):
+    with pytest.raises(grpc.RpcError) as caught:
+        call(*arguments, **fields)
+    return caught.value.code(), caught.value.details()
+
+
+def started(node, path, pod, **fields):
+    node.stage(path, **fields)
+    return node.publish(path, pod)
+
+
+def with_flags(*flags):
+    return MANY_WRITERS | {"mount": {"mount_flags": flags}}
+
+
+def test_it_names_itself_and_refuses_other_services(node):
+    empty = MESSAGES.Empty()
+    assert SERVICES.IdentityStub(node.channel).GetPluginInfo(empty, wait_for_ready=True).name == "csi.zabfs"
+    SERVICES.IdentityStub(node.channel).Probe(empty)
+    assert node.calls.NodeGetInfo(empty).node_id == "n1"
+    assert [one.rpc.value for one in node.calls.NodeGetCapabilities(empty).capabilities] == [1, 2, 4, 5]
+    assert refusal(SERVICES.ControllerStub(node.channel).CreateVolume, empty)[0] == Code.UNIMPLEMENTED
+    assert refusal(node.channel.unary_unary("/csi.v1.Node/NodeStageVolume"), b"\xff\xff")[0] == Code.INTERNAL
+
+
+def test_every_call_can_be_repeated_at_once_and_after_a_restart(node):
+    path = volume("a, ro,subtree=\"x\" $(y)\n")
+    zabfs("quota", "set", path, "--bytes", "8M", "--inodes", "100")
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda _: node.stage(path), range(8)))
+        list(pool.map(lambda number: node.publish(path, f"pod{number % 2}"), range(8)))
+    assert len(children(node.mounter)) == 1 and len(mountpoints(node.home)) == 3
+    with (node.home / "pod0/file").open("wb") as file:
+        node.plugin.kill()
+        node.plugin.wait()
+        file.write(bytes(1 << 20))
+    node.start_plugin()
+    reader = node.publish(path, "reader", readonly=True)
+    assert (reader / "file").stat().st_size == (A / path[1:] / "file").stat().st_size == 1 << 20
+    assert error_of((reader / "new").touch) == "EROFS" and error_of((node.home / "pod1/new").touch) == "ok"
+    assert all(os.statvfs(node.home / pod).f_flag & 6 == os.ST_NOSUID | os.ST_NODEV for pod in ("pod0", "reader"))
+
+    stats = node.stats(path, "pod1")
+    usage = [(one.unit, one.total, one.used, one.available) for one in stats.usage]
+    assert usage == [(1, 8 << 20, 1 << 20, 7 << 20), (2, 100, 2, 98)] and not stats.volume_condition.abnormal
+    assert refusal(node.publish, path, "reader")[0] == Code.ALREADY_EXISTS
+    assert refusal(node.stage, path, volume_capability=with_flags("noexec"))[0] == Code.ALREADY_EXISTS
+    assert refusal(node.unstage, path)[0] == Code.FAILED_PRECONDITION
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda pod: node.unpublish(path, pod), ["pod0", "pod1", "reader"] * 2))
+        list(pool.map(lambda _: node.unstage(path), range(4)))
+    assert not (mountpoints(node.home) or children(node.mounter) or os.listdir(node.dir / "volumes"))
+    assert not (node.home / "pod0").exists() and sorted(os.listdir(A / path[1:])) == ["file", "new"]
+
+
+def test_a_wrong_request_gets_its_code_and_cause(node, identity):
+    path, invalid, precondition = volume(), Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION
+    (A / "private").mkdir()
+    wrong = [
+        ({"volume_id": ""}, invalid, "volume_id"),
+        ({"staging_target_path": ""}, invalid, "staging_target_path"),
+        ({"volume_capability": None}, invalid, "volume_capability"),
+        ({"volume_capability": {"mount": {}}}, invalid, "access mode"),
+        ({"volume_capability": {"block": {}, "access_mode": {"value": 1}}}, precondition, "block"),
+        ({"volume_capability": MANY_WRITERS | {"mount": {"fs_type": "ext4"}}}, precondition, "ext4"),
+        ({"volume_capability": with_flags("ro,subtree=/volumes")}, invalid, "not allowed"),
+        ({"volume_context": {"cache": "full,suid"}}, invalid, "not a cache mode"),
+        ({"volume_context": {"Path": "/"}}, invalid, "'Path' is not known"),
+        ({"volume_id": "/volumes/../private"}, Code.NOT_FOUND, "absolute path"),
+        ({"volume_id": "/volumes/missing"}, Code.UNAVAILABLE, "No such file"),
+        ({"volume_id": "/private"}, Code.UNAVAILABLE, "outside the subtree /volumes"),
+        ({"secrets": {"ca.pem": ""}}, invalid, "cert.pem"),
+        ({"secrets": secret(identity) | {"key.pem": "x"}}, Code.UNAVAILABLE, "certificate"),
+        ({"secrets": secret(identity) | {"servers": "a:b"}}, invalid, "servers"),
+    ]
+    for fields, code, cause in wrong:
+        got, message = refusal(node.stage, path, **fields)
+        assert got == code and cause in message, (fields, got, message)
+    assert refusal(node.publish, volume(), "pod")[0] == precondition
+    assert refusal(node.publish, "/volumes/missing", "pod", staging_target_path=node.staging(path))[0] == Code.UNAVAILABLE
+    assert refusal(node.publish, path, "pod", target_path="pod")[0] == invalid
+    assert refusal(node.stats, path, "pod")[0] == Code.NOT_FOUND
+    assert refusal(node.at, "NodeUnpublishVolume", path, "")[0] == invalid
+    assert not mountpoints(node.home) and not (node.home / "pod").exists()
+
+    (node.home / "local").mkdir()
+    (node.home / "local/file").touch()
+    assert "not empty" in refusal(node.unpublish, path, "local")[1] and (node.home / "local/file").exists()
+    own = {"secrets": secret(issue("private", "--subtree", "/private")), "volume_context": {"path": "/private"}}
+    (started(node, "any name", "static", **own) / "file").write_text("x")
+    assert (A / "private/file").read_text() == "x"
+
+
+def test_publishing_repairs_a_mount_that_has_died_or_ended(node):
+    path = volume()
+    old = started(node, path, "old")
+    (old / "file").write_text("kept")
+    node.kill_mounter()
+    wait_until(lambda: error_of(os.statvfs, old) == "ENOTCONN")
+    assert node.stats(path, "old").volume_condition.abnormal
+    wait_until(lambda: "VolumeMountDied" in node.log.read_text())
+    assert "mounter on node n1 does not run" in refusal(node.publish, path, "new")[1]
+    node.start_mounter()
+    assert (node.publish(path, "new") / "file").read_text() == "kept"
+
+    # A clean end leaves an empty directory of the node.
+    os.kill(children(node.mounter)[0], signal.SIGTERM)
+    node.unpublish(path, "new")
+    wait_until(lambda: not children(node.mounter))
+    assert (node.publish(path, "newer") / "file").read_text() == "kept"
+    node.kill_mounter()
+    for pod in ("old", "newer"):
+        node.unpublish(path, pod)
+    node.unstage(path)
+    assert not mountpoints(node.home)
+
+
+def test_the_mounter_outlasts_its_users(node):
+    used, unused = volume(), volume()
+    pod = started(node, used, "pod", volume_context={"cache": "full"})
+    node.stage(unused)
+    node.mounter.terminate()
+    wait_until(lambda: len(children(node.mounter)) == 1)
+    assert "terminating" in refusal(node.publish, used, "late")[1]
+    (pod / "file").write_text("last")
+    node.unpublish(used, "pod")
+    assert node.mounter.wait(TIMEOUT) == 0 and (A / used[1:] / "file").read_text() == "last"
+
+
+def test_an_abandoned_volume_is_unstaged(node):
+    path = volume()
+    node.stage(path)
+    os.rmdir(node.staging(path))
+    wait_until(lambda: not os.listdir(node.dir / "volumes"))
+    assert not children(node.mounter)
+
+
+def test_volumes_have_their_own_names(node, identity):
+    first, second = volume(), volume()
+    mine, other = started(node, first, "mine") / ".zabfs", started(node, second, "other") / ".zabfs"
+    twin = started(node, "twin", "twin", volume_context={"path": first}) / ".zabfs"
+
+    def take(special):
+        return error_of(lambda: os.close(os.open(special / "locks/db", os.O_WRONLY | os.O_NONBLOCK)))
+
+    with (twin / "watch/.zabfs/elections@").open() as watch, (mine / "elections/db").open("r+b", 0) as held:
+        token = int(held.read())
+        held.write(b"me")
+        assert watch.readline().split()[1:] in (["created", "/.zabfs/elections/db"], ["changed", "/.zabfs/elections/db"])
+        assert [take(special) for special in (twin, other, A / ".zabfs")] == ["EAGAIN", "ok", "ok"]
+        assert [(special / "elections/db").read_text() for special in (twin, other)] == ["me", ""]
+        assert [os.listdir(special / "locks") for special in (twin, other, A / ".zabfs")] == [["db"], [], []]
+        (twin / f"fenced/db/{token}/file").write_text("x")
+        assert error_of(os.listdir, other / f"fenced/db/{token}") != "ok"
+        (name,) = (lock["name"] for lock in json.loads(zabfs("locks", "--json")))
+        assert error_of(os.stat, A / ".zabfs/locks" / name) == "EPERM"
+        (twin / "locks/db").unlink()
+        wait_until(lambda: take(twin) == "ok")
+    (mine / "queues/jobs").write_text("one")
+    assert [os.getxattr(special / "queues/jobs", "zabfs.records") for special in (twin, other)] == [b"1", b"0"]
+    with (mine / "services/web/1").open("w"):
+        assert [os.listdir(special / "services") for special in (twin, other)] == [["web"], []]
+    (mine / "barriers/start@1").read_text()
+    (mine / "locks").chmod(0o700)
+    wait_until(lambda: (twin / "locks").stat().st_mode & 0o777 == 0o700)
+    assert (other / "locks").stat().st_mode & 0o777 == 0o755 and os.listdir(twin / "locks") == []
+    assert error_of(os.stat, mine / "locks" / ("x" * 232)) == "ENAMETOOLONG"
+
+
+def test_a_manager_has_quotas_and_snapshots_below_its_subtree(identity):
+    path, manager = volume(), ["--identity", issue("manager", "--subtree", "/volumes", "--manage")]
+    zabfs("quota", "set", path, "--bytes", "1M", *manager)
+    zabfs("snapshot", "create", path, "one", *manager)
+    assert os.listdir(A / path[1:] / ".snap") == ["one"]
+    zabfs("snapshot", "delete", path, "one", *manager)
+    assert "outside the subtree" in failure("quota", "set", "/volumes", "--bytes", "1M", *manager)
+    assert "only administrators" in failure("quota", "set", path, "--bytes", "2M", "--identity", identity)
+
+
+def test_no_call_waits_for_servers_that_are_gone(node):
+    path, servers = volume(), [int(pid) for pid in os.environ["PID_SERVERS"].split()]
+    pod = started(node, path, "pod", volume_context={"cache": "full"})
+    wait_until(lambda: run("recovery", "check").stdout == b"a server may stop\n")
+    (pod / "file").write_text("x")
+    try:
+        for pid in servers:
+            os.kill(pid, signal.SIGSTOP)
+        with subprocess.Popen([os.environ["ZABFS_BIN"], "recovery", "check"], stdout=subprocess.PIPE) as check:
+            node.unpublish(path, "pod")
+            assert b"no server may stop" in check.communicate()[0] and check.returncode == 1
+        assert not pod.exists()
+    finally:
+        for pid in servers:
+            os.kill(pid, signal.SIGCONT)
+    node.unstage(path)
+    assert (A / path[1:] / "file").read_text() == "x"
