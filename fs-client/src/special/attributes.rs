@@ -16,7 +16,7 @@ use std::rc::Rc;
 /// What `chown` and `chmod` of the node change.
 fn subject(meta: &MetaClient, node: &Node) -> Option<Subject> {
     match node {
-        Node::Family(family) => Some(meta.parent_subject(family.kind()?)),
+        Node::Family(family) => Some(meta.shown_names().parent(family.kind()?)),
         Node::Named(family, name) => Some((family.kind()?, Some(name.clone()))),
         _ => None,
     }
@@ -36,7 +36,7 @@ impl ZabFs {
                 FIXED.iter().find(|(entry, _)| *entry == name).ok_or(Errno::ENOENT)?.1.clone()
             }
             (Node::Family(family), _) => {
-                let name = self.meta.qualified_name(&name)?;
+                let name = self.meta.shown_names().qualify(&name)?;
                 if family == Family::Barriers && barrier_parties(&name).is_none() {
                     return Err(Errno::EINVAL);
                 }

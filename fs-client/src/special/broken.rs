@@ -25,7 +25,7 @@ impl ZabFs {
         name: Vec<u8>,
         caller: &Interrupt,
     ) -> Result<Reply, Errno> {
-        let name = self.meta.qualified_name(&name)?;
+        let name = self.meta.shown_names().qualify(&name)?;
         let held = self.holders_of(&name).into_iter().map(|special| (special.number, special.inode));
         let own = self.find_handles(request.pid, held.collect()).await;
         // The clean-up of a holder that lost the lock must not break its successor's.

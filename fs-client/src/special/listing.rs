@@ -33,7 +33,7 @@ impl ZabFs {
                 if let Some(kind) = family.kind() {
                     let names = self.meta.names_in_use(kind).await?;
                     items.extend(names.iter().filter_map(|name| {
-                        Some(item(self.meta.shown_name(name)?, Node::Named(family, name.clone())))
+                        Some(item(self.meta.shown_names().show(name)?, Node::Named(family, name.clone())))
                     }));
                 }
             }

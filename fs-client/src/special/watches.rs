@@ -114,7 +114,7 @@ impl ZabFs {
                 >= WATCHES_MAX
         };
         let (special, top) = (join(b"/", NAME), b"/".to_vec());
-        let (root, shown_root) = match (self.config.root, self.meta.private_names()) {
+        let (root, shown_root) = match (self.config.root, self.meta.shown_names().0) {
             (_, Some(names)) if is_within(path, &special) => (names.watched_path(), special),
             (root, _) if root == InodeId::ROOT || is_within(path, &special) => (top.clone(), top),
             (root, _) => match self.meta.read(ReadOp::Path(root)).await? {

@@ -18,6 +18,7 @@ use super::{Attachment, Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
 use crate::map_holder::MapHolder;
+use private::ShownNames;
 use protocol::call::{Call, QueueTicket, Reply, Request};
 use protocol::coordination::private::PrivateNames;
 use protocol::coordination::transaction::{Failure, Step};
@@ -36,8 +37,7 @@ const WRONG_REPLY: MetaFailure = MetaFailure::Unexpected("a request of coordinat
 pub(super) struct Listeners {
     claims: RefCell<BTreeMap<u64, Rc<Notify>>>,
     last_claim: Cell<u64>,
-    /// The names that a mount shows in `.zabfs`, unless those of the whole cluster.
-    private: Cell<Option<PrivateNames>>,
+    shown: Cell<ShownNames>,
     /// Changes when the change log has grown.
     changes: crate::watch::Sender<()>,
     /// Changes when the leader asks about one of the session's locks.
@@ -94,10 +94,25 @@ impl MetaClient {
         &self.map
     }
 
+    /// Shows the private names of `directory` in `.zabfs` from now on. It must precede every use of a name.
+    pub(crate) async fn use_private_names(&self, directory: InodeId) -> Result<(), MetaFailure> {
+        assert!(!self.knows_permissions(), "no name was used yet");
+        if self.leader_version().await < protocol::version::VOLUMES {
+            return Err(MetaFailure::Refused(
+                "the metadata leader runs a release without private names".into(),
+            ));
+        }
+        self.listeners.shown.set(ShownNames(Some(PrivateNames::of(directory))));
+        self.refresh_permissions().await
+    }
+
+    pub(crate) fn shown_names(&self) -> ShownNames {
+        self.listeners.shown.get()
+    }
+
     /// The names that are in use or have an owner or mode of their own.
     pub(crate) async fn names_in_use(&self, kind: Kind) -> Result<Vec<EntryName>, MetaFailure> {
-        let read =
-            self.private_names().map_or(Read::Names(kind), |own| Read::PrivateNames(own.directory(), kind));
+        let read = self.shown_names().read_names(kind);
         let Reading::Names(mut names) = self.read_coordination(read).await? else {
             return Err(WRONG_REPLY);
         };
@@ -128,9 +143,7 @@ impl MetaClient {
             {
                 return Ok(());
             }
-            let read = self
-                .private_names()
-                .map_or(Read::Permissions, |own| Read::PrivatePermissions(own.directory()));
+            let read = self.shown_names().read_permissions();
             let (attachment, Reading::Permissions(all)) = self.read_on_attachment(read).await? else {
                 return Err(WRONG_REPLY);
             };

@@ -1,40 +1,25 @@
-//! Translates between the names that a mount shows in `.zabfs` and those that the cluster knows.
+//! Translates between the names that a mount shows in `.zabfs` and those that the cluster knows. Pure.
 
-use crate::meta::{MetaClient, MetaFailure};
 use protocol::coordination::private::PrivateNames;
-use protocol::coordination::{Kind, Subject};
-use protocol::{EntryName, Errno, InodeId, version};
+use protocol::coordination::{Kind, Read, Subject};
+use protocol::{EntryName, Errno};
 
-impl MetaClient {
-    /// Shows the private names of `directory` from now on. It must precede every use of a name.
-    pub(crate) async fn use_private_names(&self, directory: InodeId) -> Result<(), MetaFailure> {
-        assert!(!self.knows_permissions(), "no name was used yet");
-        if self.leader_version().await < version::VOLUMES {
-            return Err(MetaFailure::Refused(
-                "the metadata leader runs a release without private names".into(),
-            ));
-        }
-        self.listeners.private.set(Some(PrivateNames::of(directory)));
-        self.refresh_permissions().await
-    }
+/// The private names of one directory, or else the names of the whole cluster.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ShownNames(pub(crate) Option<PrivateNames>);
 
-    pub(crate) fn private_names(&self) -> Option<PrivateNames> {
-        self.listeners.private.get()
-    }
-
+impl ShownNames {
     /// The cluster's name for one in `.zabfs`. A mount with the names of the whole cluster reaches no private one.
-    pub(crate) fn qualified_name(&self, shown: &[u8]) -> Result<EntryName, Errno> {
-        match self.private_names() {
+    pub(crate) fn qualify(self, shown: &[u8]) -> Result<EntryName, Errno> {
+        match self.0 {
             Some(own) => Ok(own.qualify(shown)?),
-            None => Some(EntryName::new(shown)?)
-                .filter(|name| self.shown_name(name).is_some())
-                .ok_or(Errno::EPERM),
+            None => Some(EntryName::new(shown)?).filter(|name| self.show(name).is_some()).ok_or(Errno::EPERM),
         }
     }
 
     /// The name in `.zabfs` for one of the cluster; `None` if this mount does not show it.
-    pub(crate) fn shown_name<'a>(&self, name: &'a EntryName) -> Option<&'a [u8]> {
-        match (self.private_names(), PrivateNames::split(name)) {
+    pub(crate) fn show(self, name: &EntryName) -> Option<&[u8]> {
+        match (self.0, PrivateNames::split(name)) {
             (None, None) => Some(name.as_bytes()),
             (Some(own), Some((names, shown))) if names == own && EntryName::new(shown).is_ok() => Some(shown),
             _ => None,
@@ -42,7 +27,15 @@ impl MetaClient {
     }
 
     /// The subject that has the owner and mode of a kind's directory in `.zabfs`.
-    pub(crate) fn parent_subject(&self, kind: Kind) -> Subject {
-        self.private_names().map_or((kind, None), |own| own.parent(kind))
+    pub(crate) fn parent(self, kind: Kind) -> Subject {
+        self.0.map_or((kind, None), |own| own.parent(kind))
+    }
+
+    pub(super) fn read_names(self, kind: Kind) -> Read {
+        self.0.map_or(Read::Names(kind), |own| Read::PrivateNames(own.directory(), kind))
+    }
+
+    pub(super) fn read_permissions(self) -> Read {
+        self.0.map_or(Read::Permissions, |own| Read::PrivatePermissions(own.directory()))
     }
 }
