@@ -2,6 +2,7 @@
 
 use super::coordination::{claim, lock};
 use super::scope::node;
+use super::totals::Volume;
 use super::*;
 use protocol::access::Scope;
 use protocol::call::{Reply, Request};
@@ -15,10 +16,9 @@ use std::collections::VecDeque;
 
 const PRIVATE: Permissions = Permissions { uid: 0, gid: 0, mode: 0o700 };
 
-/// `/v/a` and `/v/b`, and a client without limits.
+/// `/v/a` and `/v/b`, and an administrator.
 fn volumes() -> (Rig, Owner, InodeId, [InodeId; 2]) {
-    let mut rig = Rig::new();
-    let admin = rig.mount(1);
+    let Volume { mut rig, admin } = Volume::new();
     let top = rig.make(admin, node(InodeId::ROOT, "v", FileKind::Directory, 0, 0o755));
     let both = ["a", "b"].map(|text| rig.make(admin, node(top, text, FileKind::Directory, 0, 0o777)));
     (rig, admin, top, both)
@@ -128,8 +128,9 @@ fn a_manager_changes_only_what_is_below_its_subtree() {
     let outside = rig.make(admin, node(InodeId::ROOT, "w", FileKind::Directory, 0, 0o777));
     let manager = within(&mut rig, &subtree("/v").managing().expect("it has a subtree"), 2);
     let plain = within(&mut rig, &subtree("/v"), 3);
+    let mut volume = Volume { rig, admin };
     for (directory, is_managed) in [(below, true), (top, false), (outside, false)] {
-        let snapshot = rig.take(directory, directory.0);
+        let (snapshot, rig) = (volume.take(directory, directory.0), &mut volume.rig);
         let requests = [
             Request::Quota(quota::Request::Set(directory, LimitsChange::new(Some(Some(1)), None))),
             Request::Snapshot(snapshot::Request::Schedule {
