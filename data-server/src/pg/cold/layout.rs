@@ -90,6 +90,11 @@ impl Layout {
             < stripe.k()
     }
 
+    /// Whether it is only compressed, and has fewer copies than the pool's size has become.
+    pub(in crate::pg) fn lacks_copies(&self, stripe: &Stripe) -> bool {
+        stripe.k() == 1 && stripe.code.width() < self.size as usize
+    }
+
     /// Whether `k` fragments are up and intact where this unit is.
     pub(in crate::pg) fn can_decode(&self, stripe: &Stripe, unit: usize) -> bool {
         let window = codec::window(stripe, &codec::needs(stripe, &(unit..unit + 1)));
@@ -269,7 +274,7 @@ impl Placer {
             *match spare {
                 None if layout.is_lost(stripe) => &mut tally.lost,
                 None => &mut tally.unavailable,
-                Some(spare) if spare < stripe.code.m => &mut tally.degraded,
+                Some(spare) if spare < stripe.code.m || layout.lacks_copies(stripe) => &mut tally.degraded,
                 Some(_) if is_in_place() => continue,
                 Some(_) => &mut tally.misplaced,
             } += bytes;

@@ -1,7 +1,7 @@
 //! The next job of a chunk, from its record alone. So a job that was cut short needs no other memory.
 
-use super::Turn;
 use super::chunk::{ALL, Chunk};
+use super::{Turn, is_clean};
 use crate::pg::cold::{Layout, Place, Presence, Record, Urgency, aligned, total};
 use protocol::DataServerId;
 use std::ops::Range;
@@ -69,8 +69,15 @@ impl Turn<'_, '_> {
             .min_by_key(|(urgency, _)| *urgency);
         urgent.or_else(|| {
             let step = self.g.cold.geometry().segment;
-            let mut segments = (0..chunk.size()).step_by(step as usize).map(|start| start..start + step);
-            Some((Urgency::Conversion, segments.find_map(|segment| self.conversion(chunk, layout, segment))?))
+            let plans = (0..chunk.size()).step_by(step as usize).filter_map(|start| {
+                let plan = self.conversion(chunk, layout, start..start + step)?;
+                // Adding copies is a repair, but a new stripe needs a clean group.
+                let short = record.stripes.get(&start).filter(|stripe| layout.lacks_copies(stripe));
+                let spare =
+                    short.and_then(|stripe| layout.spare(stripe)).filter(|_| is_clean(self.p, self.g));
+                Some((spare.map_or(Urgency::Conversion, Urgency::Rebuild), plan))
+            });
+            plans.min_by_key(|(urgency, _)| *urgency)
         })
     }
 
@@ -79,10 +86,13 @@ impl Turn<'_, '_> {
     }
 
     fn conversion(&self, chunk: &Chunk, layout: &Layout, segment: Range<u32>) -> Option<Plan> {
-        layout.policy.as_ref()?;
+        let stripe = chunk.record.stripes.get(&segment.start);
+        if layout.policy.is_none() && !stripe.is_some_and(|stripe| layout.lacks_copies(stripe)) {
+            return None;
+        }
         let wanted =
             layout.wanted().filter(|_| total(&chunk.data_in(&segment)) >= self.g.cold.geometry().least);
-        let Some(stripe) = chunk.record.stripes.get(&segment.start) else {
+        let Some(stripe) = stripe else {
             let is_skipped = chunk.record.skipped.get(&segment.start) == Some(&chunk.info.version);
             return (wanted.is_some() && self.is_cold(chunk) && !is_skipped).then_some(Plan::Encode(segment));
         };
