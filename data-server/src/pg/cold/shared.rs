@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// The bytes of stripes that requests may wait for at once. Further requests are told to retry.
 const FETCHED_BYTES_MAX: usize = 64 << 20;
@@ -61,6 +61,7 @@ struct State {
     /// Holders that were slow or silent. Reads prefer others until then.
     avoided: BTreeMap<DataServerId, Tick>,
     fetched_bytes: usize,
+    trim_permit: Weak<()>,
 }
 
 /// A handle on that state. No call leaves it half changed.
@@ -123,6 +124,14 @@ impl Shared {
 
     pub(super) fn avoids(&self, server: DataServerId, now: Tick) -> bool {
         self.0.borrow().avoided.get(&server).is_some_and(|until| now < *until)
+    }
+
+    /// There is one, which is free again when it is dropped.
+    pub(in crate::pg) fn trim_permit(&self) -> Option<Arc<()>> {
+        let given = &mut self.0.borrow_mut().trim_permit;
+        let permit = (given.strong_count() == 0).then(|| Arc::new(()))?;
+        *given = Arc::downgrade(&permit);
+        Some(permit)
     }
 
     pub(in crate::pg) fn permit(&self, bytes: usize) -> Option<Permit> {

@@ -9,6 +9,7 @@ use protocol::DataServerId;
 use protocol::cold::{Policy, Tally};
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, ReadFloor};
+use protocol::replication::Room;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -318,6 +319,55 @@ fn a_scrub_finds_zeros_that_hide_coded_bytes() {
         rest(&mut world, seed);
         settle(&mut world, seed);
         read_all(&mut world, seed);
+    }
+}
+
+#[test]
+fn compressed_data_is_degraded_until_it_has_the_copies_of_a_larger_size() {
+    for seed in seeds(4) {
+        let mut world = quiet(seed, 4, 4);
+        world.resize(2);
+        world.cold().policy = policy(None, 1, true);
+        let before = rest(&mut world, seed);
+        assert!(before.coded > 0, "seed {seed}");
+        // As after a restore of metadata without the settings.
+        let keeps_policy = seed.is_multiple_of(2);
+        world.cold().policy.take_if(|_| !keeps_policy);
+        world.resize(3);
+        until(&mut world, seed, "the count", |world| {
+            world.cold_report().is_some_and(|now| now.tally.degraded > 0)
+        });
+        let after = rest(&mut world, seed);
+        assert_eq!(after.raw, if keeps_policy { before.raw / 2 * 3 } else { 0 }, "seed {seed}");
+        read_all(&mut world, seed);
+    }
+}
+
+#[test]
+fn trims_save_coded_bytes_one_at_a_time_and_only_with_plenty_of_room() {
+    for seed in seeds(4) {
+        let mut world = coded(seed, SHAPES[1], 0);
+        let (first, second) = (KNOWN.start, KNOWN.start + 1);
+        let trim = |world: &mut World, inode| {
+            until(world, seed, "a quiet primary", World::primary_is_quiet);
+            world.cut_under(Some(5), inode, 0);
+            world.late_answer()
+        };
+        let succeeds = |world: &mut World| {
+            until(world, seed, "a trim", World::has_late_answer);
+            assert!(matches!(world.late_answer(), Some(Ok(_))), "seed {seed}");
+        };
+        let server = primary(&world);
+        world.store(server).room = Room::Little;
+        assert_eq!(trim(&mut world, first), Some(Err(DataError::Full)), "seed {seed}");
+        world.store(server).room = Room::Plenty;
+        assert_eq!(trim(&mut world, first), None, "seed {seed}");
+        world.cut_under(Some(5), second, 0);
+        until(&mut world, seed, "a refusal", World::has_late_answer);
+        assert_eq!(world.late_answer(), Some(Err(DataError::Overloaded)), "seed {seed}");
+        succeeds(&mut world);
+        assert_eq!(trim(&mut world, second), None, "seed {seed}");
+        succeeds(&mut world);
     }
 }
 

@@ -47,6 +47,8 @@ pub(in crate::pg) struct Carried {
     pub(super) fetched: Vec<Fetched>,
     /// The change of allocated bytes by a cut that it has applied beforehand.
     pub(super) allocated: i64,
+    /// Held by the one trim of this server that may turn coded bytes into replicas.
+    pub(super) trim_permit: Option<Arc<()>>,
 }
 
 #[derive(Debug)]

@@ -30,7 +30,7 @@ mod scan;
 pub(in crate::pg) use fetches::Carried;
 pub(super) use fetches::Want;
 pub(in crate::pg) use questions::{answer, coded_bytes, spans};
-pub(super) use requests::{Edit, data_in, is_coded, look, note_trim, prepare, read};
+pub(super) use requests::{Edit, data_in, is_coded, look, note_trim, pace_trim, prepare, read};
 
 use super::Primary;
 use super::order::{Judged, Verdict};
@@ -44,7 +44,7 @@ use fetches::Fetches;
 use job::Job;
 use protocol::cold::PoolReport;
 use protocol::data::DataError;
-use protocol::replication::{GroupObject, Unit};
+use protocol::replication::{GroupObject, Room, Unit};
 use protocol::split::Extent;
 use queue::Queue;
 use scan::Scan;
@@ -124,6 +124,11 @@ fn are_all_certain(p: &Primary, g: &Group) -> bool {
         && p.peers
             .values()
             .all(|peer| peer.role == PeerRole::Learner || (peer.role == PeerRole::Certain && peer.is_whole()))
+}
+
+fn has_plenty_of_room(p: &Primary, cx: &Context<'_>) -> bool {
+    let mut rooms = p.peers.values().filter(|peer| !peer.waits_for_room()).map(|peer| peer.room);
+    cx.store.room() == Room::Plenty && rooms.all(|room| room == Room::Plenty)
 }
 
 fn is_clean(p: &Primary, g: &Group) -> bool {

@@ -13,7 +13,7 @@ use crate::pg::truncation;
 use crate::pg::types::Context;
 use crate::store::Piece;
 use protocol::crc32c::crc32c;
-use protocol::data::ObjectContext;
+use protocol::data::{DataError, ObjectContext};
 use protocol::replication::{GroupObject, LogOp, Unit};
 use std::ops::Range;
 
@@ -25,6 +25,25 @@ pub(in crate::pg::primary) fn is_coded(
     bytes: &Range<u32>,
 ) -> Judged<bool> {
     Ok(Chunk::load_if_coded(p, g, cx, object, bytes)?.is_some())
+}
+
+/// Succeeds when a trim may save its next piece of coded bytes for a snapshot, after the operation `previous`.
+///
+/// One truncation sends trims to all groups at once, and a member tells of its room only with its answers. Unpaced, they
+/// would use up the space that a store needs to recover and to delete. Nobody waits for a trim, and it is sent again.
+pub(in crate::pg::primary) fn pace_trim(
+    p: &mut Primary,
+    g: &Group,
+    cx: &Context<'_>,
+    previous: u64,
+) -> Judged<()> {
+    if !super::has_plenty_of_room(p, cx) {
+        return Err(DataError::Full.into());
+    }
+    if p.cold.carried.trim_permit.is_none() {
+        p.cold.carried.trim_permit = Some(g.cold.trim_permit().ok_or(DataError::Overloaded)?);
+    }
+    super::wait_unless(previous <= p.committed)
 }
 
 /// The parts of an object's bytes that are stored or coded.

@@ -72,8 +72,11 @@ impl Primary {
         bytes.end = bytes.end.min(bytes.start + most);
         let present = bytes.start..bytes.end.min(change.info.size as u32);
         // Cutting coded bytes frees nothing in this group.
-        let space =
-            if cold::is_coded(self, g, cx, change.chunk, &present)? { Space::Ordinary } else { space };
+        let is_coded = cold::is_coded(self, g, cx, change.chunk, &present)?;
+        if is_coded && space == Space::Reserve {
+            cold::pace_trim(self, g, cx, stored.changed)?;
+        }
+        let space = if is_coded { Space::Ordinary } else { space };
         let mut spans = cold::data_in(self, g, cx, change.chunk, present)?;
         let left = spans.split_off(spans.len().min(g.settings.window_ops.div_ceil(4)));
         bytes.end = left.first().map_or(bytes.end, |left| left.start);

@@ -113,6 +113,11 @@ impl World {
     }
 
     pub(in crate::pg::simulation) fn cut_to(&mut self, inode: u64, size: u64) {
+        self.cut_under(None, inode, size);
+    }
+
+    /// The same for a file that the snapshot `stamp` has.
+    pub(in crate::pg::simulation) fn cut_under(&mut self, stamp: Option<u64>, inode: u64, size: u64) {
         let Some(primary) = self.meta.config().primary else { return };
         let body = DataRequest::TrimInode {
             pg: PG,
@@ -123,7 +128,10 @@ impl World {
             floor: 1,
         };
         self.said = None;
-        self.with(primary, PG, |replica, cx| replica.handle_request(cx, ASKED_HERE, body, Bytes::new()));
+        let request = (body, stamp.map(Versioning::Stamp));
+        self.with(primary, PG, |replica, cx| {
+            replica.handle_versioned_request(cx, ASKED_HERE, request, Bytes::new(), None)
+        });
     }
 
     /// Takes the last answer to the write with this number.
