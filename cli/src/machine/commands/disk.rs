@@ -2,7 +2,7 @@
 
 use super::checks::can_do_without;
 use super::new_disk::{add_disk, check_disk, check_replacement, confirm_disk, wait_for_disk};
-use super::removal::{Removal, connect, forecast};
+use super::removal::{Refused, Removal, connect, forecast};
 use super::{DryRun, Here};
 use crate::access_command::Listing;
 use crate::admin::LOOK_EVERY;
@@ -144,7 +144,9 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
             let (admin, _) = connect(&machine.client()).await?;
             Ok((forecast(&admin, &leaving).await?, crate::cold::stripes(&admin).await?))
         })?;
-        can_do_without(&found, &leaving).and(stripes.can_do_without(&leaving)).map_err(|why| anyhow!(why))?;
+        can_do_without(&found, &leaving).and(stripes.can_do_without(&leaving)).map_err(|why| {
+            anyhow!("{why}. Without --dry-run the new disk would be added, and the old one kept")
+        })?;
     }
     if dry.ends(format_args!("{} would replace data server {}", escape_path(&new), old.id)) {
         return Ok(());
@@ -163,6 +165,7 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
     // Firewalls open a machine's first ports.
     new.listen = new.listen.min(old.listen);
     runtime::block_on_local(remove(machine, &old, Some(&new), dry))
+        .map_err(|error| error.downcast().map_or_else(|other| other, |Refused(why)| anyhow!(why)))
         .with_context(|| format!("data server {id} is added, and the removal of {} has failed", old.id))?;
     wait_for_disk(machine, new)?;
     println!(

@@ -18,6 +18,18 @@ use std::time::{Duration, Instant};
 /// How long new primaries may take to report the sizes of their groups.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Why a removal has not begun.
+#[derive(Debug)]
+pub(super) struct Refused(pub(super) String);
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}. Nothing was changed", self.0)
+    }
+}
+
+impl std::error::Error for Refused {}
+
 /// The way to a leader, and its status.
 pub(super) async fn connect(client: &ClientArguments) -> anyhow::Result<(Admin, ClusterStatus)> {
     let mut admin = Admin::new(client)?;
@@ -82,7 +94,7 @@ impl Removal {
             .and(fragments)
             .and(has_room(&status, &forecast))
             .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
-            .map_err(|why| anyhow!("{why}. Nothing was changed"))?;
+            .map_err(Refused)?;
         let data = data.into_iter().map(|id| (id, hosts.data.contains_key(&id))).collect();
         Ok(Self { client: client.clone(), admin, metadata, data })
     }
