@@ -7,6 +7,7 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -106,7 +107,7 @@ def test_every_call_can_be_repeated_at_once_and_after_a_restart(node):
 def test_a_wrong_request_gets_its_code_and_cause(node, identity):
     path, invalid, precondition = volume(), Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION
     (A / "private").mkdir()
-    wrong = [
+    wrong: list[tuple[dict[str, Any], Any, str]] = [
         ({"volume_id": ""}, invalid, "volume_id"),
         ({"staging_target_path": ""}, invalid, "staging_target_path"),
         ({"volume_capability": None}, invalid, "volume_capability"),
@@ -163,6 +164,31 @@ def test_publishing_repairs_a_mount_that_has_died_or_ended(node):
         node.unpublish(path, pod)
     node.unstage(path)
     assert not mountpoints(node.home)
+
+
+def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
+    path = volume()
+    old = started(node, path, "old", volume_context={"cache": "full"})
+    (mount,) = children(node.mounter)
+
+    def loses_work():
+        """The work may have been committed just in time."""
+        for _ in range(20):
+            error_of((old / f"file-{next(NUMBERS)}").write_text, "x")
+        os.kill(mount, signal.SIGSTOP)
+        for line in zabfs("session", "list").splitlines():
+            if str(node.dir) in line:
+                run("session", "evict", line.split()[0])
+        os.kill(mount, signal.SIGCONT)
+        error_of((old / ".zabfs/sync").read_text)
+        return (old / ".zabfs/errors").read_text()
+
+    wait_until(loses_work)
+    wait_until(lambda: "VolumeMountStopped" in node.log.read_text())
+    assert "delete its other pods" in refusal(node.publish, path, "new")[1]
+    node.unpublish(path, "old")
+    (node.publish(path, "new") / "again").write_text("x")
+    assert os.listdir(node.home / "rescue")
 
 
 def test_the_mounter_outlasts_its_users(node):

@@ -235,6 +235,14 @@ impl Plugin {
 
     /// Sees to it that the volume's mount runs and takes changes.
     async fn mount(&self, records: &Records, staged: &Staged) -> Result<Device, Status> {
+        // kubelet does not unstage a volume that a new pod waits for, so nothing else would replace a stopped mount.
+        if zabfs_at(&records.mountpoint())?.is_some()
+            && !is_in_use(records)?
+            && let Health::Stopped(why) = self.probes.health(&records.mountpoint(), PROBE_TIMEOUT).await
+        {
+            self.warn_of_node("VolumeMountFailed", &format!("{}: {why}", escape(&staged.directory))).await;
+            self.unmount(records).await?;
+        }
         let unusable =
             |why: String| Status::unavailable(format!("cannot mount {}: {why}", escape(&staged.directory)));
         let (mountpoint, arguments) = (
@@ -256,7 +264,8 @@ impl Plugin {
         match self.probes.health(&mountpoint, PROBE_TIMEOUT).await {
             Health::Running => Ok(device),
             Health::Dead => Err(unusable("its mount has just ended".into())),
-            Health::Stopped(why) | Health::Unknown(why) => Err(unusable(why)),
+            Health::Stopped(why) => Err(unusable(format!("delete its other pods on this node first: {why}"))),
+            Health::Unknown(why) => Err(unusable(why)),
         }
     }
 
