@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 const NEW: &str = ".new";
 const DELETED: &str = ".deleted";
+/// Each has a quota, so a cluster cannot have more.
+const RETIRED_MAX: usize = protocol::quota::QUOTAS_MAX as usize;
 /// Has the volume's name. Only a privileged pod can change a `trusted.` attribute.
 const MARK: &str = "trusted.zabfs.volume";
 const POOL: &str = "zabfs.pool";
@@ -97,17 +99,18 @@ impl Volumes {
         Ok(self.0.rename_with(name, &self.0, retired, Rename::NoReplace).await?)
     }
 
-    /// Some of the retired volumes.
+    /// The retired volumes.
     pub(crate) async fn retired(&self) -> anyhow::Result<Vec<PathBuf>> {
         let Some(mut listing) = unless(ErrorKind::NotFound, self.0.read_dir(DELETED).await)? else {
             return Ok(Vec::new());
         };
-        Ok(listing
-            .next_batch()
-            .await?
-            .iter()
-            .map(|entry| Path::new(DELETED).join(entry.file_name()))
-            .collect())
+        let mut retired = Vec::new();
+        while retired.len() < RETIRED_MAX
+            && let Some(entry) = listing.next_entry().await?
+        {
+            retired.push(Path::new(DELETED).join(entry.file_name()));
+        }
+        Ok(retired)
     }
 
     /// Removes a retired volume with its snapshots.
