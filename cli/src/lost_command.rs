@@ -111,7 +111,8 @@ fn text(server: DataServerId, report: LossReport) -> String {
     );
     if gone > 0 {
         text += &format!(
-            "{gone} placement groups have no other member: they stay down until 'zabfs data salvage'\n"
+            "{gone} placement groups have no other member, or only older copies that 'zabfs status' names: they stay \
+             down until 'zabfs data salvage'\n"
         );
     }
     text + "add data servers, and the groups are filled up; 'zabfs recovery wait' waits for that\n"

@@ -1,6 +1,7 @@
 //! Data servers that will never come back.
 
 use super::prep::{all_groups, put_group};
+use super::stand_in::vacate_if_only_older_are_left;
 use crate::cluster::{Transaction, placement, pools};
 use crate::state::{Result, View, encode, key, refused};
 use protocol::DataServerId;
@@ -60,7 +61,8 @@ pub(crate) fn declare_lost(
                 report.gone += 1;
             } else {
                 config.in_sync.retain(|m| !is_lost(m));
-                report.freed += 1;
+                let has_to_wait = vacate_if_only_older_are_left(txn, &mut config)?;
+                *(if has_to_wait { &mut report.gone } else { &mut report.freed }) += 1;
                 report.complete += u32::from(config.certain().next().is_some());
                 if config.primary == Some(server) {
                     (config.primary, config.activated) = (None, false);

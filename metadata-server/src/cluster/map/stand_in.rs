@@ -97,6 +97,21 @@ fn vacate_if_all_are_older(
     Ok(())
 }
 
+/// For a group that has given up a member. `true` if only older copies are left, which then wait for a newer one or a salvage.
+pub(super) fn vacate_if_only_older_are_left(txn: &dyn Transaction, config: &mut PgConfig) -> Result<bool> {
+    for member in &config.in_sync {
+        let info: Option<DataServerInfo> = txn.load(&key::map_server(member.server))?;
+        if !member.uncertain || info.is_none_or(|info| info.store != member.store) {
+            return Ok(false);
+        }
+    }
+    let (server, before) = (config.in_sync[0].server, config.in_sync[0].store);
+    if let Some(start) = txn.load(&older_key(server))? {
+        vacate_if_all_are_older(txn, config, server, start)?;
+    }
+    Ok(config.in_sync[0].store != before)
+}
+
 /// An awaited copy is back, and will bring the others up to date.
 fn end_stand_ins(txn: &dyn Transaction, config: &mut PgConfig) -> Result<()> {
     for member in &mut config.in_sync {
