@@ -13,7 +13,7 @@
 //! | `quota`, `trash`, `snapshot` | totals and quotas; removed names; earlier states |
 //! | `object`, `znode`, `coordination` | S3; ZooKeeper; queues, barriers and watches |
 //! | `description` | all of an inode's state, for copies and restores |
-//! | `purge`, `check`, `activity` | garbage collection; fsck; the mounts' activity reports |
+//! | `purge`, `stuck`, `check`, `activity` | garbage collection; sweeps that cannot end; fsck; the mounts' activity reports |
 //! | `context`, `half` | what features share; the owner of their memories |
 //! | `interface` | what the cluster asks of the namespace |
 
@@ -35,6 +35,7 @@ pub(crate) mod purge;
 pub(crate) mod quota;
 pub(crate) mod sessions;
 pub(crate) mod snapshot;
+pub(crate) mod stuck;
 pub(crate) mod trash;
 pub(crate) mod znode;
 

@@ -10,6 +10,7 @@ use crate::state::history::Reprieve;
 use crate::state::{Inode, PrepError, Purge, View, key, load};
 use crate::tree::files::chunk_size;
 use crate::tree::snapshot::Coverage;
+use crate::tree::stuck::StuckSweeps;
 use crate::tree::{Context, Prep, Step};
 use protocol::data::{DataReply, DataRequest, ObjectContext};
 use protocol::data_call::Versioning;
@@ -86,6 +87,7 @@ pub(crate) struct Purger {
     silent: BTreeSet<DataServerId>,
     /// As at the beginning of this pass.
     reprieve: Option<Reprieve>,
+    pub(crate) stuck: StuckSweeps,
 }
 
 impl Purger {
@@ -298,6 +300,9 @@ impl Purger {
         result: Result<Vec<DataReply>, TrimFailed>,
     ) {
         let item = self.under_way.remove(&number).expect("the purger awaits these calls");
+        if let Item::Cut(inode, purge) = &item {
+            self.stuck.note(*inode, purge, result.as_ref().err());
+        }
         let result = result.and_then(|replies| match &item {
             Item::Cut(..) => Ok(0),
             Item::Measure(inode) => end_in(cx, *inode, &replies),

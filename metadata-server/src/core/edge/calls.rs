@@ -162,8 +162,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let wants_update = matches!(numbered.waiting, Waiting::Queued(_));
         let may_write = self.core.replica.may_write(numbered.client);
         self.tree(|all, cx| {
-            let inquiries = &mut all.inquiries;
-            let change = FileChange { op, qualifier, preconditions, wants_update, may_write, inquiries };
+            let (inquiries, stuck) = (&mut all.inquiries, &all.purger.stuck);
+            let change =
+                FileChange { op, qualifier, preconditions, wants_update, may_write, inquiries, stuck };
             all.downloads.append(cx, appended, |cx| run_once(cx, numbered, change))
         })
     }

@@ -7,6 +7,7 @@ use crate::tree::guard::{Guard, Verdict};
 use crate::tree::leases::{self, Subjects};
 use crate::tree::locks::Inquiries;
 use crate::tree::pipeline::{Attempt, Ending, Growth, Operation, Sender};
+use crate::tree::stuck::StuckSweeps;
 use crate::tree::{Context, Step, sessions};
 use protocol::call::Reply;
 use protocol::meta::{MetaError, MetaReply, WriteOp};
@@ -24,6 +25,7 @@ pub(crate) struct FileChange<'a> {
     /// The sender's certificate is not read-only.
     pub(crate) may_write: bool,
     pub(crate) inquiries: &'a mut Inquiries,
+    pub(crate) stuck: &'a StuckSweeps,
 }
 
 impl Operation for FileChange<'_> {
@@ -50,7 +52,7 @@ impl Operation for FileChange<'_> {
             WriteOp::Lock { resource, request, wait, .. } => {
                 sessions::clear_stale_locks(cx, resource, request, (true, *wait))
             }
-            op => leases::check_entering_quota(cx, op),
+            op => self.stuck.check(cx, op).and_then(|()| leases::check_entering_quota(cx, op)),
         }
     }
 
