@@ -120,6 +120,8 @@ fn a_handled_signal_does_not_end_a_read() {
 fn what_a_killed_process_asked_for_is_done_and_its_handle_released() {
     let mounted = Mounted::new();
     let path = mounted.path("slow-create");
+    // This looks `.waiting` up, which would have to wait for the directory's lock during the creation.
+    assert_eq!(mounted.waiting("CREATE").len(), 0);
     let mut maker = Running::start("sh", &["-c", &format!("exec 3> '{}'; sleep 100", path.display())]);
     eventually("it waits", Duration::from_secs(5), || mounted.waiting("CREATE").len() == 1);
     maker.signal(libc::SIGKILL);
