@@ -138,6 +138,8 @@ struct Rig {
     commits: Vec<zookeeper::Commit>,
     /// The calls to data servers that nobody has answered.
     data_calls: Vec<metadata_server::core::DataCalls>,
+    /// The numbers of sweeps that no snapshot has to do with.
+    trims: Vec<u64>,
 }
 
 /// A client that is attached.
@@ -203,6 +205,7 @@ impl Rig {
             notices: Vec::new(),
             commits: Vec::new(),
             data_calls: Vec::new(),
+            trims: Vec::new(),
         };
         rig.lead();
         rig.settle();
@@ -240,6 +243,7 @@ impl Rig {
                 }
                 Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),
                 Action::Notice { client, notice } => self.notices.push((client, notice)),
+                Action::Output(Output::Trim(trim)) => self.trims.push(trim.number),
                 Action::AskDataServers(calls) => self.data_calls.push(calls),
                 Action::Output(Output::Fatal(why)) => panic!("it stops: {why}"),
                 _ => {}

@@ -545,33 +545,6 @@ fn a_store_that_was_put_back_from_a_copy_may_have_lost_something_whatever_it_say
 }
 
 #[test]
-fn an_older_copy_that_outlives_the_other_members_serves_only_after_a_salvage() {
-    let mut cluster = Cluster::new(&["a", "b", "c"]);
-    place(&mut cluster, 0, &[(1, false), (2, false), (3, false)]);
-    let (pg, server, session) = (PgId { pool: PoolId(1), seed: 0 }, DataServerId(1), SessionId(990));
-    for starts in [vec![10, 20], vec![10, 30]] {
-        let said = DataServerRegistration { starts, ..said_again(&cluster, server, 3) };
-        cluster
-            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
-            .expect("it starts");
-    }
-    [2, 3].into_iter().for_each(|id| leave(&mut cluster, DataServerId(id)));
-    let mut lost = |id| {
-        let report = cluster.decide(|prep| prep.declare_lost(u128::from(id), DataServerId(id)));
-        report.map(|report| (report.freed, report.gone))
-    };
-    assert_eq!([lost(2), lost(3), lost(1)], [Ok((1, 0)), Ok((0, 1)), Ok((0, 1))]);
-    assert_ne!(cluster.world.leader.machine.map().pgs[&pg].in_sync[0].store, StoreUuid(1));
-    let said = DataServerReport {
-        disk: Some(DiskRoom { file_system: 1, spare: 0, growth: 0 }),
-        outside: vec![(pg, Holding::complete(Position { version: 1, sequence: 5 }))],
-        ..DataServerReport::default()
-    };
-    let report = cluster.decide(|prep| prep.salvage(4, false, &BTreeMap::from([(server, said)])));
-    assert_eq!(report, Ok(SalvageReport { from_copies: 1, emptied: 0, left: 0 }));
-}
-
-#[test]
 fn a_group_without_members_is_salvaged_from_the_newest_complete_copy_or_begins_empty() {
     let mut cluster = Cluster::new(&["a", "b", "c"]);
     let [copied, empty] = [0, 1].map(|seed| PgId { pool: PoolId(1), seed });

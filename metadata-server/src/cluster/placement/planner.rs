@@ -397,7 +397,12 @@ impl Step<'_> {
         surplus.sort_by_key(|m| (!is_first(m), m.uncertain));
         let spare = (self.pool.size as usize).saturating_sub(self.targets.len());
         surplus.truncate(spare);
+        let had_others = config.in_sync.len() > 1;
         config.in_sync.retain(|m| wanted(m) || is_first(m) || surplus.contains(m));
+        if had_others && config.in_sync.len() == 1 {
+            // It may be dead, and not known to be. The others keep their copies until it has activated again.
+            config.activated = false;
+        }
     }
 
     fn is_crowded(&self, config: &PgConfig) -> bool {

@@ -96,3 +96,39 @@ fn a_forecast_names_the_servers_that_take_over() {
     let lacking = |id| (DataServerId(id), 10 * (sizes.len() - farm.groups_on(id)) as i64);
     assert_eq!((forecast.growth, forecast.stranded), ([1, 2, 3].map(lacking).into(), 0));
 }
+
+#[test]
+fn an_older_copy_that_outlives_the_other_members_waits() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.pass(15_000, &[2, 3]);
+    farm.servers.retain(|id, _| *id == 1);
+    for starts in [vec![10, 20], vec![10, 30]] {
+        farm.rig.core.handle_disconnected(farm.servers[&1]);
+        let connection = farm.rig.connect_server(Certificate::Data, 1);
+        farm.rig.core.handle_announced(connection, Version::own());
+        let said = DataServerRegistration { starts, ..registration(1, connection) };
+        farm.rig.answer(connection, MetaRequest::RegisterDataServer(said)).expect("it is admitted");
+        farm.servers.insert(1, connection);
+    }
+    for id in [2, 3, 1] {
+        let request = MetaRequest::DeclareLost { nonce: 900 + u128::from(id), server: DataServerId(id) };
+        farm.rig.answer(farm.admin.connection, request).expect("groups wait for it");
+    }
+    farm.pass(1000, &[]);
+    for config in farm.map().pgs.values() {
+        assert!(config.primary.is_none() && config.in_sync[0].store != StoreUuid(1), "{config:?}");
+    }
+}
+
+#[test]
+fn copies_stay_until_the_last_member_has_shown_that_it_lives() {
+    let mut farm = Farm::new(version::NEWEST);
+    farm.set_pool(1, 1);
+    farm.pass(500, &[2]);
+    let alone = Vec::from_iter(farm.map().pgs.values().filter(|config| config.in_sync.len() == 1));
+    assert!(alone.iter().any(|config| config.primary == Some(DataServerId(2))));
+    for config in alone {
+        // Former members delete their copies once it is activated.
+        assert_eq!(config.activated, config.primary != Some(DataServerId(2)), "{config:?}");
+    }
+}

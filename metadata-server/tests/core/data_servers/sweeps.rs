@@ -12,10 +12,10 @@ const LARGE: u64 = 1 << 20;
 impl Farm {
     fn refuse_sweeps(&mut self, error: &DataError) {
         for _ in 0..3 {
-            for asked in std::mem::take(&mut self.rig.data_calls) {
+            for number in std::mem::take(&mut self.rig.trims) {
                 let failure = TrimFailed { silent: None, why: format!("data server 1: {error}") };
                 let now = self.rig.now();
-                self.rig.core.handle_trimmed(asked.number, Err(failure), &mut self.rig.quorum, now);
+                self.rig.core.handle_trimmed(number, Err(failure), &mut self.rig.quorum, now);
             }
             self.pass(1100, &[]);
         }
