@@ -325,7 +325,9 @@ fn a_scrub_finds_zeros_that_hide_coded_bytes() {
 #[test]
 fn compressed_data_is_degraded_until_it_has_the_copies_of_a_larger_size() {
     for seed in seeds(4) {
-        let mut world = quiet(seed, 4, 4);
+        let mut worlds = (seed * 100..).map(|seed| quiet(seed, 4, 4));
+        let found = worlds.find_map(|mut world| world.cold().can_compress().then_some(world));
+        let mut world = found.expect("the seeds have no end");
         world.resize(2);
         world.cold().policy = policy(None, 1, true);
         let before = rest(&mut world, seed);

@@ -72,6 +72,11 @@ pub(in crate::pg::simulation) fn policy(
 }
 
 impl ColdWorld {
+    /// Smaller units are shorter than a frame of zstd.
+    pub(in crate::pg::simulation) fn can_compress(&self) -> bool {
+        self.geometry.unit == CHUNK
+    }
+
     fn note(&mut self, what: &'static str) {
         *self.seen.entry(what).or_default() += 1;
     }
