@@ -51,10 +51,14 @@ def inside(pod: str, script: str) -> str:
     return kubectl("exec", pod, "--", "sh", "-ec", script)
 
 
+def warnings() -> str:
+    return kubectl("get", "events", "-A", "--field-selector=type=Warning", "--sort-by=lastTimestamp")[-5000:]
+
+
 def until(condition: Callable[[], T], seconds: float = TIMEOUT) -> T:
     deadline = time.monotonic() + seconds
     while not (result := condition()):
-        assert time.monotonic() < deadline, kubectl("get", "pods,pvc,pv,events", "-A")[-8000:]
+        assert time.monotonic() < deadline, kubectl("get", "pods,pvc,pv", "-A") + warnings()
         time.sleep(1)
     return result
 
@@ -121,7 +125,13 @@ def start(*objects: dict[str, Any]) -> None:
     """Creates the objects, and waits for the pods among them."""
     apply(*objects)
     names = [one["metadata"]["name"] for one in objects if one["kind"] == "Pod"]
-    until(lambda: all(is_ready(get("pod", name)) for name in names))
+
+    def has_started(name: str) -> bool:
+        found = get("pod", name)
+        assert found["status"]["phase"] != "Failed", kubectl("logs", name)
+        return is_ready(found)
+
+    until(lambda: all(map(has_started, names)))
 
 
 def manual_commands() -> list[str]:

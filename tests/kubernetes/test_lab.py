@@ -1,9 +1,11 @@
 """The chart on a real Kubernetes. The tests build on each other. With KEEP_LAB, they use a lab that runs, and leave it."""
 
+import base64
 import json
 import os
 import re
 import time
+from functools import partial
 
 import pytest
 from lab import (
@@ -33,11 +35,11 @@ from lab import (
 
 # Each round writes, replaces, syncs and compares. The pod fails at the first error.
 WRITER = """
-    head -c 300000 /dev/urandom > /tmp/seed; cd /data; n=0
+    head -c 300000 /dev/urandom > /dev/shm/seed; cd /data; n=0
     while :; do
         n=$((n + 1))
-        { echo $n; cat /tmp/seed; } > new; mv new file-$((n % 5)); cat .zabfs/sync > /dev/null
-        { echo $n; cat /tmp/seed; } | cmp - file-$((n % 5))
+        { echo $n; cat /dev/shm/seed; } > new; mv new file-$((n % 5)); cat .zabfs/sync > /dev/null
+        { echo $n; cat /dev/shm/seed; } | cmp - file-$((n % 5))
         echo $n; usleep 200000
     done"""
 
@@ -129,7 +131,7 @@ def test_a_wrong_claim_gets_its_cause_and_no_volume():
     apply(storage_class("typo", parameters={"cach": "full"}), storage_class("nopool", parameters={"pool": "no such"}))
     apply(*wrong.values())
     for name, cause in (("clone", "dataSource"), ("typo", "'cach' is not known"), ("nopool", "pool 'no such'")):
-        until(lambda name=name, cause=cause: cause in events(name, "ProvisioningFailed"), 60)
+        assert cause in until(partial(events, name, "ProvisioningFailed"), 60)
     delete("pvc", *wrong)
     assert directories() == before and not directories("/volumes/.new")
 
@@ -236,17 +238,21 @@ def test_small_files_are_as_fast_as_on_a_plain_mount():
 
     def seconds(output):
         began, ended = (float(text) for text in re.findall(r"^([\d.]+) ", output, re.MULTILINE))
-        return ended - began
+        return round(ended - began, 2)
 
     servers = ",".join(f"zabfs-server-{number}.zabfs-server.zabfs.svc.cluster.local:7101" for number in range(3))
-    shell(f"mkdir -p {LAB}/tls; for f in ca cert key; do kubectl -n zabfs get secret zabfs-node -o jsonpath={{.data.$f\\\\.pem}} | base64 -d > {LAB}/tls/$f.pem; done")
+    (LAB / "tls").mkdir(exist_ok=True)
+    for name, encoded in get("-n", "zabfs", "secret", "zabfs-node")["data"].items():
+        (LAB / "tls" / name).write_bytes(base64.b64decode(encoded))
     flags = f"--metadata {servers} --identity {LAB}/tls -o subtree=/volumes/{volume_of('shared')},rescue_dir=/var/lib/rescue"
     shell(f"mkdir -p /run/plain; {os.environ['ZABFS_BIN']} mount {flags} /run/plain", "node1")
+    start(pod("timed", "shared", "node1"))
     in_pod, plain = [], []
     for turn in range(7):
-        in_pod.append(seconds(inside("witness", timed.format("/data", f"pod-{turn}"))))
+        in_pod.append(seconds(inside("timed", timed.format("/data", f"pod-{turn}"))))
         plain.append(seconds(shell(timed.format("/run/plain", f"plain-{turn}"), "node1")))
     shell(f"{os.environ['ZABFS_BIN']} umount /run/plain", "node1")
+    delete("pod", "timed")
     print(f"seconds for 3,000 files in a pod: {sorted(in_pod)}, on a plain mount: {sorted(plain)}")
     assert min(in_pod) <= 1.1 * min(plain)
 
@@ -285,7 +291,7 @@ def test_a_wrong_cluster_gives_events_within_a_minute(mistake):
     apply(claim(f"new-{mistake}", storageClassName="second"), static, claim(mistake, storageClassName="", volumeName=mistake))
     apply(pod(mistake, mistake))
     for name, reason in ((f"new-{mistake}", "ProvisioningFailed"), (mistake, "FailedMount")):
-        message = until(lambda name=name, reason=reason: events(name, reason), began + 60 - time.monotonic())
+        message = until(partial(events, name, reason), began + 60 - time.monotonic())
         print(message)
         assert cause in message
     assert get("pod", mistake)["status"]["phase"] == "Pending"
