@@ -84,10 +84,37 @@ impl Probes {
 
     /// Makes everything durable that was written through the mount.
     pub(super) async fn sync(&self, mount: &Path, limit: Duration) -> Outcome<()> {
-        self.reads.run(mount.join(".zabfs/sync"), limit, |path| std::fs::read_to_string(path)).await.map(drop)
+        // The first may be an earlier caller's, which does not cover what was written since.
+        for _ in 0..2 {
+            self.reads.run(mount.join(".zabfs/sync"), limit, |path| std::fs::read_to_string(path)).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn space(&self, mount: &Path, limit: Duration) -> Outcome<Arc<StatVfs>> {
         self.spaces.run(mount.to_owned(), limit, |path| Ok(Arc::new(rustix::fs::statvfs(path)?))).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{CWD, Mode, mkfifoat};
+
+    #[tokio::test]
+    async fn a_sync_that_began_earlier_does_not_count() -> io::Result<()> {
+        let (mount, probes) = (tempfile::tempdir()?, Probes::default());
+        let file = mount.path().join(".zabfs/sync");
+        std::fs::create_dir(mount.path().join(".zabfs"))?;
+        mkfifoat(CWD, &file, Mode::RWXU)?;
+        assert!(probes.sync(mount.path(), Duration::ZERO).await.is_err());
+        // The first call ends well when this is closed, and any later one fails.
+        let writer = std::fs::File::options().write(true).open(&file)?;
+        std::fs::remove_file(&file)?;
+        let mut second = Box::pin(probes.sync(mount.path(), Duration::from_secs(60)));
+        assert!((&mut second).now_or_never().is_none());
+        drop(writer);
+        assert!(second.await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound));
+        Ok(())
     }
 }
