@@ -17,7 +17,8 @@
 //!    store that is absent, it waits (`cluster/map/stand_in.rs`).
 //! 5. A server that CRUSH wants and that is no member becomes a learner, whatever it holds.
 //! 6. A member that CRUSH does not want goes only after everybody whom it wants is in sync, and only if these are
-//!    as many as the pool wants replicas: a copy that has no successor is not given up.
+//!    as many as the pool wants replicas: a copy that has no successor is not given up. If one member is left, it activates
+//!    again before the others delete their copies.
 //! 7. A server whose primary lease has ended counts as gone in the groups that have `min_size` members without it. The others
 //!    gain nothing by that, and wait for its session to end.
 //! 8. A server with a slow disk leaves the groups that have `min_size` other members, and two at least. If it is the primary,
