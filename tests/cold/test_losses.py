@@ -90,6 +90,35 @@ def test_below_k_fragments():
     assert_clean()
 
 
+def test_lost_fragments_fail_fsck_and_restores():
+    for server in range(1, 7):
+        zabfs("data", "class", str(server), "ssd" if server < 4 else "hdd")
+    stop(4, 5)
+    shell("for n in 4 5; do cp -a --sparse=always data-$n/store old-$n; done", SERVERS)
+    start(4, 5)
+    coded("class=ssd cold_class=hdd erasure=2+1", 8)
+    shell("echo small > a/small; sync a/small", HERE)
+    zabfs("snapshot", "create", "/", "before")
+
+    # Groups below min_size cannot record that two holders are back without their fragments.
+    for server in (2, 3):
+        stop(server)
+        until(lambda: run("fsck").returncode == 0)
+    stop(4, 5)
+    shell("for n in 4 5; do rm -r data-$n/store; mv old-$n data-$n/store; done", SERVERS)
+    start(4, 5)
+    check = run("fsck")
+    assert check.returncode == 4 and b"have not checked their fragments" in check.stdout
+    start(2, 3)
+    counted(lambda cold: cold["lost"] == 8 * MIB)
+
+    shell("rm a/file a/small; sync a", HERE)
+    zabfs("snapshot", "restore", "/", "before", "small")
+    assert "/file has chunks with too few fragments" in failure("snapshot", "restore", "/", "before")
+    shell("truncate -s 0 a/file; sync a/file", HERE)
+    until(lambda: b"past its end" in run("fsck").stdout)
+
+
 def test_a_nearly_full_class_takes_no_new_stripes():
     for server in range(1, 7):
         zabfs("data", "class", str(server), "ssd" if server < 4 else "hdd")

@@ -25,7 +25,7 @@ pub(crate) async fn status(admin: &Admin) -> anyhow::Result<Status> {
     admin.monitor().cold_status(PATIENCE).await.map_err(|why| anyhow!(why))
 }
 
-fn uncounted(status: &Status) -> u32 {
+pub(crate) fn uncounted(status: &Status) -> u32 {
     status.pools.values().map(|pool| pool.uncounted).sum()
 }
 

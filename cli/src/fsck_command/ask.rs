@@ -12,6 +12,7 @@ use protocol::map::ClusterMap;
 use protocol::meta::{FsckAnswer, FsckRequest, MetaError, MetaReply, MetaRequest};
 use protocol::replication::GroupObject;
 use protocol::split::Extent;
+use protocol::text::escape_message;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
 use protocol::{DataServerId, EntryName, InodeId, MapEpoch, PgId, PoolId, channel_kind};
@@ -111,6 +112,7 @@ impl Ask {
         ask: impl AsyncFn((DataServerId, &Channels), Extent) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let deadline = Instant::now() + PATIENCE;
+        let mut tell_at = Some(Instant::now() + super::PROGRESS_EVERY);
         loop {
             let pg_num = self.map.pools.get(&pg.pool).map(|pool| pool.pg_num);
             if self.map.pgs.get(&pg).map(|config| config.pg_num) != pg_num {
@@ -130,6 +132,10 @@ impl Ask {
                     "placement group {pg} does not say which objects it has: {problem:#}; look at 'zabfs status', \
                      or check without objects (--no-objects)"
                 );
+            }
+            if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
+                let why = escape_message(&format!("{problem:#}")).to_string();
+                eprintln!("waiting up to {} s for placement group {pg}: {why}", PATIENCE.as_secs());
             }
             sleep(AGAIN).await;
             self.map = fetch_map(&mut self.leader).await?;

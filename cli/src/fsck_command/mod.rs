@@ -6,6 +6,9 @@
 mod ask;
 mod report;
 mod spool;
+mod stripes;
+
+pub(crate) use stripes::ensure_nothing_lost;
 
 use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
@@ -103,7 +106,7 @@ impl FsckCommand {
         run.fetch_rows(&admin).await?;
         if !self.no_objects {
             run.fetch_objects().await?;
-            run.check_stripes(&admin).await?;
+            run.report.add_stripes(stripes::survey(&mut run.ask, &admin).await?);
         }
         let suspects = run.compare(self.memory, self.no_objects).await?;
         let names = run.names_of(&suspects)?;
@@ -171,31 +174,6 @@ impl Run {
                     break;
                 }
             }
-        }
-        Ok(())
-    }
-
-    /// Names the files with chunks that have too few fragments.
-    async fn check_stripes(&mut self, admin: &Admin) -> anyhow::Result<()> {
-        let pools = crate::cold::status(admin).await?.pools;
-        let groups: Vec<PgId> =
-            self.ask.map.pgs.keys().copied().filter(|pg| pools.contains_key(&pg.pool)).collect();
-        let mut files = BTreeMap::<(InodeId, bool), BTreeSet<u32>>::new();
-        for pg in groups {
-            let mut next = Some(None);
-            while let Some(after) = next.filter(|_| files.len() < SUSPECTS_MAX) {
-                let (chunks, last) = self.ask.unreadable(pg, after).await?;
-                for (object, may_return) in chunks {
-                    files.entry((object.inode, may_return)).or_default().insert(object.chunk);
-                }
-                next = last.map(Some);
-                self.progress(|| format!("stripes of placement group {pg}"));
-            }
-        }
-        self.report.incomplete |= files.len() >= SUSPECTS_MAX;
-        for ((inode, may_return), chunks) in files {
-            let path = self.ask.look(inode, &[], false).await?.path;
-            self.report.add_fragments(inode, path.as_deref(), chunks, may_return);
         }
         Ok(())
     }
@@ -441,6 +419,7 @@ impl Run {
             if let Some(Compared { wrong, .. }) = self.compare_objects(suspect).await? {
                 return Ok(Some(!wrong.iter().any(|(_, other)| other.as_ref() == Some(&mend))));
             }
+            self.progress(|| format!("waiting for data servers to cut the objects of inode {inode}"));
             tokio::time::sleep(TRY_AGAIN / 5).await;
         }
         Ok(Some(false))

@@ -1,5 +1,6 @@
 //! What a check says, as text or JSON, and how it ends.
 
+use super::stripes::{Survey, Unreadable};
 use metadata_server::fsck::Counts;
 use protocol::InodeId;
 use protocol::meta::FsckProblem;
@@ -31,6 +32,10 @@ enum Problem {
     Fragments {
         chunks: BTreeSet<u32>,
         may_return: bool,
+        is_cut_off: bool,
+    },
+    UncheckedFragments {
+        groups: u32,
     },
     #[serde(untagged)]
     Other(FsckProblem),
@@ -97,28 +102,41 @@ impl Report {
         self.push(Some(directory), path, Problem::Totals, outcome);
     }
 
-    pub(crate) fn add_fragments(
-        &mut self,
-        file: InodeId,
-        path: Option<&[u8]>,
-        chunks: BTreeSet<u32>,
-        may_return: bool,
-    ) {
-        self.push(Some(file), path, Problem::Fragments { chunks, may_return }, Outcome::Left);
+    pub(super) fn add_stripes(&mut self, survey: Survey) {
+        self.incomplete |= survey.is_incomplete;
+        for Unreadable { inode, path, chunks, may_return, is_cut_off } in survey.files {
+            let problem = Problem::Fragments { chunks, may_return, is_cut_off };
+            self.push(Some(inode), path.as_deref(), problem, Outcome::Left);
+        }
+        if survey.unchecked > 0 {
+            self.push(None, None, Problem::UncheckedFragments { groups: survey.unchecked }, Outcome::Left);
+        }
     }
 
     fn push(&mut self, inode: Option<InodeId>, path: Option<&[u8]>, problem: Problem, outcome: Outcome) {
         let (is_note, message) = match &problem {
             Problem::Totals => (false, "its recursive totals differ from what is in it".to_owned()),
-            Problem::Fragments { chunks, may_return } => {
+            Problem::Fragments { chunks, may_return, is_cut_off } => {
                 let cure = match (may_return, path) {
                     (true, _) => "start the data servers that are down",
+                    (false, Some(_)) if *is_cut_off => {
+                        "they lie past its end, so only the snapshots that have them are damaged"
+                    }
                     (false, Some(_)) => "save its readable parts, remove it, and copy it from a backup",
                     (false, None) => {
                         "it is removed, and a snapshot, the trash or an open descriptor may keep it"
                     }
                 };
                 (false, format!("{} of its chunks have too few fragments to be read; {cure}", chunks.len()))
+            }
+            Problem::UncheckedFragments { groups } => {
+                let cure = "check again when 'zabfs pool show' no longer says 'counting'; 'zabfs status' tells what they wait for";
+                (
+                    false,
+                    format!(
+                        "{groups} placement groups have not checked their fragments, so files may lack some; {cure}"
+                    ),
+                )
             }
             Problem::Other(problem) => (problem.is_note(), problem.to_string()),
         };

@@ -44,6 +44,9 @@ pub(crate) const LONG_TESTS: &[Row] = &[
     ("cold::below_k_fragments_reads_wait_or_fail", (300, 300), |scene| {
         run(scene, &layout(6, 1), "test_losses.py", "below_k")
     }),
+    ("cold::lost_fragments_fail_fsck_and_restores", (300, 300), |scene| {
+        run(scene, &layout(6, 1), "test_losses.py", "lost_fragments")
+    }),
     ("cold::rot_and_old_disks_are_repaired", (300, 300), |scene| {
         run(scene, &layout(3, 2), "test_losses.py", "rot_and")
     }),

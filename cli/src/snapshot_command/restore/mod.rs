@@ -5,8 +5,9 @@ mod older;
 
 use super::catalog::Catalog;
 use super::{Named, connect};
-use crate::admin::WRONG_KIND;
+use crate::admin::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
+use crate::fsck_command::ensure_nothing_lost;
 use crate::tree_command::path;
 use anyhow::{Context as _, Result, ensure};
 use backup::restore::{Host as _, Options, Refusal};
@@ -93,6 +94,11 @@ impl Restore {
             eprintln!("Entries that would change: {differences}. Nothing is in the way.");
         } else {
             host.finish().await?;
+            // Files that come back or stay as they are were not read. A copy was.
+            if self.to.is_none() {
+                let checked = ensure_nothing_lost(&Admin::new(arguments)?, &place).await;
+                checked.with_context(|| format!("{} is restored, but may not be whole", escape(&place)))?;
+            }
             println!("{} is as in snapshot {}.", escape(&place), catalog.label(&snapshot));
         }
         Ok(())
