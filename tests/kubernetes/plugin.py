@@ -28,6 +28,7 @@ class Node:
     def __init__(self, home: Path, servers: str, identity: Path) -> None:
         self.home, self.dir, self.log = home, home / "csi", home / "log"
         self.flags = ["--node=n1", "--no-kubernetes", f"--servers={servers}", f"--identity={identity}"]
+        self.contexts: dict[str, dict[str, str]] = {}
         home.mkdir()
         self.start_mounter()
         self.start_plugin()
@@ -78,9 +79,11 @@ class Node:
 
     def stage(self, volume: str, **fields: Any) -> None:
         self.calls.NodeStageVolume(MESSAGES.Stage(**self.common(volume) | fields), TIMEOUT, wait_for_ready=True)
+        self.contexts[volume] = fields.get("volume_context", {})
 
     def publish(self, volume: str, pod: str, **fields: Any) -> Path:
-        request = MESSAGES.Publish(**self.common(volume) | {"target_path": str(self.home / pod)} | fields)
+        own = {"target_path": str(self.home / pod), "volume_context": self.contexts.get(volume)}
+        request = MESSAGES.Publish(**self.common(volume) | own | fields)
         self.calls.NodePublishVolume(request, TIMEOUT, wait_for_ready=True)
         return self.home / pod
 

@@ -191,6 +191,40 @@ def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
     assert os.listdir(node.home / "rescue")
 
 
+def test_a_shared_handle_gives_no_pod_the_wrong_directory_or_options(node):
+    first, second = volume(), volume()
+    started(node, "handle", "first", volume_context={"path": first})
+    assert "its own handle" in refusal(node.publish, "handle", "second", volume_context={"path": second})[1]
+    assert "other options" in refusal(node.publish, "handle", "reader", volume_capability=with_flags("ro"))[1]
+    node.unpublish("handle", "first")
+    assert error_of((node.publish("handle", "reader", volume_capability=with_flags("ro")) / "file").touch) == "EROFS"
+
+
+@pytest.mark.parametrize("cause", ["moved", "removed"])
+def test_a_new_pod_does_not_get_a_directory_that_was_replaced(node, cause):
+    path = volume()
+    started(node, path, "old")
+    directory = A / path[1:]
+    if cause == "moved":
+        directory.rename(f"{directory}.old")
+    else:
+        directory.rmdir()
+    directory.mkdir()
+    (directory / "file").write_text("new")
+    message = refusal(node.publish, path, "new")[1]
+    assert "delete its other pods" in message and "the directory that was mounted" in message
+    node.unpublish(path, "old")
+    assert (node.publish(path, "new") / "file").read_text() == "new"
+
+
+def test_a_snapshot_can_be_a_volume(node):
+    path = volume()
+    (A / path[1:] / "file").write_text("then")
+    zabfs("snapshot", "create", path, "one")
+    (A / path[1:] / "file").write_text("now")
+    assert (started(node, f"{path}/.snap/one", "pod") / "file").read_text() == "then"
+
+
 def test_the_mounter_outlasts_its_users(node):
     used, unused = volume(), volume()
     pod = started(node, used, "pod", volume_context={"cache": "full"})

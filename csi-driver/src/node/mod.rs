@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `grpc`, `authority`, `messages`, `requests` | the wire, and the checks of requests |
 //! | `plugin` | staging and publishing |
+//! | `staged_mount` | starting, replacing and ending a volume's mount |
 //! | `records` | its state, on the node's disk |
 //! | `probes` | system calls that may wait for ever |
 //! | `watch` | Events about dead and stopped mounts |
@@ -15,6 +16,7 @@ mod plugin;
 mod probes;
 mod records;
 mod requests;
+mod staged_mount;
 mod watch;
 
 use crate::access::Access;

@@ -6,13 +6,12 @@ use super::messages::{Publish, Stage, VolumeAt, VolumeCondition, VolumeStats, Vo
 use super::probes::{Health, Probes};
 use super::records::{Pod, Published, Records, Staged, missing_is_none};
 use super::requests;
-use crate::access::{Access, IDENTITY_FILES, parse_servers};
+use crate::access::Access;
 use crate::events::{self, Events};
 use crate::monitoring::Metrics;
-use crate::mounter::message::{self, Reply, Request};
 use crate::mounts::{self, Device};
 use fs_client::fuse::mountinfo;
-use protocol::text::{escape, escape_path};
+use protocol::text::escape;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -22,13 +21,9 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// For the mounter. A mount that reaches no server fails before that, with the cause.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 /// For an earlier call on the same volume or target. With the other timeouts it stays below kubelet's two minutes.
 const TURN_TIMEOUT: Duration = Duration::from_secs(55);
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A `fuseblk` mount would make detaching it wait for the servers.
-const FIXED_OPTIONS: &str = "nosuid,nodev,nofuseblk,private_names";
 
 pub(super) struct Plugin {
     pub(super) driver: String,
@@ -45,7 +40,7 @@ pub(super) struct Plugin {
 }
 
 /// Names the action in an error of the node.
-fn failed(action: &str) -> impl Fn(io::Error) -> Status {
+pub(super) fn failed(action: &str) -> impl Fn(io::Error) -> Status {
     move |error| Status::internal(format!("cannot {action}: {error}"))
 }
 
@@ -57,12 +52,12 @@ fn resolve(path: &Path) -> Result<Option<PathBuf>, Status> {
         .map(|parent| parent.join(name)))
 }
 
-fn zabfs_at(path: &Path) -> Result<Option<Device>, Status> {
+pub(super) fn zabfs_at(path: &Path) -> Result<Option<Device>, Status> {
     mounts::zabfs_at(path).map_err(failed("list the mounts"))
 }
 
 /// Whether a pod may still use the volume.
-fn is_in_use(records: &Records) -> Result<bool, Status> {
+pub(super) fn is_in_use(records: &Records) -> Result<bool, Status> {
     let (all, published) = (mountinfo::all().map_err(failed("list the mounts"))?, records.published());
     let published = published.map_err(failed("read the volume's records"))?;
     Ok(published.iter().any(|one| all.iter().any(|mount| mount.mountpoint == one.target)))
@@ -128,6 +123,11 @@ impl Plugin {
         let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
         let target = requests::absolute("target_path", &request.target_path)?;
         let (is_read_only, pod) = requests::publication(&request)?;
+        let settings = requests::settings(
+            &request.volume_id,
+            request.volume_capability.as_ref(),
+            &request.volume_context,
+        )?;
         let target = resolve(&target)?
             .ok_or_else(|| Status::failed_precondition("the parent of target_path does not exist"))?;
         let _turns = (self.turn(&records.mountpoint()).await?, self.turn(&target).await?);
@@ -148,7 +148,8 @@ impl Plugin {
             self.warn_of_pod(pod.as_ref(), "VolumeMountDied", &super::watch::death_notice(&staged.directory))
                 .await;
         }
-        // kubelet does not stage again while another pod has the volume, although its mount may have died.
+        // kubelet does not stage again while another pod has the volume, although its settings or its mount have changed.
+        let staged = self.restage(&records, staged, settings).await?;
         let device = self.mount(&records, &staged).await?;
         records
             .publish(&Published { target: target.clone(), is_read_only, pod })
@@ -160,6 +161,36 @@ impl Plugin {
             return Err(Status::unavailable("the volume's mount has just ended"));
         }
         Ok(())
+    }
+
+    /// Gives the staged volume the options of a publication, unless that is another volume with the same handle.
+    async fn restage(
+        &self,
+        records: &Records,
+        staged: Staged,
+        (directory, options): (String, Vec<String>),
+    ) -> Result<Staged, Status> {
+        let handle = escape(&staged.id);
+        if directory != staged.directory {
+            return Err(Status::failed_precondition(format!(
+                "the volumeHandle '{handle}' is mounted on this node with the path {}; give each PersistentVolume its own handle",
+                escape(&staged.directory)
+            )));
+        }
+        if options == staged.options {
+            return Ok(staged);
+        }
+        if is_in_use(records)? {
+            return Err(Status::failed_precondition(format!(
+                "the volumeHandle '{handle}' is mounted on this node with other options ('{}'); \
+                 delete its other pods on this node, or give each PersistentVolume its own handle",
+                staged.options.join(",")
+            )));
+        }
+        self.unmount(records).await?;
+        let staged = Staged { options, ..staged };
+        records.stage(&staged).map_err(failed("record the volume"))?;
+        Ok(staged)
     }
 
     /// It needs neither the servers nor the mounter.
@@ -231,94 +262,6 @@ impl Plugin {
             message: problem.unwrap_or_else(|| "the mount runs".into()),
         };
         Ok(VolumeStats { usage: space.map(both).unwrap_or_default(), volume_condition: Some(condition) })
-    }
-
-    /// Sees to it that the volume's mount runs and takes changes.
-    async fn mount(&self, records: &Records, staged: &Staged) -> Result<Device, Status> {
-        // kubelet does not unstage a volume that a new pod waits for, so nothing else would replace a stopped mount.
-        if zabfs_at(&records.mountpoint())?.is_some()
-            && !is_in_use(records)?
-            && let Health::Stopped(why) = self.probes.health(&records.mountpoint(), PROBE_TIMEOUT).await
-        {
-            self.warn_of_node("VolumeMountFailed", &format!("{}: {why}", escape(&staged.directory))).await;
-            self.unmount(records).await?;
-        }
-        let unusable =
-            |why: String| Status::unavailable(format!("cannot mount {}: {why}", escape(&staged.directory)));
-        let (mountpoint, arguments) = (
-            records.mountpoint(),
-            self.arguments(records, staged).map_err(|error| unusable(format!("{error:#}")))?,
-        );
-        match self.ask(&Request::Mount { mountpoint: mountpoint.clone(), arguments }).await {
-            Ok(Reply::Done) => {}
-            Ok(Reply::Failed(why)) => return Err(unusable(why)),
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                return Err(unusable("the cluster does not answer".into()));
-            }
-            Err(error) => {
-                return Err(unusable(format!("the mounter on node {} does not run: {error}", self.node)));
-            }
-        }
-        let device = zabfs_at(&mountpoint)?
-            .ok_or_else(|| unusable("the mounter's mounts do not propagate to the node plugin".into()))?;
-        match self.probes.health(&mountpoint, PROBE_TIMEOUT).await {
-            Health::Running => Ok(device),
-            Health::Dead => Err(unusable("its mount has just ended".into())),
-            Health::Stopped(why) => Err(unusable(format!("delete its other pods on this node first: {why}"))),
-            Health::Unknown(why) => Err(unusable(why)),
-        }
-    }
-
-    /// The arguments of `zabfs mount`. The certificate is copied each time, so a corrected Secret counts.
-    fn arguments(&self, records: &Records, staged: &Staged) -> anyhow::Result<Vec<String>> {
-        let own = |name: &str| {
-            let text = protocol::text::read(&self.access.identity.join(name));
-            text.map(|text| (name.to_owned(), text))
-                .map_err(|error| anyhow::anyhow!("cannot read {name} of the nodes' Secret: {error}"))
-        };
-        let (files, servers) = match staged.credentials.clone() {
-            Some(credentials) => (credentials.files, credentials.servers),
-            None => (IDENTITY_FILES.into_iter().map(own).collect::<Result<_, _>>()?, None),
-        };
-        records.set_identity(&files)?;
-        let servers = servers.map_or_else(|| parse_servers(&self.access.servers), Ok)?;
-        let mut arguments = vec![
-            format!("--metadata={}", servers.join(",")),
-            format!("--identity={}", records.identity().display()),
-            format!("--subtree={}", staged.directory),
-        ];
-        let options = staged.options.iter().map(String::as_str).chain([FIXED_OPTIONS]);
-        arguments.extend(options.flat_map(|option| ["-o".to_owned(), option.to_owned()]));
-        Ok(arguments)
-    }
-
-    /// Ends the volume's mount, after it has committed or saved its work.
-    async fn unmount(&self, records: &Records) -> Result<(), Status> {
-        let mountpoint = records.mountpoint();
-        match self.ask(&Request::Unmount { mountpoint: mountpoint.clone() }).await {
-            Ok(Reply::Done) => {}
-            Ok(Reply::Failed(why)) => {
-                let message = format!(
-                    "{}: {why}; 'zabfs rescue list' on this node shows saved work",
-                    escape_path(&mountpoint)
-                );
-                self.warn_of_node("VolumeMountFailed", &message).await;
-            }
-            // Its mounts have ended with it.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
-            Err(error) => {
-                return Err(Status::unavailable(format!(
-                    "the mount has not committed its last writes yet: {error}"
-                )));
-            }
-        }
-        mounts::detach(&mountpoint)
-            .and_then(|()| mounts::detach(&records.scratch()))
-            .map_err(failed("detach the dead mount"))
-    }
-
-    async fn ask(&self, request: &Request) -> io::Result<Reply> {
-        timeout(MOUNT_TIMEOUT, message::ask(&self.dir.join(message::SOCKET), request)).await?
     }
 
     /// Waits until no other call changes the mount at `path`.

@@ -68,6 +68,7 @@ fn start<T: Send + 'static>(
 pub(super) struct Probes {
     reads: Calls<String>,
     spaces: Calls<Arc<StatVfs>>,
+    inodes: Calls<u64>,
 }
 
 impl Probes {
@@ -89,6 +90,11 @@ impl Probes {
             self.reads.run(mount.join(".zabfs/sync"), limit, |path| std::fs::read_to_string(path)).await?;
         }
         Ok(())
+    }
+
+    /// The inode number that the mount's root has in the cluster.
+    pub(super) async fn root(&self, mount: &Path, limit: Duration) -> Outcome<u64> {
+        self.inodes.run(mount.to_owned(), limit, |path| Ok(rustix::fs::stat(path)?.st_ino)).await
     }
 
     pub(super) async fn space(&self, mount: &Path, limit: Duration) -> Outcome<Arc<StatVfs>> {

@@ -60,9 +60,19 @@ fn capability(capability: Option<&VolumeCapability>) -> Result<(Vec<String>, boo
 pub(super) fn staged(request: &Stage) -> Result<Staged, Status> {
     let id = volume_id(&request.volume_id)?;
     let staging = absolute("staging_target_path", &request.staging_target_path)?;
-    let (flags, _) = capability(request.volume_capability.as_ref())?;
+    let (directory, options) = settings(id, request.volume_capability.as_ref(), &request.volume_context)?;
+    Ok(Staged { id: id.to_owned(), staging, directory, options, credentials: credentials(&request.secrets)? })
+}
+
+/// The volume's directory in the cluster, and its mount options.
+pub(super) fn settings(
+    id: &str,
+    wanted: Option<&VolumeCapability>,
+    context: &BTreeMap<String, String>,
+) -> Result<(String, Vec<String>), Status> {
+    let (flags, _) = capability(wanted)?;
     let (mut path, mut options) = (id, Vec::new());
-    for (key, value) in &request.volume_context {
+    for (key, value) in context {
         match key.as_str() {
             "path" => path = value,
             "cache" => options.push(format!("cache={}", value.parse::<CacheMode>().map_err(invalid)?)),
@@ -83,7 +93,7 @@ pub(super) fn staged(request: &Stage) -> Result<Staged, Status> {
                 escape(path)
             ))
         })?;
-    Ok(Staged { id: id.to_owned(), staging, directory, options, credentials: credentials(&request.secrets)? })
+    Ok((directory, options))
 }
 
 fn credentials(secret: &BTreeMap<String, String>) -> Result<Option<Credentials>, Status> {
