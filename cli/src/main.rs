@@ -43,6 +43,7 @@ mod mount_command;
 mod mount_helper;
 mod mounts;
 mod network_flags;
+mod output_path;
 mod pool_command;
 mod progress;
 mod recovery_command;

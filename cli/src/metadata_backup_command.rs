@@ -3,7 +3,7 @@
 use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
-use crate::runtime;
+use crate::{output_path, runtime};
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use metadata_server::backup::BackupError;
@@ -17,6 +17,7 @@ use protocol::text::escape_path;
 use protocol::{DataServerId, MetadataServerId, Timestamp};
 use std::fs::{self, File};
 use std::io::BufWriter;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -30,7 +31,7 @@ const FAREWELL_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(2
 pub(crate) struct BackupCommand {
     #[command(flatten)]
     client: ClientArguments,
-    /// Where to
+    /// Where to; /dev/stdout works too
     file: PathBuf,
     /// Replace the file if it is there
     #[arg(long)]
@@ -75,13 +76,21 @@ impl BackupCommand {
             return Ok(());
         }
         let summary = self.write()?;
-        println!("{} is written: {}", escape_path(&self.file), describe(&summary));
+        let message = format!("{} is written: {}", escape_path(&self.file), describe(&summary));
+        if output_path::is_stdout(&self.file) {
+            eprintln!("{message}")
+        } else {
+            println!("{message}")
+        }
         Ok(())
     }
 
     fn write(&self) -> anyhow::Result<Summary> {
-        if self.file.exists() && !self.force {
+        if self.file.exists() && !self.force && !output_path::is_stdout(&self.file) {
             bail!("{} is there already; --force replaces it", self.file.display());
+        }
+        if output_path::is_stream(&self.file) {
+            return self.stream();
         }
         let partial = partial_name(&self.file)?;
         let written = match &self.from {
@@ -94,6 +103,27 @@ impl BackupCommand {
             let _ = fs::remove_file(&partial);
         }
         made
+    }
+
+    /// Nothing is sent before all of it is verified in a temporary file.
+    fn stream(&self) -> anyhow::Result<Summary> {
+        let dir = tempfile::tempdir().context("cannot make a temporary directory; set TMPDIR")?;
+        let whole = dir.path().join("backup");
+        let summary = write(&self.client, &whole, self.from.as_deref())?;
+        let send = || {
+            let mut target = match output_path::is_stdout(&self.file) {
+                true => File::from(std::io::stdout().as_fd().try_clone_to_owned()?),
+                false => File::options().write(true).open(&self.file)?,
+            };
+            std::io::copy(&mut File::open(&whole)?, &mut target)?;
+            match target.sync_all() {
+                // A pipe has nothing to sync.
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => Ok(()),
+                synced => synced,
+            }
+        };
+        send().with_context(|| format!("cannot write to {}", escape_path(&self.file)))?;
+        Ok(summary)
     }
 
     async fn fetch(&self, partial: &Path) -> anyhow::Result<()> {

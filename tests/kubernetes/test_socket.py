@@ -287,6 +287,14 @@ def test_a_manager_has_quotas_and_snapshots_below_its_subtree(identity):
     assert "only administrators" in failure("quota", "set", path, "--bytes", "2M", "--identity", identity)
 
 
+@pytest.mark.parametrize("redirection", [">", "| cat >"])
+def test_a_backup_leaves_a_container_on_standard_output(redirection):
+    (HERE / "stdout").unlink(missing_ok=True)
+    (HERE / "stdout").symlink_to("/proc/self/fd/1")
+    subprocess.run(f"$ZABFS_BIN metadata backup stdout --force {redirection} meta.bak", shell=True, cwd=HERE, check=True)
+    assert "is whole" in zabfs("metadata", "backup", "--verify", HERE / "meta.bak") and (HERE / "stdout").is_symlink()
+
+
 def test_no_call_waits_for_servers_that_are_gone(node):
     path, servers = volume(), [int(pid) for pid in os.environ["PID_SERVERS"].split()]
     pod = started(node, path, "pod", volume_context={"cache": "full"})

@@ -86,7 +86,7 @@ pub(super) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     };
     let name = path.file_name().ok_or_else(|| io::Error::from(io::ErrorKind::IsADirectory))?;
     // A device or a pipe cannot be replaced, only written to.
-    if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
+    if crate::output_path::is_stream(path) {
         return fs::write(path, bytes);
     }
     let temporary = directory.join(format!(".{}.{}", name.to_string_lossy(), std::process::id()));
