@@ -5,19 +5,25 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, PostParams};
 use protocol::text::{escape, escape_message};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Longer messages are cut.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// An Event that the API server has not taken by then is only logged.
+/// For one attempt, and between two.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Events that wait for the API server. Further ones are only logged.
+const WAITING_MAX: usize = 1024;
 
 #[derive(Clone)]
 pub(crate) struct Events {
     /// Without it, Events are only logged.
     client: Option<kube::Client>,
     source: EventSource,
+    /// The names of the Events that are tried again.
+    waiting: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// A reference to an object of the core API.
@@ -39,7 +45,8 @@ pub(crate) fn reference(
 
 impl Events {
     pub(crate) fn new(client: Option<kube::Client>, driver: &str, host: &str) -> Self {
-        Self { client, source: EventSource { component: Some(driver.into()), host: Some(host.into()) } }
+        let source = EventSource { component: Some(driver.into()), host: Some(host.into()) };
+        Self { client, source, waiting: Arc::default() }
     }
 
     pub(crate) async fn warn(&self, object: &ObjectReference, reason: &str, message: &str) {
@@ -65,36 +72,97 @@ impl Events {
             message,
         ));
         let (name, now) = (format!("zabfs.{digest:016x}"), Some(Time(Timestamp::now())));
-        let write = async {
-            if let Some(old) = api.get_opt(&name).await? {
-                let count = Some(old.count.unwrap_or(1).saturating_add(1));
-                return api
-                    .replace(&name, &PostParams::default(), &Event { count, last_timestamp: now, ..old })
-                    .await;
-            }
-            let event = Event {
-                metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
-                involved_object: ObjectReference { resource_version: None, ..object.clone() },
-                type_: Some(kind.into()),
-                reason: Some(reason.into()),
-                message: Some(message.into()),
-                source: Some(self.source.clone()),
-                count: Some(1),
-                first_timestamp: now.clone(),
-                last_timestamp: now,
-                ..Event::default()
-            };
-            api.create(&PostParams::default(), &event).await
+        let event = Event {
+            metadata: ObjectMeta { name: Some(name.clone()), ..ObjectMeta::default() },
+            involved_object: ObjectReference { resource_version: None, ..object.clone() },
+            type_: Some(kind.into()),
+            reason: Some(reason.into()),
+            message: Some(message.into()),
+            source: Some(self.source.clone()),
+            count: Some(1),
+            first_timestamp: now.clone(),
+            last_timestamp: now,
+            ..Event::default()
         };
-        match tokio::time::timeout(TIMEOUT, write).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::warn!("cannot record the Event {reason}: {error}"),
-            Err(_) => tracing::warn!("cannot record the Event {reason}: the API server does not answer"),
+        if self.waiting().contains(&name) || record(&api, &name, &event).await {
+            return;
+        }
+        // A node that is cut off from the servers, and so has most to report, is often cut off from the API server too.
+        let mut waiting = self.waiting();
+        if waiting.len() < WAITING_MAX && waiting.insert(name.clone()) {
+            let events = self.clone();
+            tokio::spawn(async move {
+                while !record(&api, &name, &event).await {
+                    tokio::time::sleep(TIMEOUT).await;
+                }
+                events.waiting().remove(&name);
+            });
         }
     }
+
+    fn waiting(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns false if a later attempt could succeed.
+async fn record(api: &Api<Event>, name: &str, event: &Event) -> bool {
+    let write = async {
+        let Some(old) = api.get_opt(name).await? else {
+            return api.create(&PostParams::default(), event).await;
+        };
+        let (count, last_timestamp) =
+            (Some(old.count.unwrap_or(1).saturating_add(1)), event.last_timestamp.clone());
+        api.replace(name, &PostParams::default(), &Event { count, last_timestamp, ..old }).await
+    };
+    let (cause, is_final) = match tokio::time::timeout(TIMEOUT, write).await {
+        Ok(Ok(_)) => return true,
+        Ok(Err(kube::Error::Api(status))) => {
+            (status.to_string(), matches!(status.code, 400 | 403 | 404 | 422))
+        }
+        Ok(Err(error)) => (error.to_string(), false),
+        Err(_) => ("the API server does not answer".to_owned(), false),
+    };
+    tracing::warn!("cannot record the Event {}: {cause}", event.reason.as_deref().unwrap_or_default());
+    is_final
 }
 
 fn describe(object: &ObjectReference) -> String {
     let parts = [&object.kind, &object.namespace, &object.name].into_iter().flatten();
     parts.map(|part| escape(part).to_string()).collect::<Vec<_>>().join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper::{Method, Request, Response};
+    use kube::client::Body;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    #[tokio::test]
+    async fn an_event_waits_for_the_api_server() {
+        let (is_up, (created, mut creations)) =
+            (Arc::new(AtomicBool::new(false)), tokio::sync::mpsc::unbounded_channel());
+        let reachable = is_up.clone();
+        let server = tower::service_fn(move |request: Request<Body>| {
+            let (is_up, created) = (reachable.load(Ordering::SeqCst), created.clone());
+            async move {
+                if !is_up {
+                    return Err(std::io::Error::other("cut off"));
+                }
+                if request.method() == Method::GET {
+                    let missing = br#"{"status": "Failure", "reason": "NotFound", "code": 404}"#.to_vec();
+                    return Ok(Response::builder().status(404).body(Body::from(missing)).unwrap());
+                }
+                let body = request.into_body().collect_bytes().await.unwrap();
+                created.send(serde_json::from_slice::<Event>(&body).unwrap()).unwrap();
+                Ok(Response::new(Body::from(body)))
+            }
+        });
+        let events = Events::new(Some(kube::Client::new(server, "default")), "driver", "node");
+        events.warn(&reference("Pod", Some("jobs"), "job", None), "VolumeNotSynced", "why").await;
+        is_up.store(true, Ordering::SeqCst);
+        drop(events);
+        assert_eq!(creations.recv().await.unwrap().reason.unwrap(), "VolumeNotSynced");
+    }
 }

@@ -7,7 +7,7 @@ use crate::access::{Access, IDENTITY_FILES, parse_servers};
 use crate::mounter::message::{self, Reply, Request};
 use crate::mounts::{self, Device};
 use anyhow::Context as _;
-use protocol::text::{escape, escape_path};
+use protocol::text::escape;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -107,9 +107,11 @@ impl Plugin {
         match self.ask(&Request::Unmount { mountpoint: mountpoint.clone() }).await {
             Ok(Reply::Done) => {}
             Ok(Reply::Failed(why)) => {
+                let volume =
+                    records.staged().ok().flatten().map(|staged| staged.directory).unwrap_or_default();
                 let message = format!(
-                    "{}: {why}; 'zabfs rescue list' on this node shows saved work",
-                    escape_path(&mountpoint)
+                    "{}: {why}; 'zabfs rescue list' in this node's plugin pod shows saved work",
+                    escape(&volume)
                 );
                 self.warn_of_node("VolumeMountFailed", &message).await;
             }
