@@ -150,8 +150,9 @@ fn unheard(status: &ClusterStatus, waited: Duration) -> Vec<String> {
 fn away(status: &ClusterStatus) -> Vec<String> {
     // The quorum could not spare another one.
     let uncounted = status.metadata.iter().filter(|server| server.votes && server.role == "observer");
-    let uncounted =
-        uncounted.map(|server| format!("the vote of metadata server {} does not count", server.id));
+    let uncounted = uncounted.map(|server| {
+        format!("the vote of metadata server {} does not count (see 'zabfs status')", server.id)
+    });
     status.away(|server| server.in_cluster).into_iter().chain(uncounted).collect()
 }
 

@@ -7,6 +7,7 @@
 //! | `NAME-controller`, `NAME-node` | one certificate each, limited to the directory of the volumes |
 //!
 //! The first is made in one step, and the others follow from it. None is ever replaced, and Helm owns none.
+//! The servers' claims are marked once their disks have a cluster, and get no other authority afterwards.
 
 use crate::access::{Access, IDENTITY_FILES, METADATA_PORT};
 use crate::events::{self, Events};
@@ -14,18 +15,23 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use fs_client::client::Credentials;
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{Api, PostParams};
+use kube::ResourceExt as _;
+use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::process::Command;
 
 const DATA_PORT: u16 = 7201;
 const CLUSTER_FILE: &str = "cluster.json";
+/// The annotation of a server's claim that has the cluster's id.
+const CLUSTER_MARK: &str = "zabfs/cluster";
 const CONNECT_PAUSE: Duration = Duration::from_secs(2);
+/// Servers that take longer to answer cause Events.
+const START_TIME: Duration = Duration::from_secs(45);
 
 /// A Secret's keys cannot have a slash, so `admin/tls/key.pem` is `admin_tls_key.pem`.
 type Files = BTreeMap<String, ByteString>;
@@ -55,23 +61,30 @@ pub(crate) struct Arguments {
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let termination = crate::termination()?;
     let client = crate::kubernetes().await?;
-    let secrets = Api::default_namespaced(client.clone());
+    let (secrets, claims) =
+        (Api::default_namespaced(client.clone()), Api::default_namespaced(client.clone()));
+    let pod =
+        events::reference("Pod", Some(client.default_namespace()), &arguments.pod, Some(&arguments.pod_uid));
+    let events = Events::new(Some(client), "zabfs-setup", &arguments.pod);
+    let set_up = async {
+        let files = arguments.ensure_secrets(&secrets, &claims).await?;
+        arguments
+            .prepare_root(&files, async |cause| events.warn(&pod, "ClusterUnreachable", &cause).await)
+            .await?;
+        arguments.mark(&claims, &cluster_of(&files)?["cluster"]).await
+    };
     let result = tokio::select! {
-        result = async { arguments.prepare_root(&arguments.ensure_secrets(&secrets).await?).await } => result,
+        result = set_up => result,
         () = termination => bail!("stopped by a signal"),
     };
     if let Err(error) = &result {
-        let pod = events::reference(
-            "Pod",
-            Some(client.default_namespace()),
-            &arguments.pod,
-            Some(&arguments.pod_uid),
-        );
-        Events::new(Some(client), "zabfs-setup", &arguments.pod)
-            .warn(&pod, "SetupFailed", &format!("{error:#}"))
-            .await;
+        events.warn(&pod, "SetupFailed", &format!("{error:#}")).await;
     }
     result
+}
+
+fn cluster_of(files: &Files) -> anyhow::Result<Value> {
+    Ok(serde_json::from_slice(&files.get(CLUSTER_FILE).context("a Secret lacks cluster.json")?.0)?)
 }
 
 fn below(files: &Files, prefix: &str) -> Files {
@@ -95,7 +108,11 @@ fn collect(dir: &Path, prefix: &str, files: &mut Files) -> anyhow::Result<()> {
 
 impl Arguments {
     /// Returns the files of the servers.
-    async fn ensure_secrets(&self, api: &Api<Secret>) -> anyhow::Result<Files> {
+    async fn ensure_secrets(
+        &self,
+        api: &Api<Secret>,
+        claims: &Api<PersistentVolumeClaim>,
+    ) -> anyhow::Result<Files> {
         let name = |part: &str| format!("{}-{part}", self.name);
         let read = async |part| {
             anyhow::Ok(api.get_opt(&name(part)).await?.map(|secret| secret.data.unwrap_or_default()))
@@ -121,6 +138,7 @@ impl Arguments {
                     name("authority")
                 ),
                 None => {
+                    self.ensure_unmarked(claims).await?;
                     let all = self.issue().await?;
                     create("authority", &all).await?;
                     all
@@ -134,8 +152,15 @@ impl Arguments {
             }
         }
         let files = read("servers").await?.context("the Secret of the servers has gone")?;
-        let cluster: Value =
-            serde_json::from_slice(&files.get(CLUSTER_FILE).context("it lacks cluster.json")?.0)?;
+        let cluster = cluster_of(&files)?;
+        if let Some(all) = read("authority").await? {
+            ensure!(
+                cluster_of(&all)?["cluster"] == cluster["cluster"],
+                "the Secrets {0}-authority and {0}-servers are of different clusters; if the first is right, delete \
+                 {0}-servers, {0}-controller and {0}-node",
+                self.name
+            );
+        }
         ensure!(
             cluster["metadata"] == self.servers(METADATA_PORT),
             "the Secret {} belongs to other servers, {}; install with the earlier name and number of servers",
@@ -143,6 +168,34 @@ impl Arguments {
             cluster["metadata"]
         );
         Ok(files)
+    }
+
+    fn claims(&self) -> impl Iterator<Item = String> {
+        (0..self.hosts.len()).map(|index| format!("state-{}-server-{index}", self.name))
+    }
+
+    /// New Secrets would replace the last copy of the old ones, which running pods have.
+    async fn ensure_unmarked(&self, claims: &Api<PersistentVolumeClaim>) -> anyhow::Result<()> {
+        for name in self.claims() {
+            let claim = claims.get_opt(&name).await?;
+            if let Some(cluster) = claim.as_ref().and_then(|claim| claim.annotations().get(CLUSTER_MARK)) {
+                bail!(
+                    "the claim {name} has data of the cluster {cluster}, whose Secrets are gone; restore the Secret {}-authority",
+                    self.name
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn mark(&self, claims: &Api<PersistentVolumeClaim>, cluster: &Value) -> anyhow::Result<()> {
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {CLUSTER_MARK: cluster}}}));
+        for name in self.claims() {
+            if claims.get_opt(&name).await?.is_some() {
+                claims.patch(&name, &PatchParams::default(), &patch).await?;
+            }
+        }
+        Ok(())
     }
 
     fn servers(&self, port: u16) -> Value {
@@ -169,7 +222,7 @@ impl Arguments {
     }
 
     /// Waits for the servers. A cluster that has the directory is left as it is.
-    async fn prepare_root(&self, files: &Files) -> anyhow::Result<()> {
+    async fn prepare_root(&self, files: &Files, warn: impl AsyncFn(String)) -> anyhow::Result<()> {
         let (dir, admin) = (tempfile::tempdir()?, below(files, "admin_tls_"));
         for name in IDENTITY_FILES {
             let file = admin
@@ -179,9 +232,11 @@ impl Arguments {
         }
         let servers: Vec<String> = self.hosts.iter().map(|host| format!("{host}:{METADATA_PORT}")).collect();
         let access = Access { servers: servers.join(","), identity: dir.path().to_owned() };
+        let began = Instant::now();
         let client = loop {
             match access.connect("/").await {
                 Ok(client) => break client,
+                Err(error) if began.elapsed() > START_TIME => warn(format!("{error:#}")).await,
                 Err(error) => tracing::info!("waiting for the servers: {error:#}"),
             }
             tokio::time::sleep(CONNECT_PAUSE).await;

@@ -134,8 +134,18 @@ def start(*objects: dict[str, Any]) -> None:
     until(lambda: all(map(has_started, names)))
 
 
-def manual_commands() -> list[str]:
-    return re.findall(r"```bash\n(.*?)```", (ROOT / "docs/use/KUBERNETES.md").read_text(), re.DOTALL)
+def manual_commands(page: str = "use/KUBERNETES.md", heading: str = "") -> list[str]:
+    text = (ROOT / "docs" / page).read_text()
+    if heading:
+        text = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```bash\n(.*?)```", text, re.DOTALL)
+
+
+def follow(heading: str) -> None:
+    """Runs a section of the page about the chart's servers, in a directory that takes the files it saves."""
+    (LAB / "work").mkdir(exist_ok=True)
+    for commands in manual_commands("operate/CHART.md", heading):
+        shell(f"set +o pipefail; cd {LAB}/work; ln -sfn {ROOT}/contrib contrib\n{commands}")
 
 
 def load_image() -> None:
@@ -152,7 +162,11 @@ def bring_up() -> None:
     local["metadata"]["annotations"] = {"storageclass.kubernetes.io/is-default-class": "true"}
     apply(local)
     for node in NODES:
-        shell("mkdir /var/lib/disk", node)
-        here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
-        place = {"local": {"path": "/var/lib/disk"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}}}
-        apply(persistent_volume(f"disk-{node}", storageClassName="local", accessModes=["ReadWriteOnce"], **place))
+        add_disk(node, "disk")
+
+
+def add_disk(node: str, name: str) -> None:
+    shell(f"mkdir /var/lib/{name}", node)
+    here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
+    place = {"local": {"path": f"/var/lib/{name}"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}}}
+    apply(persistent_volume(f"{name}-{node}", storageClassName="local", accessModes=["ReadWriteOnce"], **place))

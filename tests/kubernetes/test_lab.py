@@ -11,10 +11,12 @@ import pytest
 from lab import (
     LAB,
     NODES,
+    add_disk,
     apply,
     bring_up,
     claim,
     events,
+    follow,
     get,
     helm,
     inside,
@@ -30,6 +32,7 @@ from lab import (
     storage_class,
     until,
     wait_for_pods,
+    warnings,
     zabfs,
 )
 
@@ -159,8 +162,14 @@ def test_a_writer_sees_no_error_during_upgrades_and_restarts():
         settle()
         goes_on()
     delete("pod/writer", "pvc/written")
-    with pytest.raises(AssertionError, match="cannot be changed"):
-        helm("upgrade", "--reuse-values", "--set", "servers.replicas=1")
+
+
+def test_an_upgrade_that_could_not_work_changes_nothing():
+    for change in ("servers.replicas=1", "servers.size=1Ti", "volumeRoot=/k", "driverName=d", "storageClass.parameters.pool=data"):
+        with pytest.raises(AssertionError, match="cannot be changed from"):
+            helm("upgrade", "--reuse-values", "--set", change)
+    delete("storageclass", "zabfs")
+    helm("upgrade", "--reuse-values", "--wait", "--set", "storageClass.parameters.pool=data")
 
 
 def test_a_killed_mounter_is_reported_and_replaced():
@@ -210,6 +219,25 @@ def test_the_locks_of_a_cut_off_node_pass_on():
     shell("ip link set node2 up")
     settle()
     delete("pod", "first", "second")
+
+
+def test_the_unsaved_work_of_a_cut_off_node_is_reported_and_rescued():
+    def count():
+        return int(inside("witness", "ls /data/out | wc -l"))
+
+    script = "mkdir /data/out; n=0; while :; do n=$((n + 1)); echo $n > /data/out/$n; echo $n; usleep 10000; done"
+    start(pod("job", "shared", "node2", script))
+    until(lambda: len(kubectl("logs", "job").split()) > 100)
+    shell("ip link set node2 down")
+    committed = count()
+    shell("ip link set node2 up")
+    until(lambda: events("job", "VolumeNotSynced") and events("node2", "VolumeMountFailed"))
+    (plugin,) = get(*part("node"), "--field-selector=spec.nodeName=node2")["items"]
+    restore = "zabfs rescue restore /var/lib/zabfs-rescue/* --metadata $SERVERS --identity /etc/zabfs-csi"
+    kubectl("-n", "zabfs", "exec", plugin["metadata"]["name"], "--", "sh", "-c", restore)
+    assert count() > committed
+    delete("pod", "job")
+    settle()
 
 
 def test_a_killed_controller_leaks_nothing():
@@ -270,6 +298,71 @@ def test_data_survives_a_reinstallation():
     start(again, claim("again", storageClassName="", volumeName="again"), pod("keeper", "again"), pod("witness", "shared"))
     assert inside("keeper", "cat /data/file") + inside("witness", "cat /data/file") == "precious\nhello\n"
     delete("pod", "keeper", "witness")
+
+
+def assert_files_are_whole():
+    start(pod("checker", "shared"))
+    assert inside("checker", "cd /data; seq 100000 | cmp - last; cat file") == "hello\n"
+    delete("pod", "checker")
+
+
+def server(number):
+    return get("-n", "zabfs", "pod", f"zabfs-server-{number}")
+
+
+def disk_of(number):
+    return get("-n", "zabfs", "pvc", f"state-zabfs-server-{number}")["spec"]["volumeName"]
+
+
+def test_a_server_gets_a_new_disk():
+    old = disk_of(1)
+    add_disk(server(1)["spec"]["nodeName"], "spare")
+    follow("Replacing a disk")
+    settle()
+    assert disk_of(1) != old
+    assert_files_are_whole()
+
+
+def test_lost_secrets_are_restored_and_not_replaced():
+    follow("Backups")
+    shell(f"{os.environ['ZABFS_BIN']} metadata backup --verify {LAB}/work/meta.bak")
+    delete("-n", "zabfs", "secret", *(f"zabfs-{name}" for name in ("authority", "servers", "controller", "node")))
+    helm("upgrade", "--reuse-values")
+    until(lambda: "restore the Secret zabfs-authority" in warnings())
+    assert "zabfs-authority" not in kubectl("-n", "zabfs", "get", "secrets")
+    follow("Lost Secrets")
+    assert_files_are_whole()
+
+
+def test_retained_disks_return_only_to_their_own_servers():
+    disks = [disk_of(number) for number in range(3)]
+
+    def install(order):
+        shell("helm uninstall zabfs -n zabfs --wait --timeout 10m")
+        delete("-n", "zabfs", "pvc", "--all")
+        for number, disk in enumerate(order):
+            until(lambda disk=disk: get("pv", disk)["status"]["phase"] == "Released")
+            owner = {"claimRef": {"name": f"state-zabfs-server-{number}", "uid": None}}
+            kubectl("patch", "pv", disk, "--type=merge", "-p", json.dumps({"spec": owner}))
+        helm("install")
+
+    install(disks[1:] + disks[:1])
+    until(lambda: len(get(*part("server"))["items"]) == 3)
+    until(lambda: "to the claim state-zabfs-server-1" in json.dumps(server(0)["status"]))
+    install(disks)
+    settle()
+    assert_files_are_whole()
+
+
+def test_the_last_disk_brings_everything_back():
+    for number in (1, 2):
+        add_disk(server(number)["spec"]["nodeName"], "third")
+        kubectl("-n", "zabfs", "delete", "pvc", f"state-zabfs-server-{number}", "--wait=false")
+    delete("-n", "zabfs", "pod", "zabfs-server-1", "zabfs-server-2")
+    follow("Restoring the metadata")
+    assert_files_are_whole()
+    start(claim("after"), pod("after", "after"))
+    delete("pod/after", "pvc/after")
 
 
 @pytest.mark.parametrize("mistake", ["address", "certificate"])

@@ -10,7 +10,7 @@ image:
 
 # The name of the CSIDriver. A second release needs another name, and another name for its StorageClass.
 driverName: csi.zabfs
-# The cluster's directory that has the volumes.
+# The cluster's directory that has the volumes. With the chart's own servers, it cannot be changed later.
 volumeRoot: /volumes
 kubeletDir: /var/lib/kubelet
 clusterDomain: cluster.local
@@ -25,7 +25,7 @@ cluster:
 
 # The chart's own servers: one pod per node, with a metadata server and a data server.
 servers:
-  # It cannot be changed later.
+  # This, the class and the size cannot be changed later.
   replicas: 3
   # The class of their disks, which should be local. The default is Kubernetes' default class.
   storageClassName: ""
@@ -33,6 +33,8 @@ servers:
   # Further flags of `zabfs metadata-server` and `zabfs data-server`.
   metadataFlags: []
   dataFlags: []
+  # An image with tar, such as busybox:stable. While it is set, the pods run no server, so that their metadata can be restored.
+  rescueImage: ""
   resources: {}
   nodeSelector: {}
   tolerations: []

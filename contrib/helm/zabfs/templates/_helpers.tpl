@@ -50,10 +50,32 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
+{{/*
+An annotation with values that no upgrade may change. Otherwise it would be applied in part, or leave a driver that cannot work.
+Takes the installed object, the values by their names, and the advice.
+*/}}
+{{- define "zabfs.fixed" -}}
+{{- $values := index . 1 }}{{ $advice := index . 2 -}}
+{{- range $name, $old := dig "metadata" "annotations" "zabfs/fixed" "{}" (first .) | fromJson }}
+{{- if ne (toJson $old) (toJson (get $values $name)) }}
+{{- fail (printf "%s cannot be changed from %s: %s" $name (toJson $old) $advice) }}
+{{- end }}
+{{- end -}}
+zabfs/fixed: {{ toJson $values | quote }}
+{{- end }}
+
 {{- define "zabfs.unprivileged" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
 capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- define "zabfs.serverAccess" -}}
+securityContext: {{- include "zabfs.unprivileged" . | nindent 2 }}
+volumeMounts:
+  - {name: state, mountPath: /var/lib/zabfs}
+  - {name: cluster, mountPath: /etc/zabfs, readOnly: true}
+  - {name: tmp, mountPath: /tmp}
 {{- end }}
 
 {{- define "zabfs.probes" -}}

@@ -20,6 +20,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ .Release.Name }}-controller
+  annotations:
+    {{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-controller" .Release.Name) }}
+    {{ include "zabfs.fixed" (list $installed (dict "driverName" .Values.driverName) "the volumes name their driver") }}
 spec:
   replicas: {{ .Values.controller.replicas }}
   selector:

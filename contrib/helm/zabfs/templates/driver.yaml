@@ -18,6 +18,9 @@ metadata:
   name: {{ quote .name }}
   annotations:
     storageclass.kubernetes.io/is-default-class: {{ quote .isDefault }}
+    {{- $fixed := dict "storageClass.parameters" .parameters "storageClass.reclaimPolicy" .reclaimPolicy "storageClass.volumeBindingMode" .volumeBindingMode }}
+    {{- $advice := printf "run 'kubectl delete storageclass %s' first, which affects no volume" .name }}
+    {{ include "zabfs.fixed" (list (lookup "storage.k8s.io/v1" "StorageClass" "" .name) $fixed $advice) }}
 provisioner: {{ quote $.Values.driverName }}
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy }}

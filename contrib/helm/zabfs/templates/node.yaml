@@ -43,13 +43,22 @@ spec:
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            # This and the volume `rescue` are for `zabfs rescue`.
+            {{- $servers := list }}
+            {{- range splitList "," (include "zabfs.servers" .) }}
+            {{- $servers = append $servers (ternary . (print . ":7101") (regexMatch ":[0-9]+$" .)) }}
+            {{- end }}
+            - {name: SERVERS, value: {{ join "," $servers | quote }} }
           {{- include "zabfs.probes" . | nindent 10 }}
           resources: {{ toJson .Values.node.resources }}
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
             - {name: kubelet, mountPath: {{ include "zabfs.kubeletDir" . | quote }}, mountPropagation: Bidirectional}
             - {name: identity, mountPath: /etc/zabfs-csi, readOnly: true}
+            - {name: rescue, mountPath: /var/lib/zabfs-rescue}
       volumes:
+        - name: rescue
+          hostPath: {path: {{ quote .Values.node.rescueDir }}, type: DirectoryOrCreate}
         - name: kubelet
           hostPath: {path: {{ include "zabfs.kubeletDir" . | quote }}, type: Directory}
         - name: identity

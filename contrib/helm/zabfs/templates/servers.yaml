@@ -1,12 +1,6 @@
 {{- if not .Values.cluster.servers }}
 {{- $name := printf "%s-server" .Release.Name }}
 {{- $replicas := int .Values.servers.replicas }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $installed := index .metadata.annotations "zabfs/servers" }}
-{{- if ne $installed (toString $replicas) }}
-{{- fail (printf "servers.replicas cannot be changed: this cluster has %s servers" $installed) }}
-{{- end }}
-{{- end }}
 {{- if and .Values.storageClass.create (eq (.Values.servers.storageClassName | default (ternary .Values.storageClass.name "" .Values.storageClass.isDefault)) .Values.storageClass.name) }}
 {{- fail "the servers cannot keep their data on their own volumes: set servers.storageClassName to another class" }}
 {{- end }}
@@ -37,7 +31,8 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   annotations:
-    zabfs/servers: {{ quote $replicas }}
+    {{- $fixed := dict "servers.replicas" $replicas "servers.size" .Values.servers.size "servers.storageClassName" .Values.servers.storageClassName "volumeRoot" .Values.volumeRoot "clusterDomain" .Values.clusterDomain }}
+    {{ include "zabfs.fixed" (list (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) $fixed "the servers' disks and certificates were made for it") }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ $replicas }}
@@ -61,6 +56,20 @@ spec:
               labelSelector:
                 matchLabels: {{- include "zabfs.selector" (list . "server") | nindent 18 }}
       containers:
+        {{- if .Values.servers.rescueImage }}
+        # No server runs. One container has zabfs, and the other has tar.
+        {{- range list "zabfs" "shell" }}
+        - name: {{ . }}
+          {{- if eq . "zabfs" }}
+          {{- include "zabfs.image" $ | nindent 10 }}
+          {{- else }}
+          image: {{ quote $.Values.servers.rescueImage }}
+          {{- end }}
+          command: [/bin/sh, -c, 'trap exit TERM; while read -r _; do :; done']
+          stdin: true
+          {{- include "zabfs.serverAccess" $ | nindent 10 }}
+        {{- end }}
+        {{- else }}
         {{- range $role, $port := dict "metadata" 9701 "data" 9702 }}
         - name: {{ $role }}
           {{- include "zabfs.image" $ | nindent 10 }}
@@ -70,6 +79,13 @@ spec:
             - -c
             - |
               id=$$((INDEX + 1))
+              # On each other's disks, the servers would begin an empty cluster.
+              for dir in /var/lib/zabfs/metadata-* /var/lib/zabfs/data-*; do
+                other=${dir#/var/lib/zabfs/*-}
+                case $other in "$id" | *[!0-9]*) continue ;; esac
+                echo "zabfs: this disk has $dir; bind its PersistentVolume to the claim state-{{ $name }}-$$((other - 1))" >&2
+                exit 1
+              done
               case $POD_IP in *:*) POD_IP="[$POD_IP]" any="[::]" ;; *) any=0.0.0.0 ;; esac
               {{- if eq $role "data" }}
               set -- --listen "$POD_IP:7201" --host "$NODE_NAME" "$@"
@@ -107,11 +123,8 @@ spec:
             failureThreshold: 1
           {{- end }}
           resources: {{ toJson $.Values.servers.resources }}
-          securityContext: {{- include "zabfs.unprivileged" $ | nindent 12 }}
-          volumeMounts:
-            - {name: state, mountPath: /var/lib/zabfs}
-            - {name: cluster, mountPath: /etc/zabfs, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
+          {{- include "zabfs.serverAccess" $ | nindent 10 }}
+        {{- end }}
         {{- end }}
       volumes:
         - name: tmp

@@ -15,6 +15,13 @@ rules:
       {{- range list "authority" "servers" "controller" "node" }}
       - {{ $.Release.Name }}-{{ . }}
       {{- end }}
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [get, patch]
+    resourceNames:
+      {{- range until (int .Values.servers.replicas) }}
+      - state-{{ $.Release.Name }}-server-{{ . }}
+      {{- end }}
   - {apiGroups: [""], resources: [events], verbs: [get, create, update]}
 ---
 apiVersion: batch/v1
