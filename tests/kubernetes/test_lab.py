@@ -274,11 +274,14 @@ def test_small_files_are_as_fast_as_on_a_plain_mount():
         (LAB / "tls" / name).write_bytes(base64.b64decode(encoded))
     flags = f"--metadata {servers} --identity {LAB}/tls -o subtree=/volumes/{volume_of('shared')},rescue_dir=/var/lib/rescue"
     shell(f"mkdir -p /run/plain; {os.environ['ZABFS_BIN']} mount {flags} /run/plain", "node1")
-    start(pod("timed", "shared", "node1"))
+    # Without a request, the kernel gives the pod 1/512 of the weight that the node's own processes have.
+    weighted = pod("timed", "shared", "node1")
+    weighted["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1"}}
+    start(weighted)
     in_pod, plain = [], []
-    for turn in range(7):
-        in_pod.append(seconds(inside("timed", timed.format("/data", f"pod-{turn}"))))
-        plain.append(seconds(shell(timed.format("/run/plain", f"plain-{turn}"), "node1")))
+    for _ in range(7):
+        in_pod.append(seconds(inside("timed", timed.format("/data", f"pod-{time.time()}"))))
+        plain.append(seconds(shell(timed.format("/run/plain", f"plain-{time.time()}"), "node1")))
     shell(f"{os.environ['ZABFS_BIN']} umount /run/plain", "node1")
     delete("pod", "timed")
     print(f"seconds for 3,000 files in a pod: {sorted(in_pod)}, on a plain mount: {sorted(plain)}")
