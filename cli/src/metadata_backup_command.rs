@@ -150,6 +150,9 @@ impl BackupCommand {
     /// Reads everything back, and only then gives the file its name.
     fn keep(&self, partial: &Path) -> anyhow::Result<Summary> {
         let summary = verify(partial)?;
+        if let Some(dir) = self.from.as_ref().filter(|_| summary.head.revision.0 == 0) {
+            bail!("{} has no metadata: its server has never been part of a cluster", escape_path(dir));
+        }
         if self.force {
             fs::rename(partial, &self.file)
                 .with_context(|| format!("cannot replace {}", self.file.display()))?;

@@ -23,6 +23,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("recovery::a_replaced_disk_is_waited_for_and_gets_zeros_and_holes", (180, 300), replaced_disk),
     ("recovery::clients_are_served_while_one_of_six_is_replaced", (240, 600), beside_clients),
     ("recovery::a_wiped_metadata_server_comes_back_by_snapshot", (180, 300), wiped_metadata),
+    ("recovery::an_empty_metadata_server_is_no_survivor", (90, 90), empty_survivor),
     ("recovery::a_metadata_server_that_was_away_catches_up", (180, 300), metadata_away),
 ];
 
@@ -322,6 +323,22 @@ fn salvaged(scene: &Scene) -> anyhow::Result<()> {
 pub(crate) fn follower(cluster: &Cluster) -> anyhow::Result<Server> {
     let leader = cluster.leader(Duration::from_secs(10))?;
     (1..=3).map(Server::metadata).find(|server| *server != leader).context("three servers, one leads")
+}
+
+fn empty_survivor(scene: &Scene) -> anyhow::Result<()> {
+    let (cluster, server) = (scene.stopped_cluster(&Options::default())?, Server::metadata(1));
+    cluster.start(server)?;
+    wait_until("the server's answer", HEAL_LIMIT, || {
+        let status = zabfs(&cluster, &["status"], HEAL_LIMIT)?;
+        ensure!(status.stdout.contains("looking"), "{}{}", status.stdout, status.stderr);
+        Ok(())
+    })?;
+    cluster.stop(server)?;
+    let (file, dir) = (scene.dir().join("meta.bak"), cluster.layout().server(&server.name()));
+    let arguments = [Path::new("metadata"), Path::new("backup"), &file, Path::new("--from"), &dir];
+    let error = zabfs(&cluster, &arguments, HEAL_LIMIT)?.stderr;
+    ensure!(error.contains("has no metadata") && !file.exists(), "{error}");
+    Ok(())
 }
 
 fn wiped_metadata(scene: &Scene) -> anyhow::Result<()> {
