@@ -116,6 +116,14 @@ impl Volumes {
     /// Removes a retired volume with its snapshots.
     pub(crate) async fn purge(&self, retired: &Path) -> anyhow::Result<()> {
         assert!(retired.starts_with(DELETED), "only retired volumes are purged");
+        let Some(found) = unless(ErrorKind::NotFound, self.0.symlink_metadata(retired).await)? else {
+            return Ok(());
+        };
+        // What comes back from the trash has a new inode number.
+        ensure!(
+            retired.extension().is_some_and(|suffix| *suffix == *found.ino().to_string()),
+            "the driver has not put it there, and leaves it alone; move it elsewhere, or remove it"
+        );
         self.remove(retired).await
     }
 
@@ -160,7 +168,7 @@ impl Volumes {
         };
         ensure!(
             found.is_dir() && mark == name.as_bytes(),
-            "the driver has not made the directory {}, and leaves it alone: it lacks the attribute {MARK}",
+            "the driver has not made the directory {}, and leaves it alone: its attribute {MARK} is missing, or has another name",
             escape(name)
         );
         Ok(Some(found.ino()))

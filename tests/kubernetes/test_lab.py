@@ -124,6 +124,21 @@ def test_a_full_claim_grows():
     until(lambda: name not in zabfs("snapshot", "list") + zabfs("snapshot", "schedule") + zabfs("quota", "list"))
 
 
+def test_a_volume_from_the_trash_is_not_deleted_again():
+    zabfs("config", "set", "trash", "1d")
+    start(claim("undone"), pod("undone", "undone"))
+    inside("undone", "echo precious > /data/file")
+    name = volume_of("undone")
+    delete("pod/undone", "pvc/undone")
+    until(lambda: name not in directories() and not directories("/volumes/.deleted"))
+    retired = re.search(rf"/volumes/\.deleted/{name}\.\d+", zabfs("trash", "list"))[0]
+    zabfs("trash", "restore", retired)
+    until(lambda: "has not put it there" in events("csi.zabfs", "VolumeFailedDelete"))
+    assert zabfs("fs", "cat", f"{retired}/file") == "precious\n"
+    zabfs("config", "set", "trash", "off")
+    zabfs("fs", "rm", "-r", retired)
+
+
 def test_a_wrong_claim_gets_its_cause_and_no_volume():
     before = directories()
     wrong = {

@@ -169,6 +169,7 @@ def test_publishing_repairs_a_mount_that_has_died_or_ended(node):
 def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
     path = volume()
     old = started(node, path, "old", volume_context={"cache": "full"})
+    node.publish(path, "job")
     (mount,) = children(node.mounter)
 
     def loses_work():
@@ -186,6 +187,8 @@ def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
     wait_until(loses_work)
     wait_until(lambda: "VolumeMountStopped" in node.log.read_text())
     assert "delete its other pods" in refusal(node.publish, path, "new")[1]
+    node.unpublish(path, "job")
+    assert "VolumeNotSynced" in node.log.read_text()
     node.unpublish(path, "old")
     (node.publish(path, "new") / "again").write_text("x")
     assert os.listdir(node.home / "rescue")
@@ -223,6 +226,8 @@ def test_a_snapshot_can_be_a_volume(node):
     zabfs("snapshot", "create", path, "one")
     (A / path[1:] / "file").write_text("now")
     assert (started(node, f"{path}/.snap/one", "pod") / "file").read_text() == "then"
+    zabfs("snapshot", "delete", path, "one")
+    wait_until(lambda: "VolumeRemoved" in node.log.read_text())
 
 
 def test_the_mounter_outlasts_its_users(node):
@@ -299,6 +304,7 @@ def test_no_call_waits_for_servers_that_are_gone(node):
     path, servers = volume(), [int(pid) for pid in os.environ["PID_SERVERS"].split()]
     pod = started(node, path, "pod", volume_context={"cache": "full"})
     wait_until(lambda: run("recovery", "check").stdout == b"a server may stop\n")
+    node.publish(path, "neighbour")
     (pod / "file").write_text("x")
     try:
         for pid in servers:
@@ -310,5 +316,6 @@ def test_no_call_waits_for_servers_that_are_gone(node):
     finally:
         for pid in servers:
             os.kill(pid, signal.SIGCONT)
+    node.unpublish(path, "neighbour")
     node.unstage(path)
     assert (A / path[1:] / "file").read_text() == "x"

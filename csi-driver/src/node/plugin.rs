@@ -3,7 +3,7 @@
 //! Staging mounts the volume in the driver's own directory, where kubelet never looks at it. Publishing is a bind mount.
 
 use super::messages::{Publish, Stage, VolumeAt, VolumeCondition, VolumeStats, VolumeUsage, unit};
-use super::probes::{Health, Probes};
+use super::probes::{Health, Probes, REMOVED};
 use super::records::{Pod, Published, Records, Staged, missing_is_none};
 use super::requests;
 use crate::access::Access;
@@ -203,13 +203,17 @@ impl Plugin {
         let published = records.published_at(&target).map_err(failed("read the volume's records"))?;
         mounts::detach(&target).map_err(failed("unmount target_path"))?;
         missing_is_none(std::fs::remove_dir(&target)).map_err(failed("remove target_path"))?;
-        // A drain ends with the pods, before the volume is unstaged. An earlier sync could take another pod's error away.
-        if let Some(published) = published.filter(|_| is_in_use(&records).is_ok_and(|is_used| !is_used))
-            && zabfs_at(&records.mountpoint())?.is_some()
-            && let Err(error) = self.probes.sync(&records.mountpoint(), PROBE_TIMEOUT).await
+        // A drain ends with the pods, before the volume is unstaged.
+        let (mountpoint, is_last) = (records.mountpoint(), is_in_use(&records).is_ok_and(|is_used| !is_used));
+        if let Some(published) = published.filter(|published| is_last || !published.is_read_only)
+            && zabfs_at(&mountpoint)?.is_some()
+            && let Err(error) = match is_last {
+                true => self.probes.sync(&mountpoint, PROBE_TIMEOUT).await,
+                false => self.probes.commit(&mountpoint, PROBE_TIMEOUT).await,
+            }
         {
             let message = format!(
-                "the last writes to {} are not on stable storage: {error}",
+                "the last writes to {} may not be on stable storage: {error}",
                 escape(&request.volume_id)
             );
             self.warn_of_pod(published.pod.as_ref(), "VolumeNotSynced", &message).await;
@@ -240,6 +244,7 @@ impl Plugin {
         let problem = match health {
             Health::Running => space.as_ref().err().map(ToString::to_string),
             Health::Dead => Some("the mount's process has ended".to_owned()),
+            Health::Removed => Some(REMOVED.to_owned()),
             Health::Stopped(why) | Health::Unknown(why) => Some(why),
         };
         let usage = |unit, size: u64, [total, free, available]: [u64; 3]| {

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+pub(super) const REMOVED: &str = "the directory that was mounted has been removed";
+
 /// How a mount is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Health {
@@ -17,6 +19,8 @@ pub(super) enum Health {
     Stopped(String),
     /// Its process is gone.
     Dead,
+    /// Its directory or snapshot was deleted.
+    Removed,
     /// It gave no answer in time, or another error.
     Unknown(String),
 }
@@ -69,6 +73,7 @@ pub(super) struct Probes {
     reads: Calls<String>,
     spaces: Calls<Arc<StatVfs>>,
     inodes: Calls<u64>,
+    commits: Calls<()>,
 }
 
 impl Probes {
@@ -79,6 +84,9 @@ impl Probes {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) => {
                 Health::Dead
             }
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
+                Health::Removed
+            }
             Err(error) => Health::Unknown(error.to_string()),
         }
     }
@@ -88,6 +96,14 @@ impl Probes {
         // The first may be an earlier caller's, which does not cover what was written since.
         for _ in 0..2 {
             self.reads.run(mount.join(".zabfs/sync"), limit, |path| std::fs::read_to_string(path)).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits the mount's deferred changes. Unlike [`Self::sync`], it takes no other program's late error away.
+    pub(super) async fn commit(&self, mount: &Path, limit: Duration) -> Outcome<()> {
+        for _ in 0..2 {
+            self.commits.run(mount.to_owned(), limit, |path| std::fs::File::open(path)?.sync_all()).await?;
         }
         Ok(())
     }

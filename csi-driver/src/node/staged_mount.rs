@@ -1,7 +1,7 @@
 //! Starts, replaces and ends the mount of a staged volume.
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, failed, is_in_use, zabfs_at};
-use super::probes::Health;
+use super::probes::{Health, REMOVED};
 use super::records::{Records, Staged};
 use crate::access::{Access, IDENTITY_FILES, parse_servers};
 use crate::mounter::message::{self, Reply, Request};
@@ -52,6 +52,7 @@ impl Plugin {
         match self.probes.health(&mountpoint, PROBE_TIMEOUT).await {
             Health::Running => Ok(device),
             Health::Dead => Err(unusable("its mount has just ended".into())),
+            Health::Removed => Err(unusable(REMOVED.into())),
             Health::Stopped(why) | Health::Unknown(why) => Err(unusable(why)),
         }
     }
@@ -66,12 +67,13 @@ impl Plugin {
         let mountpoint = records.mountpoint();
         match self.probes.health(&mountpoint, PROBE_TIMEOUT).await {
             Health::Stopped(why) => return Ok(Some(why)),
+            Health::Removed => return Ok(Some(REMOVED.into())),
             Health::Dead => return Ok(None),
             Health::Running | Health::Unknown(_) => {}
         }
         let mounted = match self.probes.root(&mountpoint, PROBE_TIMEOUT).await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
-                return Ok(Some("the directory that was mounted has been removed".into()));
+                return Ok(Some(REMOVED.into()));
             }
             mounted => mounted?,
         };

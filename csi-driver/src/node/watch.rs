@@ -1,7 +1,7 @@
 //! Tells pods that their mount has died or stopped, and evicts them if that was asked for. No new mount heals a running pod.
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, is_abandoned};
-use super::probes::Health;
+use super::probes::{Health, REMOVED};
 use super::records::{Pod, Published, Records};
 use crate::mounts::Device;
 use fs_client::fuse::mountinfo::{self, MountInfo};
@@ -87,8 +87,13 @@ impl Watch {
                     Health::Dead => ("VolumeMountDied", death_notice(&directory)),
                     Health::Stopped(why) => (
                         "VolumeMountStopped",
-                        format!("{} on node {}: {why}", escape(&directory), self.plugin.node),
+                        format!(
+                            "delete the pods of {} on node {} to get a new mount: {why}",
+                            escape(&directory),
+                            self.plugin.node
+                        ),
                     ),
+                    Health::Removed => ("VolumeRemoved", format!("{}: {REMOVED}", escape(&directory))),
                     Health::Running | Health::Unknown(_) => continue,
                 };
                 let recently =
