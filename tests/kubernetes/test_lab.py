@@ -131,7 +131,7 @@ def test_a_volume_from_the_trash_is_not_deleted_again():
     name = volume_of("undone")
     delete("pod/undone", "pvc/undone")
     until(lambda: name not in directories() and not directories("/volumes/.deleted"))
-    retired = re.search(rf"/volumes/\.deleted/{name}\.\d+", zabfs("trash", "list"))[0]
+    retired = re.findall(rf"/volumes/\.deleted/{name}\.\d+", zabfs("trash", "list"))[0]
     zabfs("trash", "restore", retired)
     until(lambda: "has not put it there" in events("csi.zabfs", "VolumeFailedDelete"))
     assert zabfs("fs", "cat", f"{retired}/file") == "precious\n"
@@ -359,7 +359,7 @@ def test_retained_disks_return_only_to_their_own_servers():
         shell("helm uninstall zabfs -n zabfs --wait --timeout 10m")
         delete("-n", "zabfs", "pvc", "--all")
         for number, disk in enumerate(order):
-            until(lambda disk=disk: get("pv", disk)["status"]["phase"] == "Released")
+            kubectl("wait", f"pv/{disk}", "--for=jsonpath={.status.phase}=Released", "--timeout=400s")
             owner = {"claimRef": {"name": f"state-zabfs-server-{number}", "uid": None}}
             kubectl("patch", "pv", disk, "--type=merge", "-p", json.dumps({"spec": owner}))
         helm("install")
@@ -377,7 +377,15 @@ def test_the_last_disk_brings_everything_back():
         add_disk(server(number)["spec"]["nodeName"], "third")
         kubectl("-n", "zabfs", "delete", "pvc", f"state-zabfs-server-{number}", "--wait=false")
     delete("-n", "zabfs", "pod", "zabfs-server-1", "zabfs-server-2")
-    follow("Restoring the metadata")
+    stop, restore, resume = manual_commands("operate/CHART.md", "Restoring the metadata")
+    shell(stop)
+    survivor = ["-n", "zabfs", "exec", "zabfs-server-0", "-c", "shell", "--"]
+    kubectl(*survivor, "mv", "/tmp/meta.bak", "/tmp/away")
+    assert "restored" not in shell(f"set +e\n{restore}true")
+    assert "before-restore" not in kubectl(*survivor, "ls", "/var/lib/zabfs")
+    kubectl(*survivor, "mv", "/tmp/away", "/tmp/meta.bak")
+    for commands in (restore, restore, resume):
+        shell(commands)
     assert_files_are_whole()
     start(claim("after"), pod("after", "after"))
     delete("pod/after", "pvc/after")
