@@ -220,6 +220,20 @@ def test_a_new_pod_does_not_get_a_directory_that_was_replaced(node, cause):
     assert (node.publish(path, "new") / "file").read_text() == "new"
 
 
+def test_a_target_that_another_program_unmounts_is_bound_again(node):
+    path = volume()
+    pod = started(node, path, "pod")
+    (pod / "file").write_text("x")
+    # The plugin has seen the first mount when it reports about a later one.
+    gone = volume()
+    started(node, gone, "later")
+    (A / gone[1:]).rmdir()
+    wait_until(lambda: "VolumeRemoved" in node.log.read_text())
+    subprocess.run(["umount", "-cil", pod], check=True)
+    wait_until(lambda: "VolumeUnmounted" in node.log.read_text())
+    assert (pod / "file").read_text() == "x"
+
+
 def test_a_snapshot_can_be_a_volume(node):
     path = volume()
     (A / path[1:] / "file").write_text("then")

@@ -14,6 +14,7 @@ use fs_client::fuse::mountinfo;
 use protocol::text::escape;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -193,6 +194,28 @@ impl Plugin {
         Ok(staged)
     }
 
+    /// Binds a target again that somebody else has unmounted. A container that restarts would get the node's directory.
+    pub(super) async fn rebind(self: Arc<Self>, records: Records, target: PathBuf) -> Result<(), Status> {
+        let _turns = (self.turn(&records.mountpoint()).await?, self.turn(&target).await?);
+        let (Some(staged), Some(published)) = (records.staged()?, records.published_at(&target)?) else {
+            return Ok(());
+        };
+        if mountinfo::top_at(&target)?.is_some() || !target.is_dir() {
+            return Ok(());
+        }
+        let bound = async {
+            self.mount(&records, &staged).await?;
+            bind(&records, &staged, &target, published.is_read_only).map_err(failed("bind the volume"))
+        };
+        let outcome = match bound.await {
+            Ok(()) => "it is mounted again; delete the pod if a container has restarted meanwhile".to_owned(),
+            Err(status) => format!("delete the pod: {}", status.message()),
+        };
+        let message = format!("another program has unmounted {}; {outcome}", escape(&staged.directory));
+        self.warn_of_pod(published.pod.as_ref(), "VolumeUnmounted", &message).await;
+        Ok(())
+    }
+
     /// It needs neither the servers nor the mounter.
     pub(super) async fn unpublish(self: Arc<Self>, request: VolumeAt) -> Result<(), Status> {
         let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
@@ -297,7 +320,8 @@ impl Plugin {
 
 fn bind(records: &Records, staged: &Staged, target: &Path, is_read_only: bool) -> io::Result<()> {
     mounts::detach(target)?;
-    match std::fs::create_dir(target) {
+    // Without the mount, only root can use it.
+    match std::fs::DirBuilder::new().mode(0).create(target) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ if !target.symlink_metadata()?.is_dir() => return Err(ErrorKind::NotADirectory.into()),
         _ => {}

@@ -11,7 +11,7 @@ use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, EvictParams, Preconditions};
 use prometheus::IntGauge;
 use protocol::text::escape;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,8 @@ pub(super) struct Watch {
     evictor: Option<kube::Client>,
     /// When each target with a broken mount was last reported.
     reported: BTreeMap<PathBuf, Instant>,
+    /// The targets that had a mount at the last look.
+    bound: BTreeSet<PathBuf>,
     staged: IntGauge,
     broken: IntGauge,
 }
@@ -45,7 +47,7 @@ impl Watch {
         let broken = plugin
             .metrics
             .gauge("zabfs_csi_broken_mounts", "Volumes of pods whose mount has died or stopped")?;
-        Ok(Self { plugin, evictor, reported: BTreeMap::new(), staged, broken })
+        Ok(Self { plugin, evictor, reported: BTreeMap::new(), bound: BTreeSet::new(), staged, broken })
     }
 
     pub(super) async fn run(mut self) {
@@ -61,16 +63,20 @@ impl Watch {
         let (mounts, volumes) = (mountinfo::all()?, Records::all(&self.plugin.dir)?);
         self.staged.set(volumes.len() as i64);
         let mut users = BTreeMap::<Device, Vec<(String, Published)>>::new();
+        let were_bound = std::mem::take(&mut self.bound);
         for records in volumes {
             let Ok(Some(staged)) = records.staged() else { continue };
             let mut is_used = false;
             for published in records.published().unwrap_or_default() {
                 let top = mounts.iter().rfind(|mount| mount.mountpoint == published.target);
                 if let Some(MountInfo { major, minor, .. }) = top {
+                    self.bound.insert(published.target.clone());
                     users.entry((*major, *minor)).or_default().push((staged.directory.clone(), published));
                     is_used = true;
                 } else if published.target.parent().is_some_and(|parent| !parent.exists()) {
                     records.unpublish(&published.target)?;
+                } else if were_bound.contains(&published.target) {
+                    tokio::spawn(self.plugin.clone().rebind(records.clone(), published.target));
                 }
             }
             if !is_used && is_abandoned(&staged) {
