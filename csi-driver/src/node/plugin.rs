@@ -321,7 +321,7 @@ impl Plugin {
 fn bind(records: &Records, staged: &Staged, target: &Path, is_read_only: bool) -> io::Result<()> {
     mounts::detach(target)?;
     // Without the mount, only root can use it.
-    match std::fs::DirBuilder::new().mode(0).create(target) {
+    match std::fs::DirBuilder::new().mode(0o000).create(target) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ if !target.symlink_metadata()?.is_dir() => return Err(ErrorKind::NotADirectory.into()),
         _ => {}
