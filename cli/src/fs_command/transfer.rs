@@ -115,14 +115,15 @@ impl TransferArguments {
                 || (found.kind == FileType::File && rules::is_descriptor(&self.target))
         };
         if Local.stat(&self.target, true).await?.is_some_and(is_stream) {
-            let open = || {
-                File::options()
-                    .write(true)
-                    .append(self.target.is_file())
-                    .open(&self.target)
-                    .with_context(|| format!("cannot open '{}'", escape_path(&self.target)))
-            };
-            return failures.each(&self.sources, async |path| print(client, path, open()?).await).await;
+            // Opening a FIFO waits for a reader, and a signal must end that wait.
+            let target = self.target.clone();
+            let open = move || File::options().write(true).append(target.is_file()).open(&target);
+            let out = tokio::task::spawn_blocking(open)
+                .await?
+                .with_context(|| format!("cannot open '{}'", escape_path(&self.target)))?;
+            return failures
+                .each(&self.sources, async |path| print(client, path, out.try_clone()?).await)
+                .await;
         }
         let (began, transfer) = (Instant::now(), Transfer::new(self, client, &Local, failures));
         transfer.showing_progress(transfer.copy_all()).await?;

@@ -68,6 +68,11 @@ z put -qH rules/link /followed; z put -q rules/shared /; is "$(stat -c %a mnt/fo
 echo old | tee rules/log rules/below; z get /followed /dev/stdout >> rules/log; z get -q /followed /dev/fd/7/below 7< rules
 is "$(cat rules/log rules/below | xargs)" 'old new new'
 
+# A FIFO's reader gets all sources, and a signal ends the wait for one.
+z get /followed /followed new/fifo & is "$(xargs < new/fifo)" 'new new'; wait $!
+"$ZABFS" fs get /followed new/fifo & until grep -qsE 'wait_for_partner|fifo_open' /proc/$!/task/*/wchan; do sleep 0.01; done
+kill $!; if wait $!; then exit 1; fi
+
 # A second run finishes the directories of an interrupted one.
 mkdir -p site/{1..9}/deep; touch site/{1..9}/{1..40}
 "$ZABFS" fs put -qj1 site / & until [ -d mnt/site/5 ]; do sleep 0.01; done
