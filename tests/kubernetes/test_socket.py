@@ -327,6 +327,7 @@ def test_no_call_waits_for_servers_that_are_gone(node):
             node.unpublish(path, "pod")
             assert b"no server may stop" in check.communicate()[0] and check.returncode == 1
         assert not pod.exists()
+        wait_until(lambda: "VolumeUnreachable" in node.log.read_text())
     finally:
         for pid in servers:
             os.kill(pid, signal.SIGCONT)

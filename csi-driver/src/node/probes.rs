@@ -91,6 +91,14 @@ impl Probes {
         }
     }
 
+    /// Whether the mount answers, and is attached to a leader.
+    pub(super) async fn is_connected(&self, mount: &Path, limit: Duration) -> bool {
+        let metrics =
+            self.reads.run(mount.join(".zabfs/metrics"), limit, |path| std::fs::read_to_string(path));
+        let says_so = |line: &str| line.starts_with("zabfs_mount_connected{") && line.ends_with(" 1");
+        metrics.await.is_ok_and(|text| text.lines().any(says_so))
+    }
+
     /// Makes everything durable that was written through the mount.
     pub(super) async fn sync(&self, mount: &Path, limit: Duration) -> Outcome<()> {
         // The first may be an earlier caller's, which does not cover what was written since.

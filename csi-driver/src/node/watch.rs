@@ -1,11 +1,12 @@
-//! Tells pods that their mount has died or stopped, and evicts them if that was asked for. No new mount heals a running pod.
+//! Tells pods that their mount has died, stopped or lost its cluster, and evicts them if that was asked for.
+//! No new mount heals a running pod.
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, is_abandoned};
 use super::probes::{Health, REMOVED};
 use super::records::{Pod, Published, Records};
 use crate::mounts::Device;
 use fs_client::fuse::mountinfo::{self, MountInfo};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use k8s_openapi::api::core::v1 as core;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, EvictParams, Preconditions};
@@ -20,13 +21,17 @@ use tokio::time::{Instant, sleep, timeout};
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Between two Events, or attempts to evict, for one target.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// A shorter outage, such as an election, is not reported.
+const OUTAGE_MIN: Duration = Duration::from_secs(15);
 
 pub(super) struct Watch {
     plugin: Arc<Plugin>,
     /// Set if pods are to be evicted.
     evictor: Option<kube::Client>,
-    /// When each target with a broken mount was last reported.
-    reported: BTreeMap<PathBuf, Instant>,
+    /// When each target with a broken mount was last reported, by the reason.
+    reported: BTreeMap<(PathBuf, &'static str), Instant>,
+    /// Since when each mount has been without a leader.
+    outages: BTreeMap<Device, Instant>,
     /// The targets that had a mount at the last look.
     bound: BTreeSet<PathBuf>,
     staged: IntGauge,
@@ -44,10 +49,10 @@ impl Watch {
     pub(super) fn new(plugin: Arc<Plugin>, evictor: Option<kube::Client>) -> anyhow::Result<Self> {
         let staged =
             plugin.metrics.gauge("zabfs_csi_staged_volumes", "Volumes that are staged on this node")?;
-        let broken = plugin
-            .metrics
-            .gauge("zabfs_csi_broken_mounts", "Volumes of pods whose mount has died or stopped")?;
-        Ok(Self { plugin, evictor, reported: BTreeMap::new(), bound: BTreeSet::new(), staged, broken })
+        let broken =
+            plugin.metrics.gauge("zabfs_csi_broken_mounts", "Volumes of pods whose mount does not work")?;
+        let (reported, outages, bound) = Default::default();
+        Ok(Self { plugin, evictor, reported, outages, bound, staged, broken })
     }
 
     pub(super) async fn run(mut self) {
@@ -84,10 +89,17 @@ impl Watch {
             }
         }
         let probes = &self.plugin.probes;
-        let healths =
-            join_all(users.values().map(|users| probes.health(&users[0].1.target, PROBE_TIMEOUT))).await;
-        let mut reported = BTreeMap::new();
-        for (users, health) in users.into_values().zip(healths) {
+        let states = join_all(users.values().map(|users| {
+            let mount = &users[0].1.target;
+            join(probes.health(mount, PROBE_TIMEOUT), probes.is_connected(mount, PROBE_TIMEOUT))
+        }))
+        .await;
+        let (mut reported, earlier_outages) = (BTreeMap::new(), std::mem::take(&mut self.outages));
+        for ((device, users), (health, is_connected)) in users.into_iter().zip(states) {
+            let outage =
+                (!is_connected).then(|| earlier_outages.get(&device).copied().unwrap_or_else(Instant::now));
+            self.outages.extend(outage.map(|since| (device, since)));
+            let is_cut_off = outage.is_some_and(|since| since.elapsed() >= OUTAGE_MIN);
             for (directory, Published { target, pod, .. }) in users {
                 let (reason, message) = match &health {
                     Health::Dead => ("VolumeMountDied", death_notice(&directory)),
@@ -100,10 +112,19 @@ impl Watch {
                         ),
                     ),
                     Health::Removed => ("VolumeRemoved", format!("{}: {REMOVED}", escape(&directory))),
+                    Health::Running | Health::Unknown(_) if is_cut_off => (
+                        "VolumeUnreachable",
+                        format!(
+                            "calls on {} wait, because its mount on node {} reaches no leader of its cluster; \
+                             check the servers and the network",
+                            escape(&directory),
+                            self.plugin.node
+                        ),
+                    ),
                     Health::Running | Health::Unknown(_) => continue,
                 };
-                let recently =
-                    self.reported.get(&target).copied().filter(|at| at.elapsed() < REMINDER_INTERVAL);
+                let key = (target, reason);
+                let recently = self.reported.get(&key).copied().filter(|at| at.elapsed() < REMINDER_INTERVAL);
                 if recently.is_none() {
                     self.plugin.warn_of_pod(pod.as_ref(), reason, &message).await;
                     // A stop after a loss waits for a person, who may want the saved work.
@@ -111,7 +132,7 @@ impl Watch {
                         self.evict(&pod).await;
                     }
                 }
-                reported.insert(target, recently.unwrap_or_else(Instant::now));
+                reported.insert(key, recently.unwrap_or_else(Instant::now));
             }
         }
         self.broken.set(reported.len() as i64);
