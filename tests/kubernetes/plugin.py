@@ -1,6 +1,7 @@
 """A node plugin and a mounter without Kubernetes, in the environment of `tests/zookeeper`. CSI_BIN is the driver."""
 
 import contextlib
+import http.client
 import os
 import signal
 import subprocess
@@ -12,6 +13,8 @@ from support import TIMEOUT, wait_until
 
 MESSAGES, SERVICES = grpc.protos_and_services("csi.proto")
 MANY_WRITERS = {"mount": {}, "access_mode": {"value": 5}}
+# The test has a network namespace of its own.
+PORT = 9703
 
 
 def mountpoints(below: Path) -> list[str]:
@@ -46,7 +49,7 @@ class Node:
         self.mounter = self.spawn("mounter", "mounter.sock", *flags)
 
     def start_plugin(self) -> None:
-        self.plugin = self.spawn("node", "csi.sock", *self.flags)
+        self.plugin = self.spawn("node", "csi.sock", f"--http-port={PORT}", *self.flags)
         # kubelet registers a plugin with this authority, which is no valid one.
         options = [("grpc.default_authority", f"{self.dir}/csi.sock"), ("grpc.use_local_subchannel_pool", 1)]
         self.channel = grpc.insecure_channel(f"unix://{self.dir}/csi.sock", options)
@@ -68,6 +71,11 @@ class Node:
             self.kill_mounter()
         for point in mountpoints(self.home):
             subprocess.run(["umount", "-cil", point], check=False)
+
+    def metrics(self) -> list[str]:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", PORT, timeout=TIMEOUT)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read().decode().splitlines()
 
     def staging(self, volume: str) -> str:
         path = self.home / "staging" / volume.encode().hex()[-100:]

@@ -328,9 +328,11 @@ def test_no_call_waits_for_servers_that_are_gone(node):
             assert b"no server may stop" in check.communicate()[0] and check.returncode == 1
         assert not pod.exists()
         wait_until(lambda: "VolumeUnreachable" in node.log.read_text())
+        wait_until(lambda: "zabfs_csi_broken_mounts 1" in node.metrics())
     finally:
         for pid in servers:
             os.kill(pid, signal.SIGCONT)
+    wait_until(lambda: "zabfs_csi_broken_mounts 0" in node.metrics())
     node.unpublish(path, "neighbour")
     node.unstage(path)
     assert (A / path[1:] / "file").read_text() == "x"
