@@ -61,6 +61,10 @@ pub(super) struct Scrub {
     kept_at: Tick,
     /// The record differs from what is kept.
     dirty: bool,
+    /// `found` and `repaired` as they were kept last.
+    kept_counts: (u64, u64),
+    /// The link on which each member was sent the record last.
+    noted: BTreeMap<DataServerId, u64>,
 }
 
 #[derive(Debug)]
@@ -409,20 +413,26 @@ impl Primary {
         }
     }
 
-    /// Keeps the place here and on the members, so that whoever is primary next goes on from there.
+    /// Keeps the place and the counts here and on the members, so that whoever is primary next goes on from there.
     fn keep_scrub(&mut self, g: &mut Group, cx: &mut Context<'_>) {
-        if !self.scrub.dirty {
-            return;
-        }
-        match g.copy.keep_scrub(cx) {
-            Ok(()) => {}
-            Err(error) => return g.note("keeping the place of a scrub", error),
-        }
-        self.scrub.dirty = false;
-        self.scrub.kept_at = cx.now;
         let record: ScrubRecord = g.copy.scrub;
-        for peer in self.peers.values_mut().filter(|peer| peer.role == PeerRole::Certain && peer.is_whole()) {
-            peer.stream(g, StreamBody::ScrubNote(record), Bytes::new());
+        let counts = (record.found, record.repaired);
+        // Counts also change while no scrub runs. Those of an unfinished range wait, as the next primary repeats it.
+        let has_counts = self.scrub.range.is_none() && counts != (0, 0);
+        let keeps = self.scrub.dirty || (has_counts && counts != self.scrub.kept_counts);
+        if keeps {
+            if let Err(error) = g.copy.keep_scrub(cx) {
+                return g.note("keeping the place of a scrub", error);
+            }
+            (self.scrub.dirty, self.scrub.kept_at, self.scrub.kept_counts) = (false, cx.now, counts);
+            self.scrub.noted.clear();
+        }
+        for peer in self.peers.values_mut().filter(|peer| peer.is_whole()) {
+            let lacks_counts = has_counts && self.scrub.noted.get(&peer.member.server) != Some(&peer.link);
+            if lacks_counts || (keeps && peer.role == PeerRole::Certain) {
+                peer.stream(g, StreamBody::ScrubNote(record), Bytes::new());
+                self.scrub.noted.insert(peer.member.server, peer.link);
+            }
         }
     }
 

@@ -298,6 +298,33 @@ fn wrong_and_missing_fragments_are_read_around_and_scrubbed() {
 }
 
 #[test]
+fn damage_found_outside_a_scrub_is_still_counted_by_the_next_primary() {
+    let counts = |world: &World| world.scrub_record().map(|record| (record.found, record.repaired));
+    let members = |world: &World| Vec::from_iter(world.meta.config().in_sync.iter().map(|one| one.server));
+    for (seed, is_new) in seeds(6).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let mut world = coded(seed, SHAPES[1], 0);
+        let before = members(&world);
+        let holder = (0..6).map(DataServerId).find(|id| !before.contains(id)).expect("there are six");
+        let lost = world.fragments_on(holder);
+        lost.iter().for_each(|fragment| world.spoil_fragment(holder, *fragment, Spoil::Lose));
+        world.stop(holder, true, Some(1000));
+        rest(&mut world, seed);
+        let all = Some((lost.len() as u64, lost.len() as u64));
+        assert_eq!(counts(&world), all, "seed {seed}");
+
+        let mut next = *before.iter().find(|id| **id != primary(&world)).expect("there are three");
+        if is_new {
+            world.stop(next, true, Some(8000));
+            rest(&mut world, seed);
+            next = members(&world).into_iter().find(|id| !before.contains(id)).expect("it was replaced");
+        }
+        world.move_primary(next);
+        rest(&mut world, seed);
+        assert_eq!((primary(&world), counts(&world)), (next, all), "seed {seed}, new: {is_new}");
+    }
+}
+
+#[test]
 fn a_holder_that_starts_without_its_fragments_gets_them_back() {
     for seed in seeds(2) {
         let (mut world, id) = (coded(seed, SHAPES[1], 0), DataServerId(5));
