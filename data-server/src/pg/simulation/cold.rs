@@ -325,6 +325,23 @@ fn damage_found_outside_a_scrub_is_still_counted_by_the_next_primary() {
 }
 
 #[test]
+fn damage_found_during_a_handover_is_counted() {
+    for seed in seeds(30) {
+        let mut world = coded(seed, SHAPES[1], 0);
+        let members = Vec::from_iter(world.meta.config().in_sync.iter().map(|one| one.server));
+        let holder = (0..6).map(DataServerId).find(|id| !members.contains(id)).expect("there are six");
+        let lost = world.fragments_on(holder);
+        lost.iter().for_each(|fragment| world.spoil_fragment(holder, *fragment, Spoil::Lose));
+        world.stop(holder, true, Some(1000));
+        until(&mut world, seed, "finding", |world| world.scrub_record().is_some_and(|one| one.found > 0));
+        world.move_primary(*members.iter().find(|id| **id != primary(&world)).expect("there are three"));
+        rest(&mut world, seed);
+        let record = world.scrub_record().expect("it is at rest");
+        assert_eq!((record.found, record.repaired), (lost.len() as u64, lost.len() as u64), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_holder_that_starts_without_its_fragments_gets_them_back() {
     for seed in seeds(2) {
         let (mut world, id) = (coded(seed, SHAPES[1], 0), DataServerId(5));

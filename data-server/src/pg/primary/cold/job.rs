@@ -261,7 +261,10 @@ impl Job {
             _ => return Ok(Stage::Done),
         }
         t.store(&mut chunk, record)?;
-        t.g.copy.scrub.repaired += repaired;
+        let counts = &mut t.g.copy.scrub;
+        counts.repaired += repaired;
+        // A mark survives a handover in the log, while the count of the primary that made it may not.
+        counts.found = counts.found.max(counts.repaired);
         Ok(if self.new.is_some() { Stage::Free } else { Stage::Done })
     }
 
