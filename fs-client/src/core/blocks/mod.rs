@@ -146,6 +146,8 @@ impl Blocks {
         }
         if direction == Direction::Write {
             self.shelf.clear(inode, range.clone());
+            // The two halves of a block can cost more than the whole.
+            self.shelf.shrink_to(self.bytes_max);
         }
         self.begun += 1;
         self.transfers.insert((inode, self.begun), Transfer { range, direction, is_spoiled });

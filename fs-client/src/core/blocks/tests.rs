@@ -40,6 +40,14 @@ fn a_failed_write_takes_only_its_own_bytes_away() {
     assert_eq!((blocks.shelf.bytes, blocks.files()), (0, Vec::new()));
 }
 
+#[test]
+fn a_write_that_splits_a_block_keeps_the_limit() {
+    let mut blocks = written_under(READ);
+    blocks.set_bytes_max(blocks.bytes());
+    blocks.begin((FILE, 0), 10..20, Direction::Write);
+    assert!(blocks.bytes() <= blocks.bytes_max());
+}
+
 proptest! {
     /// Each transfer takes effect at some moment between its beginning and its end.
     #[test]
