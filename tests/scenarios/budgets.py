@@ -87,7 +87,8 @@ def create(a, _):
 
 @budget(requests=2 * ROUNDS)
 def long_listing(a, b):
-    yield files(b)
+    files(b)
+    yield wait_until("the directory is leased again", lambda: is_warm(a))
     yield [entry.stat() for entry in os.scandir(a)]
 
 
