@@ -1,5 +1,5 @@
 //! What a server's driver does: starts and ends its process, and carries out the outputs of peer and core.
-//! The counterpart of `metadata-server/src/quorum/driver.rs` and `node.rs`.
+//! The counterpart of `metadata-server/src/quorum/driver` and `node.rs`.
 
 use bytes::Bytes;
 use metadata_server::core::{Action, Output as CoreOutput};

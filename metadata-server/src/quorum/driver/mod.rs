@@ -13,13 +13,16 @@
 //!
 //! Nothing here holds a lock while it waits, and no lock is shared between snapshots, checkpoints and commits.
 
+mod checkpoints;
+mod snapshots;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use zab::{Body, Membership, Output, PeerId, Role, SnapshotDescriptor, Tick, Zxid};
 
@@ -27,10 +30,12 @@ use super::disk::{Disk, DiskOperation};
 use super::error::StorageError;
 use super::files::Directory;
 use super::handle::{Quorum, QuorumConfig, QuorumError, addresses};
-use super::snapshot::{self, Reception, SnapshotError};
+use super::snapshot::{Reception, SnapshotError};
 use super::state_machine::{StateError, StateMachine};
-use super::storage::{random_bytes, remove_damaged_states, remove_states, state_path};
+use super::storage::state_path;
 use super::transport::NetworkEvent;
+use checkpoints::Checkpoints;
+use snapshots::{Receiving, Sending};
 
 /// Messages taken before outputs are carried out, so that they share one group commit.
 const MESSAGES_AT_ONCE: usize = 64;
@@ -108,27 +113,6 @@ pub struct Driver {
     reports: mpsc::UnboundedReceiver<Event>,
     reporter: mpsc::UnboundedSender<Event>,
     background: JoinSet<()>,
-}
-
-struct Checkpoints {
-    interval_ms: u64,
-    bytes: u64,
-    is_running: bool,
-    /// The state's file is of no use any more, until there is another one.
-    is_given_up: bool,
-    last_at: Tick,
-    /// Bytes applied since the last one began.
-    applied_bytes: u64,
-}
-
-struct Sending {
-    session: u64,
-    task: tokio::task::AbortHandle,
-}
-
-struct Receiving {
-    id: u64,
-    task: tokio::task::AbortHandle,
 }
 
 impl Driver {
@@ -470,204 +454,6 @@ impl Driver {
         let _ = timeout(FAREWELL, sent).await;
     }
 
-    // ---- checkpoints --------------------------------------------------------------------------------------------
-
-    fn start_checkpoint(&mut self, state: &mut impl StateMachine, now: Tick) {
-        self.checkpoints.last_at = now;
-        self.checkpoints.applied_bytes = 0;
-        let Some(job) = state.checkpoint() else { return };
-        self.checkpoints.is_running = true;
-        let generation = self.generation;
-        let (directory, path) = (self.files.directory.clone(), self.files.path.clone());
-        let is_whole = !self.quorum.inner.peer.borrow().record().needs_sync;
-        let work = tokio::task::spawn_blocking(move || {
-            let zxid = job.run()?;
-            // The first checkpoint may have made the file: the log must not be purged before its name is durable.
-            directory.sync()?;
-            if is_whole {
-                remove_damaged_states(&path);
-            }
-            Ok(zxid)
-        });
-        self.report_when_done(async move {
-            let result = ended(work).await;
-            Event::CheckpointEnded { generation, result }
-        });
-    }
-
-    /// The next start then knows what was committed, and keeps that from a leader whose disk was rolled back.
-    async fn make_last_checkpoint(&mut self, state: &mut impl StateMachine) {
-        if self.checkpoints.due_at().is_some() {
-            self.start_checkpoint(state, self.quorum.now());
-        }
-        while self.checkpoints.is_running {
-            self.checkpoints.is_running =
-                !matches!(self.reports.recv().await, None | Some(Event::CheckpointEnded { .. }));
-        }
-    }
-
-    fn handle_checkpoint_ended(
-        &mut self,
-        generation: u64,
-        result: Result<Zxid, StateError>,
-        state: &mut impl StateMachine,
-    ) -> Result<(), StorageError> {
-        self.checkpoints.is_running = false;
-        if generation != self.generation {
-            // It was of a state that a snapshot replaced.
-            return Ok(());
-        }
-        let zxid = match result {
-            Ok(zxid) => zxid,
-            Err(error) if state.is_damaged() => {
-                tracing::error!(
-                    "This metadata server makes no checkpoints any more: {error}. It takes changes for as long as they fit into its log."
-                );
-                self.checkpoints.is_given_up = true;
-                return Ok(());
-            }
-            Err(error) => return Err(StorageError::State(error)),
-        };
-        state.checkpointed(zxid);
-        self.quorum.inner.peer.borrow_mut().compact(zxid);
-        Ok(())
-    }
-
-    // ---- snapshots ----------------------------------------------------------------------------------------------
-
-    fn send_snapshot(
-        &mut self,
-        to: PeerId,
-        session: u64,
-        at_least: Zxid,
-        state: &mut impl StateMachine,
-    ) -> Result<(), StorageError> {
-        let source = match state.snapshot_source() {
-            Err(error) if !state.is_damaged() => return Err(StorageError::State(error)),
-            source => source.ok().filter(|source| source.zxid() >= at_least),
-        };
-        let connection = self.quorum.inner.network.connection(to);
-        let Some((source, connection)) = source.zip(connection) else {
-            let now = self.quorum.now();
-            self.quorum.inner.peer.borrow_mut().snapshot_failed(to, session, now);
-            return Ok(());
-        };
-        let zxid = source.zxid();
-        // Never 0, which names the state that began empty.
-        let id = u64::from_le_bytes(random_bytes()?) | 1;
-        tracing::info!(
-            "Sending a snapshot at {zxid} to metadata server {to}, which is too far behind for the log."
-        );
-        self.quorum.inner.peer.borrow_mut().snapshot_started(to, session, zxid);
-        let task = self.report_when_done(async move {
-            let result = snapshot::send(connection, id, source).await;
-            Event::SnapshotSent { to, session, result }
-        });
-        if let Some(before) = self.sending.insert(to, Sending { session, task }) {
-            before.task.abort();
-        }
-        Ok(())
-    }
-
-    fn handle_snapshot_sent(
-        &mut self,
-        to: PeerId,
-        session: u64,
-        result: Result<SnapshotDescriptor, SnapshotError>,
-        now: Tick,
-    ) {
-        if self.sending.get(&to).is_none_or(|sending| sending.session != session) {
-            return;
-        }
-        self.sending.remove(&to);
-        let mut peer = self.quorum.inner.peer.borrow_mut();
-        match result {
-            Ok(descriptor) => peer.snapshot_sent(to, session, descriptor, now),
-            Err(error) => {
-                tracing::warn!(
-                    "The snapshot for metadata server {to} was not sent: {error}. It will ask again."
-                );
-                peer.snapshot_failed(to, session, now);
-            }
-        }
-    }
-
-    fn receive_snapshot(&mut self, from: PeerId, reception: Reception, state: &mut impl StateMachine) {
-        let id = reception.id;
-        let is_in_use = id == self.files.state_id || self.installing.iter().any(|(_, other)| other.id == id);
-        // A leader that was deposed while it stood still may offer one, which must not end its successor's.
-        if self.role != Role::Looking || self.asked != Some(from) || is_in_use {
-            let before = self.quorum.inner.peer.borrow().counters();
-            self.quorum.inner.peer.borrow_mut().snapshot_refused();
-            return self.tell_of_nonsense(from, before);
-        }
-        if let Some(before) = self.receiving.take() {
-            before.task.abort();
-        }
-        self.remove_old_states();
-        let sink = match state.snapshot_sink(&reception.path) {
-            Ok(sink) => sink,
-            Err(error) => {
-                tracing::error!("Cannot receive a snapshot from metadata server {from}: {error}.");
-                return;
-            }
-        };
-        tracing::info!("Receiving a snapshot at {} from metadata server {from}.", reception.zxid);
-        let reporter = self.reporter.clone();
-        let task = self.report_when_done(async move {
-            let progress = || drop(reporter.send(Event::SnapshotProgress { from }));
-            let result = reception.run(sink, progress).await;
-            Event::SnapshotReceived { from, id, result }
-        });
-        self.receiving = Some(Receiving { id, task });
-    }
-
-    fn handle_snapshot_received(
-        &mut self,
-        from: PeerId,
-        id: u64,
-        result: Result<SnapshotDescriptor, SnapshotError>,
-        now: Tick,
-    ) {
-        if self.receiving.as_ref().is_none_or(|receiving| receiving.id != id) {
-            return;
-        }
-        match result {
-            // It stays in `receiving`, so that its file is kept until it is installed or another one comes.
-            Ok(descriptor) => self.quorum.inner.peer.borrow_mut().snapshot_received(from, descriptor, now),
-            Err(error) => {
-                tracing::warn!("The snapshot from metadata server {from} did not arrive: {error}.");
-                self.receiving = None;
-            }
-        }
-    }
-
-    fn install(
-        &mut self,
-        snapshot: SnapshotDescriptor,
-        state: &mut impl StateMachine,
-    ) -> Result<(), StorageError> {
-        let path = state_path(&self.files.path, snapshot.id);
-        state.install(&path, snapshot.zxid).map_err(StorageError::State)?;
-        tracing::info!("Installed the snapshot at {}.", snapshot.zxid);
-        self.generation += 1;
-        self.checkpoints.applied_bytes = 0;
-        self.checkpoints.is_given_up = false;
-        self.files.state_id = snapshot.id;
-        self.receiving.take_if(|receiving| receiving.id == snapshot.id);
-        self.remove_old_states();
-        Ok(())
-    }
-
-    fn remove_old_states(&self) {
-        let is_needed = |id: u64| {
-            id == self.files.state_id
-                || self.installing.iter().any(|(_, snapshot)| snapshot.id == id)
-                || self.receiving.as_ref().is_some_and(|receiving| receiving.id == id)
-        };
-        remove_states(&self.files.path, is_needed);
-    }
-
     fn report_when_done(
         &mut self,
         work: impl Future<Output = Event> + Send + 'static,
@@ -682,28 +468,11 @@ impl Driver {
     }
 }
 
-impl Checkpoints {
-    fn due_at(&self) -> Option<Tick> {
-        if self.is_running || self.is_given_up || self.applied_bytes == 0 {
-            None
-        } else if self.applied_bytes >= self.bytes {
-            Some(0)
-        } else {
-            Some(self.last_at + self.interval_ms)
-        }
-    }
-}
-
 /// A membership in words: `1, 2, 3 and observer 4 (version 7)`.
 fn members(membership: &Membership) -> String {
     let voters: Vec<String> = membership.voters.keys().map(PeerId::to_string).collect();
     let observers: String = membership.observers.iter().map(|id| format!(" and observer {id}")).collect();
     format!("{}{observers} (version {})", voters.join(", "), membership.version)
-}
-
-/// The result of blocking work; a panic in it is an error like any other.
-async fn ended<T>(work: JoinHandle<Result<T, StateError>>) -> Result<T, StateError> {
-    work.await.unwrap_or_else(|error| Err(error.into()))
 }
 
 async fn sleep_until_some(at: Option<tokio::time::Instant>) {
